@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 import pytest
 import uvloop
 
-from rdzv_client.torch.schedulers import SCHEDULERS
+from rdzv.torch.schedulers import SCHEDULERS
 from tests import leftovers
 
 SETTINGS = (

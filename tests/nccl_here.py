@@ -6,8 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from rdzv_client import nccl_library
-from rdzv_client.errors import MintFailed
+from rdzv import nccl_library
+from rdzv.errors import MintFailed
 
 FOLDER = Path(sys.prefix) / "nccl" / "nvidia" / "nccl" / "lib"
 

@@ -11,7 +11,7 @@ import pytest
 from rdzv_proto.messages import PUSHES, REPLIES, REQUESTS
 
 ROOT = Path(__file__).parent.parent
-PRODUCT = ("proto/rdzv_proto", "server/rdzv_server", "client/rdzv_client")
+PRODUCT = ("proto/rdzv_proto", "server/rdzv_server", "client/rdzv")
 
 MODULE_LINES_MAX = 600
 """A module ends where its subject ends. One that needs more than this has two subjects."""
@@ -45,9 +45,9 @@ NOT_MIRRORED = {
     "server/rdzv_server/shell/loop.py": "test_cli.py, with and without uvloop",
     "server/rdzv_server/shell/limiter.py": "test_server.py",
     "server/rdzv_server/config.py": "test_cli.py",
-    "client/rdzv_client/session_events.py": "data without rules",
-    "client/rdzv_client/torch/handler.py": "tests/e2e, under real agents",
-    "client/rdzv_client/torch/export.py": "tests/e2e/test_plugin.py, with real workers",
+    "client/rdzv/session_events.py": "data without rules",
+    "client/rdzv/torch/handler.py": "tests/e2e, under real agents",
+    "client/rdzv/torch/export.py": "tests/e2e/test_plugin.py, with real workers",
 }
 """Modules without a test module of their own, and where they are tested instead."""
 
@@ -124,10 +124,10 @@ def test_functions_fit_on_a_screen() -> None:
 def test_every_module_has_its_tests() -> None:
     missing = []
     for path in product_modules():
-        package, _, rest = name(path).partition("/")[2].partition("/")
+        _, _, rest = name(path).partition("/")[2].partition("/")
         if path.name.startswith("__") or name(path) in NOT_MIRRORED:
             continue
-        part = package.removeprefix("rdzv_")
+        part = name(path).partition("/")[0]
         folder = ROOT / "tests" / "unit" / part / Path(rest).parent
         if not list(folder.glob(f"test_{path.stem}*.py")):
             missing.append(name(path))
@@ -193,7 +193,7 @@ def test_the_root_holds_only_what_belongs_there() -> None:
 
 
 def test_the_documents_name_every_setting() -> None:
-    from rdzv_client.torch.conf import KEYS
+    from rdzv.torch.conf import KEYS
     from rdzv_server.cli import command
 
     readme = (ROOT / "README.md").read_text()

@@ -138,7 +138,7 @@ class Crew:
         words = [*self._status_words(), *options]
         try:
             done = subprocess.run(
-                [sys.executable, "-m", "rdzv_client", *words],
+                [sys.executable, "-m", "rdzv", *words],
                 stdin=subprocess.DEVNULL, capture_output=True, encoding="utf-8", check=False,
                 timeout=STATUS_S, cwd=self.stage.folder, env=self.stage.environment("status"),
                 start_new_session=True,

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from deploy.demo.upkeep import Upkeep
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-NEEDED = {"rdzv_server": "rdzv", "rdzv_client": "rdzv", "torch": "torch", "sklearn": "scikit-learn"}
+NEEDED = {"rdzv_server": "rdzv", "rdzv": "rdzv", "torch": "torch", "sklearn": "scikit-learn"}
 EXIT_FAILED, EXIT_MISSING, EXIT_PIPE = 1, 2, 128 + signal.SIGPIPE
 RESTART = "--restart"
 

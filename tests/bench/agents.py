@@ -59,7 +59,7 @@ def rdzv_handler(port: int, cap_s: float, run: str, nodes: int) -> Any:
     """Ours, as `--rdzv-backend=rdzv` makes it."""
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-    from rdzv_client.torch.plugin import create_handler
+    from rdzv.torch.plugin import create_handler
 
     handler = create_handler(
         RendezvousParameters(

@@ -21,8 +21,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from rdzv_client.admin import Admin
-from rdzv_client.credentials import Credentials
+from rdzv.admin import Admin
+from rdzv.credentials import Credentials
 from rdzv_proto.auth import EVERYTHING, Token
 
 PROCESSES = 4

@@ -15,12 +15,12 @@ import sys
 import time
 from typing import Any
 
-from rdzv_client import backoff
-from rdzv_client.credentials import Credentials
-from rdzv_client.proving import Prover
-from rdzv_client.session import Session
-from rdzv_client.session_events import Answered, State, StateChanged
-from rdzv_client.tls import context
+from rdzv import backoff
+from rdzv.credentials import Credentials
+from rdzv.proving import Prover
+from rdzv.session import Session
+from rdzv.session_events import Answered, State, StateChanged
+from rdzv.tls import context
 from rdzv_proto import auth
 from rdzv_proto.auth import Grant, Scope, Token
 from rdzv_proto.messages import HelloNode, Join, Joined, Policy, View

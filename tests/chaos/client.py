@@ -13,9 +13,9 @@ import time
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rdzv_client import Client, RdzvError, operations
-from rdzv_client.blocking import Generation
-from rdzv_client.errors import Final, GenerationEnded, RequestTimeout, Unreachable
+from rdzv import Client, RdzvError, operations
+from rdzv.blocking import Generation
+from rdzv.errors import Final, GenerationEnded, RequestTimeout, Unreachable
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     AnyReply,

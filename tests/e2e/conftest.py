@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.engine import INTERNAL
+from rdzv.engine import INTERNAL
 from rdzv_proto import auth
 from tests import leftovers
 from tests.e2e.kit import leaks
@@ -52,7 +52,7 @@ class Cluster:
         return server
 
     def node(self, server: Server | str, run: str, **options: Any) -> Node:
-        """Start a raw node; options as for `rdzv_client.Client`, with a short lease."""
+        """Start a raw node; options as for `rdzv.Client`, with a short lease."""
         return self._node(Node, server, run, options)
 
     def nccl_node(self, server: Server | str, run: str, **options: Any) -> Node:

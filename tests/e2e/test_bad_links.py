@@ -10,8 +10,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from rdzv_client import Client, RdzvError
-from rdzv_client.errors import WaitTimeout
+from rdzv import Client, RdzvError
+from rdzv.errors import WaitTimeout
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.flaky import FlakyProxy, ForgettingProxy, ResettingProxy, SwallowingProxy
 from tests.e2e.kit.server import Server

@@ -17,7 +17,7 @@ LIMIT_S = 60.0
 
 
 def command(server: Server, *arguments: str) -> list[str]:
-    return [sys.executable, "-m", "rdzv_client", "--server", server.endpoint, *arguments]
+    return [sys.executable, "-m", "rdzv", "--server", server.endpoint, *arguments]
 
 
 def rdzv(server: Server, *arguments: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:

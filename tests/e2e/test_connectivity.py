@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.torch.schedulers import SCHEDULERS
+from rdzv.torch.schedulers import SCHEDULERS
 from rdzv_server.shell.listen import BACKLOG
 from tests.e2e.conftest import Cluster, need_root
 from tests.e2e.kit.names import Names

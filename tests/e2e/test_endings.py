@@ -96,7 +96,7 @@ def test_b39c_all_terminated_at_once_end_without_restarts(cluster: Cluster) -> N
     for agent in agents:
         assert agent.starts == 1
         assert len(agent.lines("saved")) == 1
-        assert "rdzv_client/torch/handler.py" not in agent.log
+        assert "rdzv/torch/handler.py" not in agent.log
     until(lambda: not server.members("b39c"), 3, "nobody is left")
 
 

@@ -214,4 +214,4 @@ def test_b18b_a_node_that_dies_right_after_the_rendezvous_hangs_nobody(cluster: 
 
 def _ours(log: str) -> str:
     """The part of a log that speaks of this project's code."""
-    return "\n".join(line for line in log.splitlines() if "rdzv_client" in line and "File" in line)
+    return "\n".join(line for line in log.splitlines() if "rdzv" in line and "File" in line)

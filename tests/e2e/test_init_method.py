@@ -169,7 +169,7 @@ import torch.multiprocessing as mp
 
 
 def work(number, url):
-    import rdzv_client.torch.init_method
+    import rdzv.torch.init_method
 
     dist.init_process_group("gloo", init_method=url)
     dist.barrier()

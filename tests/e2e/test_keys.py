@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from rdzv_client import Client, Generation
-from rdzv_client.errors import GenerationEnded
+from rdzv import Client, Generation
+from rdzv.errors import GenerationEnded
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.nodes import Node
 from tests.e2e.kit.processes import MARKER

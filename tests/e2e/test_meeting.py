@@ -168,7 +168,7 @@ def test_workers_of_all_nodes_meet_and_gather(cluster: Cluster) -> None:
     script = cluster.folder / "meet.py"
     script.write_text(
         "import json, sys\n"
-        "from rdzv_client import Client\n"
+        "from rdzv import Client\n"
         "with Client.from_env() as client:\n"
         "    g = client.generation\n"
         "    rounds = [g.barrier('x', payload=f'{r}/{g.rank}', timeout=60) for r in (1, 2)]\n"

@@ -114,7 +114,7 @@ def test_workers_attach_to_the_generation_of_their_agent(cluster: Cluster) -> No
     script = cluster.folder / "attach.py"
     script.write_text(
         "import json, sys\n"
-        "from rdzv_client import Client\n"
+        "from rdzv import Client\n"
         "with Client.from_env() as client:\n"
         "    g = client.generation\n"
         "    total = g.kv.add('workers')\n"

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from rdzv_client import Client
+from rdzv import Client
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit import etcd
 from tests.e2e.kit.etcd import Etcd

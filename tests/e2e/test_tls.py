@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trustme
 
-from rdzv_client.credentials import Credentials
+from rdzv.credentials import Credentials
 from rdzv_proto.framing import PREAMBLE
 from tests.e2e.kit.keys import Keys, rdzv
 from tests.e2e.kit.server import Server

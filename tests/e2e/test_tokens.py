@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 from msgspec.structs import replace
 
-from rdzv_client.credentials import Credentials
+from rdzv.credentials import Credentials
 from rdzv_proto import codec
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE_BYTES
@@ -115,7 +115,7 @@ def test_t3_a_run_token_opens_its_run_and_shows_no_other(
 def test_the_readmes_commands_make_a_token_and_a_run_token(cluster: "Cluster") -> None:
     folder = cluster.folder / leaks.HOME
     folder.mkdir()
-    command = f"{sys.executable} -m rdzv_client"
+    command = f"{sys.executable} -m rdzv"
     script = f"umask 022; {command} token new > token && {command} --token-file token token new --run job > job"
     subprocess.run(["sh", "-c", script], cwd=folder, check=True, timeout=60)
     for name in ("token", "job"):

@@ -19,8 +19,8 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from rdzv_client import AsyncClient, Client
-from rdzv_client.errors import ConnectionLost
+from rdzv import AsyncClient, Client
+from rdzv.errors import ConnectionLost
 from tests.e2e.kit.wait import until
 
 PATIENCE_S = 50
@@ -32,7 +32,7 @@ def signal_at(line: int, call: Callable[[], object]) -> bool:
     lines = itertools.count()
 
     def trace(frame: FrameType, event: str, arg: object) -> Any:
-        if "rdzv_client" not in frame.f_code.co_filename:
+        if "rdzv" not in frame.f_code.co_filename:
             return None
         if event == "line" and next(lines) == line:
             signal.raise_signal(signal.SIGUSR1)

@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
-from rdzv_client import Client
-from rdzv_client.errors import RdzvError
+from rdzv import Client
+from rdzv.errors import RdzvError
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.keys import Keys
 from tests.e2e.kit.proxy import Proxy
@@ -18,7 +18,7 @@ PATIENCE_S = 30.0
 def test_unrelated_servers_in_one_list_are_refused(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rdzv_client.survey.PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr("rdzv.survey.PATIENCE_S", PATIENCE_S)
     a, b = cluster.server(), cluster.server()
     with (
         pytest.raises(RdzvError, match=f"{a.endpoint} .* and {b.endpoint} .* share no state"),

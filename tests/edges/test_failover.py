@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 import trustme
 
-from rdzv_client import Client
+from rdzv import Client
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit import etcd
 from tests.e2e.kit.etcd import Etcd

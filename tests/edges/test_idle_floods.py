@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from rdzv_client import Client
+from rdzv import Client
 from rdzv_proto import codec
 from rdzv_proto.framing import PREAMBLE
 from rdzv_proto.messages import HelloAdmin

@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from rdzv_client import Client
-from rdzv_client.errors import RdzvError
+from rdzv import Client
+from rdzv.errors import RdzvError
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Goodbye

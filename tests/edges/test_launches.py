@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from rdzv_client.torch.schedulers import SCHEDULERS
+from rdzv.torch.schedulers import SCHEDULERS
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.agents import Agent
 from tests.e2e.kit.keys import rdzv
@@ -138,14 +138,14 @@ def test_the_script_is_recognised_behind_another_launcher(jobs: Jobs) -> None:
 
 
 def test_nothing_else_in_its_pod_fences_the_agent(jobs: Jobs) -> None:
-    then = "from rdzv_client import Client; Client(run='llama').kv.set('step', '1')"
+    then = "from rdzv import Client; Client(run='llama').kv.set('step', '1')"
     agent = training(jobs.start("llama", RDZV_NODE_ID="pod-0", THEN=then))
     assert [member.node_id for member in jobs.server.members("llama")] == ["pod-0"]
     other = jobs.start("llama", folder="second", RDZV_NODE_ID="pod-0")
     assert "in use by another launch" in last_line(other, 1)
     for words in ("kv set llama color blue", "barrier llama hello --count 1"):
         subprocess.run(
-            [sys.executable, "-m", "rdzv_client", "--server", jobs.server.endpoint, *words.split()],
+            [sys.executable, "-m", "rdzv", "--server", jobs.server.endpoint, *words.split()],
             env=os.environ | {"RDZV_NODE_ID": "pod-0"}, timeout=PATIENCE_S, check=True,
         )  # fmt: skip
     jobs.finish()
@@ -154,7 +154,7 @@ def test_nothing_else_in_its_pod_fences_the_agent(jobs: Jobs) -> None:
 
 
 def test_a_worker_attaches_after_the_temporary_folder_was_cleaned(jobs: Jobs) -> None:
-    then = "from rdzv_client import Client; Client.from_env().close()"
+    then = "from rdzv import Client; Client.from_env().close()"
     agent = training(jobs.start("llama", THEN=then))
     shutil.rmtree(jobs.cluster.folder / f"rdzv-{os.getuid()}")
     jobs.finish()

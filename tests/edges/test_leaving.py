@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from click.testing import CliRunner
 
-from rdzv_client import AsyncClient, Client
-from rdzv_client.cli import command
-from rdzv_client.errors import GenerationEnded
+from rdzv import AsyncClient, Client
+from rdzv.cli import command
+from rdzv.errors import GenerationEnded
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.wait import until
 from tests.edges.programs import PATIENCE_S
@@ -68,7 +68,7 @@ def test_an_exit_with_0_from_a_signal_handler_is_no_finish(cluster: Cluster) -> 
 
 ENDINGS = """
 import contextlib, os, signal, sys
-import rdzv_client.torch.init_method as scheme
+import rdzv.torch.init_method as scheme
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 for ending in sys.argv[2:]:

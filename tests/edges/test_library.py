@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client import AsyncClient, Client
-from rdzv_client.errors import JoinTimeout, RequestTimeout
+from rdzv import AsyncClient, Client
+from rdzv.errors import JoinTimeout, RequestTimeout
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.processes import MARKER
 from tests.e2e.kit.server import Server

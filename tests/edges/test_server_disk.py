@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client import Client
+from rdzv import Client
 from tests.disk import full
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit import etcd, hangingserver

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from rdzv_client import Client, cli
-from rdzv_client.errors import LimitExceeded
+from rdzv import Client, cli
+from rdzv.errors import LimitExceeded
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import REPLIES, Done, Ended, KvSet, Leave
 from rdzv_server.core.durable.stored import StoredRun, key_bytes, pack, unpack

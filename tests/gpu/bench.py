@@ -137,6 +137,6 @@ def plugin_folder(folder: Path) -> str:
     info.mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: rdzv\nVersion: 0\n")
     (info / "entry_points.txt").write_text(
-        "[torchrun.handlers]\nrdzv = rdzv_client.torch.plugin:get_handler_factory\n"
+        "[torchrun.handlers]\nrdzv = rdzv.torch.plugin:get_handler_factory\n"
     )
     return str(folder)

@@ -14,8 +14,8 @@ import threading
 import time
 from typing import Any
 
-from rdzv_client import RdzvError, nccl_library
-from rdzv_client.nccl import NcclComm
+from rdzv import RdzvError, nccl_library
+from rdzv.nccl import NcclComm
 from tests.e2e.kit.rawnode import RawNode, say
 from tests.gpu.binding import Comm, Nccl, NcclError
 

@@ -4,8 +4,8 @@ import threading
 import time
 from dataclasses import dataclass, field
 
-from rdzv_client import Client
-from rdzv_client.errors import RdzvError
+from rdzv import Client
+from rdzv.errors import RdzvError
 
 CLIENTS = 8
 CLIENT_LEASE_S = 3.0

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rdzv_client.session_events import Event, State, StateChanged
+from rdzv.session_events import Event, State, StateChanged
 from rdzv_proto import limits
 from rdzv_proto.agreement import Spoken
 from rdzv_proto.auth import Token

@@ -1,13 +1,13 @@
-"""The production client session on the virtual clock and network: what `rdzv_client.engine` does, without sockets."""
+"""The production client session on the virtual clock and network: what `rdzv.engine` does, without sockets."""
 
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rdzv_client.proving import Prover
-from rdzv_client.session import Session
-from rdzv_client.session_events import Answered, Event, State, StateChanged
-from rdzv_client.wire import Hello
+from rdzv.proving import Prover
+from rdzv.session import Session
+from rdzv.session_events import Answered, Event, State, StateChanged
+from rdzv.wire import Hello
 from rdzv_proto.agreement import Spoken
 from rdzv_proto.auth import NONCE_BYTES, Token
 from rdzv_proto.messages import AnyReply, AnyRequest, HelloAdmin

@@ -3,8 +3,8 @@
 import random
 from typing import TYPE_CHECKING
 
-from rdzv_client import backoff
-from rdzv_client.reconnect import HELLO_S
+from rdzv import backoff
+from rdzv.reconnect import HELLO_S
 from tests.sim.agent import LEASE_S, Agent
 from tests.sim.client import Client
 from tests.sim.strangers import Foreigner, Thief, Tool

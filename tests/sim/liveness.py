@@ -7,7 +7,7 @@ broken for good, and the core must form a generation and pass a barrier within b
 
 from typing import TYPE_CHECKING
 
-from rdzv_client.backoff import CAP_S
+from rdzv.backoff import CAP_S
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.tcpstore.stores import RETRY_S
 from tests.sim.agent import JOIN_S, LEASE_S, STOP_S, Agent, Stage

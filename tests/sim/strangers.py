@@ -3,7 +3,7 @@
 import random
 from typing import TYPE_CHECKING
 
-from rdzv_client.session_events import Event, State, StateChanged
+from rdzv.session_events import Event, State, StateChanged
 from rdzv_proto import codec, limits
 from rdzv_proto.auth import Token
 from rdzv_proto.errors import ErrorCode

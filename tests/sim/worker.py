@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rdzv_client.session_events import Event, State, StateChanged
+from rdzv.session_events import Event, State, StateChanged
 from rdzv_proto.agreement import Spoken
 from rdzv_proto.auth import Token
 from rdzv_proto.errors import ErrorCode

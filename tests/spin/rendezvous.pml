@@ -88,7 +88,7 @@ byte under_way[6];
 byte about[6];
 byte number[6];
 
-/* --- the processes (client/rdzv_client) --------------------------------------------------------------- */
+/* --- the processes (client/rdzv) --------------------------------------------------------------- */
 
 #define OUT 0
 #define JOINING 1
@@ -167,7 +167,7 @@ inline send(i, request, fact, number_) {
 #define OLDER(fence) (fence - 4 + 3 * ((fence & 3) > 1))
 
 inline ask_again(i) {
-    /* client/rdzv_client/inflight: what is not answered is asked again, under its old request id */
+    /* client/rdzv/inflight: what is not answered is asked again, under its old request id */
     if
     :: doing[i] == JOINING -> send(i, JOIN, my_fence[i], my_join[i])
     :: doing[i] == ARRIVING -> send(i, ARRIVE, my_fence[i], my_round[i])
@@ -185,7 +185,7 @@ inline nobody_here() {
 }
 
 inline tell(i, reply, fact, number_) {
-    /* shell/connection: it goes where the session is now. client/rdzv_client/session: a reply to a request
+    /* shell/connection: it goes where the session is now. client/rdzv/session: a reply to a request
      * that is not in flight any more is passed over. */
     if
     :: session_on[i] == NOWHERE || on[i] != session_on[i] || deaf[i]
@@ -279,7 +279,7 @@ inline attach(x, i) {
 }
 
 inline forget_session(x, i) {
-    /* client/rdzv_client/session: refused with SESSION_LOST or UNKNOWN_EPOCH; its generation is over */
+    /* client/rdzv/session: refused with SESSION_LOST or UNKNOWN_EPOCH; its generation is over */
     if
     :: on[i] == x ->
         my_session[i] = 0; my_epoch[i] = 0;
@@ -446,7 +446,7 @@ inline leave_line(i) {
 }
 
 inline dial(i, x) {
-    /* client/rdzv_client/reconnect, session: a hello, with what proves the session if there is one */
+    /* client/rdzv/reconnect, session: a hello, with what proves the session if there is one */
     dialled[i]++;
     line[x] = DIALLED; by[x] = incarnation[i]; attempt[x] = dialled[i]; on[i] = x;
     send(i, HELLO, my_session[i], my_epoch[i])

@@ -2,7 +2,7 @@
 
 import sys
 
-from rdzv_client import Client
+from rdzv import Client
 from tests.e2e.kit import leaks
 from tests.e2e.kit.worker import say
 

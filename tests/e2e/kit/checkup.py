@@ -3,9 +3,9 @@
 import contextlib
 import http.client
 
-from rdzv_client import Client
-from rdzv_client.admin import Admin
-from rdzv_client.show import server_lines
+from rdzv import Client
+from rdzv.admin import Admin
+from rdzv.show import server_lines
 from rdzv_proto.messages import Fence
 from tests.e2e.kit.server import Server
 

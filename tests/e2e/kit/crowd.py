@@ -12,7 +12,7 @@ import threading
 from collections.abc import Coroutine
 from typing import Any
 
-from rdzv_client import AsyncClient, AsyncGeneration
+from rdzv import AsyncClient, AsyncGeneration
 
 KEYS, VALUE, BARRIERS = 100, b"x" * 1024, 3
 

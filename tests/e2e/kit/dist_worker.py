@@ -31,7 +31,7 @@ class Job:
 
         timeout = timedelta(seconds=float(self.options.get("timeout", 60)))
         if "://" in self.url:
-            from rdzv_client.torch import init_method
+            from rdzv.torch import init_method
 
             more = {
                 name: int(self.options[word])
@@ -54,8 +54,8 @@ class Job:
 
     def a_store(self) -> tuple[Any, int, int, int]:
         """Store, rank, world size, and number of the generation."""
-        from rdzv_client import Client
-        from rdzv_client.torch import RdzvStore
+        from rdzv import Client
+        from rdzv.torch import RdzvStore
 
         if self.url == "env":
             number = int(os.environ["RDZV_FENCE"].partition(".")[2])
@@ -188,7 +188,7 @@ class Job:
         self.do_collectives()
 
     def do_ended(self) -> None:
-        from rdzv_client.torch import init_method
+        from rdzv.torch import init_method
 
         generation = init_method.current_generation()
         assert generation is not None

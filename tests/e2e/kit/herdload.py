@@ -18,7 +18,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from rdzv_client import Client, Generation, RdzvError
+from rdzv import Client, Generation, RdzvError
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.processes import MARKER, kill
 from tests.e2e.kit.server import Server

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import trustme
 
-from rdzv_client.credentials import Credentials
+from rdzv.credentials import Credentials
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from tests.e2e.kit import leaks
 
@@ -76,6 +76,6 @@ def rdzv(
     """Run the command."""
     environment = os.environ | (credentials.environment() if credentials is not None else {})
     return subprocess.run(
-        [sys.executable, "-m", "rdzv_client", "--server", endpoint, *arguments],
+        [sys.executable, "-m", "rdzv", "--server", endpoint, *arguments],
         capture_output=True, text=True, timeout=60, check=False, env=environment,
     )  # fmt: skip

@@ -36,7 +36,7 @@ def _agent(order: dict[str, object]) -> None:
 
 def _stop_after_rendezvous() -> None:
     """Hold the window open between `next_rendezvous()` and the rank exchange: SIGSTOP to itself."""
-    from rdzv_client.torch.handler import RdzvHandler
+    from rdzv.torch.handler import RdzvHandler
 
     real = RdzvHandler.next_rendezvous
 

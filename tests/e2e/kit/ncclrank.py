@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from rdzv_client import RdzvError, nccl_library
-from rdzv_client.nccl import NcclComm
+from rdzv import RdzvError, nccl_library
+from rdzv.nccl import NcclComm
 from rdzv_proto.messages import Done, NcclPut
 from tests.e2e.kit.fakerank import FakeRank, RingError
 from tests.e2e.kit.rawnode import RawNode, say

@@ -3,7 +3,7 @@
 import json
 import sys
 
-from rdzv_client import Client
+from rdzv import Client
 from tests.e2e.kit.fakerank import FakeRank
 from tests.e2e.kit.ncclrank import fingerprint
 

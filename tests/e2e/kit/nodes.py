@@ -25,7 +25,7 @@ class Node:
         marker: of the test.
         server: endpoint.
         run: run id.
-        options: of `rdzv_client.Client`, and `rejoin`.
+        options: of `rdzv.Client`, and `rejoin`.
     """
 
     module = "tests.e2e.kit.rawnode"

@@ -6,8 +6,8 @@ Rank 0 says when it begins to wait at a barrier to which nobody else comes; ther
 import sys
 import time
 
-from rdzv_client import Client
-from rdzv_client.errors import BarrierBroken, SessionLost
+from rdzv import Client
+from rdzv.errors import BarrierBroken, SessionLost
 from tests.e2e.kit.worker import say
 
 log = sys.argv[1]

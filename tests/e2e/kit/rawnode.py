@@ -16,10 +16,10 @@ import threading
 import time
 from typing import Any
 
-from rdzv_client import Client, RdzvError, operations
-from rdzv_client.blocking import Generation
-from rdzv_client.calls import Calls
-from rdzv_client.kv import Kv
+from rdzv import Client, RdzvError, operations
+from rdzv.blocking import Generation
+from rdzv.calls import Calls
+from rdzv.kv import Kv
 from rdzv_proto.messages import Fence, Released
 from tests.e2e.kit import leaks
 

@@ -9,10 +9,10 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from rdzv_client.admin import Admin
-from rdzv_client.calls import Calls
-from rdzv_client.credentials import Credentials
-from rdzv_client.errors import UnknownRun
+from rdzv.admin import Admin
+from rdzv.calls import Calls
+from rdzv.credentials import Credentials
+from rdzv.errors import UnknownRun
 from rdzv_proto.messages import GenerationStatus, MemberStatus, RunStatus, ShowGeneration
 from tests.e2e.kit.processes import MARKER
 from tests.e2e.kit.wait import until

@@ -24,7 +24,7 @@ def node(endpoint: str, rounds: int) -> None:
     from torch.distributed import TCPStore
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-    from rdzv_client.torch.handler import RdzvHandler
+    from rdzv.torch.handler import RdzvHandler
 
     params = RendezvousParameters(
         "rdzv", endpoint, "b36", 2, 2, None, join_timeout=60, last_call_timeout=2

@@ -206,7 +206,7 @@ def test_no_string_of_a_client_makes_or_breaks_a_line_of_the_log(
 
 def rdzv(server: Server, *arguments: str) -> list[str]:
     """What the command prints, both streams, as lines of a terminal."""
-    command = [sys.executable, "-m", "rdzv_client", "--server", server.endpoint, *arguments]
+    command = [sys.executable, "-m", "rdzv", "--server", server.endpoint, *arguments]
     done = subprocess.run(command, capture_output=True, timeout=30, check=False)
     assert b"Traceback" not in done.stderr
     lines = (done.stdout + done.stderr).decode().split("\n")

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from msgspec import inspect
 
-from rdzv_client import Client
+from rdzv import Client
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import REQUESTS, Barrier, Error, Goodbye, KvSet
 from tests.e2e.conftest import Cluster
@@ -123,7 +123,7 @@ def _exchange(clients: list[Client], text: str, payloads: list[bytes]) -> None:
 
 
 def _status(endpoint: str, *arguments: str) -> str:
-    command = [sys.executable, "-m", "rdzv_client", "--server", endpoint, "status", *arguments]
+    command = [sys.executable, "-m", "rdzv", "--server", endpoint, "status", *arguments]
     shown = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
     return shown.stdout
 

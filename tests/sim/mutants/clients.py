@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from rdzv_client.inflight import InFlight
-from rdzv_client.reconnect import Reconnect
-from rdzv_client.session import Session
-from rdzv_client.watch import Watch
-from rdzv_client.wire import Wire
+from rdzv.inflight import InFlight
+from rdzv.reconnect import Reconnect
+from rdzv.session import Session
+from rdzv.watch import Watch
+from rdzv.wire import Wire
 from rdzv_proto import codec
 from rdzv_proto.messages import Error, View, Welcome
 from tests.sim.mutants.mutant import Collection, Patch

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from rdzv_client.session import Session
+from rdzv.session import Session
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Ended, Error, HelloWorker
 from rdzv_server.core import generations, rights, sessions

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trustme
 
-from rdzv_client.credentials import Credentials
+from rdzv.credentials import Credentials
 from rdzv_proto import auth
 
 NAMES = ("localhost", "127.0.0.1")

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.access import Access
-from rdzv_client.calls import Waiter
-from rdzv_client.credentials import Credentials
-from rdzv_client.endpoint import parse
-from rdzv_client.engine import Engine
+from rdzv.access import Access
+from rdzv.calls import Waiter
+from rdzv.credentials import Credentials
+from rdzv.endpoint import parse
+from rdzv.engine import Engine
 from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.messages import AnyReply, Join, View
 from tests.unit.client.driver import HELLO

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.access import Access
-from rdzv_client.credentials import Credentials
-from rdzv_client.tls import DistrustError
+from rdzv.access import Access
+from rdzv.credentials import Credentials
+from rdzv.tls import DistrustError
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.messages import Welcome
 from tests.unit.client.certificates import Authority

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.admin import Admin
-from rdzv_client.errors import ConnectionLost, RequestTimeout, UnknownRun, Unsupported
-from rdzv_client.names import CLIENT
+from rdzv.admin import Admin
+from rdzv.errors import ConnectionLost, RequestTimeout, UnknownRun, Unsupported
+from rdzv.names import CLIENT
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (

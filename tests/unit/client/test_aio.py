@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.aio import AsyncClient
-from rdzv_client.errors import (
+from rdzv.aio import AsyncClient
+from rdzv.errors import (
     ConnectionLost,
     GenerationEnded,
     JoinTimeout,

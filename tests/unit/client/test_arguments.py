@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rdzv_client import AsyncClient, Client
+from rdzv import AsyncClient, Client
 from rdzv_proto.messages import Heartbeat, HelloNode, Join
 from tests.unit.client.fake_server import FakeServer
 

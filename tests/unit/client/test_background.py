@@ -5,8 +5,8 @@ import threading
 
 import pytest
 
-from rdzv_client import background
-from rdzv_client.background import LINES_MAX, BackgroundLog
+from rdzv import background
+from rdzv.background import LINES_MAX, BackgroundLog
 
 
 def test_a_blocked_log_keeps_the_first_lines_and_counts_the_rest(

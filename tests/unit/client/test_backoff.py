@@ -5,7 +5,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_client import backoff
+from rdzv import backoff
 from tests.unit.proto.strategies import often
 
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.blocking import Client
-from rdzv_client.errors import (
+from rdzv.blocking import Client
+from rdzv.errors import (
     ConnectionLost,
     GenerationEnded,
     JoinTimeout,

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.aio import AsyncClient
-from rdzv_client.blocking import Client, Worker
-from rdzv_client.credentials import Credentials
-from rdzv_client.endpoint import parse
-from rdzv_client.errors import Unauthenticated
-from rdzv_client.worker import WorkerEnvironment
+from rdzv.aio import AsyncClient
+from rdzv.blocking import Client, Worker
+from rdzv.credentials import Credentials
+from rdzv.endpoint import parse
+from rdzv.errors import Unauthenticated
+from rdzv.worker import WorkerEnvironment
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.messages import Authenticate, HelloWorker
 from tests.unit.client.fake_server import FENCE, FakeServer

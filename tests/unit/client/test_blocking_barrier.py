@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.aio import AsyncClient
-from rdzv_client.blocking import Client, Worker
-from rdzv_client.errors import BarrierBroken, BarrierTimeout, GenerationEnded, RequestTimeout
-from rdzv_client.operations import Meeting
-from rdzv_client.worker import WorkerEnvironment, token_text
+from rdzv.aio import AsyncClient
+from rdzv.blocking import Client, Worker
+from rdzv.errors import BarrierBroken, BarrierTimeout, GenerationEnded, RequestTimeout
+from rdzv.operations import Meeting
+from rdzv.worker import WorkerEnvironment, token_text
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Barrier, Error, Released
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
@@ -147,7 +147,7 @@ def test_a_barrier_timeout_is_a_timeout_error(server: FakeServer, client: Client
 def test_a_server_that_says_nothing_is_not_waited_for_for_ever(
     server: FakeServer, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rdzv_client.operations.SLACK_S", 0.05)
+    monkeypatch.setattr("rdzv.operations.SLACK_S", 0.05)
     server.on(Barrier, None)
     with pytest.raises(RequestTimeout, match="barrier: no answer from"):
         client.join().barrier("b", timeout=0.05)

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from rdzv_client.blocking import Client
+from rdzv.blocking import Client
 from rdzv_proto.messages import Join, Leave
 from tests.unit.client.fake_server import PATIENCE_S, FakeServer
 from tests.unit.client.inbox import signal_in_join
@@ -15,7 +15,7 @@ WITHDRAWN = Leave(kind="drained", detail="interrupted")
 
 WAIT = """
 import sys
-from rdzv_client import Client
+from rdzv import Client
 client = Client(sys.argv[1], run="llama")
 try:
     client.join()

@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from rdzv_client import operations
-from rdzv_client.blocking import Client, Worker
-from rdzv_client.calls import Calls
-from rdzv_client.endpoint import parse
-from rdzv_client.engine import Engine
-from rdzv_client.errors import GenerationEnded
-from rdzv_client.worker import WorkerEnvironment
+from rdzv import operations
+from rdzv.blocking import Client, Worker
+from rdzv.calls import Calls
+from rdzv.endpoint import parse
+from rdzv.engine import Engine
+from rdzv.errors import GenerationEnded
+from rdzv.worker import WorkerEnvironment
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     Ended,

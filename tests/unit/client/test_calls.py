@@ -2,8 +2,8 @@
 
 import pytest
 
-from rdzv_client.calls import Calls, Waiter
-from rdzv_client.errors import GenerationEnded, RequestTimeout
+from rdzv.calls import Calls, Waiter
+from rdzv.errors import GenerationEnded, RequestTimeout
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Done, Error, KvGet, KvValue
 from tests.e2e.kit.wait import until

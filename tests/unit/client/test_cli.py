@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner, Result
 
-from rdzv_client import cli
+from rdzv import cli
 from rdzv_proto import __version__
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
@@ -76,7 +76,7 @@ def test_the_version_is_that_of_the_package() -> None:
 
 
 def test_it_can_be_run_as_a_module() -> None:
-    command = [sys.executable, "-m", "rdzv_client", "--version"]
+    command = [sys.executable, "-m", "rdzv", "--version"]
     run = subprocess.run(command, capture_output=True, text=True, check=True)
     assert run.stdout == f"rdzv {__version__}\n"
 

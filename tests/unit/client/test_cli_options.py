@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from rdzv_client import cli
-from rdzv_client.cli_options import say
+from rdzv import cli
+from rdzv.cli_options import say
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.messages import (
     Authenticate,

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from rdzv_client import cli
+from rdzv import cli
 from rdzv_proto import auth
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 
 MASTER = Token(EVERYTHING, b"s" * 32)
-COMMAND = [sys.executable, "-m", "rdzv_client", "token", "new"]
+COMMAND = [sys.executable, "-m", "rdzv", "token", "new"]
 
 
 @pytest.fixture(autouse=True)
@@ -164,7 +164,7 @@ def test_on_a_terminal_it_warns_that_this_is_a_secret() -> None:
 def test_somebody_elses_file_is_only_warned_of(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    from rdzv_client import cli_token
+    from rdzv import cli_token
 
     path = tmp_path / "token"
     path.touch(0o644)

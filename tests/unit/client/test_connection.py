@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.connection import READ_BYTES, Connection
-from rdzv_client.credentials import Credentials
-from rdzv_client.tls import Tls
+from rdzv.connection import READ_BYTES, Connection
+from rdzv.credentials import Credentials
+from rdzv.tls import Tls
 from tests.unit.client.certificates import NAMES, Authority, server_context
 from tests.unit.client.fake_server import PATIENCE_S
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.credentials import Credentials, shown, variable
+from rdzv.credentials import Credentials, shown, variable
 from rdzv_proto import auth
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 

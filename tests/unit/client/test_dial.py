@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from rdzv_client import dial
-from rdzv_client.endpoint import Endpoint
+from rdzv import dial
+from rdzv.endpoint import Endpoint
 from tests.ports import free_port
 from tests.unit.client.fake_server import PATIENCE_S
 

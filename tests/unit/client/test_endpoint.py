@@ -2,8 +2,8 @@
 
 import pytest
 
-from rdzv_client import endpoint
-from rdzv_client.endpoint import FALLBACK, VARIABLE, Endpoint, find, parse, show
+from rdzv import endpoint
+from rdzv.endpoint import FALLBACK, VARIABLE, Endpoint, find, parse, show
 
 
 @pytest.mark.parametrize(

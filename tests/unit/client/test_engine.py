@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from rdzv_client.engine import Engine
+from rdzv.engine import Engine
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     AnyReply,
@@ -66,7 +66,7 @@ def together(call: Callable[[], object], times: int) -> None:
 def test_patience_counts_from_the_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
     made = new_engine("127.0.0.1:1", connect_timeout_s=60.0)
     ahead_s = 3600.0
-    monkeypatch.setattr("rdzv_client.engine.time", Clock(ahead_s))
+    monkeypatch.setattr("rdzv.engine.time", Clock(ahead_s))
     try:
         made.start()
         until(lambda: made.session.last_error != "no attempt yet", PATIENCE_S, "an attempt")

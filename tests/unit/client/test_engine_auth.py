@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client import backoff, dial, reconnect, tls
-from rdzv_client.credentials import Credentials
-from rdzv_client.endpoint import Endpoint
-from rdzv_client.engine import Engine
-from rdzv_client.session_events import State
-from rdzv_client.tls import DistrustError, Tls
+from rdzv import backoff, dial, reconnect, tls
+from rdzv.credentials import Credentials
+from rdzv.endpoint import Endpoint
+from rdzv.engine import Engine
+from rdzv.session_events import State
+from rdzv.tls import DistrustError, Tls
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Authenticate, Error, HelloNode, Join, Joined, KvGet, KvValue

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client import Client, backoff, reconnect
-from rdzv_client.endpoint import Endpoint
+from rdzv import Client, backoff, reconnect
+from rdzv.endpoint import Endpoint
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Done, Error, Goodbye, Heartbeat, HelloNode, Join
 from tests.ports import free_port

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from rdzv_client import progress
+from rdzv import progress
 from rdzv_proto.messages import (
     AnyReply,
     Ended,

@@ -5,8 +5,8 @@ import pickle
 
 import pytest
 
-from rdzv_client import errors
-from rdzv_client.errors import (
+from rdzv import errors
+from rdzv.errors import (
     ConnectionLost,
     Fenced,
     Final,

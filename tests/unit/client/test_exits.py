@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from rdzv_client.exits import is_success
+from rdzv.exits import is_success
 
 
 @pytest.mark.parametrize("code", [None, 0, 1, "text"])

@@ -12,7 +12,7 @@ from tests.unit.client.fake_server import PATIENCE_S, FakeServer
 
 LIVE = """
 import os, sys
-from rdzv_client import Client
+from rdzv import Client
 client = Client(sys.argv[1], run="llama")
 client.join()
 child = os.fork()
@@ -25,7 +25,7 @@ os._exit(0)  # like a kill: nothing is said, the kernel closes the files
 
 ASK = """
 import os, sys
-from rdzv_client import Client
+from rdzv import Client
 from rdzv_proto.messages import Heartbeat
 client = Client(sys.argv[1], run="llama")
 client.join()
@@ -42,7 +42,7 @@ sys.exit(os.waitstatus_to_exitcode(status))
 
 GO_ON = """
 import os, sys
-from rdzv_client import Client
+from rdzv import Client
 client = Client(sys.argv[1], run="llama")
 client.join()
 child = os.fork()
@@ -55,7 +55,7 @@ client.close()
 
 UNUSED = """
 import os, sys
-from rdzv_client import Client
+from rdzv import Client
 client = Client(sys.argv[1], run="llama")
 child = os.fork()
 if child == 0:
@@ -117,7 +117,7 @@ def test_a_client_that_was_not_used_before_the_fork_is_the_parents_too() -> None
 
 DIALLING = """
 import os, sys
-from rdzv_client import Client
+from rdzv import Client
 client = Client(sys.argv[1], run="llama")
 client.engine.start()
 sys.stdin.readline()

@@ -5,7 +5,7 @@ import threading
 import pytest
 from msgspec.structs import replace
 
-from rdzv_client.generation import (
+from rdzv.generation import (
     EndedFlag,
     GenerationState,
     Member,

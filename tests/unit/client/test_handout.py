@@ -4,11 +4,11 @@ import logging
 
 import pytest
 
-from rdzv_client.endpoint import parse
-from rdzv_client.handout import Handout
-from rdzv_client.reports import Reports
-from rdzv_client.session_events import Answered, State, StateChanged
-from rdzv_client.targets import Targets
+from rdzv.endpoint import parse
+from rdzv.handout import Handout
+from rdzv.reports import Reports
+from rdzv.session_events import Answered, State, StateChanged
+from rdzv.targets import Targets
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyReply, Done, Fence, NcclRevoked, Notice, View
 

@@ -1,6 +1,6 @@
 """Request ids, what is unanswered, and what may be acknowledged."""
 
-from rdzv_client.inflight import ACKNOWLEDGE_BYTES, ACKNOWLEDGE_EVERY, InFlight
+from rdzv.inflight import ACKNOWLEDGE_BYTES, ACKNOWLEDGE_EVERY, InFlight
 from rdzv_proto.messages import ListRuns, Status
 
 

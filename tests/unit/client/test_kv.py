@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.aio import AsyncClient
-from rdzv_client.blocking import Client
-from rdzv_client.errors import GenerationEnded, InternalServerError, NotANumber, WaitTimeout
-from rdzv_client.kv import AsyncKv, Kv
-from rdzv_client.operations import KeyEntry, Swapped
+from rdzv.aio import AsyncClient
+from rdzv.blocking import Client
+from rdzv.errors import GenerationEnded, InternalServerError, NotANumber, WaitTimeout
+from rdzv.kv import AsyncKv, Kv
+from rdzv.operations import KeyEntry, Swapped
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     Done,

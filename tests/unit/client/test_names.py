@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from rdzv_client import names
+from rdzv import names
 from rdzv_proto import limits
 
 

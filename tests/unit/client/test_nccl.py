@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv_client.aio import AsyncClient
-from rdzv_client.blocking import Client, Generation
-from rdzv_client.errors import GenerationEnded, IdFailed, IdTimeout, MintFailed
+from rdzv.aio import AsyncClient
+from rdzv.blocking import Client, Generation
+from rdzv.errors import GenerationEnded, IdFailed, IdTimeout, MintFailed
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     Done,

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from rdzv_client import nccl_flow, nccl_library
-from rdzv_client.errors import DuplicateId, IdTimeout, MintFailed, UnroutableRoot
-from rdzv_client.nccl_flow import Ask, Flow, Mint, Tell, Wanted
-from rdzv_client.nccl_library import Source
+from rdzv import nccl_flow, nccl_library
+from rdzv.errors import DuplicateId, IdTimeout, MintFailed, UnroutableRoot
+from rdzv.nccl_flow import Ask, Flow, Mint, Tell, Wanted
+from rdzv.nccl_library import Source
 from rdzv_proto.messages import Fence, NcclFail, NcclGet, NcclIds, NcclPut
 
 FENCE = Fence(7, 1)

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv_client import nccl_library
-from rdzv_client.errors import MintFailed
+from rdzv import nccl_library
+from rdzv.errors import MintFailed
 from tests import nccl_here
 
 ID = bytes(range(1, 129))
@@ -166,7 +166,7 @@ def play(code: str, **environ: str) -> str:
 @needs_nccl
 def test_a_real_library_mints_ids_that_differ() -> None:
     code = """
-from rdzv_client import nccl_library as n
+from rdzv import nccl_library as n
 s = n.find()
 a, b = n.to_raw(s.mint()), n.to_raw(s.mint())
 print(len(a), a != b, s.version, n.version_here() == s.version, int.from_bytes(a[8:10], "little"))
@@ -178,14 +178,14 @@ print(len(a), a != b, s.version, n.version_here() == s.version, int.from_bytes(a
 
 @needs_nccl
 def test_nothing_is_loaded_to_tell_the_version() -> None:
-    code = "from rdzv_client import nccl_library as n; print(n.version_here(), n.mapped())"
+    code = "from rdzv import nccl_library as n; print(n.version_here(), n.mapped())"
     assert play(code) == "0 []"
 
 
 @needs_nccl
 def test_an_interface_that_does_not_exist_is_told_in_nccls_words() -> None:
     code = """
-from rdzv_client import nccl_library as n
+from rdzv import nccl_library as n
 try:
     n.find().mint()
 except n.MintFailed as error:

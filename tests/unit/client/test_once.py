@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv_client.once import Once
+from rdzv.once import Once
 
 
 def test_the_first_value_stays_and_each_callback_runs_once() -> None:

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_client import operations
-from rdzv_client.errors import Fenced, InternalServerError, RunClosed
-from rdzv_client.operations import Data, expect
-from rdzv_client.session import Session
+from rdzv import operations
+from rdzv.errors import Fenced, InternalServerError, RunClosed
+from rdzv.operations import Data, expect
+from rdzv.session import Session
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (

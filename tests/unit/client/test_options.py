@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_client import names
-from rdzv_client.options import NodeOptions
+from rdzv import names
+from rdzv.options import NodeOptions
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import Address, Fence, HelloNode, Join, Policy
 from rdzv_server.core.rights import speaks_for

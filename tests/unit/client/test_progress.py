@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv_client.progress import REPEAT_S, ProgressLine, line
+from rdzv.progress import REPEAT_S, ProgressLine, line
 from rdzv_proto.messages import Progress
 
 

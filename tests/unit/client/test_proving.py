@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rdzv_client.proving import Prover, unauthenticated
+from rdzv.proving import Prover, unauthenticated
 from rdzv_proto import auth
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_client import backoff
-from rdzv_client.reconnect import COMPLAIN_S, Reconnect
+from rdzv import backoff
+from rdzv.reconnect import COMPLAIN_S, Reconnect
 from tests.unit.proto.strategies import often
 
 START = 1000.0

@@ -4,9 +4,9 @@ import logging
 
 import pytest
 
-from rdzv_client.progress import REPEAT_S
-from rdzv_client.reports import Reports
-from rdzv_client.session_events import Answered, Event, State, StateChanged, Unreachable
+from rdzv.progress import REPEAT_S
+from rdzv.reports import Reports
+from rdzv.session_events import Answered, Event, State, StateChanged, Unreachable
 from rdzv_proto.messages import Done, Ended, Fence, Notice, Progress, View
 
 PROGRESS = Progress(joined=1, min_nodes=2, max_nodes=2)

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from rdzv_client.revocations import KEPT_MAX, Revocations, RevokedFlag, on_a_thread
+from rdzv.revocations import KEPT_MAX, Revocations, RevokedFlag, on_a_thread
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Fence, NcclRevoked
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from rdzv_client.session_events import Answered, State, StateChanged
+from rdzv.session_events import Answered, State, StateChanged
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import (
     Ended,

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.proving import Prover
-from rdzv_client.reconnect import HELLO_S
-from rdzv_client.session_events import Answered, State
+from rdzv.proving import Prover
+from rdzv.reconnect import HELLO_S
+from rdzv.session_events import Answered, State
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv_client.session_events import Answered, State, StateChanged
+from rdzv.session_events import Answered, State, StateChanged
 from rdzv_proto.errors import ERRORS, ErrorCode, Retry, info
 from rdzv_proto.messages import (
     Done,

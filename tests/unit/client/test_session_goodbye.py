@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv_client.session_events import Answered, State, StateChanged, Unreachable
+from rdzv.session_events import Answered, State, StateChanged, Unreachable
 from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.messages import AnyReply, Error, Goodbye
 from tests.unit.client.driver import Driver, changes

@@ -2,8 +2,8 @@
 
 import pytest
 
-from rdzv_client.inflight import ACKNOWLEDGE_EVERY
-from rdzv_client.session_events import State
+from rdzv.inflight import ACKNOWLEDGE_EVERY
+from rdzv.session_events import State
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (

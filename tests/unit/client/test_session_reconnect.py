@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from rdzv_client.backoff import BACK_CAP_S
-from rdzv_client.reconnect import HELLO_S
-from rdzv_client.session_events import State, StateChanged
+from rdzv.backoff import BACK_CAP_S
+from rdzv.reconnect import HELLO_S
+from rdzv.session_events import State, StateChanged
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (

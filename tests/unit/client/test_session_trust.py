@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rdzv_client.session_events import State
+from rdzv.session_events import State
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import PUSHES, REPLIES, Error, Goodbye, KvGet
 from tests.unit.client.driver import FENCE, joined

@@ -6,8 +6,8 @@ from typing import Any, cast
 import msgpack
 import pytest
 
-from rdzv_client.session import Session
-from rdzv_client.session_events import Answered, State
+from rdzv.session import Session
+from rdzv.session_events import Answered, State
 from rdzv_proto import codec, limits
 from rdzv_proto.agreement import Spoken
 from rdzv_proto.codec import Codec

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from rdzv_client import show
+from rdzv import show
 from rdzv_proto.messages import (
     Address,
     Ended,

@@ -2,8 +2,8 @@
 
 import json
 
-from rdzv_client import show_inside
-from rdzv_client.operations import KeyEntry
+from rdzv import show_inside
+from rdzv.operations import KeyEntry
 from rdzv_proto.messages import (
     Address,
     BarrierStatus,

@@ -5,12 +5,12 @@ import socket
 
 import pytest
 
-from rdzv_client import survey
-from rdzv_client.access import Access
-from rdzv_client.credentials import Credentials
-from rdzv_client.endpoint import Endpoint, parse
-from rdzv_client.reconnect import Reconnect
-from rdzv_client.targets import Targets
+from rdzv import survey
+from rdzv.access import Access
+from rdzv.credentials import Credentials
+from rdzv.endpoint import Endpoint, parse
+from rdzv.reconnect import Reconnect
+from rdzv.targets import Targets
 from rdzv_proto.auth import EVERYTHING
 
 

@@ -2,9 +2,9 @@
 
 import random
 
-from rdzv_client.endpoint import parse
-from rdzv_client.reconnect import Reconnect
-from rdzv_client.targets import Targets
+from rdzv.endpoint import parse
+from rdzv.reconnect import Reconnect
+from rdzv.targets import Targets
 
 
 def ended(leader: str = "", silent: bool = False) -> Reconnect:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.credentials import Credentials
-from rdzv_client.tls import DistrustError, Tls, context
+from rdzv.credentials import Credentials
+from rdzv.tls import DistrustError, Tls, context
 from tests.unit.client.certificates import NAMES, Authority, server_context
 from tests.unit.client.fake_server import PATIENCE_S
 
@@ -273,7 +273,7 @@ def test_a_context_is_made_once_while_the_files_stay(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tls = Tls(Credentials(tls_ca=ca.file))
-    monkeypatch.setattr("rdzv_client.tls.context", lambda credentials: pytest.fail("made again"))
+    monkeypatch.setattr("rdzv.tls.context", lambda credentials: pytest.fail("made again"))
     with (
         serving(echo(server_context(ca.issue(*NAMES)))) as sock,
         tls.handshake(sock, "localhost") as spoken,

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_client.watch import Watch
+from rdzv.watch import Watch
 from rdzv_proto import limits
 from rdzv_proto.messages import Ended, Fence, View
 from tests.unit.proto.strategies import often

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv_client.wire import TLS_ALERT, Wire
+from rdzv.wire import TLS_ALERT, Wire
 from rdzv_proto import agreement, codec, limits
 from rdzv_proto.codec import MalformedError
 from rdzv_proto.framing import PREAMBLE, FrameTooLargeError

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client import names, worker
-from rdzv_client.endpoint import Endpoint
-from rdzv_client.errors import GenerationEnded
-from rdzv_client.worker import WorkerEnvironment, token_text
+from rdzv import names, worker
+from rdzv.endpoint import Endpoint
+from rdzv.errors import GenerationEnded
+from rdzv.worker import WorkerEnvironment, token_text
 from rdzv_proto.messages import Fence
 
 FENCE = Fence(1000, 3)

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rdzv_client.errors import LimitExceeded
-from rdzv_client.wire import Wire
+from rdzv.errors import LimitExceeded
+from rdzv.wire import Wire
 from rdzv_proto import bounds, codec, limits, messages
 from rdzv_proto.framing import LENGTH_BYTES
 from rdzv_proto.messages import PUSHES, REPLIES, REQUESTS, Error, Fence, Message, Notice

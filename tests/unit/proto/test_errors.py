@@ -5,7 +5,7 @@ import inspect
 
 import pytest
 
-from rdzv_client import errors as client
+from rdzv import errors as client
 from rdzv_proto import errors
 from rdzv_proto.errors import ERRORS, ErrorCode, ErrorInfo, Retry, info
 

@@ -15,7 +15,7 @@ from rdzv_proto.messages import Fence, Join, Joined
 from tests.unit.client.fake_server import FENCE, FakeServer, joined
 
 if TYPE_CHECKING:
-    from rdzv_client.torch.handler import RdzvHandler
+    from rdzv.torch.handler import RdzvHandler
 
 
 class Environment(UserDict[str, str]):
@@ -51,7 +51,7 @@ def with_master(ask: Join, fence: Fence) -> Joined:
 def create(server: FakeServer, local_addr: str | None = None, **config: Any) -> "RdzvHandler":
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-    from rdzv_client.torch.plugin import create_handler
+    from rdzv.torch.plugin import create_handler
 
     endpoint = config.pop("endpoint", server.address)
     made: RdzvHandler = create_handler(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.torch.command import of_entrypoint
+from rdzv.torch.command import of_entrypoint
 
 
 def run_script_path() -> None:

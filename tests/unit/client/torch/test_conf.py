@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from rdzv_client.options import NodeOptions
-from rdzv_client.torch import conf
-from rdzv_client.torch.conf import KEYS, Conf, read
+from rdzv.options import NodeOptions
+from rdzv.torch import conf
+from rdzv.torch.conf import KEYS, Conf, read
 
 EXAMPLES: dict[str, tuple[str, str, Any]] = {
     "join_timeout": ("90", "join_timeout_s", 90.0),

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from rdzv_client import operations
-from rdzv_client.calls import Calls
-from rdzv_client.errors import ConnectionLost, RdzvError, RequestTimeout
-from rdzv_client.kv import Kv
+from rdzv import operations
+from rdzv.calls import Calls
+from rdzv.errors import ConnectionLost, RdzvError, RequestTimeout
+from rdzv.kv import Kv
 from rdzv_proto import limits
 from rdzv_proto.messages import AnyReply, AnyRequest, Error, KvMultiSet
 from tests.lab import Lab, Node, policy
 
 if TYPE_CHECKING:
-    from rdzv_client.torch.dist_store import RdzvStore
+    from rdzv.torch.dist_store import RdzvStore
 
 pytestmark = pytest.mark.torch
 
@@ -56,7 +56,7 @@ def calls() -> LabCalls:
 
 
 def make(calls: LabCalls, **more: Any) -> "RdzvStore":
-    from rdzv_client.torch.dist_store import RdzvStore
+    from rdzv.torch.dist_store import RdzvStore
 
     return RdzvStore(Kv(cast(Calls, calls), calls.node.live_fence()), **more)
 
@@ -173,7 +173,7 @@ def test_more_keys_than_a_request_takes_are_several_requests(
 def test_a_multi_set_of_large_values_is_sent_in_parts_that_fit(
     calls: LabCalls, store: "RdzvStore"
 ) -> None:
-    from rdzv_client.torch.dist_store import PART_BYTES
+    from rdzv.torch.dist_store import PART_BYTES
 
     values = [bytes([i]) * 400_000 for i in range(5)]
     store.multi_set([str(i) for i in range(5)], values)
@@ -282,10 +282,10 @@ def test_a_clone_has_a_timeout_of_its_own(store: "RdzvStore") -> None:
 
 
 def test_the_package_offers_it() -> None:
-    import rdzv_client.torch
-    from rdzv_client.torch.dist_store import RdzvStore
+    import rdzv.torch
+    from rdzv.torch.dist_store import RdzvStore
 
-    assert rdzv_client.torch.RdzvStore is RdzvStore
+    assert rdzv.torch.RdzvStore is RdzvStore
 
 
 def test_a_refusal_of_the_lab_is_an_error_here_too(calls: LabCalls) -> None:

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from rdzv_client.torch.exit_watch import Exit, ExitWatch
+from rdzv.torch.exit_watch import Exit, ExitWatch
 
 
 def test_only_an_exit_of_the_main_thread_counts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.blocking import Client
-from rdzv_client.credentials import Credentials
-from rdzv_client.errors import GenerationEnded
-from rdzv_client.torch.export import WorkerExport
-from rdzv_client.worker import WorkerEnvironment
+from rdzv.blocking import Client
+from rdzv.credentials import Credentials
+from rdzv.errors import GenerationEnded
+from rdzv.torch.export import WorkerExport
+from rdzv.worker import WorkerEnvironment
 from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_proto.messages import Fence, Join
 from tests.unit.client.certificates import NAMES as HOSTS
@@ -167,8 +167,8 @@ def test_what_a_killed_agent_left_is_removed_by_the_next_one(client: Client) -> 
     folder = Path(tempfile.gettempdir(), f"rdzv-{os.getuid()}")
     code = (
         "import os\n"
-        "from rdzv_client.torch.export import WorkerExport\n"
-        "from rdzv_client.blocking import Client\n"
+        "from rdzv.torch.export import WorkerExport\n"
+        "from rdzv.blocking import Client\n"
         "WorkerExport(Client('127.0.0.1:1', run='llama', connect_timeout_s=30))\n"
         "print(os.environ['RDZV_WORKER_TOKEN_FILE'], flush=True)\n"
         "os._exit(9)\n"

@@ -35,7 +35,7 @@ from tests.unit.client.inbox import signal_in_join
 from tests.unit.client.torch.agent import create, rank_0_server, with_master
 
 if TYPE_CHECKING:
-    from rdzv_client.torch.handler import RdzvHandler
+    from rdzv.torch.handler import RdzvHandler
 
 pytestmark = pytest.mark.torch
 
@@ -255,7 +255,7 @@ def test_a_server_that_is_gone_for_good_makes_the_agent_rendezvous_again(
 def test_sigterm_in_the_rendezvous_leaves_and_then_ends_the_process(
     server: FakeServer, handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from rdzv_client.torch.signals import Terminated
+    from rdzv.torch.signals import Terminated
 
     died: list[bool] = []
     monkeypatch.setattr(Terminated, "die", lambda self: died.append(bool(server.all(Leave))))
@@ -352,8 +352,8 @@ def test_a_node_that_lost_its_place_to_another_launch_fails(
 def test_the_report_of_success_waits_as_long_as_spares_wait_for_the_server(
     handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from rdzv_client.calls import Calls
-    from rdzv_client.torch.store import NUM_MEMBERS
+    from rdzv.calls import Calls
+    from rdzv.torch.store import NUM_MEMBERS
 
     store, ask, patience = handler.next_rendezvous().store, Calls.ask, {}
 

@@ -16,7 +16,7 @@ from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.torch.agent import create, rank_0_server
 
 if TYPE_CHECKING:
-    from rdzv_client.torch.handler import RdzvHandler
+    from rdzv.torch.handler import RdzvHandler
 
 pytestmark = pytest.mark.torch
 
@@ -31,13 +31,13 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
 def agent_shuts_down_last(monkeypatch: pytest.MonkeyPatch) -> None:
     """The behaviour since torch 2.8, whichever is installed."""
     pytest.importorskip("torch")
-    monkeypatch.setattr("rdzv_client.torch.handler.AGENT_SHUTS_DOWN_FIRST", False)
+    monkeypatch.setattr("rdzv.torch.handler.AGENT_SHUTS_DOWN_FIRST", False)
 
 
 @pytest.fixture
 def agent_shuts_down_first(monkeypatch: pytest.MonkeyPatch, agent_shuts_down_last: None) -> None:
     """The behaviour up to torch 2.7."""
-    monkeypatch.setattr("rdzv_client.torch.handler.AGENT_SHUTS_DOWN_FIRST", True)
+    monkeypatch.setattr("rdzv.torch.handler.AGENT_SHUTS_DOWN_FIRST", True)
 
 
 @pytest.fixture
@@ -185,7 +185,7 @@ def test_the_end_of_a_forked_child_says_nothing_about_the_node(
 def test_shutdown_neither_raises_nor_waits_long_when_the_server_is_gone(
     server: FakeServer, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from rdzv_client.torch import handler as module
+    from rdzv.torch import handler as module
 
     monkeypatch.setattr(module, "LAST_WORDS_S", 0.05)
     handler = create(server)

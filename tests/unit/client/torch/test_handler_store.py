@@ -12,7 +12,7 @@ from tests.unit.client.fake_server import FENCE, FakeServer, joined
 from tests.unit.client.torch.agent import create, rank_0_server
 
 if TYPE_CHECKING:
-    from rdzv_client.torch.handler import RdzvHandler
+    from rdzv.torch.handler import RdzvHandler
 
 pytestmark = pytest.mark.torch
 

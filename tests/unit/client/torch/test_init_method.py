@@ -23,7 +23,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
 
 @pytest.fixture
 def module(server: FakeServer) -> Iterator[Any]:
-    from rdzv_client.torch import init_method
+    from rdzv.torch import init_method
 
     yield init_method
     for node in init_method._nodes.values():
@@ -102,7 +102,7 @@ def test_rpc_that_asks_for_another_world_is_refused_and_harms_nobody(
 def test_the_package_gives_the_present_generation_without_being_asked_for_torch_before() -> None:
     pytest.importorskip("torch")
     code = (
-        "import sys, rdzv_client.torch as t; assert 'torch' not in sys.modules;"
+        "import sys, rdzv.torch as t; assert 'torch' not in sys.modules;"
         "print(t.current_generation());"
         "import torch.distributed.rendezvous;"
         "print('rdzv' in sys.modules['torch.distributed.rendezvous']._rendezvous_handlers)"
@@ -115,7 +115,7 @@ def test_the_package_gives_the_present_generation_without_being_asked_for_torch_
 
 
 def test_a_name_the_package_does_not_have_is_an_attribute_error() -> None:
-    import rdzv_client.torch
+    import rdzv.torch
 
     with pytest.raises(AttributeError, match="has no attribute 'nothing'"):
-        _ = rdzv_client.torch.nothing
+        _ = rdzv.torch.nothing

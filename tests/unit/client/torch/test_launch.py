@@ -6,9 +6,9 @@ import os
 import msgspec
 import pytest
 
-from rdzv_client import names
-from rdzv_client.torch.command import Command
-from rdzv_client.torch.launch import identify
+from rdzv import names
+from rdzv.torch.command import Command
+from rdzv.torch.launch import identify
 from rdzv_proto.messages import Launch
 
 TRAIN = Command("/a/train.py", ["--key", "hunter2"])

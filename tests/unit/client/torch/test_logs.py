@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rdzv_client.torch import logs
+from rdzv.torch import logs
 
 RDZV = logging.getLogger("rdzv")
 

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 import pytest
 from msgspec.structs import replace
 
-from rdzv_client.errors import GenerationEnded, JoinTimeout
-from rdzv_client.torch.url import parse
+from rdzv.errors import GenerationEnded, JoinTimeout
+from rdzv.torch.url import parse
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Address, Error, Fence, Join, Joined, KvWait, Leave, WorkersStarted
 from tests.unit.client.fake_server import FENCE, FakeServer, joined
 from tests.unit.client.torch.agent import rank_0_server, with_master
 
 if TYPE_CHECKING:
-    from rdzv_client.torch.node import ProcessNode
+    from rdzv.torch.node import ProcessNode
 
 pytestmark = pytest.mark.torch
 
@@ -32,7 +32,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
 
 
 def make(server: FakeServer, more: str = "min=2") -> "ProcessNode":
-    from rdzv_client.torch.node import ProcessNode
+    from rdzv.torch.node import ProcessNode
 
     return ProcessNode(parse(f"rdzv://{server.address}/llama?{more}", {}))
 
@@ -133,7 +133,7 @@ def test_a_second_rendezvous_is_a_rejoin_with_a_fresh_store(
 def test_the_timeout_of_the_process_group_bounds_the_join(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rdzv_client.torch.node.time", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr("rdzv.torch.node.time", SimpleNamespace(monotonic=lambda: 0.0))
     short, long = make(server, "min=2&timeout=7"), make(server, "min=2&timeout=700")
     for node in (short, long):
         node.rendezvous(TIMEOUT)
@@ -198,7 +198,7 @@ def test_the_way_a_process_ends_is_told_as_far_as_it_can_be_known(
     monkeypatch: pytest.MonkeyPatch, error: BaseException | None, why: tuple[object, ...]
 ) -> None:
     pytest.importorskip("torch")
-    from rdzv_client.torch.node import why_it_ends
+    from rdzv.torch.node import why_it_ends
 
     monkeypatch.setattr(sys, "last_value", error, raising=False)
     assert why_it_ends() == why, "the main process, after the traceback was printed"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.torch import plugin
+from rdzv.torch import plugin
 from rdzv_proto import __version__
 
 
@@ -37,7 +37,7 @@ for name in ("torch", "torch.distributed", elastic, agent, f"{agent}.server",
              f"{agent}.server.local_elastic_agent", processes, f"{processes}.api",
              f"{processes}.errors", f"{elastic}.rendezvous"):
     sys.modules[name] = MagicMock()  # torch itself takes seconds to import, and is not the point
-from rdzv_client.torch import plugin
+from rdzv.torch import plugin
 try:
     plugin.get_handler_factory()(None)
 except RuntimeError as error:
@@ -48,16 +48,16 @@ except RuntimeError as error:
 def test_loading_it_imports_neither_torch_nor_msgspec() -> None:
     """torch loads it in every torchrun, whatever the backend."""
     run = python(
-        "import sys; from rdzv_client.torch import plugin; plugin.get_handler_factory();"
+        "import sys; from rdzv.torch import plugin; plugin.get_handler_factory();"
         "print(sorted({'torch', 'msgspec', 'msgpack', 'click', 'socket', 'asyncio', "
-        "'rdzv_client.engine'} & set(sys.modules)))"
+        "'rdzv.engine'} & set(sys.modules)))"
     )
     assert (run.stdout.strip(), run.stderr) == ("[]", "")
 
 
 def test_loading_it_works_where_msgspec_is_broken(tmp_path: Path) -> None:
     folder = broken_msgspec(tmp_path, "raise ImportError('broken')")
-    run = python("import rdzv_client.torch.plugin as p; p.get_handler_factory()", folder)
+    run = python("import rdzv.torch.plugin as p; p.get_handler_factory()", folder)
     assert (run.returncode, run.stderr) == (0, "")
 
 
@@ -67,7 +67,7 @@ def test_the_factory_takes_no_arguments_and_returns_the_creator() -> None:
 
 def test_torch_finds_it_under_its_name() -> None:
     found = importlib.metadata.entry_points(group="torchrun.handlers", name="rdzv")
-    assert {entry.value for entry in found} == {"rdzv_client.torch.plugin:get_handler_factory"}
+    assert {entry.value for entry in found} == {"rdzv.torch.plugin:get_handler_factory"}
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from rdzv_client.torch import port
-from rdzv_client.torch.port import ReservedPort
+from rdzv.torch import port
+from rdzv.torch.port import ReservedPort
 
 IP_LOCAL_PORT_RANGE = 51
 """Socket option of Linux 6.3: bounds what the kernel may choose for this socket."""

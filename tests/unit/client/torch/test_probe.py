@@ -8,11 +8,11 @@ from contextlib import closing
 
 import pytest
 
-from rdzv_client import Client
-from rdzv_client.blocking import Generation
-from rdzv_client.endpoint import Endpoint
-from rdzv_client.torch import probe, workers
-from rdzv_client.torch.probe import Judge, Outcome, Probe
+from rdzv import Client
+from rdzv.blocking import Generation
+from rdzv.endpoint import Endpoint
+from rdzv.torch import probe, workers
+from rdzv.torch.probe import Judge, Outcome, Probe
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     Address,
@@ -83,7 +83,7 @@ def test_a_listener_is_reached_and_sees_only_a_client_that_goes_away(wake: socke
 
 
 def test_a_reserved_port_without_a_listener_is_refused(wake: socket.socket) -> None:
-    from rdzv_client.torch.port import ReservedPort
+    from rdzv.torch.port import ReservedPort
 
     port = ReservedPort()
     assert probe.attempt(Endpoint("127.0.0.1", port.port), wake) == REFUSED
@@ -126,7 +126,7 @@ def test_an_attempt_ends_at_once_when_it_is_woken(
 def test_a_host_that_refuses_tells_more_than_an_address_that_does_not_answer(
     monkeypatch: pytest.MonkeyPatch, wake: socket.socket, silent: Endpoint
 ) -> None:
-    from rdzv_client.torch.port import ReservedPort
+    from rdzv.torch.port import ReservedPort
 
     port = ReservedPort()
     rows = [
@@ -204,7 +204,7 @@ def test_a_master_that_comes_later_is_told_again_and_ends_the_probe(
     monkeypatch: pytest.MonkeyPatch, server: FakeServer, start: Start,
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
-    from rdzv_client.torch.port import ReservedPort
+    from rdzv.torch.port import ReservedPort
 
     caplog.set_level(logging.INFO, logger="rdzv")
     monkeypatch.setattr(probe, "REFUSED_S", 0.0)
@@ -225,7 +225,7 @@ def test_a_master_that_comes_later_is_told_again_and_ends_the_probe(
 def test_nothing_is_said_while_worker_0_takes_its_time(
     server: FakeServer, start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    from rdzv_client.torch.port import ReservedPort
+    from rdzv.torch.port import ReservedPort
 
     caplog.set_level(logging.INFO, logger="rdzv")
     port = ReservedPort()

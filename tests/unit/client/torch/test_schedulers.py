@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.torch import schedulers
-from rdzv_client.torch.schedulers import SCHEDULERS, find_job
+from rdzv.torch import schedulers
+from rdzv.torch.schedulers import SCHEDULERS, find_job
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from types import FrameType
 
 import pytest
 
-from rdzv_client.torch.signals import Terminated, termination_raises
+from rdzv.torch.signals import Terminated, termination_raises
 
 
 @pytest.fixture(autouse=True)
@@ -77,7 +77,7 @@ def test_in_another_thread_nothing_is_installed() -> None:
 def test_the_process_dies_of_the_very_signal() -> None:
     code = (
         "import os, signal\n"
-        "from rdzv_client.torch.signals import Terminated, termination_raises\n"
+        "from rdzv.torch.signals import Terminated, termination_raises\n"
         "try:\n"
         "    with termination_raises():\n"
         "        os.kill(os.getpid(), signal.SIGTERM)\n"

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from rdzv_client.blocking import Generation
-from rdzv_client.errors import (
+from rdzv.blocking import Generation
+from rdzv.errors import (
     ConnectionLost,
     GenerationEnded,
     LimitExceeded,
@@ -20,7 +20,7 @@ from rdzv_client.errors import (
 )
 
 if TYPE_CHECKING:
-    from rdzv_client.torch.store import AgentStore
+    from rdzv.torch.store import AgentStore
 
 pytestmark = pytest.mark.torch
 
@@ -75,7 +75,7 @@ class Bench:
 
     def __init__(self, on_finished: Callable[[], None] | None = None) -> None:
         pytest.importorskip("torch")
-        from rdzv_client.torch.store import AgentStore
+        from rdzv.torch.store import AgentStore
 
         self.generation = FakeGeneration()
         self.kv = self.generation.kv
@@ -122,7 +122,7 @@ def test_the_keys_are_those_of_torchs_agent() -> None:
     from torch.distributed.elastic.agent.server import api
     from torch.distributed.elastic.utils import store as torch_store
 
-    from rdzv_client.torch import store
+    from rdzv.torch import store
 
     assert store.TERMINAL_STATE == api._TERMINAL_STATE_SYNC_ID
     assert f"{api._TERMINAL_STATE_SYNC_ID}{torch_store._NUM_MEMBERS}" == store.NUM_MEMBERS

@@ -2,9 +2,9 @@
 
 import pytest
 
-from rdzv_client.credentials import Credentials
-from rdzv_client.options import NodeOptions
-from rdzv_client.torch.url import parse
+from rdzv.credentials import Credentials
+from rdzv.options import NodeOptions
+from rdzv.torch.url import parse
 
 
 def test_a_url_names_the_server_the_run_and_the_world() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_client.torch import workers
+from rdzv.torch import workers
 from tests.e2e.kit.wait import until
 
 FENCE = "7.1"

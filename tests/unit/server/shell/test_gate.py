@@ -1,6 +1,6 @@
 import random
 
-from rdzv_client.proving import Prover
+from rdzv.proving import Prover
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.messages import Authenticate, HelloAdmin
 from rdzv_server.shell.admission import Stage

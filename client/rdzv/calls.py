@@ -1,0 +1,70 @@
+"""One request and its reply, for a thread that waits: beneath the calls that block, and the admin's."""
+
+import threading
+from typing import TypeVar
+
+from rdzv.engine import Engine
+from rdzv.once import acquire
+from rdzv.operations import expect, overtime_s, unanswered
+from rdzv_proto.messages import AnyReply, AnyRequest, Message
+
+R = TypeVar("R", bound=Message)
+
+
+class Waiter:
+    """Holds one thread until its reply is there.
+
+    A bare lock: waking through an Event costs a second lock and often a second switch of threads.
+    Waiting can be interrupted by signals.
+    """
+
+    __slots__ = ("_gate", "reply")
+
+    def __init__(self) -> None:
+        self.reply: AnyReply | None = None
+        self._gate = threading.Lock()
+        self._gate.acquire()
+
+    def take(self, reply: AnyReply) -> None:
+        """The reply is there. Called once, by whichever thread has it."""
+        self.reply = reply
+        self._gate.release()
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Wait for it; False if it did not come in time. None waits for ever."""
+        return acquire(self._gate, timeout_s)
+
+
+class Calls:
+    """Sends requests through an engine and blocks for their replies."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+
+    def ask(
+        self, message: AnyRequest, kind: type[R], timeout_s: float | None, slack_s: float = 0.0
+    ) -> R:
+        """One request and its reply.
+
+        Args:
+            message: the request.
+            kind: the reply it must get.
+            timeout_s: patience; None waits as long as the server lets it wait.
+            slack_s: see `overtime_s`.
+
+        Raises:
+            RdzvError: the server refused, or no answer came in time.
+        """
+        self.engine.check_may_block()
+        waiter = Waiter()
+        call = self.engine.submit(message, waiter.take)
+        try:
+            answered = waiter.wait(timeout_s)
+            if not answered and timeout_s is not None:
+                waiter.wait(overtime_s(self.engine.session, timeout_s, slack_s))
+            if waiter.reply is None:
+                raise unanswered(message, self.engine.session, timeout_s, call.request_id)
+        except BaseException:
+            self.engine.forget(call)
+            raise
+        return expect(waiter.reply, kind)

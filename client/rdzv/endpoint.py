@@ -1,0 +1,110 @@
+"""Where the server is: `host`, `host:port`, `[v6]:port`, several of them separated by commas."""
+
+import ipaddress
+import os
+import re
+from typing import NamedTuple
+
+from rdzv import arguments
+from rdzv_proto import PORT_DEFAULT
+
+VARIABLE = "RDZV_ENDPOINT"
+FALLBACK = f"127.0.0.1:{PORT_DEFAULT}"
+
+_URL = re.compile(r"[\w+.-]+://(?P<user>[^/]*@)?(?P<address>[^/?#]*).*")
+_HOST = re.compile(r"[\w.%:-]+")
+
+
+class Endpoint(NamedTuple):
+    """One server address."""
+
+    host: str
+    port: int
+    port_given: bool = True
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def parse(text: str) -> list[Endpoint]:
+    """Read an endpoint.
+
+    Args:
+        text: `a`, `a:29500`, `[::1]:29500`, or several separated by commas.
+
+    Raises:
+        ValueError: naming the text and the right form.
+    """
+    endpoints = [_parse_one(part.strip()) for part in text.split(",") if part.strip()]
+    if not endpoints:
+        raise ValueError("the endpoint is empty; it must be HOST or HOST:PORT")
+    return endpoints
+
+
+def find(given: str | None = None) -> list[Endpoint]:
+    """The endpoint to use: the one given, else `RDZV_ENDPOINT`, else this machine.
+
+    Raises:
+        ValueError: as in `parse`.
+    """
+    if given is not None:
+        arguments.instance(given, str, "server")
+    return parse(given or os.environ.get(VARIABLE, "") or FALLBACK)
+
+
+def show(endpoints: list[Endpoint]) -> str:
+    """For texts."""
+    return ",".join(str(endpoint) for endpoint in endpoints)
+
+
+def _bracketed(text: str) -> str:
+    """What somebody may have meant who wrote an IPv6 address bare: with a port if the part before
+    the last group can be an address, so `::1` is one, and `::1:29500` is one with a port."""
+    host, _, port = text.rpartition(":")
+    return f"[{text}]" if host.endswith(":") or not port.isdecimal() else f"[{host}]:{port}"
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        ipaddress.IPv6Address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _check_form(text: str) -> None:
+    """Name the usual slips. Most have two colons, and would pass for an IPv6 address."""
+    if url := _URL.fullmatch(text):
+        shown = text.replace(url["user"] or "@", "...@")  # it may hold a password
+        raise ValueError(
+            f"endpoint {shown!r}: an endpoint is no URL; write {url['address'] or 'HOST:PORT'}"
+        )
+    if text.count(":") < 2 or text.startswith("["):
+        return
+    if re.search(r"[\s;]", text):
+        raise ValueError(f"endpoint {text!r}: several servers are separated by commas")
+    if not (_is_ipv6(text) or _is_ipv6(text.rpartition(":")[0])):
+        raise ValueError(f"endpoint {text!r} has too many colons; write HOST:PORT")
+
+
+def _parse_one(text: str) -> Endpoint:
+    _check_form(text)
+    if text.startswith("["):
+        host, bracket, rest = text[1:].partition("]")
+        if not bracket or (rest and not rest.startswith(":")):
+            raise ValueError(f"endpoint {text!r}: an IPv6 address is written [ADDRESS]:PORT")
+        port = rest[1:] if rest else None
+    elif text.count(":") > 1:
+        raise ValueError(
+            f"endpoint {text!r}: an IPv6 address needs brackets, as in {_bracketed(text)}"
+        )
+    else:
+        host, colon, after = text.partition(":")
+        port = after if colon else None
+    if not _HOST.fullmatch(host):
+        raise ValueError(f"endpoint {text!r}: {host!r} is no host name and no address")
+    if port is None:
+        return Endpoint(host, PORT_DEFAULT, port_given=False)
+    if not port.isdecimal() or not 0 < int(port) < 65536:
+        raise ValueError(f"endpoint {text!r}: {port!r} is no port (1 to 65535)")
+    return Endpoint(host, int(port))

@@ -1,0 +1,65 @@
+"""Entry point `rdzv` in the group `torchrun.handlers`.
+
+torch loads every entry point of the group in every torchrun, whatever the backend, and takes an
+exception for a warning. So nothing is imported here that could fail or cost time; that happens when
+a job really asks for the backend.
+"""
+
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
+
+ENDPOINT_KEY = "rdzv_endpoint"
+"""The name under which the setting `endpoint` passes through torch."""
+
+
+def get_handler_factory() -> "Callable[[RendezvousParameters], RendezvousHandler]":
+    """What torch calls without arguments; returns the creator it registers."""
+    _allow_endpoint_key()
+    return create_handler
+
+
+def _allow_endpoint_key() -> None:
+    """Rename the key `endpoint` when torch parses --rdzv-conf.
+
+    torch calls `RendezvousParameters(endpoint=…, **conf)`, so this key raises a TypeError before any
+    backend sees it. Command lines without the key are parsed as before.
+    """
+    utils = sys.modules.get("torch.distributed.elastic.rendezvous.utils")
+    original = getattr(utils, "_parse_rendezvous_config", None)
+    if original is None or original.__module__ == __name__:
+        return
+
+    def parse(config_str: str) -> dict[str, str]:
+        config: dict[str, str] = original(config_str)
+        if "endpoint" in config:
+            config[ENDPOINT_KEY] = config.pop("endpoint")
+        return config
+
+    vars(utils)["_parse_rendezvous_config"] = parse
+
+
+def create_handler(params: "RendezvousParameters") -> "RendezvousHandler":
+    """Make the rendezvous handler of one agent.
+
+    Args:
+        params: what torchrun was told.
+
+    Raises:
+        ValueError: an endpoint or a --rdzv-conf key is wrong; it is named, with the nearest known.
+        RuntimeError: a package that rdzv needs is missing or broken.
+    """
+    try:
+        from rdzv.torch.handler import RdzvHandler
+    except ImportError as error:
+        from rdzv_proto import __version__
+
+        what = f"module {error.name!r}" if error.name else "a module"
+        raise RuntimeError(
+            f"the torchrun backend 'rdzv' (package rdzv {__version__}) cannot be loaded: {what} "
+            f"is missing or broken ({error}); reinstall it: pip install --force-reinstall rdzv"
+        ) from None
+    return RdzvHandler.create(params)
