@@ -28,10 +28,10 @@ AUDIT_TOOLS := bandit pip-audit uv
 BANDIT_SKIP := B101,B105
 
 # All that concerns versions of the protocol and of the stored records; they are part of `make test` as well.
-UPGRADE_TESTS := tests/unit/proto/test_golden.py tests/unit/proto/test_versions.py tests/unit/proto/test_agreement.py \
-                 tests/unit/client/test_wire.py tests/unit/client/test_session_versions.py \
-                 tests/unit/server/shell/test_connection_versions.py tests/unit/server/storage/test_schema.py \
-                 tests/unit/server/storage/test_sqlite.py tests/e2e/test_upgrade.py \
+UPGRADE_TESTS := tests/unit/proto/test_golden.py tests/unit/proto/test_versions.py tests/unit/proto/test_codec_agreement.py \
+                 tests/unit/client/session/test_wire.py tests/unit/client/session/test_session_versions.py \
+                 tests/unit/server/net/test_connection_versions.py tests/unit/server/storage/sqlite/test_schema.py \
+                 tests/unit/server/storage/sqlite/test_store.py tests/e2e/test_upgrade.py \
                  tests/disk/test_disk.py::test_l7_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one
 
 # Tests that are indifferent to what runs beside them. The others start processes whose timing is looked at.
@@ -59,7 +59,7 @@ check: $(VENV)/ready-test  ## formatting, lint, types, import contracts, generat
 	@$(BIN)/ruff format --check --quiet . && $(BIN)/ruff check --quiet .
 	@$(BIN)/mypy --no-error-summary
 	@$(BIN)/lint-imports --no-cache > $(VENV)/imports.log || { cat $(VENV)/imports.log; exit 1; }
-	@$(BIN)/python -m rdzv_proto.reference --check
+	@$(BIN)/python -m docs.generate.protocol --check
 	@echo "check: format, lint, types, import contracts and PROTOCOL.md are good"
 
 unit: $(VENV)/ready-test  ## the quick tests: no server, no agents, no root
@@ -141,7 +141,7 @@ deploy-check: $(VENV)/ready-test  ## the image built and run, the unit booted (r
 	@$(BIN)/python -m tests.deploy.boot
 
 reference: $(VENV)/ready-test  ## write proto/PROTOCOL.md from the tables
-	@$(BIN)/python -m rdzv_proto.reference
+	@$(BIN)/python -m docs.generate.protocol
 
 audit: $(AUDIT)/ready  ## lint for security; known faults of all that is pinned (needs PyPI itself, or OSV)
 	@$(AUDIT)/bin/bandit --quiet --recursive --skip $(BANDIT_SKIP) server client proto

@@ -39,7 +39,7 @@ COPY --from=build /opt/rdzv /opt/rdzv
 # The slim base has no byte code of the standard library and a read-only root cannot keep any, so
 # each start and each health check would compile it again. It also proves that everything imports.
 RUN /opt/rdzv/bin/python -c \
-    'import rdzv.cli, rdzv_server.shell.main, rdzv_server.http.side, uvloop'
+    'import rdzv.cli, rdzv_server.net.main, rdzv_server.http.side, uvloop'
 
 # Loopback inside a container reaches nobody, so the image listens on all addresses. That needs a token
 # (RDZV_TOKEN_FILE) or the explicit word of whoever runs it that it is meant without one

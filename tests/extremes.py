@@ -7,12 +7,12 @@ import msgspec
 from msgspec import inspect
 
 from rdzv_proto import limits
-from rdzv_server.core.durable import stored
+from rdzv_server.core.state import records
 
 CHARACTERS = ("x", "é", "语", "\U0001f600")
 """One, two, three and four bytes in UTF-8."""
 
-RECORDS: list[type[msgspec.Struct]] = list(stored._Stored.__subclasses__())
+RECORDS: list[type[msgspec.Struct]] = list(records._Stored.__subclasses__())
 
 
 @dataclass(frozen=True)

@@ -48,13 +48,10 @@ from rdzv_proto.messages import (
     ViewChanged,
     Welcome,
 )
-from rdzv_server.core import invariants
-from rdzv_server.core.clock import TICK_S
+from rdzv_server.core.coordinator import PER_STEP as DUE_PER_STEP
 from rdzv_server.core.coordinator import Coordinator
-from rdzv_server.core.due import PER_STEP as DUE_PER_STEP
 from rdzv_server.core.durable import contents
 from rdzv_server.core.durable.saving import image, read_off
-from rdzv_server.core.durable.stored import key_bytes
 from rdzv_server.core.events import (
     Broadcast,
     Close,
@@ -77,10 +74,13 @@ from rdzv_server.core.events import (
     StoreReceived,
     StoreSend,
 )
-from rdzv_server.core.invariants import Monitor, check_effects
-from rdzv_server.core.model import Run
 from rdzv_server.core.settings import Identity, Settings
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.state.clock import TICK_S
+from rdzv_server.core.state.records import key_bytes
+from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.tables import Tables
+from tests.invariants import core
+from tests.invariants.core import Monitor, check_effects
 
 M = TypeVar("M")
 EPOCH = 1_000
@@ -201,7 +201,7 @@ def check_restored(tables: Tables, stored: Mapping[bytes, bytes], settings: Sett
     """A server that began with these records now would have the same state."""
     again = Coordinator(settings, tables.identity, durable=True)
     again.resume(1.0, stored)
-    invariants.check(again.tables)
+    core.check(again.tables)
     if not any(run.rivals for run in tables.runs.values()):  # who waits for a hint asks again
         found, wanted = image(again.tables), dict(stored)
         meta = key_bytes(("meta",))

@@ -6,8 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from rdzv import nccl_library
 from rdzv.errors import MintFailed
+from rdzv.nccl import library
 
 FOLDER = Path(sys.prefix) / "nccl" / "nvidia" / "nccl" / "lib"
 
@@ -21,7 +21,7 @@ def path() -> str:
     for found in sorted(FOLDER.glob("libnccl.so*")):
         return str(found)
     try:
-        return nccl_library.find().where
+        return library.find().where
     except MintFailed:
         return ""
 

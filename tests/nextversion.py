@@ -13,9 +13,8 @@ import pytest
 from msgspec import field
 from msgspec.structs import replace
 
-from rdzv_proto import agreement, codec
-from rdzv_proto.agreement import Spoken
-from rdzv_proto.codec import Codec
+from rdzv_proto import codec
+from rdzv_proto.codec import Codec, Spoken
 from rdzv_proto.messages import (
     PUSHES,
     REPLIES,
@@ -38,15 +37,15 @@ from rdzv_proto.messages import (
     Value,
 )
 from rdzv_proto.versions import V1, Form, Version
-from rdzv_server.core import dispatch
-from rdzv_server.core.durable.stored import StoredSession, key_of, pack, unpack
+from rdzv_server import startup
+from rdzv_server.core import requests
 from rdzv_server.core.events import Broadcast
-from rdzv_server.core.model import Role, Session
-from rdzv_server.core.tables import Tables
-from rdzv_server.shell import stored
+from rdzv_server.core.state.records import StoredSession, key_of, pack, unpack
+from rdzv_server.core.state.sessions import Role, Session
+from rdzv_server.core.state.tables import Tables
 from rdzv_server.storage.base import Changes
-from rdzv_server.storage.schema import CURRENT, Schema
-from rdzv_server.storage.sqlite import SqliteStore
+from rdzv_server.storage.sqlite.schema import CURRENT, Schema
+from rdzv_server.storage.sqlite.store import SqliteStore
 
 WITHIN_MS = 60_000
 
@@ -157,10 +156,10 @@ def _ping(tables: Tables, session: Session, _: int, message: Any) -> AnyReply:
 
 def install(patch: pytest.MonkeyPatch, spoken: Spoken = BOTH) -> None:
     """From here on this process speaks version 2 as well, as client and as server."""
-    patch.setattr(agreement, "SPOKEN", spoken)
+    patch.setattr(codec, "SPOKEN", spoken)
     ping = cast("type[AnyRequest]", Ping)
-    nodes = {**dispatch.HANDLERS[Role.NODE], ping: _ping}
-    patch.setattr(dispatch, "HANDLERS", {**dispatch.HANDLERS, Role.NODE: nodes})
+    nodes = {**requests.HANDLERS[Role.NODE], ping: _ping}
+    patch.setattr(requests, "HANDLERS", {**requests.HANDLERS, Role.NODE: nodes})
 
 
 # --- stored records -------------------------------------------------------------------------------
@@ -185,4 +184,4 @@ NEXT_SCHEMA = Schema(CURRENT.version + 1, {**CURRENT.migrations, CURRENT.version
 
 def install_schema(patch: pytest.MonkeyPatch) -> None:
     """From here on this process stores records of the next schema."""
-    patch.setattr(stored, "SqliteStore", partial(SqliteStore, layout=NEXT_SCHEMA))
+    patch.setattr(startup, "SqliteStore", partial(SqliteStore, layout=NEXT_SCHEMA))

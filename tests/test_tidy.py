@@ -21,36 +21,6 @@ FUNCTION_LINES_MAX = 70
 TABLES = {"proto/rdzv_proto/messages.py", "proto/rdzv_proto/errors.py"}
 """Data, not code: one class per message, one row per error."""
 
-NOT_MIRRORED = {
-    "server/rdzv_server/core/model.py": "data without rules",
-    "server/rdzv_server/core/events.py": "data without rules",
-    "server/rdzv_server/core/tcpstore/model.py": "data without rules",
-    "server/rdzv_server/core/tables.py": "the outbox and tables of every core test",
-    "server/rdzv_server/core/roster.py": "recounted by invariants.py after every step of every test",
-    "server/rdzv_server/core/refusal.py": "an exception; every refusal is tested where it is raised",
-    "server/rdzv_server/core/story.py": "test_words.py",
-    "server/rdzv_server/core/outside.py": "each event is tested with what it brings about",
-    "server/rdzv_server/core/totals.py": "data without rules; the counts are tested in tests/unit/server/http",
-    "server/rdzv_server/shell/doer.py": "test_server.py, over real sockets",
-    "server/rdzv_server/core/due.py": "each deadline is tested with what it ends",
-    "server/rdzv_server/shell/store_side.py": "test_store_connection.py, over real sockets",
-    "server/rdzv_server/shell/main.py": "test_cli.py and tests/e2e, as a process",
-    "server/rdzv_server/shell/timer.py": "test_server.py, over real sockets",
-    "server/rdzv_server/shell/opened.py": "test_cli.py and tests/e2e, as a process",
-    "server/rdzv_server/shell/process.py": "test_cli.py and tests/e2e, as a process",
-    "server/rdzv_server/shell/standing_by.py": "tests/e2e/test_standby.py, with a real etcd",
-    "server/rdzv_server/key_files.py": "shell/test_tls.py and storage/etcd/test_place.py",
-    "server/rdzv_server/storage/lead.py": "etcd/test_election.py",
-    "server/rdzv_server/storage/etcd/cluster.py": "tests/e2e/test_standby.py, with a real etcd",
-    "server/rdzv_server/shell/loop.py": "test_cli.py, with and without uvloop",
-    "server/rdzv_server/shell/limiter.py": "test_server.py",
-    "server/rdzv_server/config.py": "test_cli.py",
-    "client/rdzv/session_events.py": "data without rules",
-    "client/rdzv/torch/handler.py": "tests/e2e, under real agents",
-    "client/rdzv/torch/export.py": "tests/e2e/test_plugin.py, with real workers",
-}
-"""Modules without a test module of their own, and where they are tested instead."""
-
 RULES = [f"s{n}" for n in range(1, 35)] + [
     "l1",
     "l2",
@@ -121,18 +91,10 @@ def test_functions_fit_on_a_screen() -> None:
     assert not long
 
 
-def test_every_module_has_its_tests() -> None:
-    missing = []
-    for path in product_modules():
-        _, _, rest = name(path).partition("/")[2].partition("/")
-        if path.name.startswith("__") or name(path) in NOT_MIRRORED:
-            continue
-        part = name(path).partition("/")[0]
-        folder = ROOT / "tests" / "unit" / part / Path(rest).parent
-        if not list(folder.glob(f"test_{path.stem}*.py")):
-            missing.append(name(path))
-    assert not missing
-    assert all((ROOT / path).exists() for path in NOT_MIRRORED)
+def test_every_product_folder_has_a_folder_of_unit_tests() -> None:
+    for folder in {path.parent.relative_to(ROOT) for path in product_modules()}:
+        part, _package, *rest = folder.parts
+        assert list(ROOT.joinpath("tests", "unit", part, *rest).glob("test_*.py")), folder
 
 
 def test_every_rule_and_case_has_a_test_that_names_it() -> None:

@@ -1,6 +1,6 @@
 """`python -m rdzv` is `rdzv`."""
 
-from rdzv.cli import main
+from rdzv.cli.commands import main
 
 if __name__ == "__main__":
     main()

@@ -8,89 +8,31 @@ cost the node its lease.
 """
 
 import asyncio
-import contextlib
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv import arguments, operations
 from rdzv.credentials import Credentials
-from rdzv.engine import Engine
+from rdzv.engine.calls import AsyncCalls, _call_soon
+from rdzv.engine.engine import Engine
 from rdzv.errors import ConnectionLost, RdzvError, RequestTimeout
 from rdzv.exits import is_success
 from rdzv.generation import Follower, Member, fields_of, participants
 from rdzv.kv import AsyncKv
-from rdzv.nccl import AsyncNcclGeneration
-from rdzv.operations import Data, LeaveKind, Meeting, expect
+from rdzv.nccl.communicator import AsyncNcclGeneration
+from rdzv.operations import Data, LeaveKind, Meeting
 from rdzv.options import NodeOptions
 from rdzv_proto.messages import (
     Address,
-    AnyReply,
-    AnyRequest,
     Done,
     Finished,
     Joined,
     MemberPage,
     Members,
-    Message,
     Released,
 )
-
-R = TypeVar("R", bound=Message)
-
-
-def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: Any) -> None:
-    """From the engine's thread; a loop that was closed meanwhile has nobody waiting."""
-    with contextlib.suppress(RuntimeError):
-        loop.call_soon_threadsafe(call, *args)
-
-
-class AsyncCalls:
-    """Sends requests through an engine and awaits their replies."""
-
-    def __init__(self, engine: Engine) -> None:
-        self.engine = engine
-
-    async def ask(
-        self, message: AnyRequest, kind: type[R], timeout_s: float | None, slack_s: float = 0.0
-    ) -> R:
-        """One request and its reply; cancelling it is safe.
-
-        Raises:
-            RdzvError: the server refused, or no answer came in time.
-        """
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[AnyReply] = loop.create_future()
-
-        def resolve(reply: AnyReply) -> None:
-            if not future.done():
-                future.set_result(reply)
-
-        def take(reply: AnyReply) -> None:
-            _call_soon(loop, resolve, reply)
-
-        def give_up() -> None:
-            if not future.done():
-                error = operations.unanswered(message, session, timeout_s, call.request_id)
-                future.set_exception(error)
-
-        def expire(waited_s: float) -> None:
-            more_s = operations.overtime_s(session, waited_s, slack_s)
-            timers.append(loop.call_later(more_s, give_up))
-
-        session = self.engine.session
-        call = self.engine.submit(message, take)
-        timers = [] if timeout_s is None else [loop.call_later(timeout_s, expire, timeout_s)]
-        try:
-            reply = await future
-        except BaseException:
-            self.engine.forget(call)
-            raise
-        finally:
-            for timer in timers:
-                timer.cancel()
-        return expect(reply, kind)
 
 
 class AsyncGeneration(AsyncNcclGeneration):

@@ -15,15 +15,15 @@ from types import TracebackType
 from typing import Any
 
 from rdzv import arguments, operations
-from rdzv.access import Access
-from rdzv.calls import Calls
 from rdzv.credentials import Credentials
-from rdzv.engine import Engine
+from rdzv.engine.calls import Calls
+from rdzv.engine.engine import Engine
+from rdzv.engine.tls import ClientAccess
 from rdzv.errors import ConnectionLost, RdzvError, RequestTimeout, from_reply
 from rdzv.exits import is_success
 from rdzv.generation import Follower, Member, fields_of, participants
 from rdzv.kv import Kv
-from rdzv.nccl import NcclGeneration
+from rdzv.nccl.communicator import NcclGeneration
 from rdzv.operations import Data, LeaveKind, Meeting
 from rdzv.options import NodeOptions
 from rdzv.worker import WorkerEnvironment
@@ -303,7 +303,7 @@ class Worker:
         self._engine = Engine(
             environment.hello(),
             environment.endpoints,
-            Access(Credentials.find(), Grant(Scope.JOIN, environment.run)),
+            ClientAccess(Credentials.find(), Grant(Scope.JOIN, environment.run)),
             connect_timeout_s=operations.OPERATION_S,
             reconnect_timeout_s=operations.GET_S,
             on_view=follower.see,

@@ -11,7 +11,8 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from rdzv import arguments
-from rdzv_proto import auth, token_file
+from rdzv_proto import auth
+from rdzv_proto import files as token_file
 from rdzv_proto.auth import Grant, Token
 from rdzv_proto.text import visible
 

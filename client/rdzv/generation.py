@@ -5,9 +5,10 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from rdzv import arguments, forks
-from rdzv.background import call_listener, start_listener
-from rdzv.once import Once
+from rdzv import arguments
+from rdzv.engine import engine
+from rdzv.engine.dispatch import call_listener, start_listener
+from rdzv.engine.once import Once
 from rdzv.operations import BarrierKind
 from rdzv_proto.messages import Address, Ended, Fence, Joined, MemberStatus, View
 from rdzv_proto.text import visible
@@ -29,7 +30,7 @@ class Standing:
         self.waiting = 0
         self.ended: Once[Ended] = Once()
         self.over: Once[Ended] = Once()
-        forks.tell(self)
+        engine.tell(self)
 
     def see(self, view: View) -> None:
         """Take a view: of this generation, or of a later one (then this one has ended)."""
@@ -55,7 +56,7 @@ class Standing:
         """A child hears nothing from the server, so it must not wait. Listeners belong to the parent."""
         self.ended.cancel_all()
         self.over.cancel_all()
-        self.end(Ended(kind="disconnected", reason=forks.reason()))
+        self.end(Ended(kind="disconnected", reason=engine.reason()))
 
 
 class Follower:

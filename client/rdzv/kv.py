@@ -18,8 +18,7 @@ from rdzv_proto.messages import (
 )
 
 if TYPE_CHECKING:
-    from rdzv.aio import AsyncCalls
-    from rdzv.calls import Calls
+    from rdzv.engine.calls import AsyncCalls, Calls
 
 Entries = list[KeyEntry]
 Values = list[bytes]

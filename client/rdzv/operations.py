@@ -3,7 +3,8 @@
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, TypeVar, get_args
 
-from rdzv import arguments, names
+from rdzv import arguments
+from rdzv import options as names
 from rdzv.errors import (
     InternalServerError,
     JoinTimeout,
@@ -11,7 +12,7 @@ from rdzv.errors import (
     RequestTimeout,
     from_reply,
 )
-from rdzv.session import Session
+from rdzv.session.session import ClientSession
 from rdzv_proto import limits
 from rdzv_proto.messages import (
     AnyReply,
@@ -115,7 +116,7 @@ def expect(reply: AnyReply, kind: type[R]) -> R:
     raise InternalServerError(f"the server answered with {reply.op} instead of {kind.op}")
 
 
-def located(error: RdzvError, session: Session) -> RdzvError:
+def located(error: RdzvError, session: ClientSession) -> RdzvError:
     """The same error, saying which server told it: two servers at two addresses look alike."""
     welcome = session.welcome
     instance = "" if welcome is None else f", instance {welcome.instance}"
@@ -124,7 +125,7 @@ def located(error: RdzvError, session: Session) -> RdzvError:
     return made
 
 
-def overtime_s(session: Session, timeout_s: float, slack_s: float) -> float:
+def overtime_s(session: ClientSession, timeout_s: float, slack_s: float) -> float:
     """How much longer a caller waits whose timeout is over, where the server keeps that timeout too.
 
     The server's answer says who or what was missing, but it can only come over a connection. A timeout of 0
@@ -136,7 +137,7 @@ def overtime_s(session: Session, timeout_s: float, slack_s: float) -> float:
 
 
 def unanswered(
-    message: AnyRequest, session: Session, timeout_s: float | None, request_id: int = 0
+    message: AnyRequest, session: ClientSession, timeout_s: float | None, request_id: int = 0
 ) -> RequestTimeout:
     """The error of a request whose answer did not come within `timeout_s`."""
     text = f"{message.op}: no answer from {session.where} for {timeout_s:g} s"

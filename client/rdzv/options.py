@@ -1,13 +1,56 @@
-"""What a node wants, checked once, and turned into messages. Shared by both client classes."""
+"""What a node wants, checked once, and turned into messages. Shared by both client classes.
+
+How a node calls itself.
+"""
 
 import os
+import re
 import secrets
+import socket
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 
-from rdzv import arguments, names
-from rdzv_proto import limits
-from rdzv_proto.messages import Address, Fence, HelloNode, Join, Launch, Policy
+from rdzv import arguments
+from rdzv_proto import __version__, auth, limits
+from rdzv_proto.messages import PRINTABLE, Address, Fence, HelloNode, Join, Launch, Policy
+
+CLIENT = f"rdzv {__version__}"
+
+NODE_ID_VARIABLE = "RDZV_NODE_ID"
+"""The node id of a torchrun agent. No other client takes it as its own."""
+
+_PRINTABLE = re.compile(PRINTABLE)
+
+
+def host_name() -> str:
+    """This machine's name, without asking any name service."""
+    return socket.gethostname()[: limits.NAME_CHARS_MAX] or "localhost"
+
+
+def unique_node_id(name: str, incarnation: bytes) -> str:
+    """An id no other process has: two agents on one host (or in containers with equal names and
+    pids) never take each other's place by accident. It is tied to the incarnation, so the server
+    refuses anybody who tries on purpose."""
+    tail = f"-{os.getpid()}{auth.node_id_suffix(incarnation)}"
+    return name[: limits.NAME_CHARS_MAX - len(tail)] + tail
+
+
+def checked(text: str, what: str) -> str:
+    """A name as the protocol allows it.
+
+    Raises:
+        ValueError: naming what is wrong.
+    """
+    arguments.instance(text, str, what)
+    if not 0 < len(text) <= limits.NAME_CHARS_MAX:
+        raise ValueError(
+            f"{what} must have 1 to {limits.NAME_CHARS_MAX} characters, {text[:40]!r} has {len(text)}"
+        )
+    if not _PRINTABLE.fullmatch(text):
+        raise ValueError(f"{what} must not contain control characters: {text!r}")
+    if text.encode(errors="replace").decode() != text:
+        raise ValueError(f"{what} contains bytes that are not UTF-8: {text!r}")
+    return text
 
 
 @dataclass(frozen=True)
@@ -48,17 +91,17 @@ class NodeOptions:
 
     def __post_init__(self) -> None:
         self._check_types()
-        names.checked(self.run, "run id")
-        names.checked(self.worker_store, "worker_store")
+        checked(self.run, "run id")
+        checked(self.worker_store, "worker_store")
         if self.owner:
-            names.checked(self.owner, "owner")
-        name = names.checked(self.name or names.host_name(), "node name")
+            checked(self.owner, "owner")
+        name = checked(self.name or host_name(), "node name")
         object.__setattr__(self, "name", name)
         # All processes of a pod see the agent's id, and one that took it would fence the agent.
         # As a prefix it still matches the pod's certificate.
-        prefix = os.environ.get(names.NODE_ID_VARIABLE) or name
-        node_id = self.node_id or names.unique_node_id(prefix, self.incarnation)
-        object.__setattr__(self, "node_id", names.checked(node_id, "node id"))
+        prefix = os.environ.get(NODE_ID_VARIABLE) or name
+        node_id = self.node_id or unique_node_id(prefix, self.incarnation)
+        object.__setattr__(self, "node_id", checked(node_id, "node id"))
         if self.max_nodes is None:
             object.__setattr__(self, "max_nodes", self.min_nodes)
         self._check_numbers()
@@ -71,14 +114,14 @@ class NodeOptions:
     def hello(self) -> HelloNode:
         """The first frame."""
         # Every job in a pod inherits the variable, so it does not show the intent to replace a node.
-        inherited = self.node_id == os.environ.get(names.NODE_ID_VARIABLE)
+        inherited = self.node_id == os.environ.get(NODE_ID_VARIABLE)
         return HelloNode(
             run=self.run,
             node_id=self.node_id,
             name=self.name,
             incarnation=self.incarnation,
             lease_ms=_ms(self.lease_s),
-            client=names.CLIENT,
+            client=CLIENT,
             script=self.launch.script if self.launch and inherited else "",
         )
 
@@ -150,7 +193,7 @@ class NodeOptions:
 
 def _check_names(expected: Sequence[str]) -> None:
     for name in expected:
-        names.checked(name, "a name in expected_nodes")
+        checked(name, "a name in expected_nodes")
 
 
 def _ms(duration_s: float) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TextIO
 
-from rdzv import endpoint, names
+from rdzv import endpoint, options
 from rdzv.endpoint import Endpoint
 from rdzv.errors import GenerationEnded
 from rdzv_proto.messages import Fence, HelloWorker
@@ -81,7 +81,7 @@ class WorkerEnvironment:
             worker_token=self.token,
             incarnation=secrets.token_bytes(16),
             lease_ms=self.lease_ms,
-            client=names.CLIENT,
+            client=options.CLIENT,
         )
 
 

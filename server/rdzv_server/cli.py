@@ -14,8 +14,8 @@ from typing import Any, NoReturn, TypeVar
 import click
 
 from rdzv_proto import PORT_DEFAULT, __version__
+from rdzv_server import log
 from rdzv_server.config import Config
-from rdzv_server.shell import output
 
 EXIT_USAGE = 2
 
@@ -291,11 +291,10 @@ def command(**options: Any) -> None:
     except ValueError as error:
         _fail(str(error))
     try:
-        from rdzv_server.shell.access import AccessError
-        from rdzv_server.shell.levels import LevelError
-        from rdzv_server.shell.listen import ListenError, is_loopback
-        from rdzv_server.shell.main import serve
-        from rdzv_server.shell.stored import mend
+        from rdzv_server.net.listen import ListenError, is_loopback
+        from rdzv_server.process import serve
+        from rdzv_server.reload import LevelError
+        from rdzv_server.startup import AccessError, mend
         from rdzv_server.storage.base import StorageError
     except ModuleNotFoundError as error:
         if error.name != "structlog":
@@ -323,7 +322,7 @@ def main() -> None:
     """Entry point."""
     # Until the server runs there is nothing to reload, and the default would end the process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    output.install()
+    log.install()
     _ignore_kubernetes_links()
     command(prog_name="rdzv-server")
 

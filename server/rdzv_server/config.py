@@ -9,9 +9,21 @@ import msgspec
 
 from rdzv_proto import PORT_DEFAULT
 from rdzv_server.core.settings import Settings
-from rdzv_server.http import ports
 from rdzv_server.storage.etcd import place
-from rdzv_server.storage.etcd.place import SCHEME, Credentials, Place
+from rdzv_server.storage.etcd.place import SCHEME, EtcdCredentials, Place
+
+OFF = "off"
+
+
+def check(text: str) -> None:
+    """Whether `--http-port` is a port, `off`, or empty for the default.
+
+    Raises:
+        ValueError
+    """
+    if text not in ("", OFF) and not (text.isascii() and text.isdigit() and int(text) <= 65535):
+        raise ValueError(f"--http-port {text}: must be a port (0 takes a free one) or off")
+
 
 DATABASE = "rdzv.db"
 """In a data directory."""
@@ -76,7 +88,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Raises:
             ValueError
         """
-        ports.check(self.http_port)
+        check(self.http_port)
 
     def check_access(self) -> None:
         """Settings of who may come in that contradict each other.
@@ -149,13 +161,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """
         return place.parse(self.state) if self.state.startswith(SCHEME) else None
 
-    def etcd_credentials(self) -> Credentials:
+    def etcd_credentials(self) -> EtcdCredentials:
         """How to get into etcd."""
         ca, cert, key, password = (
             Path(p) if p else None
             for p in (self.etcd_ca, self.etcd_cert, self.etcd_key, self.etcd_password_file)
         )
-        return Credentials(ca, cert, key, self.etcd_user, password)
+        return EtcdCredentials(ca, cert, key, self.etcd_user, password)
 
     def address(self) -> str:
         """Where clients find this server, as HOST:PORT."""

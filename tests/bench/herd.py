@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from rdzv.admin import Admin
+from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
 from rdzv_proto.auth import EVERYTHING, Token
 

@@ -15,12 +15,12 @@ import sys
 import time
 from typing import Any
 
-from rdzv import backoff
 from rdzv.credentials import Credentials
-from rdzv.proving import Prover
-from rdzv.session import Session
-from rdzv.session_events import Answered, State, StateChanged
-from rdzv.tls import context
+from rdzv.engine.tls import context
+from rdzv.session import reconnect
+from rdzv.session.auth import Prover
+from rdzv.session.events import Answered, SessionState, StateChanged
+from rdzv.session.session import ClientSession
 from rdzv_proto import auth
 from rdzv_proto.auth import Grant, Scope, Token
 from rdzv_proto.messages import HelloNode, Join, Joined, Policy, View
@@ -43,7 +43,7 @@ class Client(asyncio.Protocol):
             run=RUN, node_id=node_id, name=node_id, lease_ms=crowd.lease_ms,
             incarnation=hashlib.sha256(node_id.encode()).digest()[:16],
         )  # fmt: skip
-        self.session = Session(hello, random.Random(number), time.monotonic())
+        self.session = ClientSession(hello, random.Random(number), time.monotonic())
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._attempt: asyncio.Task[None] | None = None
@@ -95,9 +95,9 @@ class Client(asyncio.Protocol):
                 case Answered(reply=reply):
                     self.joined = isinstance(reply, Joined)
                     self._crowd.joined(self, reply)
-                case StateChanged(state=State.CONNECTED, away_s=away_s) if away_s:
+                case StateChanged(state=SessionState.CONNECTED, away_s=away_s) if away_s:
                     self._crowd.back(self, away_s)
-                case StateChanged(state=State.OVER, reason=reason):
+                case StateChanged(state=SessionState.OVER, reason=reason):
                     self._crowd.over(reason)
                 case View(ended=ended) if ended is not None and not self.lost:
                     self.lost = True
@@ -121,7 +121,7 @@ class Client(asyncio.Protocol):
     async def _connect(self, patience_s: float) -> None:
         crowd = self._crowd
         name = None if crowd.tls is None else "server"
-        patience_s += 0.0 if crowd.tls is None else backoff.HANDSHAKE_S
+        patience_s += 0.0 if crowd.tls is None else reconnect.HANDSHAKE_S
         self.connects += 1
         try:
             connecting = asyncio.get_running_loop().create_connection(

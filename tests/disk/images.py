@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rdzv_server.storage.base import StorageError
-from rdzv_server.storage.repair import repair
-from rdzv_server.storage.schema import PAGE_BYTES
-from rdzv_server.storage.sqlite import SqliteStore
+from rdzv_server.storage.sqlite.repair import repair
+from rdzv_server.storage.sqlite.schema import PAGE_BYTES
+from rdzv_server.storage.sqlite.store import SqliteStore
 from tests.disk import script
 from tests.disk.tally import FILES, NAME, Tally, judge
 

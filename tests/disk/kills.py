@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from rdzv_server.storage.base import StorageError
-from rdzv_server.storage.repair import repair
+from rdzv_server.storage.sqlite.repair import repair
 from tests.disk import images, traced
 from tests.disk.tally import NAME, Tally, judge
 

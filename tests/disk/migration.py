@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 
 from rdzv_server.storage.base import Changes, StorageError
-from rdzv_server.storage.schema import CURRENT, Schema
-from rdzv_server.storage.sqlite import SqliteStore
+from rdzv_server.storage.sqlite.schema import CURRENT, Schema
+from rdzv_server.storage.sqlite.store import SqliteStore
 from tests.disk import images, script, traced
 from tests.disk.kills import CALLS, SEEN
 from tests.disk.tally import NAME, Tally

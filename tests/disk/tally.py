@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from rdzv_server.storage.base import StorageError
-from rdzv_server.storage.sqlite import SqliteStore
+from rdzv_server.storage.sqlite.store import SqliteStore
 from tests.disk import script
 
 NAME = "rdzv.db"

@@ -7,10 +7,10 @@ import resource
 import sys
 from pathlib import Path
 
-from rdzv_server.storage import sqlite
 from rdzv_server.storage.base import StorageError
-from rdzv_server.storage.repair import repair
-from rdzv_server.storage.sqlite import SqliteStore
+from rdzv_server.storage.sqlite import store as sqlite
+from rdzv_server.storage.sqlite.repair import repair
+from rdzv_server.storage.sqlite.store import SqliteStore
 from tests.disk import script
 from tests.disk.tally import NAME
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rdzv.engine import INTERNAL
+from rdzv.engine.engine import INTERNAL
 from rdzv_proto import auth
 from tests import leftovers
 from tests.e2e.kit import leaks

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.torch.schedulers import SCHEDULERS
-from rdzv_server.shell.listen import BACKLOG
+from rdzv_server.net.listen import BACKLOG
 from tests.e2e.conftest import Cluster, need_root
 from tests.e2e.kit.names import Names
 from tests.e2e.kit.netns import Net

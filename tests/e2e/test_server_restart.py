@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from rdzv import Client
-from rdzv.admin import Admin
+from rdzv.cli.admin import Admin
 from tests.e2e.conftest import Cluster, need_root
 from tests.e2e.kit.agents import LEASE_S, Agent
 from tests.e2e.kit.herdload import HerdLoad

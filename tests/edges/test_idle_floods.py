@@ -1,5 +1,5 @@
 """Strangers open idle connections at every kind of port. How soon a client gets in is shown in virtual time, in
-`tests/unit/server/shell/test_admission_flood.py`."""
+`tests/unit/server/net/test_admission_flood.py`."""
 
 import contextlib
 import socket

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from rdzv import AsyncClient, Client
-from rdzv.cli import command
+from rdzv.cli.commands import command
 from rdzv.errors import GenerationEnded
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.wait import until

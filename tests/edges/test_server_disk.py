@@ -132,7 +132,7 @@ def test_sighup_does_not_end_a_server_that_is_opening_its_state(cluster: Cluster
     program = (
         "from signal import SIG_DFL, SIGHUP, raise_signal, signal\n"
         "from rdzv_server.cli import main\n"
-        "from rdzv_server.storage.sqlite import SqliteStore\n"
+        "from rdzv_server.storage.sqlite.store import SqliteStore\n"
         "signal(SIGHUP, SIG_DFL)\n"
         "load = SqliteStore.load\n"
         "SqliteStore.load = lambda store: raise_signal(SIGHUP) or load(store)\n"

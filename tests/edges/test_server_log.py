@@ -95,7 +95,7 @@ def test_the_server_starts_though_not_even_ready_can_be_written(
 
 def test_what_python_itself_prints_does_not_block_either() -> None:
     script = (
-        "import logging, warnings; from rdzv_server.shell import output; output.install(); text = 'x' * 2**20\n"
+        "import logging, warnings; from rdzv_server.net import output; output.install(); text = 'x' * 2**20\n"
         "warnings.warn(text); logging.getLogger('asyncio').error(text); raise ValueError(text)"
     )
     with subprocess.Popen([sys.executable, "-c", script], stderr=subprocess.PIPE) as process:

@@ -14,17 +14,18 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from rdzv import Client, cli
+from rdzv import Client
+from rdzv.cli import commands
 from rdzv.errors import LimitExceeded
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import REPLIES, Done, Ended, KvSet, Leave
-from rdzv_server.core.durable.stored import StoredRun, key_bytes, pack, unpack
+from rdzv_server.core.state.records import StoredRun, key_bytes, pack, unpack
 from rdzv_server.storage.base import RecordStore
 from rdzv_server.storage.etcd import place as places
 from rdzv_server.storage.etcd.election import Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.store import EtcdStore
-from rdzv_server.storage.sqlite import SqliteStore
+from rdzv_server.storage.sqlite.store import SqliteStore
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit import etcd
 from tests.e2e.kit.server import Server
@@ -91,7 +92,7 @@ def serve(cluster: Cluster, state: str) -> Server:
 
 def status(server: Server, *words: str) -> str:
     command = ["--server", server.endpoint, "--timeout", str(PATIENCE_S), "status", *words]
-    result = CliRunner().invoke(cli.command, command)
+    result = CliRunner().invoke(commands.command, command)
     assert result.exit_code == 0, result.output
     return result.output
 
@@ -114,7 +115,7 @@ def exchange(state: str, records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
 
     async def in_etcd() -> dict[bytes, bytes]:
         place = places.parse(state)
-        gateway = Gateway(place, places.Credentials(), 60)
+        gateway = Gateway(place, places.EtcdCredentials(), 60)
         try:
             election = Election(gateway, place, "test:1", 60, set())
             term, lead = await election.win(lambda leader, alive: None, lambda text: None)

@@ -12,9 +12,7 @@ import atheris
 
 SLOWEST_KEPT = 20
 
-with atheris.instrument_imports(
-    include=["rdzv_proto", "rdzv_server.core", "rdzv_server.shell.gate"]
-):
+with atheris.instrument_imports(include=["rdzv_proto", "rdzv_server.core", "rdzv_server.net.auth"]):
     from tests.fuzz.targets import TARGETS
     from tests.fuzz.watch import Watch
 

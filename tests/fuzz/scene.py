@@ -3,8 +3,8 @@
 from rdzv_proto import bounds, codec
 from rdzv_proto.messages import AnyRequest, Goodbye, Joined, KvSet
 from rdzv_proto.messages import Barrier as MeetAt
-from rdzv_server.core.clock import TICK_S
 from rdzv_server.core.events import Broadcast, Close, Effect, Event, Received, Release, Send
+from rdzv_server.core.state.clock import TICK_S
 from tests.fuzz.grammar import Known
 from tests.fuzz.watch import Watch
 from tests.ids import unique_id

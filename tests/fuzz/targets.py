@@ -17,11 +17,9 @@ from rdzv_proto import auth, codec, framing, limits, tcpstore
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.messages import REQUESTS, Authenticate, HelloAdmin, HelloNode, HelloWorker, Request
 from rdzv_server.core.coordinator import Coordinator
-from rdzv_server.core.durable.aside import changed, set_aside
-from rdzv_server.core.durable.restoring import UnknownKindError, UnreadableError
+from rdzv_server.core.durable.restoring import UnknownKindError, UnreadableError, changed, set_aside
 from rdzv_server.core.settings import Settings
-from rdzv_server.shell.gate import Gate
-from rdzv_server.shell.tokens import TokenBook
+from rdzv_server.net.auth import Gate, TokenBook
 from tests.fuzz.grammar import Grammar, Known, golden_bodies
 from tests.fuzz.scene import Scene
 from tests.fuzz.watch import Watch

@@ -14,8 +14,9 @@ import threading
 import time
 from typing import Any
 
-from rdzv import RdzvError, nccl_library
-from rdzv.nccl import NcclComm
+from rdzv import RdzvError
+from rdzv.nccl import library
+from rdzv.nccl.communicator import NcclComm
 from tests.e2e.kit.rawnode import RawNode, say
 from tests.gpu.binding import Comm, Nccl, NcclError
 
@@ -48,7 +49,7 @@ class GpuRank(RawNode):
             torch = importlib.import_module("torch")
             torch.cuda.set_device(self._device)
             torch.zeros(1, device="cuda")
-            nccl = Nccl(nccl_library.find().where)
+            nccl = Nccl(library.find().where)
             began = time.monotonic()
             h = g.nccl_comm("dp", **command)
             h.__enter__()

@@ -10,10 +10,10 @@ import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rdzv.session_events import Event, State, StateChanged
+from rdzv.session.events import Event, SessionState, StateChanged
 from rdzv_proto import limits
-from rdzv_proto.agreement import Spoken
 from rdzv_proto.auth import Token
+from rdzv_proto.codec import Spoken
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     AnyReply,
@@ -289,7 +289,7 @@ class Agent:
 
     def _event(self, event: Event) -> None:
         match event:
-            case StateChanged(State.OVER, reason):
+            case StateChanged(SessionState.OVER, reason):
                 if self.alive:
                     self.world.rules.over(self, self.client.session.failure)
                 self._gone(f"over: {reason}")

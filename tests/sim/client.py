@@ -4,12 +4,12 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rdzv.proving import Prover
-from rdzv.session import Session
-from rdzv.session_events import Answered, Event, State, StateChanged
-from rdzv.wire import Hello
-from rdzv_proto.agreement import Spoken
+from rdzv.session.auth import Prover
+from rdzv.session.events import Answered, Event, SessionState, StateChanged
+from rdzv.session.session import ClientSession
+from rdzv.session.wire import Hello
 from rdzv_proto.auth import NONCE_BYTES, Token
+from rdzv_proto.codec import Spoken
 from rdzv_proto.messages import AnyReply, AnyRequest, HelloAdmin
 from tests.sim.net import Clock, Link, Pipe
 
@@ -62,7 +62,7 @@ class Client:
         self._asked: dict[int, Callable[[AnyReply], None]] = {}
         self._wakes_at = float("inf")
         self._pumping = False
-        self.session = Session(
+        self.session = ClientSession(
             hello, rng, clock.now, reconnect_timeout_s=reconnect_timeout_s, spoken=spoken
         )
 
@@ -166,7 +166,7 @@ class Client:
                 self._asked.pop(event.request_id)(event.reply)
             else:
                 self._event(event)
-                if isinstance(event, StateChanged) and event.state is State.OVER:
+                if isinstance(event, StateChanged) and event.state is SessionState.OVER:
                     self.running = False
         due = session.next_deadline()
         if due is not None and self.running:

@@ -1,4 +1,4 @@
-"""The store of a simulated server, and the ledger in front of it: what `rdzv_server.shell.ledger` does, on the
+"""The store of a simulated server, and the ledger in front of it: what `rdzv_server.storage.group_commit` does, on the
 virtual clock. Commits take time, hang, fail while the disk is full, and a crash finds one of them half done. As with
 etcd, a commit can also be made although the server hears that it failed."""
 
@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from rdzv_server.core.events import Effect, Persist
-from rdzv_server.shell.ledger import HANG_S, RETRY_S
+from rdzv_server.storage.group_commit import HANG_S, RETRY_S
 from tests.lab import save
 from tests.sim.net import Clock
 

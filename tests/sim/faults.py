@@ -3,8 +3,8 @@
 import random
 from typing import TYPE_CHECKING
 
-from rdzv import backoff
-from rdzv.reconnect import HELLO_S
+from rdzv.session import reconnect
+from rdzv.session.reconnect import HELLO_S
 from tests.sim.agent import LEASE_S, Agent
 from tests.sim.client import Client
 from tests.sim.strangers import Foreigner, Thief, Tool
@@ -153,7 +153,7 @@ def away(world: "World", agent: Agent) -> None:
         seconds = world.rng.uniform(1.0, LEASE_S - 0.5)
         agent.client.refused_until = world.clock.now + seconds
         agent.client.break_late(link, 0.0, seconds)
-        stalled_s = world.rng.uniform(HELLO_S - 1.0, HELLO_S + backoff.CAP_S)
+        stalled_s = world.rng.uniform(HELLO_S - 1.0, HELLO_S + reconnect.CAP_S)
         world.clock.after(seconds, lambda: world.server.stall(stalled_s))
 
 

@@ -12,8 +12,7 @@ from rdzv_proto.messages import (
     Welcome,
 )
 from rdzv_server.core.events import Identified
-from rdzv_server.shell.gate import Challenge, Gate, Hello
-from rdzv_server.shell.tokens import TokenBook
+from rdzv_server.net.auth import Challenge, Gate, Hello, TokenBook
 
 
 class _Book(TokenBook):

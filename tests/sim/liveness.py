@@ -7,9 +7,9 @@ broken for good, and the core must form a generation and pass a barrier within b
 
 from typing import TYPE_CHECKING
 
-from rdzv.backoff import CAP_S
+from rdzv.session.reconnect import CAP_S
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.tcpstore.stores import RETRY_S
+from rdzv_server.core.rules.tcpstore import RETRY_S
 from tests.sim.agent import JOIN_S, LEASE_S, STOP_S, Agent, Stage
 from tests.sim.client import BOTH_WAYS, DOWN, UP
 from tests.sim.meeting import TURN_S_MAX

@@ -2,7 +2,7 @@
 
 from collections.abc import Container, Mapping
 
-from rdzv_server.core.model import Generation, Run
+from rdzv_server.core.state.runs import Generation, Run
 
 
 class Lives:

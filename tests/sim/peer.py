@@ -3,11 +3,10 @@
 from collections.abc import Iterator
 
 from rdzv_proto import limits
-from rdzv_proto.agreement import Spoken, announced
-from rdzv_proto.codec import Codec, MalformedError
+from rdzv_proto.codec import Codec, MalformedError, Spoken, announced
 from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE_BYTES, FrameBuffer
 from rdzv_proto.messages import AnyPush, AnyReply, AnyRequest, Welcome
-from rdzv_server.shell.gate import Hello
+from rdzv_server.net.auth import Hello
 from tests.sim.net import Link
 
 
@@ -31,7 +30,7 @@ class Peer:
 
     def requests(self, data: bytes) -> Iterator[tuple[int, AnyRequest, bytes]]:
         """Bytes came; gives what is complete now: number, message and body. It takes frames apart as
-        `rdzv_server.shell.framed` does."""
+        `rdzv_server.net.stream` does."""
         skip = min(PREAMBLE_BYTES - self._greeted, len(data))
         if skip:
             self._greeted += skip

@@ -1,4 +1,4 @@
-"""The production core under the virtual clock: what `rdzv_server.shell` does, without sockets."""
+"""The production core under the virtual clock: what `rdzv_server.net` does, without sockets."""
 
 import contextlib
 import hashlib
@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from rdzv_proto.agreement import Spoken
 from rdzv_proto.auth import Token
+from rdzv_proto.codec import Spoken
 from rdzv_proto.messages import (
     Alive,
     AnyPush,
@@ -20,9 +20,9 @@ from rdzv_proto.messages import (
     HelloNode,
     Welcome,
 )
-from rdzv_server.core.clock import TICK_S
+from rdzv_server import log
+from rdzv_server.core.coordinator import PER_STEP as DUE_PER_STEP
 from rdzv_server.core.coordinator import Coordinator
-from rdzv_server.core.due import PER_STEP as DUE_PER_STEP
 from rdzv_server.core.events import (
     Agreed,
     Broadcast,
@@ -43,10 +43,10 @@ from rdzv_server.core.events import (
     StoreClose,
     StoreSend,
 )
-from rdzv_server.core.invariants import Monitor, check_effects, check_times
 from rdzv_server.core.settings import Identity, Settings
-from rdzv_server.shell import log
-from rdzv_server.shell.gate import Hello
+from rdzv_server.core.state.clock import TICK_S
+from rdzv_server.net.auth import Hello
+from tests.invariants.core import Monitor, check_effects, check_times
 from tests.lab import check_stored
 from tests.sim.disk import Disk, SimLedger
 from tests.sim.gate import SimGate
@@ -166,7 +166,7 @@ class SimServer:
         self.met_by_epoch[self.epoch] = self.met
 
     def _new_epoch(self) -> int:
-        """As `rdzv_server.shell.stored.new_epoch` does."""
+        """As `rdzv_server.startup.new_epoch` does."""
         return max(1, WALL_MS + round(self._clock.now * 1000) + self.wall_ahead_ms)
 
     @property
@@ -309,7 +309,7 @@ class SimServer:
     # --- time and effects ---------------------------------------------------------------------
 
     def _arm(self) -> None:
-        """As `rdzv_server.shell.timer` does: one timer, at the next deadline, and at least once a tick."""
+        """As `rdzv_server.net.timer` does: one timer, at the next deadline, and at least once a tick."""
         now = self._clock.now
         if self._fires_at is not None and self.core.quiet_until(self._fires_at):
             return

@@ -3,7 +3,7 @@
 import random
 from typing import TYPE_CHECKING
 
-from rdzv.session_events import Event, State, StateChanged
+from rdzv.session.events import Event, SessionState, StateChanged
 from rdzv_proto import codec, limits
 from rdzv_proto.auth import Token
 from rdzv_proto.errors import ErrorCode
@@ -74,7 +74,7 @@ class Foreigner:
         self._client.start()
 
     def _event(self, event: Event) -> None:
-        if isinstance(event, StateChanged) and event.state is State.CONNECTED:
+        if isinstance(event, StateChanged) and event.state is SessionState.CONNECTED:
             raise ViolationError(f"T3: a token of another run lets a node into {self._run}")
 
 

@@ -34,7 +34,7 @@ from rdzv_proto.messages import (
     Released,
     Status,
 )
-from rdzv_server.core.model import Run
+from rdzv_server.core.state.runs import Run
 from tests.sim.check.entries import OPS, Entry, read, write
 from tests.sim.check.judge import judge
 from tests.sim.history import NAMES, Recorder

@@ -9,9 +9,9 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rdzv.session_events import Event, State, StateChanged
-from rdzv_proto.agreement import Spoken
+from rdzv.session.events import Event, SessionState, StateChanged
 from rdzv_proto.auth import Token
+from rdzv_proto.codec import Spoken
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     AnyReply,
@@ -108,9 +108,9 @@ class Worker:
 
     def _event(self, event: Event) -> None:
         match event:
-            case StateChanged(State.CONNECTED) if not self._attaches.known:
+            case StateChanged(SessionState.CONNECTED) if not self._attaches.known:
                 self.world.recorder.attached(self._attaches, self._clock.now)
-            case StateChanged(State.OVER, _):
+            case StateChanged(SessionState.OVER, _):
                 if self.alive:
                     self.world.rules.worker_over(self, self.client.session.failure)
                 self._clock.after(0, self.fails)

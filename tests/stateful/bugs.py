@@ -8,42 +8,42 @@ from unittest import mock
 import msgspec
 
 from rdzv_proto.messages import KvAdd
-from rdzv_server.core import (
+from rdzv_server.core.rules import (
     barriers,
-    clock,
     forming,
     generations,
-    invariants_runs,
     quorum,
     replies,
     roster,
     sessions,
     waits,
 )
-from rdzv_server.core.kv import Namespace, keys_of
-from rdzv_server.core.model import Kind
-from rdzv_server.core.rounds import Barrier
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.state import clock
+from rdzv_server.core.state.barriers import BarrierRounds
+from rdzv_server.core.state.keys import Namespace, keys_of
+from rdzv_server.core.state.sessions import Kind
+from rdzv_server.core.state.tables import Tables
+from tests.invariants import runs
 
 Bug = Callable[[], contextlib.AbstractContextManager[Any]]
 
 
 def barrier_counts_a_member_twice() -> Any:
     """S13: when it asks again it takes the place of somebody who is missing."""
-    right = Barrier.enter
+    right = BarrierRounds.enter
 
-    def enter(self: Barrier, arrival: Any) -> None:
+    def enter(self: BarrierRounds, arrival: Any) -> None:
         again = arrival.member in self.arrivals
         right(self, arrival)
         for rank in self.missing(again):
             self.arrivals[rank] = arrival
 
-    return mock.patch.object(Barrier, "enter", enter)
+    return mock.patch.object(BarrierRounds, "enter", enter)
 
 
 def late_comer_opens_a_round_of_its_own() -> Any:
     """S17: the decision that it has not had is not told to it."""
-    return mock.patch.object(Barrier, "owed", return_value=None)
+    return mock.patch.object(BarrierRounds, "owed", return_value=None)
 
 
 def add_is_done_again_when_it_is_sent_again() -> Any:
@@ -79,7 +79,7 @@ def join_without_a_connection_counts() -> Iterator[None]:
 
     with (
         mock.patch.object(roster, "kind_of", kind_of),
-        mock.patch.object(invariants_runs, "kind_of", kind_of),
+        mock.patch.object(runs, "kind_of", kind_of),
     ):
         yield
 
@@ -159,7 +159,7 @@ def one_vote_is_enough() -> Iterator[None]:
     """A round commits if every member votes yes."""
     right = barriers._release
 
-    def release(barrier: Barrier) -> Any:
+    def release(barrier: BarrierRounds) -> Any:
         reply = right(barrier)
         if reply.committed is False and any(a.vote for a in barrier.arrivals.values()):
             return msgspec.structs.replace(reply, committed=True, against=[])

@@ -19,7 +19,6 @@ from rdzv_proto.messages import (
     ShowGeneration,
     Welcome,
 )
-from rdzv_server.core import inside, status
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.events import (
     Broadcast,
@@ -33,8 +32,9 @@ from rdzv_server.core.events import (
     Report,
     Send,
 )
-from rdzv_server.core.invariants import Monitor, check_effects
+from rdzv_server.core.rules import status
 from rdzv_server.core.settings import Identity, Settings
+from tests.invariants.core import Monitor, check_effects
 from tests.stateful.model import Model
 from tests.stateful.told import Told, told
 
@@ -213,7 +213,7 @@ class Pair:
         rows: dict[str, Told] = {}
         for run in status.list_runs(tables, EVERYTHING, ListRuns()).runs:
             members = status.members(tables, EVERYTHING, Members(run=run.run)).members
-            within = inside.show(tables, EVERYTHING, ShowGeneration(run=run.run))
+            within = status.show_generation(tables, EVERYTHING, ShowGeneration(run=run.run))
             ended = run.ended
             rows[run.run] = (
                 run.phase,

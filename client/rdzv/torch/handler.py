@@ -3,13 +3,24 @@
 All calls come from the agent's main thread. `num_nodes_waiting()` reads a value that pushes keep
 current; it never blocks and never raises, for whatever it raises kills healthy workers. `shutdown()`
 is a leave, never a close of the run, and never raises either.
+
+SIGTERM while an agent waits in its first rendezvous.
+
+torch installs its signal handlers only when workers start. Until then SIGTERM would end the process
+without a word, and the others would wait a grace period for it. Here it becomes an exception, the
+node leaves, and the process ends as it would have.
 """
 
 import atexit
+import contextlib
 import logging
 import os
+import signal
 import sys
+import threading
+from collections.abc import Iterator
 from datetime import timedelta
+from types import FrameType
 
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import SignalException
@@ -22,19 +33,49 @@ from torch.distributed.elastic.rendezvous import (
     api,
 )
 
-from rdzv import endpoint, names, operations
+from rdzv import endpoint, operations
+from rdzv import options as names
 from rdzv.blocking import Client, Generation
-from rdzv.calls import Calls
+from rdzv.engine.calls import Calls
 from rdzv.errors import RdzvError, RunFinished
 from rdzv.operations import LeaveKind
-from rdzv.torch import command, conf, logs
+from rdzv.torch import conf, logs
+from rdzv.torch import launch as command
+from rdzv.torch.agent_store import AgentStore
 from rdzv.torch.export import WorkerExport
 from rdzv.torch.launch import identify
 from rdzv.torch.port import ReservedPort
 from rdzv.torch.probe import Probe
-from rdzv.torch.signals import Terminated, termination_raises
-from rdzv.torch.store import AgentStore
 from rdzv_proto.messages import Address, Done, Finished
+
+
+class Terminated(BaseException):
+    """SIGTERM arrived."""
+
+    def die(self) -> None:
+        """End the process by the very signal, so that its exit status stays what it was."""
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+@contextlib.contextmanager
+def termination_raises() -> Iterator[None]:
+    """Turn SIGTERM into `Terminated`, where nobody else handles it."""
+    if (
+        threading.current_thread() is not threading.main_thread()
+        or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+    ):
+        yield
+        return
+
+    def on_signal(number: int, frame: FrameType | None) -> None:
+        raise Terminated
+
+    signal.signal(signal.SIGTERM, on_signal)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
 
 log = logging.getLogger("rdzv")
 

@@ -19,9 +19,8 @@ import torch.distributed as dist
 
 from rdzv.blocking import Generation
 from rdzv.torch import logs
-from rdzv.torch.exit_watch import ExitWatch
-from rdzv.torch.node import ProcessNode, why_it_ends
-from rdzv.torch.url import SCHEME, Target, parse
+from rdzv.torch.node import ExitWatch, ProcessNode, why_it_ends
+from rdzv.torch.url import SCHEME, InitUrl, parse
 
 DEFAULT_TIMEOUT = timedelta(minutes=30)
 """torch's own for process groups."""
@@ -73,7 +72,7 @@ def handler(
     raise RuntimeError(f"{target.url}: call init_process_group again for a new rendezvous")
 
 
-def _rejoin_or_make(node: ProcessNode | None, target: Target) -> ProcessNode:
+def _rejoin_or_make(node: ProcessNode | None, target: InitUrl) -> ProcessNode:
     """The same node goes on as long as it is asked for the same."""
     if node is not None and node.goes_on and node.target == target:
         return node
@@ -84,7 +83,7 @@ def _rejoin_or_make(node: ProcessNode | None, target: Target) -> ProcessNode:
     return made
 
 
-def _same_world(node: ProcessNode, target: Target) -> bool:
+def _same_world(node: ProcessNode, target: InitUrl) -> bool:
     """`init_rpc` beside a process group (or the other way round) shares its generation."""
     generation = node.generation
     if generation is None or node.store is None or generation.over:

@@ -4,30 +4,73 @@ Without torchrun there is no agent; each process joins for itself and its rank i
 stays a member until it ends: heartbeats go on between two process groups, and a second
 `init_process_group` is a rejoin that makes a new generation. Nothing restarts a process whose peer
 was lost; `generation.ended` says so.
+
+Learns the exit code of the main process, which Python hides from exit handlers.
 """
 
+import dis
+import functools
+import inspect
 import logging
+import multiprocessing
 import os
 import signal
 import sys
+import threading
 import time
+import traceback
 from datetime import timedelta
+from types import FrameType
+from typing import Any, NamedTuple, NoReturn
 
 from torch.distributed import Store, TCPStore
 
 from rdzv.blocking import Client, Generation
 from rdzv.endpoint import Endpoint
 from rdzv.errors import RdzvError, RunFinished
-from rdzv.exits import raised_by_signal
+from rdzv.exits import in_signal_handler, raised_by_signal
 from rdzv.operations import CONNECT_S, LeaveKind
-from rdzv.torch import command
-from rdzv.torch.exit_watch import Exit
+from rdzv.torch import launch as command
 from rdzv.torch.launch import identify
 from rdzv.torch.port import ReservedPort
 from rdzv.torch.probe import Probe
-from rdzv.torch.url import Target
+from rdzv.torch.url import InitUrl
 from rdzv.torch.workers import Workers
 from rdzv_proto.messages import Address
+
+
+class Exit(NamedTuple):
+    """A request to end the process."""
+
+    code: object
+    by_signal: bool
+
+
+class ExitWatch:
+    """Wraps `sys.exit` and remembers its last call in the main thread."""
+
+    def __init__(self) -> None:
+        self._last: tuple[Exit, FrameType] | None = None
+        original = sys.exit
+
+        @functools.wraps(original)
+        def noting(code: Any = None, /) -> NoReturn:
+            if threading.current_thread() is threading.main_thread():
+                frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe())][::-1]
+                self._last = Exit(code, in_signal_handler(frames)), frames[0]
+                del frames  # A cycle would keep the callers' variables alive.
+            original(code)
+
+        sys.exit = noting
+
+    def pending(self) -> Exit | None:
+        """The call that ends the main process. There is none if the program caught it and returned."""
+        if self._last is None or multiprocessing.parent_process() is not None:
+            return None
+        call, outermost = self._last
+        instruction = dis.opname[outermost.f_code.co_code[outermost.f_lasti]]
+        return None if instruction.startswith("RETURN") else call
+
 
 log = logging.getLogger("rdzv")
 
@@ -50,7 +93,7 @@ class ProcessNode:
         target: the run.
     """
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: InitUrl) -> None:
         self.target = target
         self.generation: Generation | None = None
         self.store: Store | None = None

@@ -22,10 +22,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from rdzv import dial
 from rdzv.blocking import Generation
 from rdzv.endpoint import Endpoint
-from rdzv.engine import Engine
+from rdzv.engine import transport
+from rdzv.engine.engine import Engine
 from rdzv.torch import workers
 from rdzv_proto.messages import Address, AnyReply, AnyRequest, Error, MasterProbe, WorkersStarted
 
@@ -241,14 +241,14 @@ def attempt(master: Endpoint, wake: socket.socket) -> Outcome | None:
     try:
         found = socket.getaddrinfo(master.host, master.port, type=socket.SOCK_STREAM)
     except OSError as error:
-        return Outcome(dial.reason(error))
+        return Outcome(transport.reason(error))
     outcome = Outcome("the name has no address")
     for family, kind, proto, _, address in found:
         try:
             with socket.socket(family, kind, proto) as sock:
                 tried = _connected(sock, address, ATTEMPT_S / len(found), wake)
         except OSError as error:
-            tried = Outcome(dial.reason(error))
+            tried = Outcome(transport.reason(error))
         if tried is None or not tried.error:
             return tried
         if not outcome.refused:  # a host that answers tells more than an address without a route

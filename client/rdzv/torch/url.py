@@ -25,7 +25,7 @@ NOT_GIVEN = "-1"
 
 
 @dataclass(frozen=True)
-class Target:
+class InitUrl:
     """One run to take part in, and how."""
 
     url: str
@@ -47,7 +47,7 @@ class Target:
         return rank
 
 
-def parse(url: str, environ: Mapping[str, str]) -> Target:
+def parse(url: str, environ: Mapping[str, str]) -> InitUrl:
     """Read an `init_method`.
 
     Args:
@@ -76,7 +76,7 @@ def parse(url: str, environ: Mapping[str, str]) -> Target:
     rank = settings.options.get("rank")
     if rank is not None and rank >= largest:
         raise ValueError(f"{shown}: rank={rank} does not fit into a world of {largest}")
-    return Target(
+    return InitUrl(
         url=shown,
         servers=settings.endpoint or unquote(parts.netloc),
         run=run,

@@ -3,6 +3,10 @@
 Called from one place, never re-entered, never waiting. Who may send what is a table: an operation
 that is not in it for a role is refused. The rules themselves are in `sessions`, `membership`,
 `forming`, `generations` and `keys`.
+
+What is done when a time is up: one place for all kinds of deadlines.
+
+Events that are no requests: what the shell found out, and what comes from the workers' stores.
 """
 
 from collections.abc import Mapping
@@ -29,20 +33,7 @@ from rdzv_proto.messages import (
     Status,
     Welcome,
 )
-from rdzv_server.core import (
-    dispatch,
-    due,
-    forming,
-    inside,
-    membership,
-    outside,
-    replies,
-    rights,
-    sessions,
-    status,
-    waits,
-)
-from rdzv_server.core.account import LARGE
+from rdzv_server.core import requests
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.events import (
     Agreed,
@@ -53,19 +44,36 @@ from rdzv_server.core.events import (
     Effect,
     Event,
     Identified,
+    ListenerFailed,
+    ListenerOpened,
     Lost,
     Opened,
     Persist,
     Received,
     Send,
     StorageTrouble,
+    StoreLost,
+    StoreOpened,
+    StoreReceived,
 )
 from rdzv_server.core.events import Alive as TakesAnswers
-from rdzv_server.core.model import Connection, Role, Session
-from rdzv_server.core.nccl import ends as nccl_ends
-from rdzv_server.core.refusal import Refused, RefusedUnread
+from rdzv_server.core.rules import (
+    barriers,
+    communicator_ends,
+    forming,
+    membership,
+    replies,
+    rights,
+    sessions,
+    status,
+    tcpstore,
+    waits,
+)
 from rdzv_server.core.settings import Identity, Settings
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.state.quotas import LARGE
+from rdzv_server.core.state.refusal import Refused, RefusedUnread
+from rdzv_server.core.state.sessions import ConnectionState, Role, Session
+from rdzv_server.core.state.tables import Tables
 
 _HELLOS = (HelloNode, HelloWorker, HelloAdmin)
 _LOOKING = (Status, ListRuns, Members, ShowGeneration)
@@ -88,7 +96,7 @@ class Coordinator:
     """
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
-        self.due_per_step = due.PER_STEP
+        self.due_per_step = PER_STEP
         self.tables = Tables(settings, identity)
         if durable:
             self.tables.keep_saves()
@@ -133,9 +141,9 @@ class Coordinator:
             case Condition():
                 self.tables.condition = event
             case Agreed() | Identified() | Denied() | TakesAnswers() | StorageTrouble() | Behind():
-                outside.of_shell(self.tables, event)
+                of_shell(self.tables, event)
             case _:
-                outside.of_stores(self.tables, event)
+                of_stores(self.tables, event)
         return self._leave()
 
     def begin(self, now: float) -> None:
@@ -237,7 +245,7 @@ class Coordinator:
         """Do what is due, up to a step's part. Called at least once per `TICK_S`, and at `next_deadline`."""
         self._enter(now)
         for kind, name, number in self.tables.deadlines.pop_due(self.tables.t, self.due_per_step):
-            due.do(self.tables, kind, name, number)
+            do(self.tables, kind, name, number)
         return self._leave()
 
     def next_deadline(self) -> float | None:
@@ -290,11 +298,13 @@ class Coordinator:
 
     def _opened(self, event: Opened) -> None:
         tables = self.tables
-        tables.connections[event.conn] = Connection(event.conn, event.peer_host, event.local_host)
+        tables.connections[event.conn] = ConnectionState(
+            event.conn, event.peer_host, event.local_host
+        )
         tables.deadlines.set(("hello", event.conn, 0), tables.t + tables.settings.hello_timeout_s)
 
     def _reply_among_others(
-        self, connection: Connection, request_id: int, reply: AnyReply, *, keep: bool
+        self, connection: ConnectionState, request_id: int, reply: AnyReply, *, keep: bool
     ) -> None:
         tables, session = self.tables, connection.session
         if session is None or isinstance(reply, Welcome):  # which ends no request of the session
@@ -302,14 +312,14 @@ class Coordinator:
         else:
             tables.answer(session, request_id, reply, keep=keep)
         if session is not None and isinstance(reply, Welcome) and reply.resumed:
-            nccl_ends.resumed(tables, session)
+            communicator_ends.resumed(tables, session)
 
     def _of_session(
         self, session: Session, request_id: int, message: AnyRequest
     ) -> AnyReply | None:
         """The answer to a node or a training process; None if it waits, or will be had from the next server."""
         tables = self.tables
-        handler = dispatch.HANDLERS[session.role].get(type(message))
+        handler = requests.HANDLERS[session.role].get(type(message))
         if handler is None:
             raise _not_allowed(session.role, message)
         if tables.shutting_down and type(message) is not Heartbeat:
@@ -325,7 +335,7 @@ class Coordinator:
                 raise replies.not_kept(session, request_id)
         return handler(tables, session, request_id, message)
 
-    def _without_session(self, connection: Connection, message: AnyRequest) -> AnyReply:
+    def _without_session(self, connection: ConnectionState, message: AnyRequest) -> AnyReply:
         """The answer to somebody who says hello, or to a tool."""
         tables = self.tables
         if type(message) not in WITHOUT_SESSION[connection.role]:
@@ -346,7 +356,7 @@ class Coordinator:
             case ListRuns():
                 return status.list_runs(tables, connection.grant, message)
             case ShowGeneration():
-                return inside.show(tables, connection.grant, message)
+                return status.show_generation(tables, connection.grant, message)
             case Members():
                 return status.members(tables, connection.grant, message)
             case CloseRun():
@@ -367,3 +377,88 @@ def _not_allowed(role: Role | None, message: AnyRequest) -> Refused:
         f"{message.op} is not for {role.value} connections",
         "Use the right kind of client.",
     )
+
+
+PER_STEP = 256
+"""An expiry costs up to 40 µs, so such a step takes 10 ms. A switch may take thousands of nodes along, and the
+other runs are heard between their ends (L10)."""
+
+
+def do(tables: Tables, kind: str, name: str | int, number: int) -> None:
+    """Do what a deadline was set for; what it was for may be gone meanwhile.
+
+    Args:
+        kind: see `tables.DeadlineKey`.
+        name: whose it is.
+        number: which one of these.
+    """
+    match kind, name:
+        case "run", str(run_id) if run_id in tables.runs:
+            tables.touch(tables.runs[run_id])
+        case "forget", str(run_id) if run_id in tables.runs:
+            forming.forget(tables, tables.runs[run_id])
+        case "session", int(session_id) if session_id in tables.sessions:
+            sessions.expire(tables, tables.sessions[session_id])
+        case "round", int(serial):
+            barriers.time_over(tables, serial)
+        case "wait", int(session_id) if session_id in tables.sessions:
+            requests.wait_over(tables, tables.sessions[session_id], number)
+        case "nccl", str(run_id) if run_id in tables.runs:
+            communicator_ends.due(tables, tables.runs[run_id], number)
+        case "store", int(listener) if listener in tables.stores:
+            tcpstore.linger_over(tables, listener)
+        case "greet", int(conn) if conn in tables.store_clients:
+            tcpstore.not_greeted(tables, conn)
+        case (("hello" | "idle"), int(conn)) if conn in tables.connections:
+            text = (
+                f"no hello within {tables.settings.hello_timeout_s:g} s"
+                if kind == "hello"
+                else f"no request for {tables.settings.admin_idle_s:g} s"
+            )
+            connection = tables.connections[conn]
+            tables.report(f"{kind}_timeout", level="debug", peer=connection.peer_host)
+            tables.close(connection, ErrorCode.SESSION_LOST, text)
+
+
+def of_shell(
+    tables: Tables, event: Agreed | Identified | Denied | TakesAnswers | StorageTrouble | Behind
+) -> None:
+    """What the shell found out."""
+    match event:
+        case Agreed(conn, version):
+            connection = tables.connections.get(conn)
+            if connection is not None:
+                connection.protocol = version
+        case Identified(conn, grant, names):
+            connection = tables.connections.get(conn)
+            if connection is not None:
+                connection.grant, connection.names = grant, names
+        case Denied():
+            tables.denied += 1
+        case TakesAnswers(conn):
+            connection = tables.connections.get(conn)
+            if connection is not None and connection.session is not None:
+                sessions.heard(tables, connection.session)
+        case StorageTrouble(reason):
+            tables.read_only = reason
+            if not reason:
+                sessions.stored_again(tables)
+        case Behind(behind):
+            sessions.fell_behind(tables, behind)
+
+
+def of_stores(
+    tables: Tables, event: StoreReceived | StoreOpened | StoreLost | ListenerOpened | ListenerFailed
+) -> None:
+    """From the ports and clients of workers' stores."""
+    match event:
+        case StoreReceived():
+            tcpstore.received(tables, event)
+        case StoreOpened():
+            tcpstore.opened(tables, event)
+        case StoreLost():
+            tcpstore.lost(tables, event)
+        case ListenerOpened():
+            tcpstore.listener_opened(tables, event)
+        case ListenerFailed():
+            tcpstore.listener_failed(tables, event)

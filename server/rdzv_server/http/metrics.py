@@ -1,6 +1,8 @@
 """Numbers as Prometheus reads them: names, help texts, labels. Rendered in a thread of its own.
 
 Names end in their unit, counters in `_total`. Labels are closed lists, but for a run's name when asked for.
+
+How late the event loop is: whether anything holds it up.
 """
 
 import asyncio
@@ -19,9 +21,42 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
-from rdzv_server.http.buckets import Buckets
-from rdzv_server.http.health import STATES
-from rdzv_server.http.numbers import RunNumbers, Snapshot
+from rdzv_server.health import STATES, Histogram
+from rdzv_server.http.snapshot import RunNumbers, Snapshot
+
+EVERY_S = 0.25
+"""Four wake-ups a second cost nothing measurable, and meet any hold-up of a quarter of a second."""
+
+
+class Lag:
+    """Sets a timer again and again, and looks how late it fires.
+
+    Args:
+        seen: where that is counted.
+    """
+
+    def __init__(self, seen: Histogram) -> None:
+        self._seen = seen
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_at = 0.0
+
+    def start(self) -> None:
+        """From now on, on the running loop."""
+        loop = asyncio.get_running_loop()
+        self._due_at = loop.time() + EVERY_S
+        self._timer = loop.call_at(self._due_at, self._fired, loop)
+
+    def stop(self) -> None:
+        """Not any more."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _fired(self, loop: asyncio.AbstractEventLoop) -> None:
+        # uvloop's clock has whole milliseconds, and its timers fire up to one of them early.
+        self._seen.observe(max(0.0, loop.time() - self._due_at))
+        self.start()
+
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 """Every Prometheus and every agent that imitates one reads this form."""
@@ -121,7 +156,7 @@ def _filled(family: CounterMetricFamily | GaugeMetricFamily, values: Mapping[str
     return family
 
 
-def _histogram(name: str, text: str, seen: Buckets) -> Metric:
+def _histogram(name: str, text: str, seen: Histogram) -> Metric:
     return HistogramMetricFamily(name, text, buckets=seen.cumulative(), sum_value=seen.sum_s)
 
 

@@ -1,7 +1,17 @@
-"""What a store of records is, whatever it is made of."""
+"""What a store of records is, whatever it is made of.
 
+That a server leads, and until when: known without any of what etcd needs.
+"""
+
+import asyncio
+import math
+import time
 from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from typing import Literal, Protocol
+
+from rdzv_server import log
+from rdzv_server.core.durable import restoring
 
 Changes = Mapping[bytes, bytes | None]
 """A record's key and its new value; None: the record is gone."""
@@ -64,3 +74,80 @@ class RecordStore(Protocol):
 
     def close(self) -> None:
         """Let go of everything. Never raises."""
+
+
+@dataclass
+class Lead:
+    """That a server leads: for ever where there is only one."""
+
+    until: float = math.inf
+    """Monotonic seconds. From then on it must say nothing more."""
+    why: str = ""
+    """Why it ended."""
+    over: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def end(self, why: str) -> None:
+        """It leads no more. The first reason counts."""
+        if not self.over.is_set():
+            self.until, self.why = -math.inf, why
+            self.over.set()
+
+    def lapsed(self, now: float) -> bool:
+        """Whether it must be silent."""
+        if now < self.until:
+            return False
+        self.end("its lease was not renewed in time")
+        return True
+
+
+@dataclass(frozen=True)
+class Stored:
+    """A store, and what it held at the start."""
+
+    store: RecordStore
+    records: dict[bytes, bytes] = field(repr=False)
+    place: str
+    """For people."""
+    unsaved: restoring.Changes = field(default_factory=dict, repr=False)
+    """Changes that `records` has and the store has not. They are the server's first commit."""
+    full: bool = False
+    """Its disk had no room at the start."""
+
+    @property
+    def epoch(self) -> int | None:
+        """Of the server whose state this is; None if it is new.
+
+        Raises:
+            UnreadableError: the record that holds it cannot be read.
+        """
+        return restoring.epoch_of(self.records)
+
+    def salvaged(self, why: restoring.UnreadableError) -> "Stored":
+        """The same state in a new epoch, without the records that cannot be restored.
+
+        Raises:
+            StorageError: a later version wrote the records. The store is closed.
+        """
+        try:
+            changes, reasons = restoring.set_aside(self.records, new_epoch())
+        except restoring.UnknownKindError as error:
+            self.store.close()
+            raise unreadable(self.place, error) from None
+        log.event(
+            "state_not_resumed", "error", place=self.place, reason=str(why),
+            text="the server begins a new epoch, and all jobs form again; please report this",
+        )  # fmt: skip
+        for reason in reasons:
+            log.event("state_set_aside", "error", place=self.place, reason=reason)
+        return replace(self, records=restoring.changed(self.records, changes), unsaved=changes)
+
+
+def unreadable(place: str, error: Exception) -> StorageError:
+    """It is whole, and means nothing to this server."""
+    return StorageError(f"{place}: {error}; was it written by another version?", "newer")
+
+
+def new_epoch() -> int:
+    """An epoch that no earlier start has used. The one reading of the wall clock that
+    decides anything."""
+    return time.time_ns() // 1_000_000

@@ -4,8 +4,8 @@ import contextlib
 import http.client
 
 from rdzv import Client
-from rdzv.admin import Admin
-from rdzv.show import server_lines
+from rdzv.cli.admin import Admin
+from rdzv.cli.show import server_lines
 from rdzv_proto.messages import Fence
 from tests.e2e.kit.server import Server
 

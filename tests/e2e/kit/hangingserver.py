@@ -11,9 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from rdzv_proto import small_file
+from rdzv_proto import files
 from rdzv_server.cli import main
-from rdzv_server.storage.database import Database
+from rdzv_server.storage.sqlite.store import Database
 
 
 def command(switch: Path) -> list[str]:
@@ -32,6 +32,6 @@ def _hanging(call: Callable[..., Any], switch: str) -> Callable[..., Any]:
 
 if __name__ == "__main__":
     path = sys.argv.pop(1)
-    for owner, name in ((Database, "end"), (small_file, "read")):
+    for owner, name in ((Database, "end"), (files, "read")):
         setattr(owner, name, _hanging(getattr(owner, name), path))
     main()

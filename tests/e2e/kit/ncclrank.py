@@ -17,8 +17,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from rdzv import RdzvError, nccl_library
-from rdzv.nccl import NcclComm
+from rdzv import RdzvError
+from rdzv.nccl import library
+from rdzv.nccl.communicator import NcclComm
 from rdzv_proto.messages import Done, NcclPut
 from tests.e2e.kit.fakerank import FakeRank, RingError
 from tests.e2e.kit.rawnode import RawNode, say
@@ -100,7 +101,7 @@ class NcclRank(RawNode):
         )
 
     def _mint(self, mint: dict[str, int] | None, when: str | None) -> Callable[[], bytes]:
-        source = nccl_library.find().mint if mint is None else lambda: made_up(**mint)
+        source = library.find().mint if mint is None else lambda: made_up(**mint)
 
         def call() -> bytes:
             say("minting")

@@ -18,7 +18,7 @@ from typing import Any
 
 from rdzv import Client, RdzvError, operations
 from rdzv.blocking import Generation
-from rdzv.calls import Calls
+from rdzv.engine.calls import Calls
 from rdzv.kv import Kv
 from rdzv_proto.messages import Fence, Released
 from tests.e2e.kit import leaks

@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from rdzv.admin import Admin
-from rdzv.calls import Calls
+from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
+from rdzv.engine.calls import Calls
 from rdzv.errors import UnknownRun
 from rdzv_proto.messages import GenerationStatus, MemberStatus, RunStatus, ShowGeneration
 from tests.e2e.kit.processes import MARKER

@@ -4,18 +4,19 @@ from typing import Any
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, Released
-from rdzv_server.core import barriers, coordinator, waits
-from rdzv_server.core.model import Generation, Run
-from rdzv_server.core.refusal import Refused
-from rdzv_server.core.rounds import Arrival, Barrier, Terms
-from rdzv_server.core.tables import Tables
+from rdzv_server.core import coordinator
+from rdzv_server.core.rules import barriers, waits
+from rdzv_server.core.state.barriers import Arrival, BarrierRounds, Terms
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.runs import Generation, Run
+from rdzv_server.core.state.tables import Tables
 from tests.sim.mutants.mutant import Collection, Patch
 
 MUTANTS = Collection()
 mutant = MUTANTS.mutant
 
 
-def _release_of_those_here(barrier: Barrier) -> Released:
+def _release_of_those_here(barrier: BarrierRounds) -> Released:
     here = barrier.arrivals
     ranks = [] if barrier.terms is None else list(barrier.terms.ranks())
     return Released(
@@ -26,15 +27,15 @@ def _release_of_those_here(barrier: Barrier) -> Released:
 @mutant("S13")
 def arrival_counted_twice(patch: Patch) -> None:
     """a repeated arrival of one member counts as another one's"""
-    enter, twice = Barrier.enter, set()
+    enter, twice = BarrierRounds.enter, set()
     request = coordinator.Coordinator.request
 
-    def entering(barrier: Barrier, arrival: Arrival) -> None:
+    def entering(barrier: BarrierRounds, arrival: Arrival) -> None:
         if arrival.member in barrier.arrivals:
             twice.add((id(barrier), barrier.round))
         enter(barrier, arrival)
 
-    def complete(barrier: Barrier) -> bool:
+    def complete(barrier: BarrierRounds) -> bool:
         extra = (id(barrier), barrier.round) in twice
         return barrier.terms is not None and len(barrier.arrivals) + extra >= barrier.terms.needed
 
@@ -45,8 +46,8 @@ def arrival_counted_twice(patch: Patch) -> None:
             session.parked.pop(request_id, None)
         return request(core, conn, request_id, message)
 
-    patch(Barrier, "enter", entering)
-    patch(Barrier, "complete", property(complete))
+    patch(BarrierRounds, "enter", entering)
+    patch(BarrierRounds, "complete", property(complete))
     patch(barriers, "_release", _release_of_those_here)
     patch(coordinator.Coordinator, "request", unguarded)
 
@@ -55,25 +56,25 @@ def arrival_counted_twice(patch: Patch) -> None:
 def released_early(patch: Patch) -> None:
     """a round is released with one member too few"""
 
-    def complete(barrier: Barrier) -> bool:
+    def complete(barrier: BarrierRounds) -> bool:
         terms = barrier.terms
         return terms is not None and len(barrier.arrivals) >= max(1, terms.needed - 1)
 
-    patch(Barrier, "complete", property(complete))
+    patch(BarrierRounds, "complete", property(complete))
     patch(barriers, "_release", _release_of_those_here)
 
 
 @mutant("S17")
 def decision_not_kept(patch: Patch) -> None:
     """who comes after a round has failed opens the next one alone"""
-    decide = Barrier.decide
+    decide = BarrierRounds.decide
 
-    def deciding(barrier: Barrier, reply: Released | Error) -> list[Arrival]:
+    def deciding(barrier: BarrierRounds, reply: Released | Error) -> list[Arrival]:
         arrivals = decide(barrier, reply)
         barrier.forget_oldest()
         return arrivals
 
-    patch(Barrier, "decide", deciding)
+    patch(BarrierRounds, "decide", deciding)
 
 
 @mutant("S14")
@@ -81,7 +82,7 @@ def decisions_mixed(patch: Patch) -> None:
     """the last member to come is released from a round that failed for the others"""
     decide = barriers._decide
 
-    def deciding(tables: Tables, barrier: Barrier, reply: Released | Error) -> None:
+    def deciding(tables: Tables, barrier: BarrierRounds, reply: Released | Error) -> None:
         if isinstance(reply, Error) and len(barrier.arrivals) > 1:
             *_, lucky = barrier.arrivals.values()
             barrier.withdraw(lucky.member)
@@ -96,14 +97,14 @@ def decisions_mixed(patch: Patch) -> None:
 @mutant("S15")
 def round_skipped(patch: Patch) -> None:
     """a failure counts as two rounds"""
-    decide = Barrier.decide
+    decide = BarrierRounds.decide
 
-    def deciding(barrier: Barrier, reply: Released | Error) -> list[Arrival]:
+    def deciding(barrier: BarrierRounds, reply: Released | Error) -> list[Arrival]:
         arrivals = decide(barrier, reply)
         barrier.round += isinstance(reply, Error)
         return arrivals
 
-    patch(Barrier, "decide", deciding)
+    patch(BarrierRounds, "decide", deciding)
 
 
 @mutant("S17")
@@ -112,7 +113,11 @@ def patience_renewed(patch: Patch) -> None:
     enter = barriers._enter
 
     def entering(
-        tables: Tables, run: Run, generation: Generation | None, barrier: Barrier, arrival: Any
+        tables: Tables,
+        run: Run,
+        generation: Generation | None,
+        barrier: BarrierRounds,
+        arrival: Any,
     ) -> None:
         enter(tables, run, generation, barrier, arrival)
         tables.deadlines.set(("round", barrier.serial, 0), tables.t + barrier.timeout_s)
@@ -158,4 +163,4 @@ def stranger_counts(patch: Patch) -> None:
 @mutant("S25")
 def decisions_are_free(patch: Patch) -> None:
     """kept decisions count against no quota"""
-    patch(Barrier, "keep", lambda barrier, decision: barrier.decisions.append(decision))
+    patch(BarrierRounds, "keep", lambda barrier, decision: barrier.decisions.append(decision))

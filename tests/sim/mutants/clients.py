@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from rdzv.inflight import InFlight
-from rdzv.reconnect import Reconnect
-from rdzv.session import Session
-from rdzv.watch import Watch
-from rdzv.wire import Wire
+from rdzv.session.events import Watch
+from rdzv.session.inflight import InFlight
+from rdzv.session.reconnect import Reconnect
+from rdzv.session.session import ClientSession
+from rdzv.session.wire import Wire
 from rdzv_proto import codec
 from rdzv_proto.messages import Error, View, Welcome
 from tests.sim.mutants.mutant import Collection, Patch
@@ -19,9 +19,9 @@ mutant = MUTANTS.mutant
 @mutant("S23")
 def retried_under_a_new_id(patch: Patch) -> None:
     """after a reconnect a request is sent as another one"""
-    welcomed = Session._welcomed
+    welcomed = ClientSession._welcomed
 
-    def welcome(session: Session, now: float, message: Welcome) -> None:
+    def welcome(session: ClientSession, now: float, message: Welcome) -> None:
         for request_id, ask in session._in_flight:
             if ask.op in ("kv_append", "kv_add"):
                 session._in_flight.take(request_id)
@@ -29,7 +29,7 @@ def retried_under_a_new_id(patch: Patch) -> None:
                 session._in_flight.add(request_id, ask)
         welcomed(session, now, message)
 
-    patch(Session, "_welcomed", welcome)
+    patch(ClientSession, "_welcomed", welcome)
 
 
 @mutant("S33")
@@ -60,15 +60,15 @@ def end_not_noticed(patch: Patch) -> None:
 @mutant("L4")
 def join_given_up(patch: Patch) -> None:
     """a join ends with the session that it was made in"""
-    gone = Session._session_gone
+    gone = ClientSession._session_gone
 
-    def ended(session: Session, why: Error) -> None:
+    def ended(session: ClientSession, why: Error) -> None:
         for request_id, ask in session._in_flight:
             if ask.op == "join":
                 session._settle(request_id, why)
         gone(session, why)
 
-    patch(Session, "_session_gone", ended)
+    patch(ClientSession, "_session_gone", ended)
 
 
 @mutant("S23")
@@ -86,13 +86,13 @@ def the_end_is_an_answer(patch: Patch) -> None:
 @mutant("L6")
 def nothing_sent_again(patch: Patch) -> None:
     """requests of a connection that broke are not sent again"""
-    welcomed = Session._welcomed
+    welcomed = ClientSession._welcomed
 
-    def welcome(session: Session, now: float, message: Any) -> None:
+    def welcome(session: ClientSession, now: float, message: Any) -> None:
         welcomed(session, now, message)
         session._out.clear()
 
-    patch(Session, "_welcomed", welcome)
+    patch(ClientSession, "_welcomed", welcome)
 
 
 @mutant("S31", Mode.CRASHES)

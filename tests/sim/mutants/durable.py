@@ -5,7 +5,7 @@ from typing import Any
 from rdzv_proto import codec
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.events import Effect, Persist
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.state.tables import Tables
 from tests.sim.disk import SimLedger
 from tests.sim.mutants.mutant import Collection, Patch
 from tests.sim.world import Mode

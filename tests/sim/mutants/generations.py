@@ -6,12 +6,19 @@ from typing import Any
 from msgspec.structs import replace
 
 from rdzv_proto.messages import Ended, Fence
-from rdzv_server.core import forming, generations, membership, quorum, ranks, replies, waits
-from rdzv_server.core.flapping import Flaps
-from rdzv_server.core.kv import Namespace
-from rdzv_server.core.model import Generation, Member, Run
-from rdzv_server.core.tables import Tables
-from rdzv_server.core.tcpstore import stores
+from rdzv_server.core.rules import (
+    forming,
+    generations,
+    membership,
+    quorum,
+    replies,
+    tcpstore,
+    waits,
+)
+from rdzv_server.core.state.keys import Namespace
+from rdzv_server.core.state.runs import Flaps, Generation, Run
+from rdzv_server.core.state.sessions import Member
+from rdzv_server.core.state.tables import Tables
 from tests.sim.mutants.mutant import Collection, Patch
 from tests.sim.world import Mode
 
@@ -203,7 +210,7 @@ def last_call_without_end(patch: Patch) -> None:
 @mutant("L8")
 def youngest_first(patch: Patch) -> None:
     """the newcomer that came last gets the free place"""
-    choose = ranks.choose
+    choose = quorum.choose
 
     def choosing(candidates: Any, size: int) -> Any:
         return choose([replace(c, order=-c.order) for c in candidates], size)
@@ -220,7 +227,7 @@ def survivors_move(patch: Patch) -> None:
 @mutant("S11")
 def store_outlives_its_generation(patch: Patch) -> None:
     """the workers' store of a generation that ended takes clients"""
-    patch(stores, "retire", lambda tables, generation: None)
+    patch(tcpstore, "retire", lambda tables, generation: None)
 
 
 @mutant("L11")

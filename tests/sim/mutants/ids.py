@@ -3,12 +3,12 @@
 from typing import Any
 
 from rdzv_proto.messages import Done
-from rdzv_server.core import generations
-from rdzv_server.core.model import Generation, Run, Session
-from rdzv_server.core.nccl import ends, requests, unique_id
-from rdzv_server.core.nccl.ids import Ids, Record, Shape
-from rdzv_server.core.nccl.seen import SeenIds
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.rules import communicator_ends, communicators, generations
+from rdzv_server.core.state import communicators as unique_id
+from rdzv_server.core.state.communicators import Ids, Record, SeenIds, Shape
+from rdzv_server.core.state.runs import Generation, Run
+from rdzv_server.core.state.sessions import Session
+from rdzv_server.core.state.tables import Tables
 from tests.sim.mutants.mutant import Collection, Patch
 
 MUTANTS = Collection()
@@ -24,7 +24,7 @@ def id_serves_twice(patch: Patch) -> None:
 @mutant("S19")
 def second_id_wins(patch: Patch) -> None:
     """a second id of the minter takes the place of the first"""
-    put = requests._put
+    put = communicators._put
 
     def putting(
         tables: Tables, run: Run, generation: Generation, session: Session, ask: Any
@@ -36,13 +36,13 @@ def second_id_wins(patch: Patch) -> None:
             return Done()
         return put(tables, run, generation, session, ask)
 
-    patch(requests, "_put", putting)
+    patch(communicators, "_put", putting)
 
 
 @mutant("S19")
 def anybody_mints(patch: Patch) -> None:
     """an id is taken from a rank that was not told to mint"""
-    put = requests._put
+    put = communicators._put
 
     def putting(
         tables: Tables, run: Run, generation: Generation, session: Session, ask: Any
@@ -52,7 +52,7 @@ def anybody_mints(patch: Patch) -> None:
             return Done()
         return put(tables, run, generation, session, ask)
 
-    patch(requests, "_put", putting)
+    patch(communicators, "_put", putting)
 
 
 @mutant("S20")
@@ -67,7 +67,7 @@ def ids_are_inherited(patch: Patch) -> None:
         run.generation.ids = kept.setdefault((id(tables), run.id), run.generation.ids)
 
     patch(generations, "form", forming_with)
-    patch(ends, "generation_over", lambda tables, run, generation, text: None)
+    patch(communicator_ends, "generation_over", lambda tables, run, generation, text: None)
 
 
 @mutant("S20")
@@ -85,7 +85,7 @@ def id_waits_for_ever(patch: Patch) -> None:
             generation.ids.drop(wait.waiter)
             tables.deadlines.cancel(("wait", *wait.waiter))
 
-    patch(requests, "_published", published)
+    patch(communicators, "_published", published)
 
 
 @mutant("S19")

@@ -6,10 +6,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from rdzv_proto.messages import KvCas, KvNumber, KvSwapped
-from rdzv_server.core import key_writes, replies
-from rdzv_server.core.kv import Namespace, Wait
-from rdzv_server.core.model import Session
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.rules import keys, replies
+from rdzv_server.core.state.keys import KeyWait, Namespace
+from rdzv_server.core.state.sessions import Session
+from rdzv_server.core.state.tables import Tables
 from tests.sim.mutants.mutant import Collection, Patch
 
 MUTANTS = Collection()
@@ -54,32 +54,32 @@ def change_under_an_old_revision(patch: Patch) -> None:
     def told(value: int, revision: int = 0) -> KvNumber:
         return KvNumber(value=value, revision=revision - (revision > 0 and revision % 8 == 0))
 
-    patch(key_writes, "KvNumber", told)
+    patch(keys, "KvNumber", told)
 
 
 @mutant("S23")
 def failed_swap_tells_an_old_revision(patch: Patch) -> None:
     """a swap that finds another revision than the one it compares with tells the one before"""
-    swap = key_writes._compare_and_set
+    swap = keys._compare_and_set
 
-    def swapping(space: Namespace, ask: KvCas) -> tuple[KvSwapped, Sequence[Wait]]:
+    def swapping(space: Namespace, ask: KvCas) -> tuple[KvSwapped, Sequence[KeyWait]]:
         reply, woken = swap(space, ask)
         wrong = not reply.swapped and reply.revision > 0
         return (replace(reply, revision=reply.revision - 1) if wrong else reply), woken
 
-    patch(key_writes, "_compare_and_set", swapping)
+    patch(keys, "_compare_and_set", swapping)
 
 
 @mutant("S23")
 def swap_without_compare(patch: Patch) -> None:
     """a swap succeeds from any revision"""
-    swap = key_writes._compare_and_set
+    swap = keys._compare_and_set
 
     def swapping(space: Namespace, ask: Any) -> Any:
         entry = space.find(ask.key)
         return swap(space, replace(ask, revision=0 if entry is None else entry.revision))
 
-    patch(key_writes, "_compare_and_set", swapping)
+    patch(keys, "_compare_and_set", swapping)
 
 
 @mutant("S23")
@@ -101,7 +101,7 @@ def wake_up_lost(patch: Patch) -> None:
     """only the first of those who wait for a key is woken"""
     wake = Namespace._wake
 
-    def waking(space: Namespace, key: str) -> Iterator[Wait]:
+    def waking(space: Namespace, key: str) -> Iterator[KeyWait]:
         yield from list(wake(space, key))[:1]
 
     patch(Namespace, "_wake", waking)
@@ -112,7 +112,7 @@ def set_wakes_nobody(patch: Patch) -> None:
     """a key that is set in a group wakes nobody"""
     put = Namespace.set
 
-    def setting(space: Namespace, names: Any, values: Any) -> list[Wait]:
+    def setting(space: Namespace, names: Any, values: Any) -> list[KeyWait]:
         woken = put(space, names, values)
         return [] if len(names) > 1 else woken
 
@@ -130,7 +130,7 @@ def waits_keep_their_room(patch: Patch) -> None:
     """waits that are over still count against the run"""
     drop = Namespace.drop
 
-    def dropping(space: Namespace, waiter: Any) -> Wait | None:
+    def dropping(space: Namespace, waiter: Any) -> KeyWait | None:
         wait = drop(space, waiter)
         space._quota.wait_bytes += 0 if wait is None else wait.size
         return wait

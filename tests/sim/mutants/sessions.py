@@ -7,13 +7,12 @@ from msgspec.structs import replace
 
 from rdzv_proto.auth import Grant
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core import generations, roster, sessions
-from rdzv_server.core.clock import RunClock
 from rdzv_server.core.coordinator import Coordinator
-from rdzv_server.core.deadlines import Deadlines
 from rdzv_server.core.events import Close, Lost, Send
-from rdzv_server.core.model import Connection, Kind, Session
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.rules import generations, roster, sessions
+from rdzv_server.core.state.clock import Deadlines, RunClock
+from rdzv_server.core.state.sessions import ConnectionState, Kind, Session
+from rdzv_server.core.state.tables import Tables
 from tests.sim.mutants.mutant import Collection, Patch
 from tests.sim.world import Mode
 
@@ -27,7 +26,7 @@ def stale_close(patch: Patch) -> None:
     handle, forget = Coordinator.handle, Tables.forget_connection
     gone: dict[tuple[int, int], Session] = {}
 
-    def forgetting(tables: Tables, connection: Connection) -> None:
+    def forgetting(tables: Tables, connection: ConnectionState) -> None:
         if connection.session is not None:
             gone[id(tables), connection.id] = connection.session
         forget(tables, connection)
@@ -48,7 +47,7 @@ def stale_close(patch: Patch) -> None:
 def fenced_may_speak(patch: Patch) -> None:
     """a connection that was cut is still heard"""
 
-    def close(tables: Tables, connection: Connection, *_: object) -> None:
+    def close(tables: Tables, connection: ConnectionState, *_: object) -> None:
         tables.effects.append(Close(connection.id, None))
 
     patch(Tables, "close", close)
@@ -70,7 +69,7 @@ def incarnation_ignored(patch: Patch) -> None:
     """a new process is taken for the old one of its node"""
     hello = sessions.hello_node
 
-    def greet(tables: Tables, connection: Connection, message: Any) -> Any:
+    def greet(tables: Tables, connection: ConnectionState, message: Any) -> Any:
         holder = tables.nodes.get((message.run, message.node_id))
         if holder is not None:
             message = replace(message, incarnation=holder.incarnation, attempt=holder.attempt + 1)
@@ -84,7 +83,7 @@ def fences_itself(patch: Patch) -> None:
     """a process whose first welcome was lost is fenced by its own second hello"""
     hello = sessions.hello_node
 
-    def greet(tables: Tables, connection: Connection, message: Any) -> Any:
+    def greet(tables: Tables, connection: ConnectionState, message: Any) -> Any:
         holder = tables.nodes.get((message.run, message.node_id))
         if message.resume is None and holder is not None:
             sessions.supersede(tables, holder)
@@ -110,7 +109,9 @@ def late_attempt_wins(patch: Patch) -> None:
     """an old connection attempt that arrives late displaces the newer one"""
     attach = sessions._attach
 
-    def attaching(tables: Tables, session: Session, connection: Connection, attempt: int) -> None:
+    def attaching(
+        tables: Tables, session: Session, connection: ConnectionState, attempt: int
+    ) -> None:
         session.attempt = min(attempt, session.attempt)
         attach(tables, session, connection, attempt)
 
@@ -261,7 +262,9 @@ def recovery_outlasts_the_return(patch: Patch) -> None:
     """a node that is back after a restart of the server keeps its time to recover"""
     attach = sessions._attach
 
-    def attaching(tables: Tables, session: Session, connection: Connection, attempt: int) -> None:
+    def attaching(
+        tables: Tables, session: Session, connection: ConnectionState, attempt: int
+    ) -> None:
         until = session.recover_until
         attach(tables, session, connection, attempt)
         session.recover_until = until

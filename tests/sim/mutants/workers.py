@@ -2,14 +2,15 @@
 
 from typing import Any
 
-from rdzv.session import Session
+from rdzv.session.session import ClientSession
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Ended, Error, HelloWorker
-from rdzv_server.core import generations, rights, sessions
-from rdzv_server.core.model import Role, Run
-from rdzv_server.core.model import Session as Held
-from rdzv_server.core.refusal import Refused
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.rules import generations, rights, sessions
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.sessions import Role
+from rdzv_server.core.state.sessions import Session as Held
+from rdzv_server.core.state.tables import Tables
 from tests.sim.mutants.mutant import Collection, Patch
 from tests.sim.world import Mode
 
@@ -20,13 +21,13 @@ mutant = MUTANTS.mutant
 @mutant("S9")
 def session_ends_generation(patch: Patch) -> None:
     """a worker whose session was lost takes its generation for dead"""
-    gone = Session._session_gone
+    gone = ClientSession._session_gone
 
-    def ended(session: Session, why: Error) -> None:
+    def ended(session: ClientSession, why: Error) -> None:
         gone(session, why)
         session._note(session.watch.end("session_lost", why.message))
 
-    patch(Session, "_session_gone", ended)
+    patch(ClientSession, "_session_gone", ended)
 
 
 @mutant("S9")

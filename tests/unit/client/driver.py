@@ -3,10 +3,10 @@
 import random
 from typing import Any, TypeVar
 
-from rdzv.proving import Prover
-from rdzv.session import Session
-from rdzv.session_events import Answered, Event, StateChanged
-from rdzv.wire import Hello
+from rdzv.session.auth import Prover
+from rdzv.session.events import Answered, Event, StateChanged
+from rdzv.session.session import ClientSession
+from rdzv.session.wire import Hello
 from rdzv_proto import codec, limits
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
 from rdzv_proto.messages import (
@@ -53,7 +53,7 @@ class Driver:
         """Of the next connection."""
         self.hello_body = b""
         """Of the last hello, as it was sent."""
-        self.session = Session(
+        self.session = ClientSession(
             hello,
             random.Random(1),
             self.now,

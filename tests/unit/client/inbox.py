@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from rdzv.access import Access
-from rdzv.calls import Waiter
 from rdzv.credentials import Credentials
 from rdzv.endpoint import parse
-from rdzv.engine import Engine
+from rdzv.engine.calls import Waiter
+from rdzv.engine.engine import Engine
+from rdzv.engine.tls import ClientAccess
 from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.messages import AnyReply, Join, View
 from tests.unit.client.driver import HELLO
@@ -30,7 +30,7 @@ def new_engine(
     return Engine(
         HELLO,
         parse(",".join(endpoints)),
-        Access(credentials, Grant(Scope.JOIN, HELLO.run)),
+        ClientAccess(credentials, Grant(Scope.JOIN, HELLO.run)),
         connect_timeout_s=connect_timeout_s,
         reconnect_timeout_s=reconnect_timeout_s,
         on_view=on_view,

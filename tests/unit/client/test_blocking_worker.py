@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from rdzv import operations
 from rdzv.blocking import Client, Worker
-from rdzv.calls import Calls
 from rdzv.endpoint import parse
-from rdzv.engine import Engine
+from rdzv.engine.calls import Calls
+from rdzv.engine.engine import Engine
 from rdzv.errors import GenerationEnded
 from rdzv.worker import WorkerEnvironment
 from rdzv_proto.errors import ErrorCode

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from rdzv import operations
 from rdzv.errors import Fenced, InternalServerError, RunClosed
 from rdzv.operations import Data, expect
-from rdzv.session import Session
+from rdzv.session.session import ClientSession
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
@@ -55,7 +55,7 @@ def test_an_error_can_say_which_server_told_it() -> None:
 
 
 def test_before_any_contact_only_the_address_is_known() -> None:
-    session = Session(HelloAdmin(), random.Random(1), 0.0, where="host:1")
+    session = ClientSession(HelloAdmin(), random.Random(1), 0.0, where="host:1")
     assert operations.located(RunClosed("x"), session).message == "x (server host:1)"
 
 

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv import names
+from rdzv import options as names
 from rdzv.options import NodeOptions
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import Address, Fence, HelloNode, Join, Policy
-from rdzv_server.core.rights import speaks_for
+from rdzv_server.core.rules.rights import speaks_for
 from tests.unit.proto.strategies import often
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv import names, worker
+from rdzv import options, worker
 from rdzv.endpoint import Endpoint
 from rdzv.errors import GenerationEnded
 from rdzv.worker import WorkerEnvironment, token_text
@@ -137,7 +137,7 @@ def test_the_hello_of_a_worker_proves_its_generation(environ: dict[str, str]) ->
     settings = WorkerEnvironment.read(environ)
     hello, other = settings.hello(), settings.hello()
     assert (hello.run, hello.node_id, hello.fence, hello.rank) == ("llama", "node-1", FENCE, 5)
-    assert (hello.worker_token, hello.lease_ms, hello.client) == (TOKEN, 9000, names.CLIENT)
+    assert (hello.worker_token, hello.lease_ms, hello.client) == (TOKEN, 9000, options.CLIENT)
     assert len(hello.incarnation) == 16
     assert hello.incarnation != other.incarnation
 

@@ -9,12 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rdzv.errors import LimitExceeded
-from rdzv.wire import Wire
+from rdzv.session.wire import Wire
 from rdzv_proto import bounds, codec, limits, messages
 from rdzv_proto.framing import LENGTH_BYTES
 from rdzv_proto.messages import PUSHES, REPLIES, REQUESTS, Error, Fence, Message, Notice
 from rdzv_proto.versions import OPENING
-from rdzv_server.core.durable import stored
+from rdzv_server.core.state import records
 from tests.extremes import CHARACTERS, RECORDS, Extreme
 from tests.unit.proto.strategies import often
 
@@ -44,7 +44,7 @@ def test_at_their_limits_all_messages_and_records_pass_unchanged(character: str)
     for answer in map(full.of, ANSWERS):
         assert heard(answer) == codec.decode_tail(codec.encode_tail(answer)) == answer
     for record in map(full.of, RECORDS):
-        assert stored.unpack(stored.pack(record), type(record)) == record
+        assert records.unpack(records.pack(record), type(record)) == record
 
 
 @some
@@ -53,15 +53,15 @@ def test_beyond_their_limits_all_answers_and_records_can_be_read(extreme: Extrem
     for answer in ANSWERS:
         assert type(heard(extreme.of(answer))) is answer
     for kind in RECORDS:
-        packed = stored.pack(extreme.of(kind))
-        assert stored.pack(msgspec.msgpack.decode(packed, type=kind)) == packed
+        packed = records.pack(extreme.of(kind))
+        assert records.pack(msgspec.msgpack.decode(packed, type=kind)) == packed
 
 
 @pytest.mark.parametrize("character", CHARACTERS)
 def test_what_an_older_server_stored_too_long_is_cut_by_the_same_rule(character: str) -> None:
     over, unchecked = Extreme(character, " and more", bytes_max=64), msgspec.msgpack.encode
     for record in map(over.of, RECORDS):
-        assert stored.unpack(unchecked(record), type(record)) == bounds.fit(record)
+        assert records.unpack(unchecked(record), type(record)) == bounds.fit(record)
     for reply in map(over.of, REPLIES.values()):
         assert codec.decode_tail(unchecked(reply.op) + unchecked(reply)) == heard(reply)
 
@@ -131,5 +131,5 @@ def test_an_answer_that_cannot_be_made_to_fit_is_replaced_by_a_sentence() -> Non
 
 
 def test_the_frequent_replies_and_records_are_spared_the_check() -> None:
-    frequent = (messages.Done, messages.KvValue, messages.Released, stored.StoredEntry)
+    frequent = (messages.Done, messages.KvValue, messages.Released, records.StoredEntry)
     assert not any(map(bounds.bounded, frequent))

@@ -8,10 +8,10 @@ import hashlib
 from collections import Counter
 
 from rdzv_proto import codec
-from rdzv_server.core.account import bytes_of
-from rdzv_server.core.durable import stored
-from rdzv_server.core.durable.stored import Key
-from rdzv_server.core.model import Session
+from rdzv_server.core.state import records
+from rdzv_server.core.state.quotas import bytes_of
+from rdzv_server.core.state.records import Key
+from rdzv_server.core.state.sessions import Session
 
 INLINE_BYTES_MAX = 1_024
 """A copy of a smaller reply costs less than a second record."""
@@ -61,4 +61,4 @@ class Contents:
             self._counts[pointer] -= 1
             if not self._counts[pointer]:
                 del self._counts[pointer]
-                changes[stored.key_bytes(target(pointer))] = None
+                changes[records.key_bytes(target(pointer))] = None

@@ -2,6 +2,12 @@
 
 Nobody is connected yet. Every session is under suspicion, and has a whole lease (or 2 ms for each session, if
 there are thousands) to come back; what waited (joins, barriers, waits for keys) is asked again by those who wait.
+
+How a server starts although some of its records cannot be restored.
+
+The record that is lost may be the one that knew a generation's number or members. So the server begins a new epoch,
+as after a repair, and no fence is given out twice. Whatever a new epoch would keep and cannot be restored stays in
+the storage under the kind `aside`, where it can be examined. The next new epoch removes it.
 """
 
 from collections.abc import Mapping
@@ -12,18 +18,64 @@ from msgspec.structs import replace
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyReply, Error, Released
-from rdzv_server.core import roster
-from rdzv_server.core.durable import contents, stored
-from rdzv_server.core.durable.saving import OF_RUN
-from rdzv_server.core.durable.stored import Key, unpack
-from rdzv_server.core.kv import Entry, Namespace
-from rdzv_server.core.model import Generation, Member, Participant, Phase, Role, Run, Session
-from rdzv_server.core.nccl.ids import Group, Record, Shape, State
-from rdzv_server.core.ranks import Seat
-from rdzv_server.core.refusal import Refused
-from rdzv_server.core.rounds import Barrier, Barriers, Decision, Terms
-from rdzv_server.core.sessions import RECOVERY_S_PER_NODE
-from rdzv_server.core.tables import Tables
+from rdzv_server.core.durable import contents
+from rdzv_server.core.rules import roster
+from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
+from rdzv_server.core.settings import Identity, Settings
+from rdzv_server.core.state import records as stored
+from rdzv_server.core.state.barriers import BarrierRounds, Barriers, RoundResult, Terms
+from rdzv_server.core.state.communicators import AttemptState, Group, Record, Shape
+from rdzv_server.core.state.keys import Entry, Namespace
+from rdzv_server.core.state.records import OF_RUN, Key, unpack
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.runs import Generation, Participant, Phase, Run, Seat
+from rdzv_server.core.state.sessions import Member, Role, Session
+from rdzv_server.core.state.tables import Tables
+
+Changes = dict[bytes, bytes | None]
+
+
+def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list[str]]:
+    """The changes after which the records can be restored in a new epoch, and the reasons for what is set aside.
+
+    Raises:
+        UnknownKindError: a later version wrote the records. They are not bad, and must not be touched.
+    """
+    bad: dict[bytes, bytes] = {}
+    reasons = []
+    for group in _groups(records):
+        try:
+            trial = Tables(Settings(), Identity("", "", epoch, b""))
+            restore(trial, changed(group, in_new_epoch(group, epoch)))
+        except UnreadableError as error:
+            reasons.append(str(error))
+            bad |= group
+    changes: Changes = dict.fromkeys(bad)
+    changes |= in_new_epoch(changed(records, changes), epoch)
+    for raw, data in bad.items():
+        changes[stored.key_bytes(("aside", raw.decode("latin-1")))] = data
+    return changes, reasons
+
+
+def changed(records: Mapping[bytes, bytes], changes: Changes) -> dict[bytes, bytes]:
+    """The records after the changes."""
+    return {raw: data for raw, data in {**records, **changes}.items() if data is not None}
+
+
+def _groups(records: Mapping[bytes, bytes]) -> list[dict[bytes, bytes]]:
+    """A run is restored together with its keys. All other records of a new epoch stand alone."""
+    groups: dict[str | bytes, dict[bytes, bytes]] = {}
+    for raw, data in records.items():
+        try:
+            key = known_key(raw)
+        except UnknownKindError:
+            raise
+        except UnreadableError:
+            key = ()
+        of_run = key and key[0] in ("run", "key", "revision")
+        groups.setdefault(str(key[1]) if of_run else raw, {})[raw] = data
+    return list(groups.values())
+
 
 KINDS = frozenset(
     (
@@ -267,7 +319,7 @@ def _spaces(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None
         had = {} if key[2] == OF_RUN else dict(record.had)  # older servers stored every session
         if had != record.had:
             tables.save(*key)
-        barriers.add(Barrier(name, record.where, round=record.round, had=had))
+        barriers.add(BarrierRounds(name, record.where, round=record.round, had=had))
     for key, data in by_kind.get("decision", []):
         _, barriers = _space(tables, key)
         barrier = barriers.find(str(key[3]))
@@ -275,13 +327,15 @@ def _spaces(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None
         _decision(tables, barrier, int(key[4]), _unpack(key, data, stored.StoredDecision))
 
 
-def _decision(tables: Tables, barrier: Barrier, number: int, record: stored.StoredDecision) -> None:
+def _decision(
+    tables: Tables, barrier: BarrierRounds, number: int, record: stored.StoredDecision
+) -> None:
     reply: AnyReply | object = codec.decode_tail(record.reply)
     assert isinstance(reply, Released | Error), f"no decision of a barrier: {reply!r}"
     members = None if record.members is None else frozenset(record.members)
     answered = tuple((session, request) for session, request in record.answered)
     terms = Terms(record.of, record.needed, members)
-    barrier.keep(Decision(number, terms, reply, answered))
+    barrier.keep(RoundResult(number, terms, reply, answered))
     for session_id, request_id in answered:
         session = tables.sessions.get(session_id)
         if session is not None and request_id > session.acknowledged:
@@ -295,12 +349,14 @@ def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
     for old in record.attempts:
         shape = Shape(old.nranks, old.n_ids, old.minter)
         attempt = Record(name, old.attempt, 0, shape, old.by, tables.t, 0.0, since=tables.t)
-        attempt.state = State.SPENT if old.state == State.SPENT.value else State.FAILED
+        attempt.state = (
+            AttemptState.SPENT if old.state == AttemptState.SPENT.value else AttemptState.FAILED
+        )
         attempt.digests = [b""] * shape.n_ids  # whoever puts once more learns how it ended
         attempt.revoked = set(old.revoked)
         if old.code:
             attempt.failure = Refused(ErrorCode(old.code), old.message)
-        elif attempt.state is State.FAILED:
+        elif attempt.state is AttemptState.FAILED:
             text = "the server was restarted before all ranks were ready, and no id outlives it"
             attempt.failure = Refused(
                 ErrorCode.ID_FAILED, f"attempt {old.attempt} of communicator {name!r}: {text}"

@@ -9,21 +9,15 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from rdzv_proto import codec
-from rdzv_server.core.durable import contents, stored
-from rdzv_server.core.durable.stored import Key, pack
-from rdzv_server.core.kv import Namespace
-from rdzv_server.core.model import Generation, Phase, Run, Session
-from rdzv_server.core.nccl.ids import Group, Record, State
-from rdzv_server.core.rounds import Barriers
+from rdzv_server.core.durable import contents
+from rdzv_server.core.state import records
+from rdzv_server.core.state.communicators import AttemptState, Group, Record
+from rdzv_server.core.state.records import OF_RUN, Key, pack
+from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
+from rdzv_server.core.state.sessions import Session
 
 if TYPE_CHECKING:
-    from rdzv_server.core.tables import Tables
-
-OF_RUN, OF_GENERATION = 0, 1
-"""Whose keys and barriers."""
-
-SESSIONS_RESERVED = 1_000
-"""Session ids in one reservation: a restart may skip so many, and one write in a thousand joins is for it."""
+    from rdzv_server.core.state.tables import Tables
 
 
 class Saves:
@@ -70,13 +64,13 @@ class Saves:
             self._contents.remove(key, changes)
             if record is not None and self._contents.add(key, record):
                 changes.update(_content(tables, key, record))
-        changes[stored.key_bytes(key)] = record
+        changes[records.key_bytes(key)] = record
 
 
 def _content(tables: "Tables", key: Key, pointer: bytes) -> dict[bytes, bytes]:
     """The record that the record of a reply points to."""
     reply = tables.sessions[int(key[1])].replies[int(key[2])]
-    return {stored.key_bytes(contents.target(pointer)): codec.encode_tail(reply)}
+    return {records.key_bytes(contents.target(pointer)): codec.encode_tail(reply)}
 
 
 _COMPARED = frozenset(
@@ -91,7 +85,7 @@ def image(tables: "Tables") -> dict[bytes, bytes]:
     for key in _keys(tables):
         record = read_off(tables, key)
         if record is not None:
-            found[stored.key_bytes(key)] = record
+            found[records.key_bytes(key)] = record
             if key[0] == "reply" and pointers.add(key, record):
                 found.update(_content(tables, key, record))
     return found
@@ -102,7 +96,7 @@ def read_off(tables: "Tables", key: Key) -> bytes | None:
     match key:
         case ("meta",):
             return pack(
-                stored.StoredMeta(
+                records.StoredMeta(
                     tables.identity.epoch,
                     tables.sessions_reserved,
                     tables.generation_floor,
@@ -146,34 +140,6 @@ def _keys(tables: "Tables") -> Iterator[Key]:
         yield from keys_of_run(run)
 
 
-def keys_of_run(run: Run) -> Iterator[Key]:
-    """All records of one run."""
-    yield ("run", run.id)
-    yield from keys_of_space(run.id, OF_RUN, run.kv, run.barriers)
-    if run.generation is not None:
-        yield from keys_of_generation(run, run.generation)
-
-
-def keys_of_generation(run: Run, generation: Generation) -> Iterator[Key]:
-    """All records of a run's generation."""
-    yield ("generation", run.id)
-    yield ("end", run.id)
-    yield from keys_of_space(run.id, OF_GENERATION, generation.kv, generation.barriers)
-    for name in generation.ids.groups:
-        yield ("nccl", run.id, name)
-
-
-def keys_of_space(run_id: str, scope: int, kv: Namespace, barriers: Barriers) -> Iterator[Key]:
-    """Keys and barriers of a run or of its generation."""
-    yield ("revision", run_id, scope)
-    for name in kv.names():
-        yield ("key", run_id, scope, name)
-    for barrier in barriers.all():
-        yield ("barrier", run_id, scope, barrier.name)
-        for decision in barrier.decisions:
-            yield ("decision", run_id, scope, barrier.name, decision.round)
-
-
 def _of_run(run: Run, kind: str, rest: list[str | int]) -> bytes | None:
     generation = run.generation
     if kind == "run":
@@ -193,12 +159,12 @@ def _of_run(run: Run, kind: str, rest: list[str | int]) -> bytes | None:
             return pack(owner.kv.revision)
         case "key", [_, str(name)]:
             entry = owner.kv.find(name)
-            return None if entry is None else pack(stored.StoredEntry(entry.revision, entry.value))
+            return None if entry is None else pack(records.StoredEntry(entry.revision, entry.value))
         case "barrier", [_, str(name)]:
             barrier = owner.barriers.find(name)
             if barrier is None:
                 return None
-            return pack(stored.StoredBarrier(barrier.where, barrier.round, barrier.had))
+            return pack(records.StoredBarrier(barrier.where, barrier.round, barrier.had))
         case "decision", [_, str(name), int(number)]:
             barrier = owner.barriers.find(name)
             decision = None if barrier is None else barrier.decision(number)
@@ -208,7 +174,7 @@ def _of_run(run: Run, kind: str, rest: list[str | int]) -> bytes | None:
             members = None if terms.members is None else sorted(terms.members)
             reply = codec.encode_tail(decision.reply)
             return pack(
-                stored.StoredDecision(
+                records.StoredDecision(
                     terms.of, terms.needed, members, reply, list(decision.answered)
                 )
             )
@@ -223,9 +189,9 @@ def _reply(session: Session, request_id: int) -> bytes | None:
     return contents.pointer_of(session, request_id) or codec.encode_tail(reply)
 
 
-def _session(session: Session) -> stored.StoredSession:
+def _session(session: Session) -> records.StoredSession:
     member = session.member
-    return stored.StoredSession(
+    return records.StoredSession(
         role=session.role.value,
         run=session.run_id,
         node_id=session.node_id,
@@ -240,7 +206,7 @@ def _session(session: Session) -> stored.StoredSession:
         worker_hashes=list(session.worker_hashes),
         member=None
         if member is None
-        else stored.StoredMember(
+        else records.StoredMember(
             member.order,
             member.seat,
             member.hint if member.rival is None else None,  # it is another one's, until he is gone
@@ -250,9 +216,9 @@ def _session(session: Session) -> stored.StoredSession:
     )
 
 
-def _run(run: Run) -> stored.StoredRun:
+def _run(run: Run) -> records.StoredRun:
     over = run.phase in (Phase.ENDED, Phase.CLOSED)
-    return stored.StoredRun(
+    return records.StoredRun(
         number=run.number,
         # That the minimum is there depends on who waits, and they ask again after a restart.
         phase=(Phase.FORMING if run.phase is Phase.LAST_CALL else run.phase).value,
@@ -270,11 +236,11 @@ def _run(run: Run) -> stored.StoredRun:
     )
 
 
-def _generation(generation: Generation) -> stored.StoredGeneration:
-    return stored.StoredGeneration(
+def _generation(generation: Generation) -> records.StoredGeneration:
+    return records.StoredGeneration(
         fence=generation.fence,
         participants=[
-            stored.StoredParticipant(p.node_id, p.name, p.session_id, p.incarnation, p.address)
+            records.StoredParticipant(p.node_id, p.name, p.session_id, p.incarnation, p.address)
             for p in generation.participants
         ],
         digest=generation.digest,
@@ -286,22 +252,22 @@ def _generation(generation: Generation) -> stored.StoredGeneration:
     )
 
 
-def _end(generation: Generation) -> stored.StoredEnd:
-    return stored.StoredEnd(sorted(generation.finished), generation.ended)
+def _end(generation: Generation) -> records.StoredEnd:
+    return records.StoredEnd(sorted(generation.finished), generation.ended)
 
 
-def _group(group: Group) -> stored.StoredGroup:
-    attempts = [r for r in group.records.values() if r.state is not State.OPEN]
-    return stored.StoredGroup(
+def _group(group: Group) -> records.StoredGroup:
+    attempts = [r for r in group.records.values() if r.state is not AttemptState.OPEN]
+    return records.StoredGroup(
         floor=group.floor, next=group.next, attempts=[_attempt(record) for record in attempts]
     )
 
 
-def _attempt(record: Record) -> stored.StoredAttempt:
+def _attempt(record: Record) -> records.StoredAttempt:
     over = record.state.over
     why = record.failure
     ranks = [] if over else sorted(record.ranks.items())
-    return stored.StoredAttempt(
+    return records.StoredAttempt(
         attempt=record.attempt,
         nranks=record.shape.nranks,
         n_ids=record.shape.n_ids,

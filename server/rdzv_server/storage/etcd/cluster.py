@@ -5,12 +5,11 @@ import contextlib
 import math
 from collections.abc import Callable
 
-from rdzv_server.storage.base import StorageError
+from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.election import LOOK_S, Election, Term, Told
 from rdzv_server.storage.etcd.gateway import Gateway, pause
-from rdzv_server.storage.etcd.place import Credentials, Place
+from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from rdzv_server.storage.etcd.store import EtcdStore, check_cluster
-from rdzv_server.storage.lead import Lead
 
 
 class Cluster:
@@ -31,7 +30,7 @@ class Cluster:
     def __init__(
         self,
         place: Place,
-        credentials: Credentials,
+        credentials: EtcdCredentials,
         *,
         address: str,
         lease_s: float,

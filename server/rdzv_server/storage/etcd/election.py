@@ -13,10 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from rdzv_server.first_of import first_of
-from rdzv_server.storage.base import StorageError
+from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.gateway import Gateway, encoded, first, pause, value_of
 from rdzv_server.storage.etcd.place import Place
-from rdzv_server.storage.lead import Lead
 
 LOOK_S = 0.1
 """Between two looks at who leads, of a server that stands by: ten small reads a second. What is left of the second that a

@@ -16,7 +16,7 @@ import aiohttp
 
 from rdzv_proto.text import visible
 from rdzv_server.storage.base import Cause, StorageError
-from rdzv_server.storage.etcd.place import Credentials, Place
+from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 
 ATTEMPT_S = 1.5
 """For one member, at most: longer than etcd takes to elect a leader of its own (1 s)."""
@@ -91,7 +91,7 @@ class Gateway:
         StorageError: a certificate cannot be used.
     """
 
-    def __init__(self, place: Place, credentials: Credentials, lease_s: float) -> None:
+    def __init__(self, place: Place, credentials: EtcdCredentials, lease_s: float) -> None:
         self._credentials = credentials
         scheme = "https" if credentials.tls else "http"
         self._urls = [f"{scheme}://{endpoint}" for endpoint in place.endpoints]

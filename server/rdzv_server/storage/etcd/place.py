@@ -4,10 +4,10 @@ import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
-from rdzv_proto import small_file
+from rdzv_proto import files as small_file
 from rdzv_proto.auth import check_private
-from rdzv_server.key_files import load_chain
 from rdzv_server.storage.base import StorageError
+from rdzv_server.tls import load_chain
 
 SCHEME = "etcd://"
 PORT_DEFAULT = 2379
@@ -66,7 +66,7 @@ def _endpoint(host: str, text: str, form: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Credentials:
+class EtcdCredentials:
     """How to get into etcd. Files are read when a connection or a sign-in needs them."""
 
     ca: Path | None = None

@@ -18,12 +18,11 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from rdzv_server.storage.base import Changes, StorageError
+from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Term
 from rdzv_server.storage.etcd.gateway import Gateway, decoded, encoded, first, value_of
 from rdzv_server.storage.etcd.place import Place
-from rdzv_server.storage.lead import Lead
-from rdzv_server.storage.schema import CURRENT, Schema
+from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 
 OPERATIONS_MAX = 100
 """In a transaction; etcd's --max-txn-ops is 128, and its keys of ours come on top."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from rdzv import operations
-from rdzv.calls import Calls
+from rdzv.engine.calls import Calls
 from rdzv.errors import ConnectionLost, RdzvError, RequestTimeout
 from rdzv.kv import Kv
 from rdzv_proto import limits

@@ -255,7 +255,7 @@ def test_a_server_that_is_gone_for_good_makes_the_agent_rendezvous_again(
 def test_sigterm_in_the_rendezvous_leaves_and_then_ends_the_process(
     server: FakeServer, handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from rdzv.torch.signals import Terminated
+    from rdzv.torch.handler import Terminated
 
     died: list[bool] = []
     monkeypatch.setattr(Terminated, "die", lambda self: died.append(bool(server.all(Leave))))
@@ -352,8 +352,8 @@ def test_a_node_that_lost_its_place_to_another_launch_fails(
 def test_the_report_of_success_waits_as_long_as_spares_wait_for_the_server(
     handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from rdzv.calls import Calls
-    from rdzv.torch.store import NUM_MEMBERS
+    from rdzv.engine.calls import Calls
+    from rdzv.torch.agent_store import NUM_MEMBERS
 
     store, ask, patience = handler.next_rendezvous().store, Calls.ask, {}
 

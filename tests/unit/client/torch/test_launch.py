@@ -6,9 +6,8 @@ import os
 import msgspec
 import pytest
 
-from rdzv import names
-from rdzv.torch.command import Command
-from rdzv.torch.launch import identify
+from rdzv import options
+from rdzv.torch.launch import Command, identify
 from rdzv_proto.messages import Launch
 
 TRAIN = Command("/a/train.py", ["--key", "hunter2"])
@@ -53,7 +52,7 @@ def test_any_path_and_job_id_fit_the_protocol_and_stay_distinct(tail: str) -> No
         of("none", 1, Command(head + tail, [tail]), RDZV_JOB_ID=head + tail) for head in "ab"
     )
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(launch), type=Launch) == launch
-    assert "/" not in names.checked(run, "run id")
+    assert "/" not in options.checked(run, "run id")
     assert run != other_run
     assert launch.script != other.script
 

@@ -16,7 +16,7 @@ from rdzv_proto.messages import (
     ViewChanged,
 )
 from rdzv_server.core.events import Broadcast, Lost, Received, Report, Send
-from rdzv_server.core.sessions import SOCKET_POLL_S
+from rdzv_server.core.rules.sessions import SOCKET_POLL_S
 from tests.lab import Lab, beat_all, policy
 
 

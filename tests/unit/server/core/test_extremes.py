@@ -9,7 +9,7 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto.messages import REQUESTS, CloseRun, Leave, ListRuns, Members, ShowGeneration
 from rdzv_proto.versions import OPENING
-from rdzv_server.core.durable.aside import set_aside
+from rdzv_server.core.durable.restoring import set_aside
 from rdzv_server.core.events import Effect
 from tests.extremes import CHARACTERS, Extreme
 from tests.fuzz.scene import check_readable

@@ -16,7 +16,8 @@ from rdzv_proto.messages import (
     ShowGeneration,
     WorkersStarted,
 )
-from rdzv_server.core.ranks import Candidate, Seat, arrange
+from rdzv_server.core.rules.quorum import Candidate, arrange
+from rdzv_server.core.state.runs import Seat
 from tests import lab as lab_module
 from tests.lab import RUN, Lab, Wire, policy
 

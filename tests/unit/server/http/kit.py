@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from rdzv_server.http.health import Health
-from rdzv_server.http.numbers import Sources
-from rdzv_server.shell.admission import Admission
+from rdzv_server.health import Health
+from rdzv_server.http.snapshot import Sources
+from rdzv_server.net.admission import Admission
 from tests.lab import Lab
-from tests.unit.server.shell.waiting import PATIENCE_S
+from tests.unit.server.net.waiting import PATIENCE_S
 
 
 def serving() -> Health:

@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from rdzv_server.health import COMMIT_S, Histogram
 from rdzv_server.http import metrics
-from rdzv_server.http.buckets import COMMIT_S, Buckets
 from rdzv_server.http.metrics import FRESH_S, Renderer, render
-from rdzv_server.http.numbers import RunNumbers, Snapshot
+from rdzv_server.http.snapshot import RunNumbers, Snapshot
 from tests.lab import Lab, policy
 from tests.unit.server.http.kit import sources
 
@@ -26,7 +26,7 @@ LABELS = {
 def full() -> Snapshot:
     """With everything that can be shown."""
     taken = sources().take()
-    commits = Buckets(COMMIT_S)
+    commits = Histogram(COMMIT_S)
     commits.observe(0.003)
     named = {"llama": RunNumbers(3, 2, 1), 'a"b\\c': RunNumbers(1, 0, 0)}
     return replace(taken, commits=commits, named=named, storage="sqlite")

@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from rdzv_server.storage.sqlite import SqliteStore
+from rdzv_server.storage.sqlite.store import SqliteStore
 
 NAME = "rdzv.db"
 

@@ -1,5 +1,5 @@
 from rdzv_server.storage.base import RecordStore, StorageError
-from rdzv_server.storage.sqlite import SqliteStore
+from rdzv_server.storage.sqlite.store import SqliteStore
 
 
 def test_a_failure_says_why_to_people_and_to_programs() -> None:

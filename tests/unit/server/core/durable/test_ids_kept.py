@@ -5,8 +5,8 @@ import pytest
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import NcclIds
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.nccl import seen
-from rdzv_server.core.nccl.unique_id import digest
+from rdzv_server.core.state import communicators
+from rdzv_server.core.state.communicators import digest
 from tests.ids import Process, error, processes, publish, unique_id
 from tests.lab import EPOCH, Lab, Node
 
@@ -56,7 +56,7 @@ def test_a_put_that_is_repeated_after_a_restart_learns_that_the_attempt_has_fail
 def test_the_oldest_fingerprint_makes_way(monkeypatch: pytest.MonkeyPatch) -> None:
     lab = Lab()
     nodes, before = processes(lab)
-    monkeypatch.setattr(seen, "IDS_SEEN_MAX", 1)
+    monkeypatch.setattr(communicators, "IDS_SEEN_MAX", 1)
     first = publish(before)
     for process in before:
         process.ready()

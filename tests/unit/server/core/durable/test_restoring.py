@@ -36,14 +36,13 @@ from rdzv_proto.messages import (
     ShowGeneration,
     Welcome,
 )
-from rdzv_server.core import tables
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.durable.saving import SESSIONS_RESERVED
-from rdzv_server.core.durable.stored import StoredMeta, key_bytes, pack, unpack
-from rdzv_server.core.invariants import Monitor
-from rdzv_server.core.model import Phase
 from rdzv_server.core.settings import Identity, Settings
+from rdzv_server.core.state import tables
+from rdzv_server.core.state.records import SESSIONS_RESERVED, StoredMeta, key_bytes, pack, unpack
+from rdzv_server.core.state.runs import Phase
+from tests.invariants.core import Monitor
 from tests.lab import EPOCH, RUN, Lab, Node, beat_all, identity, policy
 
 

@@ -19,19 +19,13 @@ from rdzv_proto.messages import (
     Released,
     Status,
 )
-from rdzv_server.core import tables
 from rdzv_server.core.durable import saving
-from rdzv_server.core.durable.saving import Saves, image, keys_of_run, read_off
-from rdzv_server.core.durable.stored import (
-    Key,
-    StoredRun,
-    StoredSession,
-    key_bytes,
-    key_of,
-    unpack,
-)
+from rdzv_server.core.durable.saving import Saves, image, read_off
 from rdzv_server.core.events import Effect, Persist, Received
 from rdzv_server.core.settings import Settings
+from rdzv_server.core.state import tables
+from rdzv_server.core.state.records import Key, StoredRun, StoredSession, key_bytes, key_of, unpack
+from rdzv_server.core.state.runs import keys_of_run
 from tests.lab import RUN, Lab, Node, beat_all, policy
 
 

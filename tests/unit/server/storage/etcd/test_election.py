@@ -4,12 +4,11 @@ import asyncio
 import time
 from typing import cast
 
-from rdzv_server.storage.base import StorageError
+from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.election import MARGIN, Election, Term
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import Place
-from rdzv_server.storage.lead import Lead
-from tests.unit.server.shell.waiting import until
+from tests.unit.server.net.waiting import until
 from tests.unit.server.storage.etcd.fake import FakeGateway
 
 PATIENCE_S = 10.0

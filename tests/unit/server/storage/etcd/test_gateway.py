@@ -12,7 +12,7 @@ from aiohttp import web
 from rdzv_server.storage.base import StorageError
 from rdzv_server.storage.etcd import gateway as module
 from rdzv_server.storage.etcd.gateway import Gateway
-from rdzv_server.storage.etcd.place import Credentials, Place
+from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from tests.ports import free_port
 
 Answer = Callable[[web.Request, dict[str, Any]], web.Response]
@@ -49,7 +49,7 @@ class Members:
 
 @asynccontextmanager
 async def members(
-    count: int, credentials: Credentials = Credentials(), extra: tuple[str, ...] = (),  # noqa: B008
+    count: int, credentials: EtcdCredentials = EtcdCredentials(), extra: tuple[str, ...] = (),  # noqa: B008
 ) -> AsyncIterator[tuple[Members, Gateway]]:  # fmt: skip
     made = Members()
     runners = await made.start(count)
@@ -109,7 +109,7 @@ async def test_a_member_that_says_nothing_is_left_after_a_while(
 
 async def test_when_no_member_answers_the_last_reason_and_the_time_are_told() -> None:
     port = free_port()
-    gateway = Gateway(Place((f"127.0.0.1:{port}",), "p"), Credentials(), 5.0)
+    gateway = Gateway(Place((f"127.0.0.1:{port}",), "p"), EtcdCredentials(), 5.0)
     with pytest.raises(StorageError, match=r"no answer from etcd within 0\.3 s; last: ") as caught:
         await gateway.call("kv/range", {}, 0.3)
     assert str(port) in str(caught.value)
@@ -157,7 +157,7 @@ async def test_it_signs_in_first_and_again_when_its_token_has_expired(tmp_path: 
             )
         return web.json_response({"ok": "yes"})
 
-    async with members(1, Credentials(user="me", password_file=password)) as (made, gateway):
+    async with members(1, EtcdCredentials(user="me", password_file=password)) as (made, gateway):
         made.answer[0] = answer
         assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
         good.clear()

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from rdzv_server.storage.base import StorageError
-from rdzv_server.storage.etcd.place import Credentials, Place, parse
+from rdzv_server.storage.etcd.place import EtcdCredentials, Place, parse
 
 
 @pytest.mark.parametrize(
@@ -52,8 +52,8 @@ def test_keys_of_a_cluster_are_below_its_prefix() -> None:
 
 
 def test_without_any_file_there_is_no_tls() -> None:
-    assert not Credentials().tls
-    assert Credentials().context() is None
+    assert not EtcdCredentials().tls
+    assert EtcdCredentials().context() is None
 
 
 def test_a_certificate_turns_tls_on(tmp_path: Path) -> None:
@@ -61,9 +61,9 @@ def test_a_certificate_turns_tls_on(tmp_path: Path) -> None:
     ca.cert_pem.write_to_path(str(tmp_path / "ca"))
     ca.issue_cert("me").private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "me"))
     (tmp_path / "me").chmod(0o600)
-    assert Credentials(ca=tmp_path / "ca", cert=tmp_path / "me").context() is not None
+    assert EtcdCredentials(ca=tmp_path / "ca", cert=tmp_path / "me").context() is not None
     (tmp_path / "ca").chmod(0o600)
-    bad = Credentials(ca=tmp_path / "ca", cert=tmp_path / "ca")
+    bad = EtcdCredentials(ca=tmp_path / "ca", cert=tmp_path / "ca")
     with pytest.raises(StorageError, match="TLS for etcd cannot use it") as caught:
         bad.context()
     assert caught.value.cause == "access"
@@ -73,7 +73,7 @@ def test_a_password_is_the_file_without_its_last_line_end(tmp_path: Path) -> Non
     path = tmp_path / "password"
     path.write_text(" with blanks \r\n")
     path.chmod(0o600)
-    assert Credentials(user="u", password_file=path).password() == " with blanks "
+    assert EtcdCredentials(user="u", password_file=path).password() == " with blanks "
 
 
 @pytest.mark.parametrize(
@@ -85,10 +85,10 @@ def test_a_file_that_is_no_password_is_named(tmp_path: Path, content: bytes, why
     path.write_bytes(content)
     path.chmod(0o600)
     with pytest.raises(StorageError, match=why) as caught:
-        Credentials(user="u", password_file=path).password()
+        EtcdCredentials(user="u", password_file=path).password()
     assert str(path) in str(caught.value)
     with pytest.raises(StorageError, match="No such file"):
-        Credentials(user="u", password_file=tmp_path / "none").password()
+        EtcdCredentials(user="u", password_file=tmp_path / "none").password()
 
 
 @pytest.mark.timeout(10)
@@ -100,13 +100,13 @@ def test_t20_a_password_or_key_that_others_can_read_is_refused_and_a_pipe_holds_
     path.chmod(0o604)
     os.mkfifo(pipe)
     with pytest.raises(StorageError, match="others can read or change it") as caught:
-        Credentials(user="u", password_file=path).password()
+        EtcdCredentials(user="u", password_file=path).password()
     assert caught.value.cause == "access"
     with pytest.raises(StorageError, match="no ordinary file"):
-        Credentials(user="u", password_file=pipe).password()
+        EtcdCredentials(user="u", password_file=pipe).password()
     trustme.CA().issue_cert("me").private_key_and_cert_chain_pem.write_to_path(str(path))
     with pytest.raises(StorageError, match="it holds the key: others can read"):
-        Credentials(cert=path).context()
+        EtcdCredentials(cert=path).context()
 
 
 @pytest.mark.timeout(10)
@@ -119,4 +119,4 @@ def test_a_key_for_etcd_that_is_encrypted_asks_nobody_for_a_password(tmp_path: P
     key.write_bytes(plain.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, locked))
     key.chmod(0o600)
     with pytest.raises(StorageError, match="the key is encrypted"):
-        Credentials(cert=cert, key=key).context()
+        EtcdCredentials(cert=cert, key=key).context()

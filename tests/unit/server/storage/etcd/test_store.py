@@ -11,13 +11,12 @@ from typing import Any, TypeVar, cast
 import msgspec
 import pytest
 
-from rdzv_server.storage.base import Changes, StorageError
+from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Election, Term
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import Place
 from rdzv_server.storage.etcd.store import OPERATIONS_MAX, EtcdStore
-from rdzv_server.storage.lead import Lead
-from rdzv_server.storage.schema import CURRENT, Schema
+from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
 
 PLACE = Place(("h:1",), "p")

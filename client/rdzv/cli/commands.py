@@ -1,0 +1,420 @@
+"""The command `rdzv`: look at a rendezvous server and its runs, and meet at them from scripts.
+
+Exit codes: 0 good; 1 the server cannot be reached, is none, or refuses; 2 wrong usage. Errors are one
+line on stderr, never a traceback.
+
+`rdzv token`: making tokens, and seeing what a file of them allows. Needs no server.
+
+What all commands of `rdzv` share: where the server is, what to show it, and how lines are printed.
+"""
+
+import os
+import secrets
+import stat
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from rdzv import endpoint, operations, options
+from rdzv.blocking import Client
+from rdzv.cli import show
+from rdzv.cli.admin import Admin
+from rdzv.cli.show import table
+from rdzv.credentials import Credentials, shown, variable
+from rdzv.errors import RdzvError
+from rdzv_proto import __version__, auth
+from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
+from rdzv_proto.text import visible
+
+Function = Callable[..., Any]
+
+_FILES = (
+    ("token_file", "FILE", "Token that proves you to the server, and the server to you."),
+    ("tls_ca", "FILE|system", "Authorities of the server's certificate; turns TLS on."),
+    ("tls_cert", "FILE", "Your certificate, for servers that ask for one."),
+    ("tls_key", "FILE", "Its key; in --tls-cert if not given."),
+    ("tls_server_name", "NAME", "Name in the server's certificate, if that is not the host."),
+)
+
+
+@dataclass(frozen=True)
+class Target:
+    """The server, and how to come before it."""
+
+    server: str | None
+    timeout_s: float
+    credentials: Credentials
+
+    def admin(self, run: str = "", scope: Scope = Scope.READ) -> Admin:
+        """A connection to look, or to act, with a token that allows it."""
+        return Admin(
+            self.server, self.timeout_s, scope=scope, run=run, credentials=self.credentials
+        )
+
+    def visit(self, run: str, who: str = "") -> Client:
+        """A client of a run that does not join it."""
+        client = Client(
+            self.server,
+            run=run,
+            name=who,
+            connect_timeout_s=self.timeout_s,
+            credentials=self.credentials,
+        )
+        try:
+            client.connect()
+        except BaseException:
+            client.close()
+            raise
+        return client
+
+
+def credential_options(command: Function) -> Function:
+    """The options with the names of `Credentials`."""
+    for name, metavar, text in reversed(_FILES):
+        command = click.option(
+            f"--{name.replace('_', '-')}",
+            envvar=variable(name),
+            show_envvar=True,
+            metavar=metavar,
+            help=text,
+        )(command)
+    return command
+
+
+def say(text: str, *, err: bool = False) -> None:
+    """Print lines for people: whatever a client or the server put into one cannot leave it, move the
+    cursor or turn the line around."""
+    click.echo("\n".join(visible(line) for line in text.split("\n")), err=err)
+
+
+@click.group()
+def token() -> None:
+    """Tokens: with one in force, only who knows it gets in, and only to what it allows."""
+
+
+@token.command("new")
+@click.option("--run", default="", show_default=False, help="Only for this run.")
+@click.option(
+    "--scope",
+    type=click.Choice([scope.value for scope in Scope]),
+    help="read: look. join: take part too. admin: act on runs from outside too. "
+    "With --run: join if not given.",
+)
+@click.pass_obj
+def token_new(target: Target, run: str, scope: str | None) -> None:
+    """Print a new master token; with --run or --scope, one that is derived from the master token in
+    --token-file and allows less.
+
+    The server takes every token that comes from its master token, and needs no list of them. Keep
+    them in files that only their user can read: `rdzv token new > rdzv.token` sees to that.
+    """
+    _guard_stdout()
+    if not run and scope is None:
+        click.echo(Token(EVERYTHING, secrets.token_bytes(auth.SECRET_BYTES)).text())
+        return
+    grant = Grant(Scope(scope or Scope.JOIN.value), run)
+    if grant == EVERYTHING:
+        raise click.UsageError(
+            "a token for everything is a master token: `rdzv token new` makes one without --scope"
+        )
+    click.echo(_master(target).derive(grant).text())
+
+
+@token.command("show")
+@click.pass_obj
+def token_show(target: Target) -> None:
+    """Show what the tokens in --token-file allow; their secrets stay in it."""
+    rows = [
+        (
+            one.key,
+            one.grant.scope.value,
+            one.grant.run or "all runs",
+            "master" if one.master else "derived",
+        )
+        for one in _tokens(target)
+    ]
+    say(table(("KEY", "SCOPE", "RUN", "KIND"), rows))
+
+
+def _tokens(target: Target) -> list[Token]:
+    tokens = target.credentials.tokens()
+    if not tokens:
+        raise click.UsageError("which token file? Say --token-file, or set RDZV_TOKEN_FILE")
+    return tokens
+
+
+def _master(target: Target) -> Token:
+    tokens = _tokens(target)
+    master = auth.choose(tokens, EVERYTHING)
+    if master is None:
+        there = ", ".join(shown(one.grant) for one in tokens)
+        raise ValueError(
+            f"token file {target.credentials.token_file}: tokens are derived from a master token, and "
+            f"there is only: {there}"
+        )
+    return master
+
+
+def _guard_stdout() -> None:
+    """A secret is about to be written: the shell made the file for everybody's eyes."""
+    try:
+        file = sys.stdout.fileno()
+    except (OSError, ValueError):
+        return  # it is caught by a program
+    if os.isatty(file):
+        say("rdzv: a token is a secret: `rdzv token new > FILE` keeps it out of sight", err=True)
+        return
+    found = os.fstat(file)
+    if not stat.S_ISREG(found.st_mode):
+        return
+    # A file that is added to may be meant for a group; a new one is nobody's but its owner's.
+    if found.st_uid == os.geteuid():
+        if not found.st_size or found.st_mode & (stat.S_IRWXO | stat.S_IWGRP):
+            os.fchmod(file, 0o600)
+    elif found.st_mode & (stat.S_IRWXO | stat.S_IRWXG):
+        say("rdzv: others can read the file this token goes to: `chmod 600` it", err=True)
+
+
+EXIT_FAILED = 1
+EXIT_USAGE = 2
+
+
+class _Group(click.Group):
+    """Turns the library's errors into one line and an exit code."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except RdzvError as error:
+            say(f"rdzv: {error}", err=True)
+            sys.exit(EXIT_FAILED)
+        except ValueError as error:
+            say(f"rdzv: {error}", err=True)
+            sys.exit(EXIT_USAGE)
+
+
+@click.group(
+    cls=_Group, context_settings={"help_option_names": ["-h", "--help"], "show_default": True}
+)
+@click.option(
+    "--server",
+    envvar=endpoint.VARIABLE,
+    show_envvar=True,
+    metavar="HOST[:PORT]",
+    help=f"Where rdzv-server listens; {endpoint.FALLBACK} if neither is given.",
+)
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=0.1),
+    default=3.0,
+    help="Seconds to wait for the server.",
+)
+@credential_options
+@click.version_option(__version__, prog_name="rdzv", message="%(prog)s %(version)s")
+@click.pass_context
+def command(ctx: click.Context, /, server: str | None, timeout: float, **files: str | None) -> None:
+    """Look at a rendezvous server and at the runs that meet there."""
+    ctx.obj = Target(server, timeout, Credentials.find({}, **files))
+
+
+command.add_command(token)
+
+
+@command.command()
+@click.argument("run", required=False)
+@click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["table", "json"]),
+    default="table",
+    help="For people, or for programs (its keys are stable).",
+)
+@click.pass_obj
+def status(target: Target, run: str | None, output: str) -> None:
+    """Show the server, its runs, and with RUN the members of that run.
+
+    For each run: its generation and fence, who is in with which group rank, the reason of the last
+    quorum decision; with RUN also who waits at which barrier for whom, the workers' store, NCCL
+    communicators and who has not fetched their ids, and which nodes cannot reach MASTER_ADDR.
+    """
+    admin = target.admin(run or "")
+    try:
+        where = endpoint.show(admin.endpoints)
+        server, round_trip_s = admin.status()
+        runs = admin.runs(run or "")
+        if output == "json":
+            rows = [(r, admin.members(r.run), admin.generation(r.run)) for r in runs]
+            click.echo(show.document(where, server, round_trip_s, admin.protocol, rows))
+            return
+        say(show.server_lines(where, server, round_trip_s, admin.protocol) + "\n")
+        if run or len(runs) == 1:
+            say(show.run_lines(runs[0], admin.members(runs[0].run), server.protocol))
+            inside = admin.generation(runs[0].run)
+            if inside is not None and (text := show.lines(inside)):
+                say("\n" + text)
+        else:
+            say(show.runs_table(runs) if runs else "no runs")
+    finally:
+        admin.close()
+
+
+@command.command()
+@click.argument("run")
+@click.option("--reason", default="", show_default=False, help="Shown to every node of the run.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.pass_obj
+def close(target: Target, run: str, reason: str, yes: bool) -> None:
+    """End RUN for all its nodes; it refuses joins for the server's keep time."""
+    options.checked(run, "run id")
+    if not yes:
+        if not sys.stdin.isatty():
+            raise click.UsageError("close ends a job for all its nodes: say --yes")
+        click.confirm(f"End run {run!r} for all its nodes?", abort=True)
+    admin = target.admin(run, Scope.ADMIN)
+    try:
+        admin.close_run(run, reason)
+        say(f"run {run} is closed")
+    finally:
+        admin.close()
+
+
+@command.command()
+@click.argument("run")
+@click.argument("name")
+@click.option("--count", type=click.IntRange(min=1), required=True, help="How many must come.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=click.FloatRange(min=0),
+    default=operations.BARRIER_S,
+    help="Seconds to wait, from the first one's arrival; the first one's counts.",
+)
+@click.option(
+    "--as",
+    "who",
+    default="",
+    show_default=False,
+    help="Your name in messages; the host name if not given.",
+)
+@click.pass_obj
+def barrier(target: Target, run: str, name: str, count: int, timeout_s: float, who: str) -> None:
+    """Wait until COUNT clients have come to barrier NAME of RUN.
+
+    For scripts: no node has to join. The rounds are counted by the server, so the same line can be
+    used again. Ends with 0 when all are there, with 1 otherwise, saying who is there.
+    """
+    with target.visit(run, who) as client:
+        meeting = client.barrier(name, count, timeout=timeout_s)
+    say(f"{name}: all {count} are there (round {meeting.round})")
+
+
+@command.group()
+def kv() -> None:
+    """Keys of a run: they outlive its generations, until the job has finished."""
+
+
+@kv.command("get")
+@click.argument("run")
+@click.argument("key")
+@click.option(
+    "--wait", "wait_s", type=click.FloatRange(min=0), default=0.0,
+    help="Seconds to wait for it.",
+)  # fmt: skip
+@click.pass_obj
+def kv_get(target: Target, run: str, key: str, wait_s: float) -> None:
+    """Print the value of KEY, byte for byte."""
+    with target.visit(run) as client:
+        value = client.kv.get(key, wait_s)
+    out = sys.stdout.buffer
+    out.write(value + (b"\n" if out.isatty() else b""))
+    out.flush()
+
+
+@kv.command("set")
+@click.argument("run")
+@click.argument("key")
+@click.argument("value")
+@click.option("--if-absent", is_flag=True, help="Only if the key is not there.")
+@click.option(
+    "--if-revision", type=click.IntRange(min=1), help="Only if that is the key's revision."
+)
+@click.pass_obj
+def kv_set(
+    target: Target,
+    run: str,
+    key: str,
+    value: str,
+    if_absent: bool,
+    if_revision: int | None,
+) -> None:
+    """Set KEY to VALUE; `-` takes the value from stdin. Prints the key's revision."""
+    if if_absent and if_revision is not None:
+        raise click.UsageError("--if-absent and --if-revision exclude each other")
+    data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
+    with target.visit(run) as client:
+        if not if_absent and if_revision is None:
+            click.echo(client.kv.set(key, data))
+            return
+        done = client.kv.cas(key, None, data, revision=if_revision or 0)
+    if not done.swapped:
+        there = "it is not there" if done.value is None else f"it has revision {done.revision}"
+        say(f"rdzv: {key} was not set: {there}", err=True)
+        sys.exit(EXIT_FAILED)
+    click.echo(done.revision)
+
+
+class _EndsWithNumber(click.Command):
+    """A command whose last argument may be negative. click would take that for an option."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args and "--" not in args and args[-1].removeprefix("-").isdecimal():
+            args = [*args[:-1], "--", args[-1]]
+        return super().parse_args(ctx, args)
+
+
+@kv.command("add", cls=_EndsWithNumber)
+@click.argument("run")
+@click.argument("key")
+@click.argument("delta", type=int, default=1)
+@click.pass_obj
+def kv_add(target: Target, run: str, key: str, delta: int) -> None:
+    """Add DELTA to the counter KEY, and print the sum."""
+    with target.visit(run) as client:
+        click.echo(client.kv.add(key, delta))
+
+
+@kv.command("delete")
+@click.argument("run")
+@click.argument("keys", nargs=-1, required=True)
+@click.pass_obj
+def kv_delete(target: Target, run: str, keys: tuple[str, ...]) -> None:
+    """Delete KEYS, and print how many were there."""
+    with target.visit(run) as client:
+        click.echo(client.kv.delete(*keys))
+
+
+@kv.command("list")
+@click.argument("run")
+@click.argument("prefix", default="")
+@click.option("--values", is_flag=True, help="With the values.")
+@click.option(
+    "-o", "--output", type=click.Choice(["table", "json"]), default="table",
+    help="For people, or for programs.",
+)  # fmt: skip
+@click.pass_obj
+def kv_list(target: Target, run: str, prefix: str, values: bool, output: str) -> None:
+    """List the keys that begin with PREFIX."""
+    with target.visit(run) as client:
+        rows = client.kv.list(prefix, values=values)
+    if output == "json":
+        click.echo(show.keys_document(rows))
+    else:
+        say(show.keys_table(rows, values=values) if rows else "no keys")
+
+
+def main() -> None:
+    """Entry point."""
+    command(prog_name="rdzv")

@@ -1,0 +1,363 @@
+"""What `rdzv status` prints: tables for people, one JSON document for programs.
+
+What `rdzv status RUN` prints of a generation from inside, and what `rdzv kv list` prints.
+"""
+
+import base64
+from collections.abc import Sequence
+
+import msgspec
+
+from rdzv.operations import KeyEntry
+from rdzv_proto.codec import versions
+from rdzv_proto.messages import (
+    BarrierStatus,
+    CommunicatorStatus,
+    GenerationStatus,
+    MemberStatus,
+    ProbeStatus,
+    RunStatus,
+    ServerStatus,
+    StoreStatus,
+)
+from rdzv_proto.text import visible
+
+_NONE = "–"
+
+NAMES_SHOWN_MAX = 8
+"""Nodes that one line names."""
+
+
+def duration(ms: float) -> str:
+    """`850 ms`, `41 s`, `12 min`, `3.5 h`, `2.1 d`."""
+    for unit, size_ms, below, digits in (
+        ("ms", 1, 1_000, 0),
+        ("s", 1_000, 120_000, 0),
+        ("min", 60_000, 7_200_000, 0),
+        ("h", 3_600_000, 172_800_000, 1),
+    ):
+        if ms < below:
+            return f"{ms / size_ms:.{digits}f} {unit}"
+    return f"{ms / 86_400_000:.1f} d"
+
+
+def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Columns as wide as they need to be; what others wrote is escaped, cell by cell."""
+    rows = [[visible(cell) for cell in row] for row in rows]
+    widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
+    return "\n".join(
+        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+        for row in (head, *rows)
+    )
+
+
+def server_lines(
+    where: str, status: ServerStatus, round_trip_s: float, spoken: int | None = None
+) -> str:
+    """Two lines about the server itself, and one more for each trouble that it has.
+
+    Args:
+        where: its address.
+        status: what it said.
+        round_trip_s: how long that took.
+        spoken: protocol version in which it was asked; None: its own.
+    """
+    trouble = f"\nREAD-ONLY: {status.read_only}" if status.read_only else ""
+    if status.log_lost or status.log_trouble:
+        now = f"cannot be written: {status.log_trouble}" if status.log_trouble else "works again"
+        trouble += f"\nLOG: {_count(status.log_lost, 'line')} lost; the server's stderr {now}"
+    if status.starved:
+        trouble += f"\nSTARVED: {status.starved}"
+    refused = f" · {status.denied} refused for their credentials" if status.denied else ""
+    leads = f" · leads as {status.leader}" if status.leader else ""
+    oldest = status.protocol_min or status.protocol
+    protocol = versions(oldest, status.protocol).partition(" ")[2]
+    if spoken not in (None, status.protocol):
+        protocol += f" ({spoken} with this client)"
+    return (
+        f"server {where} · {status.server} · protocol {protocol} · instance "
+        f"{status.instance} · epoch {status.epoch} · state {status.state}{leads} · up "
+        f"{duration(status.uptime_ms)}\n"
+        f"{_count(status.runs, 'run')} · {_count(status.sessions, 'session')} · "
+        f"{_count(status.connections, 'connection')} · stalled {_count(status.stalls, 'time')} "
+        f"({duration(status.stalled_ms)}) · round trip {round_trip_s * 1000:.1f} ms{refused}{trouble}"
+    )
+
+
+def runs_table(runs: Sequence[RunStatus]) -> str:
+    """One row per run."""
+    rows = [
+        (
+            run.run,
+            run.phase,
+            _NONE if run.fence is None else str(run.fence.generation),
+            nodes(run),
+            duration(run.phase_age_ms),
+            why(run),
+        )
+        for run in runs
+    ]
+    return table(("RUN", "STATE", "GEN", "NODES", "SINCE", "WHY"), rows)
+
+
+def nodes(run: RunStatus) -> str:
+    """`3 of 2:4, 1 standby`."""
+    policy = run.policy
+    limits = "" if policy is None else f" of {_range(policy.min_nodes, policy.max_nodes)}"
+    count = run.participants if run.phase == "live" else run.members - run.finished
+    text = f"{count}{limits}"
+    if run.standbys:
+        text += f", {run.standbys} standby"
+    if run.finished:
+        text += f", {run.finished} finished"
+    return text
+
+
+def why(run: RunStatus) -> str:
+    """The decision's reason, and who is missing."""
+    text = run.reason
+    if run.waiting_for:
+        text += f" · waiting for {', '.join(run.waiting_for)}"
+    return text or _NONE
+
+
+def run_lines(run: RunStatus, members: Sequence[MemberStatus], newest: int = 0) -> str:
+    """Everything about one run.
+
+    Args:
+        run: what it is.
+        members: all of them.
+        newest: protocol version of the server; 0: not known.
+    """
+    fence = _NONE if run.fence is None else str(run.fence)
+    lines = [
+        f"run {run.run} · {run.phase} for {duration(run.phase_age_ms)} · fence {fence}",
+        f"nodes: {nodes(run)}",
+        f"why: {why(run)}",
+    ]
+    if run.ended is not None:
+        lines.append(f"last end ({run.ended.kind}): {run.ended.reason}")
+    if text := skew(members, newest):
+        lines.append(f"clients: {text}")
+    rows = [
+        (
+            _NONE if member.group_rank is None else str(member.group_rank),
+            member.name,
+            member.node_id,
+            member.state,
+            duration(member.incarnation_age_ms),
+            f"{duration(member.heard_ms_ago)} ago",
+            _address(member),
+        )
+        for member in members
+    ]
+    head = ("RANK", "NODE", "ID", "STATE", "AGE", "HEARD", "ADDRESS")
+    return "\n".join([*lines, "", table(head, rows)] if rows else [*lines, "no members"])
+
+
+def skew(members: Sequence[MemberStatus], newest: int) -> str:
+    """Which nodes run which software, if they differ among themselves or are behind the server; otherwise empty.
+
+    Args:
+        members: of a run. Those that have not come back since the server's start say no version.
+        newest: protocol version of the server; 0: not known.
+    """
+    found: dict[tuple[int, str], list[str]] = {}
+    for member in members:
+        if member.protocol:
+            found.setdefault((member.protocol, member.client), []).append(member.name)
+    if len(found) < 2 and (not newest or all(protocol == newest for protocol, _ in found)):
+        return ""
+    parts = []
+    for (protocol, client), names in sorted(found.items()):
+        shown = ", ".join(names[:NAMES_SHOWN_MAX]) + (", …" if len(names) > NAMES_SHOWN_MAX else "")
+        parts.append(f"{len(names)} × {client or 'unnamed'}, protocol {protocol} ({shown})")
+    return " · ".join(parts)
+
+
+def document(
+    where: str,
+    status: ServerStatus,
+    round_trip_s: float,
+    spoken: int,
+    runs: Sequence[tuple[RunStatus, Sequence[MemberStatus], GenerationStatus | None]],
+) -> str:
+    """The whole status as JSON. Its keys are API: they only ever grow."""
+    server = _fields(status)
+    server["protocol_min"] = status.protocol_min or status.protocol
+    server |= {"address": where, "round_trip_ms": round(round_trip_s * 1000, 3)}
+    server["protocol_spoken"] = spoken
+    return msgspec.json.format(
+        msgspec.json.encode({"server": server, "runs": [_run(*row) for row in runs]}),
+        indent=2,
+    ).decode()
+
+
+def _run(
+    run: RunStatus, members: Sequence[MemberStatus], inside: GenerationStatus | None
+) -> dict[str, object]:
+    data = _fields(run)
+    data["inside"] = None if inside is None else _inside(inside)
+    data["member_count"] = data["members"]
+    data["members"] = [_fields(member) for member in members]
+    return data
+
+
+def _inside(status: GenerationStatus) -> dict[str, object]:
+    data = _fields(status)
+    data["store"] = None if status.store is None else _fields(status.store)
+    for name in ("barriers", "communicators", "probes"):
+        data[name] = [_fields(row) for row in getattr(status, name)]
+    return data
+
+
+def _fields(of: msgspec.Struct) -> dict[str, object]:
+    """Every field, whether it has its default or not: programs must not guess at absent keys."""
+    return {name: msgspec.to_builtins(getattr(of, name)) for name in of.__struct_fields__}
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def _range(low: int, high: int) -> str:
+    return str(low) if low == high else f"{low}:{high}"
+
+
+def _address(member: MemberStatus) -> str:
+    address = member.address
+    if not address.host:
+        return member.peer or _NONE
+    host = f"[{address.host}]" if ":" in address.host else address.host
+    return f"{host}:{address.port}" if address.port else host
+
+
+VALUE_CHARS_SHOWN = 60
+"""Of a value in a table; a line should stay a line."""
+
+STORE_LOST = (
+    "master: the workers' store was lost with the server process that served it; "
+    "what runs goes on, the next generation gets a new one"
+)
+
+RANKS_SHOWN_MAX = 16
+"""Single ranks and ranges in one line."""
+
+
+def lines(status: GenerationStatus) -> str:
+    """Everything that is worth a line; empty if nothing is."""
+    parts = []
+    if status.store_lost:
+        parts.append(STORE_LOST)
+    elif status.master.host or status.store is not None:
+        parts.append(_master(status))
+    if status.store is not None:
+        parts.append(_store(status.store))
+    if status.keys or status.run_keys:
+        parts.append(
+            f"keys: {status.keys} of the generation, {status.run_keys} of the run, "
+            f"{status.value_bytes} bytes"
+        )
+    parts += [_barrier(row) for row in status.barriers]
+    parts += [_communicator(row) for row in status.communicators]
+    return "\n".join(parts)
+
+
+def keys_table(rows: Sequence[KeyEntry], *, values: bool) -> str:
+    """One row per key; `table` escapes what clients wrote."""
+    head = ("KEY", "REVISION", "BYTES") + (("VALUE",) if values else ())
+    body = [
+        (row.key, str(row.revision), str(row.value_bytes))
+        + ((_value(row.value or b""),) if values else ())
+        for row in rows
+    ]
+    return table(head, body)
+
+
+def keys_document(rows: Sequence[KeyEntry]) -> str:
+    """The keys as JSON; a value is `value` if it is text, else `value_base64`."""
+    return msgspec.json.format(msgspec.json.encode([_key(row) for row in rows]), indent=2).decode()
+
+
+def _key(row: KeyEntry) -> dict[str, object]:
+    data: dict[str, object] = {
+        "key": row.key, "revision": row.revision, "value_bytes": row.value_bytes,
+    }  # fmt: skip
+    if row.value is not None:
+        try:
+            data["value"] = row.value.decode()
+        except UnicodeDecodeError:
+            data["value_base64"] = base64.b64encode(row.value).decode()
+    return data
+
+
+def _master(status: GenerationStatus) -> str:
+    """MASTER_ADDR and who can reach it."""
+    host = f"[{status.master.host}]" if ":" in status.master.host else status.master.host
+    text = f"master: {host}:{status.master.port}"
+    if status.store is not None:
+        text = f"master: this server, port {status.store.port} (worker_store=server)"
+    failed = [probe for probe in status.probes if probe.error]
+    good = len(status.probes) - len(failed)
+    if good:
+        text += f" · reached by {good} of {len(status.probes)} nodes that tried"
+    return "\n".join([text, *(_probe(probe) for probe in failed)])
+
+
+def _probe(probe: ProbeStatus) -> str:
+    return f"  {probe.node} cannot reach it ({probe.error}), after {duration(probe.after_ms)}"
+
+
+def _store(store: StoreStatus) -> str:
+    of = f" of {store.world_size}" if store.world_size else ""
+    text = f"workers' store: {store.clients}{of} connected"
+    if store.ranks:
+        text += f" (ranks {_ranges(store.ranks)})"
+    if store.missing:
+        text += f" · not connected: {', '.join(store.missing)}"
+    return f"{text} · {store.keys} keys, {store.value_bytes} bytes"
+
+
+def _barrier(row: BarrierStatus) -> str:
+    text = (
+        f"barrier {row.name} (round {row.round}): {row.arrived} of {row.needed} "
+        f"{'clients' if row.of == 'count' else row.of}, for {duration(row.age_ms)}, "
+        f"{duration(row.left_ms)} left"
+    )
+    return text + (f" · missing: {', '.join(row.missing)}" if row.missing else "")
+
+
+def _communicator(row: CommunicatorStatus) -> str:
+    text = f"communicator {row.name} (via {row.via}): {row.state}"
+    if row.attempt:
+        text += f", attempt {row.attempt}"
+    if row.minter:
+        text += f" · id from {row.minter}"
+    needed = f" of {row.needed}" if row.needed else ""
+    text += f" · fetched by {row.fetched}{needed}"
+    if row.ready:
+        text += f", ready {row.ready}{needed}"
+    if row.missing:
+        text += f" · missing: {', '.join(row.missing)}"
+    if row.reason:
+        text += f" · {row.reason}"
+    return f"{text} · for {duration(row.age_ms)}"
+
+
+def _ranges(ranks: Sequence[int]) -> str:
+    """`0-3, 7`."""
+    spans: list[list[int]] = []
+    for rank in sorted(ranks):
+        if spans and rank == spans[-1][1] + 1:
+            spans[-1][1] = rank
+        else:
+            spans.append([rank, rank])
+    shown = [f"{a}" if a == b else f"{a}-{b}" for a, b in spans[:RANKS_SHOWN_MAX]]
+    return ", ".join(shown) + (", …" if len(spans) > RANKS_SHOWN_MAX else "")
+
+
+def _value(value: bytes) -> str:
+    try:
+        return visible(value.decode(), VALUE_CHARS_SHOWN)
+    except UnicodeDecodeError:
+        return visible(f"0x{value.hex()}", VALUE_CHARS_SHOWN)

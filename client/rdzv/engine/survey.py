@@ -1,0 +1,69 @@
+"""Checks that the servers of an endpoint list share their state, before a node opens a session at one of them.
+
+Servers that share state have one epoch. With unrelated servers each node would use the first one that it reaches,
+and one job would get several worlds, each with a rank 0.
+"""
+
+import contextlib
+import functools
+import random
+import time
+from collections.abc import Sequence
+
+from rdzv import endpoint, options
+from rdzv.endpoint import Endpoint
+from rdzv.engine import transport
+from rdzv.engine.tls import ClientAccess
+from rdzv.engine.transport import READ_BYTES
+from rdzv.session.session import ClientSession
+from rdzv_proto.messages import HelloAdmin
+
+PATIENCE_S = 1.0
+"""For each server. A list exists because one may be down, and that one must not hold up the start for long."""
+
+ACTION = (
+    "Name only one of them, or start all of them with the same --state etcd://HOST:PORT/PREFIX."
+)
+
+
+def epochs(endpoints: Sequence[Endpoint], access: ClientAccess) -> dict[Endpoint, int]:
+    """The epoch of each server that answers. A standby has the epoch of the leader that it names."""
+    greet = functools.cache(lambda to: _greet(to, access))
+    found = {}
+    for one in endpoints:
+        session = greet(one)
+        if leader := session.reconnect.leader:
+            with contextlib.suppress(ValueError):
+                session = greet(endpoint.parse(leader)[0])
+        if session.welcome is not None:
+            found[one] = session.welcome.epoch
+    return found
+
+
+def conflict(found: dict[Endpoint, int]) -> str:
+    """Why these servers cannot stand in one list; empty if they can."""
+    if len(set(found.values())) < 2:
+        return ""
+    servers = " and ".join(f"{one} (epoch {epoch})" for one, epoch in found.items())
+    return f"the servers {servers} share no state, so the job could split into two worlds"
+
+
+def _greet(to: Endpoint, access: ClientAccess) -> ClientSession:
+    began = time.monotonic()
+    session = ClientSession(HelloAdmin(client=options.CLIENT), random.Random(0), began)  # nosec B311 (no retries)
+    # The real attempt meets the same errors, and reports them.
+    with (
+        contextlib.suppress(OSError, ValueError),
+        transport.connect(to, PATIENCE_S, access.tls, PATIENCE_S) as sock,
+    ):
+        session.connected(began, access.prover(access.token(), sock))
+        while session.welcome is None and not session.wants_disconnect:
+            left_s = began + PATIENCE_S - time.monotonic()
+            if left_s <= 0:
+                break
+            sock.settimeout(left_s)
+            sock.sendall(session.data_to_send())
+            if not (data := sock.recv(READ_BYTES)):
+                break
+            session.received(time.monotonic(), data)
+    return session

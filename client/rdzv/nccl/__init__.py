@@ -1,0 +1,1 @@
+"""NCCL unique ids for programs that create their own communicators."""

@@ -1,0 +1,431 @@
+"""Requests to meet at a barrier, and what breaks a round.
+
+Who meets: the nodes of a generation by group rank, its training processes by rank, or (for shell
+scripts) any so many clients of a run. A round is decided once, for all alike: released, timed out,
+broken by the loss of a member, or refused because its members disagree. A stranger is turned away and
+harms nobody (S16). The end of the generation ends all its rounds (`waits.generation_over`).
+
+What is said of barriers: which one, who is there, and who has not come.
+"""
+
+import re
+from functools import lru_cache
+
+from rdzv_proto import limits
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import PRINTABLE, AnyReply, Barrier, Error, Released
+from rdzv_server.core.rules import waits, words
+from rdzv_server.core.state.barriers import Arrival, BarrierRounds, Barriers, RoundResult, Terms
+from rdzv_server.core.state.records import OF_GENERATION, OF_RUN
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.runs import Generation, Run
+from rdzv_server.core.state.sessions import Role, Session
+from rdzv_server.core.state.tables import Tables
+
+_PRINTABLE = re.compile(PRINTABLE)
+
+
+def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> AnyReply | None:
+    """A member is there. None: its answer comes with the round's decision.
+
+    Raises:
+        Refused: STALE_GENERATION, NOT_A_MEMBER, MALFORMED, BAD_ROUND, DUPLICATE_RANK,
+            LIMIT_EXCEEDED; nothing is changed, and the others do not notice.
+    """
+    session.account.check_room_for_reply(session.run_id)
+    run, generation, terms, member = _place(tables, session, ask)
+    barrier = _barriers(run, generation).find(ask.name) or _new(tables, run, generation, ask.name)
+    if terms.of != "count":
+        known = _known_decision(barrier, member, ask.round)
+        if known is not None:
+            tables.save("barrier", run.id, scope_of(generation), barrier.name)
+            _trim_history(tables, run, generation, barrier)
+            return known
+    elif ask.round not in (None, barrier.round):
+        raise bad_round(barrier, ask.round)
+    if not barrier.arrivals:  # the first of a round: its terms and its patience count for all (S17)
+        barrier.terms, barrier.began_at = terms, tables.t
+        barrier.timeout_s = ask.timeout_ms / 1000
+    elif barrier.terms is not None and not barrier.terms.includes(member):
+        raise stranger(session, barrier, barrier.terms)
+    arrival = Arrival(member, session, request_id, ask.payload, ask.vote)
+    try:
+        _enter(tables, run, generation, barrier, arrival)
+    except Refused:
+        if not barrier.arrivals:
+            barrier.terms = None
+        raise
+    if barrier.terms is not terms and barrier.terms != terms:
+        text = (
+            f"{title(barrier)}: {caller_name(session, member, terms)} came for {terms}, the others for "
+            f"{barrier.terms}"
+        )
+        _fail(tables, barrier, ErrorCode.BARRIER_MISMATCH, text)
+    elif (
+        generation is not None
+        and generation.finished
+        and _broken_by_finished(tables, generation, barrier)
+    ):
+        pass  # decided
+    elif barrier.complete:
+        _decide(tables, barrier, _release(barrier))
+    return None
+
+
+def time_over(tables: Tables, serial: int) -> None:
+    """A round's time is up: say who is missing, to all of its members alike."""
+    place = tables.rounds.get(serial)
+    if place is None:
+        return
+    run, generation, barrier = place
+    terms = barrier.terms
+    assert terms is not None, "a deadline of a round that is not open"
+    text = (
+        f"{title(barrier)}: {len(barrier.arrivals)} of {terms.needed} came within "
+        f"{words.seconds(tables.t - barrier.began_at)}."
+    )
+    if terms.of == "count":
+        text += f" Here: {words.names([words.node(a.session) for a in barrier.arrivals.values()])}."
+    else:
+        missing = describe(tables, run, generation, barrier)
+        text += f" Missing: {missing}."
+    _fail(tables, barrier, ErrorCode.BARRIER_TIMEOUT, text)
+
+
+def session_over(tables: Tables, run: Run, session: Session, why: str) -> None:
+    """A session is gone. Where anybody may come, its arrival is withdrawn; where it is needed, the
+    round is broken."""
+    for barrier in run.barriers.waiting():
+        if session.id in barrier.arrivals:
+            barrier.withdraw(session.id)
+            if not barrier.arrivals:
+                tables.close_round(barrier)
+                barrier.take()
+    generation = run.generation
+    if generation is None or not session.parked:
+        return
+    member = generation.rank_of.get(session.id, session.rank)
+    for barrier in generation.barriers.waiting():
+        arrival = barrier.arrivals.get(member)
+        if arrival is not None and arrival.session is session and barrier.terms is not None:
+            who = caller_name(session, arrival.member, barrier.terms)
+            text = f"{title(barrier)}: {who} was lost: {why}"
+            _fail(tables, barrier, ErrorCode.BARRIER_BROKEN, text)
+
+
+def node_finished(tables: Tables, generation: Generation) -> None:
+    """A node's work is done: rounds that need it can never be complete."""
+    for barrier in generation.barriers.waiting():
+        _broken_by_finished(tables, generation, barrier)
+
+
+# --- who asks ---------------------------------------------------------------------------------
+
+
+def _place(
+    tables: Tables, session: Session, ask: Barrier
+) -> tuple[Run, Generation | None, Terms, int]:
+    """Where the barrier is, what the caller takes it for, and which member of it the caller is."""
+    if ask.of == "count":
+        if ask.fence is not None or ask.members or not ask.count:
+            raise Refused(
+                ErrorCode.MALFORMED,
+                "a barrier of so many belongs to the run and needs a count only",
+            )
+        return tables.use_run(session.run_id), None, Terms("count", ask.count), session.id
+    if ask.fence is None:
+        raise Refused(ErrorCode.MALFORMED, f"a barrier of {ask.of} needs a generation")
+    run, generation = waits.generation_of(tables, session, ask.fence)
+    of_nodes = ask.of == "nodes"
+    if session.role is not (Role.NODE if of_nodes else Role.WORKER):
+        raise Refused(
+            ErrorCode.NOT_A_MEMBER,
+            f"a {session.role.value} cannot take part in a barrier of {ask.of}",
+        )
+    member = generation.rank_of[session.id] if of_nodes else session.rank
+    world = len(generation.participants) if of_nodes else ask.count
+    if ask.members:
+        if of_nodes and max(ask.members) >= world:
+            raise Refused(
+                ErrorCode.MALFORMED,
+                f"group rank {max(ask.members)} is outside the world of {world}",
+            )
+        members = frozenset(ask.members)
+        terms = Terms(ask.of, len(members), members)
+    elif world:
+        terms = _all_of(ask.of, world)
+    else:
+        raise Refused(ErrorCode.MALFORMED, "a barrier of workers needs their count or their ranks")
+    if not terms.includes(member):
+        where = scope_name(run, generation)
+        raise Refused(
+            ErrorCode.NOT_A_MEMBER,
+            f"barrier {ask.name!r} of {where}: {caller_name(session, member, terms)} is not one of {terms}",
+        )
+    return run, generation, terms, member
+
+
+@lru_cache(maxsize=256)
+def _all_of(of: str, needed: int) -> Terms:
+    """The terms of most rounds; every arrival of a round has the same object."""
+    return Terms(of, needed)
+
+
+def _known_decision(barrier: BarrierRounds, member: int, number: int | None) -> AnyReply | None:
+    """The recorded decision if the caller's round is over, or None if it is the open one."""
+    if number is None:
+        decision = barrier.owed(member)
+        if decision is None:
+            return None
+    elif number == barrier.round:
+        return None
+    else:
+        decision = barrier.decision(number)
+        if decision is None or not decision.terms.includes(member):
+            raise bad_round(barrier, number)
+    barrier.note_had((member,), max(barrier.had.get(member, 0), decision.round))
+    return decision.reply
+
+
+def _barriers(run: Run, generation: Generation | None) -> Barriers:
+    return run.barriers if generation is None else generation.barriers
+
+
+def _new(tables: Tables, run: Run, generation: Generation | None, name: str) -> BarrierRounds:
+    if not _PRINTABLE.match(name):
+        raise Refused(ErrorCode.MALFORMED, f"control characters in the name of a barrier: {name!r}")
+    barrier = BarrierRounds(name, scope_name(run, generation))
+    try:
+        gone = _barriers(run, generation).make_way()
+    except OverflowError:
+        raise Refused(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"{limits.BARRIER_NAMES_MAX} barriers of {barrier.where} are in use",
+        ) from None
+    _barriers(run, generation).add(barrier)
+    scope = scope_of(generation)
+    tables.save("barrier", run.id, scope, name)
+    if gone is not None:
+        tables.save("barrier", run.id, scope, gone.name)
+        for decision in gone.decisions:
+            tables.save("decision", run.id, scope, gone.name, decision.round)
+            _store_apart(tables, decision)
+    return barrier
+
+
+def _trim_history(
+    tables: Tables, run: Run, generation: Generation | None, current: BarrierRounds
+) -> None:
+    if current.usage.history_bytes <= limits.BARRIER_HISTORY_BYTES_MAX:
+        return
+    scope = scope_of(generation)
+    for barrier, decision in _barriers(run, generation).trim(current):
+        tables.save("barrier", run.id, scope, barrier.name)
+        tables.save("decision", run.id, scope, barrier.name, decision.round)
+        _store_apart(tables, decision)
+
+
+def _store_apart(tables: Tables, decision: RoundResult) -> None:
+    """The decision is forgotten; whoever has not had its reply finds it with his session."""
+    for session_id, request_id in decision.answered:
+        session = tables.sessions.get(session_id)
+        if session is not None and request_id in session.transient:
+            session.transient.discard(request_id)
+            tables.save("reply", session_id, request_id)
+
+
+def scope_of(generation: Generation | None) -> int:
+    """Whose barrier it is, for its records."""
+    return OF_RUN if generation is None else OF_GENERATION
+
+
+def _enter(
+    tables: Tables,
+    run: Run,
+    generation: Generation | None,
+    barrier: BarrierRounds,
+    arrival: Arrival,
+) -> None:
+    """Count a member, once; nothing is changed if it is refused."""
+    old = barrier.arrivals.get(arrival.member)
+    if old is not None and old.session is not arrival.session and not old.session.suspect:
+        raise Refused(
+            ErrorCode.DUPLICATE_RANK,
+            f"{title(barrier)}: rank {arrival.member} is there already, from another process on "
+            f"{words.node(old.session)}",
+        )
+    grown = len(arrival.payload or b"")
+    if old is not None:
+        grown -= len(old.payload or b"")
+    if barrier.payload_bytes + grown > limits.BARRIER_PAYLOADS_BYTES_MAX:
+        raise Refused(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"{title(barrier)}: the payloads together would exceed "
+            f"{limits.BARRIER_PAYLOADS_BYTES_MAX} bytes",
+        )
+    if barrier.usage.open_bytes + grown >= limits.BARRIER_OPEN_BYTES_MAX:
+        raise Refused(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"{title(barrier)}: the open rounds would take more than "
+            f"{limits.BARRIER_OPEN_BYTES_MAX} bytes of the server's memory",
+            "Use fewer barriers at a time, or smaller payloads.",
+        )
+    waits.park(arrival.session, arrival.request_id, Barrier)
+    if old is not None:
+        refusal = Refused(ErrorCode.SUPERSEDED, "a newer arrival of this member took its place")
+        tables.answer(old.session, old.request_id, refusal.reply(), keep=True)
+    barrier.enter(arrival)
+    if len(barrier.arrivals) == 1 and old is None:
+        tables.open_round(run, generation, barrier)
+
+
+# --- how a round ends -------------------------------------------------------------------------
+
+
+def _release(barrier: BarrierRounds) -> Released:
+    terms = barrier.terms
+    assert terms is not None, "a release of a round that is not open"
+    arrivals = barrier.arrivals.values()
+    if terms.members is None and all(a.payload is None and a.vote is None for a in arrivals):
+        return Released(round=barrier.round)
+    order = list(terms.ranks()) or list(barrier.arrivals)
+    here = [barrier.arrivals[member] for member in order]
+    votes = [arrival.vote for arrival in here]
+    names = list(range(len(order))) if terms.of == "count" else order
+    voted = any(vote is not None for vote in votes)
+    return Released(
+        round=barrier.round,
+        members=order if terms.members is not None else [],
+        payloads=[a.payload for a in here] if any(a.payload is not None for a in here) else [],
+        committed=all(votes) if voted else None,
+        against=[i for i, vote in zip(names, votes, strict=True) if not vote] if voted else [],
+    )
+
+
+def _fail(tables: Tables, barrier: BarrierRounds, code: ErrorCode, text: str) -> None:
+    run, generation, _ = tables.rounds[barrier.serial]
+    tables.report(
+        "barrier_failed", level="warning", run=run.id,
+        fence=None if generation is None else generation.fence, barrier=barrier.name,
+        round=barrier.round, code=code.name, reason=text,
+    )  # fmt: skip
+    _decide(tables, barrier, Refused(code, text[: limits.TEXT_CHARS_MAX]).reply())
+
+
+def _decide(tables: Tables, barrier: BarrierRounds, reply: Released | Error) -> None:
+    """One decision for everybody who waits, and for those who come later (S14)."""
+    run, generation, _ = tables.rounds[barrier.serial]
+    if isinstance(reply, Released):
+        tables.totals.rounds_released += 1
+    else:
+        tables.totals.rounds_failed += 1
+    tables.close_round(barrier)
+    kept = barrier.decisions
+    oldest = kept[0] if kept and len(kept) == kept.maxlen else None
+    arrivals = barrier.decide(reply)
+    _barriers(run, generation).used(barrier)
+    scope = scope_of(generation)
+    tables.save("barrier", run.id, scope, barrier.name)
+    tables.save("decision", run.id, scope, barrier.name, barrier.round - 1)
+    if oldest is not None:
+        tables.save("decision", run.id, scope, barrier.name, oldest.round)
+        _store_apart(tables, oldest)
+    tables.release([(a.session, a.request_id) for a in arrivals], reply, keep=True)
+    _trim_history(tables, run, generation, barrier)
+
+
+def _broken_by_finished(tables: Tables, generation: Generation, barrier: BarrierRounds) -> bool:
+    """Fail a round that needs a node whose work is done; True if it does."""
+    gone = _finished(generation, barrier)
+    if gone is not None:
+        text = f"{title(barrier)}: {gone} has finished its work and will not come"
+        _fail(tables, barrier, ErrorCode.BARRIER_BROKEN, text)
+    return gone is not None
+
+
+def _finished(generation: Generation, barrier: BarrierRounds) -> str | None:
+    """A node that the open round needs and that has finished its work."""
+    terms = barrier.terms
+    if terms is None or terms.of != "nodes":
+        return None
+    for session_id in generation.finished:
+        rank = generation.rank_of[session_id]
+        if terms.includes(rank):
+            return words.node(generation.participants[rank], rank)
+    return None
+
+
+def scope_name(run: Run, generation: Generation | None) -> str:
+    """Whose barrier it is."""
+    return words.place(run.id, None if generation is None else generation.fence)
+
+
+def title(barrier: BarrierRounds) -> str:
+    """Which barrier, and which round of it."""
+    return f"barrier {barrier.name!r} of {barrier.where}, round {barrier.round}"
+
+
+def caller_name(session: Session, member: int, terms: Terms) -> str:
+    """Who came, or wanted to."""
+    if terms.of == "workers":
+        return f"rank {member} on {words.node(session)}"
+    return words.node(session, member if terms.of == "nodes" else None)
+
+
+def describe(
+    tables: Tables, run: Run, generation: Generation | None, barrier: BarrierRounds
+) -> str:
+    """The missing by node and rank, and what the server last heard of them."""
+    terms = barrier.terms
+    assert terms is not None, "a description of a round that is not open"
+    shown = []
+    for rank in barrier.missing(words.NAMES_SHOWN_MAX):
+        name, state = member_name(tables, run, generation, terms.of, rank)
+        shown.append(f"{name}, {state}")
+    more = terms.needed - len(barrier.arrivals) - len(shown)
+    return "; ".join(shown) + (f"; and {more} more" if more > 0 else "")
+
+
+def member_name(
+    tables: Tables, run: Run, generation: Generation | None, of: str, rank: int
+) -> tuple[str, str]:
+    """Name and state of one member of a round."""
+    session: Session | None = None
+    if generation is not None and of == "nodes":
+        participant = generation.participants[rank]
+        name = words.node(participant, rank)
+        session = tables.sessions.get(participant.session_id)
+    else:
+        fence = None if generation is None else generation.fence
+        session = run.worker(rank, fence)
+        name = f"rank {rank}" if session is None else f"rank {rank} on {words.node(session)}"
+    if session is None:
+        return name, "not connected to the server"
+    state = "connection lost" if session.suspect else "alive"
+    return name, f"{state}, {words.heard(session, tables.t)}"
+
+
+def stranger(session: Session, barrier: BarrierRounds, terms: Terms) -> Refused:
+    """Somebody who does not take part in the open round."""
+    return Refused(
+        ErrorCode.NOT_A_MEMBER, f"{title(barrier)}: {words.node(session)} is not one of {terms}"
+    )
+
+
+def bad_round(barrier: BarrierRounds, number: int | None) -> Refused:
+    """A round that is over and forgotten, or not there yet."""
+    kept = barrier.decisions[0].round if barrier.decisions else barrier.round
+    return Refused(
+        ErrorCode.BAD_ROUND,
+        f"barrier {barrier.name!r} of {barrier.where}: round {number} is neither the open one "
+        f"({barrier.round}) nor one of those that are remembered (from {kept})",
+    )
+
+
+def missing_names(
+    tables: Tables, run: Run, generation: Generation | None, barrier: BarrierRounds
+) -> list[str]:
+    """Who has not come to the open round, for people; at most `words.NAMES_SHOWN_MAX`."""
+    of = "count" if barrier.terms is None else barrier.terms.of
+    missing = barrier.missing(words.NAMES_SHOWN_MAX)
+    return [member_name(tables, run, generation, of, rank)[0] for rank in missing]

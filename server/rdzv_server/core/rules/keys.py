@@ -1,0 +1,350 @@
+"""Reads of keys, of a generation or of the run itself. Those that wait are parked and answered by the write that
+completes them (`key_writes`), by their deadline, or by the end of the generation, whichever comes first.
+
+Writes on keys, of a generation or of the run itself: a function for each kind. Each gives its answer, and answers
+the reads that it completes.
+
+All raise `Refused`: STALE_GENERATION, NOT_A_MEMBER, LIMIT_EXCEEDED, and what is said at each.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from rdzv_proto import limits
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import (
+    AnyReply,
+    Done,
+    Fence,
+    KvAdd,
+    KvAppend,
+    KvCas,
+    KvCheck,
+    KvCount,
+    KvDelete,
+    KvEntry,
+    KvGet,
+    KvList,
+    KvMissing,
+    KvMultiGet,
+    KvMultiSet,
+    KvNumber,
+    KvPage,
+    KvSet,
+    KvSwapped,
+    KvValue,
+    KvValues,
+    KvWait,
+)
+from rdzv_server.core.rules import waits, words
+from rdzv_server.core.rules.waits import generation_of
+from rdzv_server.core.state.keys import Entry, KeyWait, Namespace, Reading, keys_of
+from rdzv_server.core.state.records import OF_GENERATION, OF_RUN
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.runs import Run, keys_of_space
+from rdzv_server.core.state.sessions import Role, Session
+from rdzv_server.core.state.tables import Tables
+
+Several = KvWait | KvMultiGet
+"""Requests for several keys that may wait for them."""
+
+Looking = KvCheck | KvCount | KvList
+"""Requests that are answered at once and change nothing."""
+
+_REPLY_BYTES_MAX = limits.FRAME_BYTES_MAX_CLIENT - limits.FRAME_BYTES_MAX_CONTROL
+
+
+def get(tables: Tables, session: Session, request_id: int, ask: KvGet) -> KvValue | None:
+    """Answer with a value, or wait for it (None).
+
+    Raises:
+        Refused: as `read`.
+    """
+    run, space = _space_to_read(tables, session, ask.fence, make=ask.timeout_ms > 0)
+    entry = space.find(ask.key)
+    if entry is not None:
+        return KvValue(value=entry.value, revision=entry.revision)
+    _wait(tables, session, request_id, ask, run, space)
+    return None
+
+
+def read(tables: Tables, session: Session, request_id: int, ask: Several) -> AnyReply | None:
+    """Answer when all keys are there, at once or later (None).
+
+    Raises:
+        Refused: STALE_GENERATION, NOT_A_MEMBER, WAIT_TIMEOUT (no time was given), LIMIT_EXCEEDED.
+    """
+    run, space = _space_to_read(tables, session, ask.fence, make=ask.timeout_ms > 0)
+    entries = space.get(ask.keys)
+    if entries is not None:
+        return _found(ask, entries)
+    _wait(tables, session, request_id, ask, run, space)
+    return None
+
+
+def look(tables: Tables, session: Session, _request_id: int, ask: Looking) -> AnyReply:
+    """Say what is there.
+
+    Raises:
+        Refused: STALE_GENERATION, NOT_A_MEMBER.
+    """
+    if ask.fence is None and session.run_id not in tables.runs:
+        space = Run(session.run_id, 0).kv  # A new run has no keys, and a look does not make it.
+    else:
+        _, space = _space_to_read(tables, session, ask.fence, make=False)
+    match ask:
+        case KvCheck():
+            return KvMissing(keys=space.missing(ask.keys))
+        case KvCount():
+            return KvNumber(value=space.count(ask.prefix))
+        case KvList():
+            return _page(space, ask)
+
+
+def drop_old(tables: Tables, run: Run) -> None:
+    """Delete the keys of a job that finished or was closed.
+
+    This happens before any use once its last node has left, and before the next job joins or writes.
+    """
+    if run.kv_over:
+        run.kv_over = run.kv_abandoned = False
+        tables.save("run", run.id)
+        tables.save_all(keys_of_space(run.id, OF_RUN, run.kv, run.barriers))
+        run.kv.clear()
+
+
+def claim(tables: Tables, run: Run, session: Session) -> None:
+    """A client joins or writes. It gets the keys of an abandoned job only if it was one of its processes."""
+    if run.kv_abandoned and not run.kv_over:
+        last = () if run.generation is None else run.generation.participants
+        if all(one.incarnation != session.incarnation for one in last):
+            run.kv_over = True
+            if len(run.kv):
+                text = "all nodes of the last job are gone, and a new process uses its run id"
+                tables.report("keys_dropped", run=run.id, node=session.node_id, reason=text)
+    drop_old(tables, run)
+
+
+def wait_over(tables: Tables, session: Session, request_id: int) -> None:
+    """A wait's time is up: say which keys are missing."""
+    run = tables.runs.get(session.run_id)
+    if run is None:
+        return
+    generation = run.generation
+    spaces: list[tuple[Namespace, Fence | None]] = [(run.kv, None)]
+    if generation is not None:
+        spaces.append((generation.kv, generation.fence))
+    for space, fence in spaces:
+        wait = space.drop((session.id, request_id))
+        if wait is not None:
+            waited_s = wait.ask.timeout_ms / 1000
+            refusal = _timeout(run, fence, space.missing(keys_of(wait.ask)), waited_s)
+            tables.answer(session, request_id, refusal.reply(), keep=False)
+
+
+def _space_to_read(
+    tables: Tables, session: Session, fence: Fence | None, *, make: bool
+) -> tuple[Run, Namespace]:
+    """The key space that a request means: of a generation it is in, or of its run. A run that is not
+    there is made only by those who wait (or write: `key_writes`), so that a wrong name is noticed."""
+    if fence is not None:
+        run, generation = waits.generation_of(tables, session, fence)
+        return run, generation.kv
+    if not make and session.run_id not in tables.runs:
+        raise Refused(
+            ErrorCode.UNKNOWN_RUN, f"there is no run {session.run_id!r}, and so it has no keys"
+        )
+    run = tables.use_run(session.run_id)
+    if not run.members:
+        drop_old(tables, run)
+    return run, run.kv
+
+
+def _wait(
+    tables: Tables, session: Session, request_id: int, ask: Reading, run: Run, space: Namespace
+) -> None:
+    """Park a read until its keys are there, if it gives them time."""
+    if ask.timeout_ms == 0:
+        raise _timeout(run, ask.fence, space.missing(keys_of(ask)), 0.0)
+    waits.park(session, request_id, type(ask))
+    waiter = (session.id, request_id)
+    try:
+        space.wait(waiter, ask)
+    except Refused:
+        del session.parked[request_id]
+        raise
+    tables.deadlines.set(("wait", *waiter), tables.t + ask.timeout_ms / 1000)
+
+
+def _page(space: Namespace, ask: KvList) -> KvPage:
+    found = space.page(ask.prefix, ask.after, limits.KEYS_PER_PAGE_MAX + 1)
+    entries: list[KvEntry] = []
+    room = limits.PAGE_BYTES_MAX
+    for key, entry in found[: limits.KEYS_PER_PAGE_MAX]:
+        if ask.values:
+            room -= len(entry.value)
+            if room < 0 and entries:
+                break
+        entries.append(
+            KvEntry(
+                key=key,
+                revision=entry.revision,
+                value_bytes=len(entry.value),
+                value=entry.value if ask.values else None,
+            )
+        )
+    return KvPage(entries=entries, more=len(entries) < len(found), revision=space.revision)
+
+
+def answer_woken(tables: Tables, space: Namespace, woken: Iterable[KeyWait]) -> None:
+    """These waits are over: their keys are there."""
+    sent: Counter[int] = Counter()
+    for wait in woken:
+        entries = space.get(keys_of(wait.ask))
+        session = tables.sessions.get(wait.waiter[0])
+        if session is not None and entries is not None:
+            try:
+                reply = _found(wait.ask, entries)
+                if not isinstance(wait.ask, KvWait):
+                    sent[session.id] += sum(len(entry.value) for entry in entries)
+                    _check_sent(session, sent[session.id])
+            except Refused as refused:
+                reply = refused.reply()
+            tables.answer(session, wait.waiter[1], reply, keep=False)
+
+
+def _check_sent(session: Session, value_bytes: int) -> None:
+    """One small write can end a thousand waits for large values, so their sum is limited too."""
+    if value_bytes > _REPLY_BYTES_MAX:
+        raise Refused(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"the waits of {words.node(session)} that ended together ask for more than "
+            f"{_REPLY_BYTES_MAX} bytes",
+            "Ask again: the keys are there now.",
+        )
+
+
+def _found(ask: Reading, entries: list[Entry]) -> AnyReply:
+    match ask:
+        case KvGet():
+            return KvValue(value=entries[0].value, revision=entries[0].revision)
+        case KvWait():
+            return Done()
+        case KvMultiGet():
+            values = [entry.value for entry in entries]
+            if sum(map(len, values)) > _REPLY_BYTES_MAX:
+                raise Refused(
+                    ErrorCode.LIMIT_EXCEEDED,
+                    f"the {len(values)} values together exceed {_REPLY_BYTES_MAX} bytes",
+                )
+            return KvValues(values=values)
+
+
+def _timeout(run: Run, fence: Fence | None, missing: Iterable[str], waited_s: float) -> Refused:
+    shown = words.names([repr(key[:64]) for key in dict.fromkeys(missing)])
+    where = words.place(run.id, fence)
+    text = f"{where}: nobody set {shown} within {words.seconds(waited_s)}"
+    return Refused(ErrorCode.WAIT_TIMEOUT, text if waited_s else f"{where} has no key {shown}")
+
+
+def put(tables: Tables, session: Session, _request_id: int, ask: KvSet) -> Done:
+    """Set a key."""
+    fence = ask.fence
+    space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+    woken = space.put(ask.key, ask.value)
+    if woken or tables.saves is not None:
+        _written(tables, session, fence, space, (ask.key,), woken)
+    return Done(revision=space.revision)
+
+
+def add(tables: Tables, session: Session, _request_id: int, ask: KvAdd) -> KvNumber:
+    """Add to a counter; NOT_A_NUMBER if it is none."""
+    fence = ask.fence
+    space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+    total, woken = space.add(ask.key, ask.delta)
+    if woken or tables.saves is not None:
+        _written(tables, session, fence, space, (ask.key,), woken)
+    return KvNumber(value=total, revision=space.revision)
+
+
+def put_several(tables: Tables, session: Session, _request_id: int, ask: KvMultiSet) -> Done:
+    """Set several keys in one change; MALFORMED if a value is missing."""
+    space = _space_to_write(tables, session, ask.fence)
+    if len(ask.keys) != len(ask.values):
+        raise Refused(ErrorCode.MALFORMED, f"{len(ask.keys)} keys and {len(ask.values)} values")
+    woken = space.set(ask.keys, ask.values)
+    _written(tables, session, ask.fence, space, ask.keys, woken)
+    return Done(revision=space.revision)
+
+
+def compare_and_set(tables: Tables, session: Session, _request_id: int, ask: KvCas) -> KvSwapped:
+    """Set a key if it is as the client thinks; otherwise say what it is."""
+    session.account.check_room_for_reply(session.run_id)
+    space = _space_to_write(tables, session, ask.fence)
+    reply, woken = _compare_and_set(space, ask)
+    _written(tables, session, ask.fence, space, (ask.key,) if reply.swapped else (), woken)
+    return reply
+
+
+def append(tables: Tables, session: Session, _request_id: int, ask: KvAppend) -> KvNumber:
+    """Append to a value."""
+    space = _space_to_write(tables, session, ask.fence)
+    length, woken = space.append(ask.key, ask.value)
+    _written(tables, session, ask.fence, space, (ask.key,), woken)
+    return KvNumber(value=length, revision=space.revision)
+
+
+def delete(tables: Tables, session: Session, _request_id: int, ask: KvDelete) -> KvNumber:
+    """Delete keys; says how many there were."""
+    space = _space_to_write(tables, session, ask.fence)
+    there = [key for key in ask.keys if space.find(key) is not None]
+    found = space.delete(there)
+    _written(tables, session, ask.fence, space, there, ())
+    return KvNumber(value=found, revision=space.revision)
+
+
+def _space_to_write(tables: Tables, session: Session, fence: Fence | None) -> Namespace:
+    """The key space that a write means. `put` and `add`, which are most of all writes, have this line themselves."""
+    return _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+
+
+def _own(tables: Tables, session: Session) -> Namespace:
+    """The key space of the run itself, of this life of it."""
+    run = tables.use_run(session.run_id)
+    of_the_job = session.member is not None or (session.role is Role.WORKER and bool(run.members))
+    if not of_the_job:
+        claim(tables, run, session)
+    return run.kv
+
+
+def _compare_and_set(space: Namespace, ask: KvCas) -> tuple[KvSwapped, Sequence[KeyWait]]:
+    entry = space.find(ask.key)
+    if ask.revision is not None:
+        good = ask.revision == (0 if entry is None else entry.revision)
+    else:
+        good = ask.expected == (None if entry is None else entry.value)
+    if good:
+        woken = space.put(ask.key, ask.value)
+        return KvSwapped(swapped=True, value=ask.value, revision=space.revision), woken
+    if entry is None:
+        return KvSwapped(), ()
+    return KvSwapped(value=entry.value, revision=entry.revision), ()
+
+
+def _written(
+    tables: Tables,
+    session: Session,
+    fence: Fence | None,
+    space: Namespace,
+    changed: Sequence[str],
+    woken: Sequence[KeyWait],
+) -> None:
+    """Keys may have changed, and these waits are over. `put` and `add`, which are most of all writes, ask first whether
+    there is anything to do: a call costs them a fiftieth."""
+    if tables.saves is not None:
+        scope = OF_RUN if fence is None else OF_GENERATION
+        for key in changed:
+            tables.save("key", session.run_id, scope, key)
+        tables.save("revision", session.run_id, scope)
+    if woken:
+        answer_woken(tables, space, woken)

@@ -1,0 +1,286 @@
+"""Tells the spare nodes of a job from the nodes of another job that uses the same run id.
+
+A run id that somebody gave admits every launch while there are places, because a replacement may have
+other arguments. A node without a place is compared with the launches of the participants.
+"""
+
+import itertools
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import Error, Fence, Join, Launch, Notice, Policy
+from rdzv_server.core.rules import words
+from rdzv_server.core.rules.quorum import seats
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.runs import Generation, Phase, Run
+from rdzv_server.core.state.sessions import Member, Session
+from rdzv_server.core.state.tables import Tables
+
+LAUNCHES_KEPT_MAX = 16
+"""A generation usually has one launch. This bounds its record where each node has other arguments."""
+
+MUST_AGREE = ("min_nodes", "max_nodes", "node_unit", "worker_store")
+"""The fields of the policy that all nodes of a job share."""
+
+_OWN_ID = "Give each job its own --rdzv-id (or PET_RDZV_ID, if the launcher has no such flag)."
+
+
+def of_members(members: Iterable[Member]) -> tuple[Launch, ...]:
+    """The different launches of the members that form a generation."""
+    found = dict.fromkeys(m.join.launch for m in members if m.join and m.join.launch)
+    return tuple(found)[:LAUNCHES_KEPT_MAX]
+
+
+class _Finished(Refused):
+    """RUN_FINISHED with its extra field."""
+
+    def __init__(self, text: str, *, same_launch: bool) -> None:
+        super().__init__(ErrorCode.RUN_FINISHED, text)
+        self._same_launch = same_launch
+
+    def reply(self) -> Error:
+        return replace(super().reply(), same_launch=self._same_launch)
+
+
+def dismissal(run: Run, session: Session, launch: Launch | None, last: Fence | None) -> Refused:
+    """Tells a node that the run finished without it, and whether that was certainly its own launch."""
+    generation = run.generation
+    assert generation is not None, "a finished run without a generation"
+    assert generation.ended is not None, "a finished run with a live generation"
+    if generation.ended.kind != "finished":  # Nobody has done the lost node's part.
+        text = f"run {run.id!r}: {generation.ended.reason}; all other nodes finished"
+        return _Finished(text, same_launch=False)
+    others = generation.launches
+    if last is not None and others and all(other.spare for other in others):
+        same = True  # Its spares took over.
+    elif launch is None or launch.opaque or run.policy is None or run.policy.max_nodes == 1:
+        same = False  # The trials of a sweep may differ only in their environment or files.
+    else:
+        same = any(_same_start(launch, other) for other in others)
+        if last is None:  # One launch starts one agent on each host.
+            restarted = session.member is not None and session.member.restarted
+            beside = not restarted and any(
+                p.name == session.name and p.node_id != session.node_id
+                for p in generation.participants
+            )
+            same = same and bool(launch.job) and not beside and not mixture(generation)
+    return _Finished(f"run {run.id!r}: {generation.ended.reason}", same_launch=same)
+
+
+def comes_too_late(run: Run, session: Session, ask: Join) -> bool:
+    """Whether this node's job has finished without it, so that its join would run the job again."""
+    generation, launch = run.generation, ask.launch
+    if launch is None or generation is None or generation.ended is None:
+        return False
+    if generation.ended.kind == "lost" and run.phase is Phase.ENDED:
+        others_finished = 0 < len(generation.finished) == len(generation.participants) - 1
+        was_lost = ask.last == generation.fence and generation.ended.node_id == session.node_id
+        return was_lost and others_finished
+    if generation.ended.kind != "finished":
+        return False
+    if ask.last is not None:
+        finished = any(p.incarnation == session.incarnation for p in generation.participants)
+        return ask.last < generation.fence and not finished
+    # Any other spare may be early for the next job under this run id.
+    known = launch.spare and bool(launch.job) and run.phase is Phase.ENDED
+    return known and any(_same_start(launch, other) for other in generation.launches)
+
+
+def mixture(generation: Generation) -> str:
+    """A warning if the participants come from different launches, or else an empty text."""
+    for one, other in itertools.combinations(generation.launches, 2):
+        if (one.spare or other.spare) and _same_command(one, other):
+            continue  # A spare often has a scheduler job of its own.
+        if not _possibly_same(one, other) or (
+            one.step != other.step and not _same_command(one, other)
+        ):
+            how = " with other arguments" if _describe(one) == _describe(other) else ""
+            return (
+                f"different launches train as one job: {_describe(one)} and {_describe(other)}{how}. "
+                "If they are different jobs, stop them and give each its own --rdzv-id"
+            )
+    return ""
+
+
+def warn_of_mixture(tables: Tables, run: Run, generation: Generation) -> None:
+    """Tell the log and the participants if a new generation mixes launches."""
+    if text := mixture(generation):
+        tables.report(
+            "launches_mixed", level="warning", run=run.id, fence=generation.fence, text=text
+        )
+        sessions = [run.members[p.node_id].session for p in generation.participants]
+        tables.broadcast(sessions, Notice(message=text))
+
+
+def check_takeover(tables: Tables, holder: Session, script: str) -> None:
+    """An inherited node id must not let another script fence a healthy node.
+
+    Raises:
+        Refused: FENCED.
+    """
+    run, member = tables.runs.get(holder.run_id), holder.member
+    if not script or run is None or member is None or member.finished or holder.suspect:
+        return
+    present = of_members([member])
+    if not present and run.generation is not None and member.seat is not None:
+        present = run.generation.launches
+    if present and all(launch.script != script for launch in present):
+        raise Refused(
+            ErrorCode.FENCED,
+            f"run {run.id!r}: node id {holder.node_id!r} (from RDZV_NODE_ID) is in use by another "
+            f"launch, {_describe(present[0])}; this process wants to run {script}",
+            f"{_OWN_ID} To replace that node, stop it first.",
+        )
+
+
+def is_successor(run: Run, session: Session, launch: Launch | None) -> bool:
+    """Whether a join is the next job of a host whose part of the live generation is done.
+
+    Each participant that finished and left has at most one successor. A node that stood by before is none.
+    """
+    generation = run.live
+    if session.member is not None:
+        return session.member.successor
+    if generation is None or not generation.finished or session.id in generation.rank_of:
+        return False
+    if launch is not None and launch.spare:
+        return False
+    ranks = {p.session_id for p in generation.participants if p.name == session.name}
+    places = len(ranks & generation.finished)
+    for member in run.members.values():
+        other = member.session
+        if other.name != session.name:
+            continue
+        if other.id in ranks and other.suspect and not member.finished:
+            return False  # The join may be the replacement of that participant.
+        if member.successor or (other.id in generation.finished and not other.suspect):
+            places -= 1
+    return places > 0
+
+
+def is_restart(run: Run, launch: Launch | None) -> bool:
+    """Whether a successor is only the same agent again.
+
+    Agents wait for each other in the exit barrier. So one that comes back earlier was killed there.
+    """
+    if launch is None or launch.opaque or run.live is None:
+        return False
+    return any(_same_start(launch, other) for other in run.live.launches)
+
+
+def can_replace(run: Run, generation: Generation, ask: Join) -> bool:
+    """Whether a successor fits into the present job, whose generation ended unfinished."""
+    if not _same_policy(run, ask.policy) or ask.rank_hint in run.hints:
+        return False
+    if ask.launch is None:
+        return not generation.launches
+    return _ran_in(generation, ask.launch)
+
+
+def foreign_spares(
+    tables: Tables, run: Run, launch: Launch, policy: Policy
+) -> list[tuple[Member, Refused]]:
+    """The waiting spares that do not belong to the job which this launch starts."""
+    refused, agrees = [], _same_policy(run, policy)
+    for member in run.joins.values():
+        if member.join is None or (spare := member.join.launch) is None:
+            continue
+        left_over = _ran_in(run.generation, spare) and not _ran_in(run.generation, launch)
+        if left_over or spare.script != launch.script or not agrees:
+            text = _report(tables, run, member.session, spare, launch)
+            if not agrees:
+                text += ", and their --nnodes or --rdzv-conf differ"
+            advice = f"A spare needs the command and the settings of its job. {_OWN_ID}"
+            refused.append((member, Refused(ErrorCode.POLICY_MISMATCH, text, advice)))
+    return refused
+
+
+def check_exclusive(tables: Tables, run: Run, session: Session, launch: Launch | None) -> None:
+    """A run id that nobody gave is good for one command, since one allocation may hold several jobs.
+
+    Raises:
+        Refused: POLICY_MISMATCH.
+    """
+    if launch is None or not launch.exclusive or launch.spare:
+        return
+    last = run.generation.launches if run.formed and run.generation is not None else ()
+    waiting = (m.join.launch for m in run.joins.values() if m.join)
+    present = next((one for one in itertools.chain(last, waiting) if one and not one.spare), None)
+    if present is not None and not _same_command(launch, present):
+        advice = f"{_OWN_ID} If these nodes are one job, give them the same one."
+        raise Refused(
+            ErrorCode.POLICY_MISMATCH, _report(tables, run, session, launch, present), advice
+        )
+
+
+def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
+    """The waiting nodes of other launches for which the live generation has no place."""
+    generation = run.live
+    if generation is None or not generation.launches or not run.joins:
+        return []
+    if _may_have_place(run, generation):
+        return []
+    advice = f"{_OWN_ID} If this node is a spare of that job, add --rdzv-conf=spare=yes."
+    refused = []
+    for member in run.joins.values():
+        launch = member.join.launch if member.join else None
+        if launch is None or launch.spare:
+            continue
+        if not any(_possibly_same(launch, other) for other in generation.launches):
+            text = _report(tables, run, member.session, launch, generation.launches[0])
+            text += ", and the run has no place left"
+            refused.append((member, Refused(ErrorCode.POLICY_MISMATCH, text, advice)))
+    return refused
+
+
+def _may_have_place(run: Run, generation: Generation) -> bool:
+    assert run.policy is not None, "a live run without a policy"
+    largest = seats(run.policy, run.policy.max_nodes)
+    if len(generation.participants) < largest and not generation.finished:
+        return True
+    # A replacement often comes before the node that it replaces counts as lost.
+    return any(
+        m.session.suspect and m.seat is not None and not m.finished for m in run.members.values()
+    )
+
+
+def _same_policy(run: Run, policy: Policy) -> bool:
+    return all(getattr(run.policy, name) == getattr(policy, name) for name in MUST_AGREE)
+
+
+def _ran_in(generation: Generation | None, launch: Launch) -> bool:
+    return generation is not None and any(_same_command(launch, one) for one in generation.launches)
+
+
+def _same_command(one: Launch, other: Launch) -> bool:
+    return (one.user, one.script, one.arguments) == (other.user, other.script, other.arguments)
+
+
+def _same_start(one: Launch, other: Launch) -> bool:
+    same_place = (one.job, one.step, one.folder) == (other.job, other.step, other.folder)
+    return same_place and _same_command(one, other)
+
+
+def _possibly_same(launch: Launch, other: Launch) -> bool:
+    if launch.job and other.job:  # A job may give each of its nodes other arguments.
+        return (launch.job, launch.script) == (other.job, other.script)
+    return _same_command(launch, other)
+
+
+def _report(tables: Tables, run: Run, session: Session, launch: Launch, present: Launch) -> str:
+    """Log that two launches met, and return the sentence that names both."""
+    text = (
+        f"run {run.id!r} is in use by another launch, {_describe(present)}; "
+        f"{words.node(session)} wants to run {_describe(launch)}"
+    )
+    if launch.script == present.script and launch.arguments != present.arguments:
+        text += " with other arguments"
+    tables.report("launch_refused", level="warning", run=run.id, node=session.node_id, reason=text)
+    return text
+
+
+def _describe(launch: Launch) -> str:
+    job = f", job {launch.job}" if launch.job else ""
+    return f"{launch.script} (user {launch.user}{job})"

@@ -1,0 +1,438 @@
+"""What nodes ask for: join, finish, leave, close. Each function does one request.
+
+A request is answered at once by its return value, or later: a join returns None and its answer comes
+when a generation forms.
+"""
+
+from msgspec.structs import replace
+
+from rdzv_proto import limits
+from rdzv_proto.auth import Grant
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import (
+    CloseRun,
+    Done,
+    Ended,
+    Fence,
+    Finished,
+    Join,
+    Joined,
+    Leave,
+    Notice,
+    Policy,
+)
+from rdzv_server.core.rules import generations, keys, launches, rights, roster, tcpstore, words
+from rdzv_server.core.rules.phases import Cause, move
+from rdzv_server.core.rules.quorum import seats
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.runs import Flaps, Generation, Phase, Run
+from rdzv_server.core.state.sessions import Member, PendingJoin, Session
+from rdzv_server.core.state.tables import Tables
+
+DEFAULT_RUN_ID = "none"
+"""torchrun's default for --rdzv-id: jobs that name no id would otherwise meet each other."""
+
+_MAY_DIFFER = ("join_timeout_ms", "last_call_timeout_ms", "below_min")
+
+
+def join(tables: Tables, session: Session, request_id: int, ask: Join) -> Joined | None:
+    """Take part in the run's next generation.
+
+    Returns:
+        None when the join now waits; the live generation when the caller is in it already and does
+        not know it yet.
+
+    Raises:
+        Refused: RUN_CLOSED, RUN_FINISHED, POLICY_MISMATCH, DUPLICATE_RANK, MALFORMED, LIMIT_EXCEEDED.
+    """
+    _check_possible(ask.policy)
+    run = tables.open_run(session.run_id)
+    _check_open(tables, run)
+    follows = launches.is_successor(run, session, ask.launch)
+    restarted = follows and session.member is None and launches.is_restart(run, ask.launch)
+    if follows and not restarted:
+        _defer(tables, run, session, request_id, ask)
+        return None
+    if launches.comes_too_late(run, session, ask):
+        raise launches.dismissal(run, session, ask.launch, ask.last)
+    _take_over_from_spares(tables, run, session, ask)
+    _check_policy(tables, run, session, ask.policy)
+    launches.check_exclusive(tables, run, session, ask.launch)
+    live = run.live
+    ahead = live is not None and _ahead_of_copy(tables, live.fence, ask.last)
+    if live is not None and session.id in live.rank_of and not ahead:
+        # An epoch that is not ours is over, however large its number: it came from another clock.
+        last = ask.last if ask.last is not None and ask.last.epoch == live.fence.epoch else None
+        if last is None or last < live.fence:
+            if live.store is not None or not live.served:
+                return generations.joined(tables, run, session)
+            _end_without_store(tables, run, live)
+        elif last > live.fence:
+            raise Refused(ErrorCode.MALFORMED, f"generation {last} does not exist yet")
+    member = session.member or _enter(tables, run, session)
+    member.restarted |= restarted
+    rival = _rank_rival(tables, run, member, ask.rank_hint)
+    if run.live is not None and session.id in run.live.rank_of:
+        generations.end(tables, run, _rejoined(tables, run, member))
+        rival = _rank_rival(tables, run, member, ask.rank_hint)  # A successor may hold it now.
+    _park(tables, run, member, request_id, ask, rival)
+    return None
+
+
+def finished(tables: Tables, session: Session, ask: Finished) -> Done:
+    """The node's work in this generation is done; also accepted just after its end.
+
+    Raises:
+        Refused: NOT_A_MEMBER, STALE_GENERATION.
+    """
+    run, member = _membership(tables, session)
+    generation = run.generation
+    if generation is None or generation.fence != ask.fence:
+        raise Refused(ErrorCode.STALE_GENERATION, f"generation {ask.fence} is over")
+    if session.id not in generation.rank_of:
+        raise Refused(ErrorCode.NOT_A_MEMBER, f"this node is not in generation {ask.fence}")
+    if member.join is not None:
+        raise Refused(
+            ErrorCode.STALE_GENERATION,
+            f"generation {ask.fence} is over, and this node has asked for the next one",
+        )
+    generations.finish(tables, run, member)
+    _admit_successors(tables, run)
+    return Done()
+
+
+def leave(tables: Tables, session: Session, ask: Leave) -> Done:
+    """Leave in an orderly way. Leaving twice is fine."""
+    run, member = tables.runs.get(session.run_id), session.member
+    if run is None or member is None:
+        generations.end_waits(tables, run, session, "it left")
+        return Done()
+    generation = run.generation
+    in_world = generation is not None and session.id in generation.rank_of
+    if ask.kind == "finished" and in_world:
+        generations.finish(tables, run, member)
+    rank = generation.rank_of.get(session.id) if generation is not None else None
+    verb = {"finished": "finished", "failed": "failed", "drained": "was drained"}[ask.kind]
+    text = f"{words.node(member, rank)} {verb}"
+    if ask.exit_code is not None:
+        text += f" with exit code {ask.exit_code}"
+    if ask.detail:
+        text += f": {ask.detail}"
+    tables.report(
+        "node_left", run=run.id, node=member.node_id, fence=run.fence, kind=ask.kind, reason=text
+    )
+    ended = Ended(
+        kind=ask.kind,
+        reason=text,
+        node_id=member.node_id,
+        exit_code=ask.exit_code,
+    )
+    generations.depart(tables, run, member, ended)
+    _admit_successors(tables, run)
+    return Done()
+
+
+def close_run(tables: Tables, grant: Grant, run_id: str, who: str, ask: CloseRun) -> Done:
+    """End the run for everybody; it refuses joins for its keep time.
+
+    Raises:
+        Refused: UNKNOWN_RUN.
+    """
+    run = rights.run_seen(tables, grant, run_id)
+    if run.phase is Phase.CLOSED:
+        return Done()
+    reason = f"run {run.id!r} was closed by {who}" + (f": {ask.detail}" if ask.detail else "")
+    generations.end(tables, run, Ended(kind="closed", reason=reason))
+    move(tables, run, Cause.CLOSED)
+    run.reason = reason
+    generations.refuse_joins(tables, run, ErrorCode.RUN_CLOSED, reason)
+    tables.report("run_closed", level="warning", run=run.id, fence=run.fence, reason=reason)
+    tables.touch(run)
+    return Done()
+
+
+def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: Join) -> None:
+    """Where only spares wait, a new node starts its job as if it had come first."""
+    if ask.launch is None or ask.launch.spare or ask.last is not None or session.member is not None:
+        return
+    if not run.forming or not run.joins or run.counts.awaited_prior:
+        return
+    if not all(roster.is_unused_spare(member) for member in run.joins.values()):
+        return
+    for member, refusal in launches.foreign_spares(tables, run, ask.launch, ask.policy):
+        generations.refuse_join(tables, run, member, refusal.reply())
+        generations.turn_away(tables, run, member)
+    move(tables, run, Cause.EMPTIED)
+    tcpstore.give_back(tables, run)
+    tables.touch(run)
+
+
+def _defer(tables: Tables, run: Run, session: Session, request_id: int, ask: Join) -> None:
+    """Let a successor wait. Its policy, launch and rank hint have nothing to do with the present job."""
+    member = session.member or _enter(tables, run, session)
+    member.successor = True
+    _park(tables, run, member, request_id, Join(policy=ask.policy, timeout_ms=ask.timeout_ms), None)
+    assert member.join is not None, "a parked join is missing"
+    member.join.deferred = ask
+    text = (
+        f"an earlier job of run {run.id!r} has finished on {session.name}, but not on all nodes; "
+        "this node waits for them and then starts the next job"
+    )
+    tables.push(session, Notice(message=text))
+
+
+def _admit_successors(tables: Tables, run: Run) -> None:
+    """If the job has finished, treat the deferred joins as if they came now. Their own deadlines stay."""
+    if run.phase is not Phase.ENDED:
+        return
+    waiting = [
+        (m, m.join, m.join.deferred) for m in run.joins.values() if m.join and m.join.deferred
+    ]
+    for member, _, _ in waiting:
+        member.join = None
+        del run.joins[member.node_id]
+        roster.recount(run, member)
+    for member, pending, ask in waiting:
+        try:
+            join(tables, member.session, pending.request_id, replace(ask, timeout_ms=None))
+        except Refused as refused:
+            tables.answer(member.session, pending.request_id, refused.reply(), keep=True)
+            generations.turn_away(tables, run, member)
+        if member.join is not None:
+            member.join.timeout_s = pending.timeout_s
+
+
+def _check_open(tables: Tables, run: Run) -> None:
+    ago_s = tables.t - run.phase_at
+    left_s = tables.settings.run_keep_s - ago_s
+    if run.phase is Phase.CLOSED and left_s > 0:  # not longer, whoever still uses its keys
+        raise Refused(
+            ErrorCode.RUN_CLOSED,
+            f"{run.reason} {words.seconds(ago_s)} ago; it refuses joins for another "
+            f"{words.seconds(left_s)}",
+        )
+
+
+def _check_policy(tables: Tables, run: Run, session: Session, policy: Policy) -> None:
+    """The first join of a run's life fixes the policy; later ones must agree."""
+    if run.phase in (Phase.ENDED, Phase.CLOSED) or run.policy is None:
+        _begin_life(tables, run, session, policy)
+        return
+    fixed = run.policy
+    compared = launches.MUST_AGREE + (("owner",) if run.id == DEFAULT_RUN_ID else ())
+    wrong = [name for name in compared if getattr(fixed, name) != getattr(policy, name)]
+    if wrong:
+        values = "; ".join(
+            f"{name}: the run has {getattr(fixed, name)!r} (from {run.policy_from}), "
+            f"{words.node(session)} asks for {getattr(policy, name)!r}"
+            for name in wrong
+        )
+        tables.report(
+            "policy_mismatch", level="warning", run=run.id, node=session.node_id,
+            first=run.policy_from, reason=values,
+        )  # fmt: skip
+        advice = ""
+        if "owner" in wrong:
+            advice = "Give each job its own --rdzv-id: 'none' is torchrun's default for all jobs."
+        raise Refused(ErrorCode.POLICY_MISMATCH, f"run {run.id!r}: {values}", advice)
+    differs = [name for name in _MAY_DIFFER if getattr(fixed, name) != getattr(policy, name)]
+    if differs and (session.member is None or session.member.join is None):
+        tables.push(
+            session,
+            Notice(
+                message="; ".join(
+                    f"{name.removesuffix('_ms')}: the run keeps {getattr(fixed, name)!r} from its "
+                    f"first node, {getattr(policy, name)!r} is not used"
+                    for name in differs
+                )
+            ),
+        )
+
+
+def _check_possible(policy: Policy) -> None:
+    if policy.worker_store not in tcpstore.WORKER_STORES:
+        raise Refused(
+            ErrorCode.MALFORMED,
+            f"worker_store is {policy.worker_store!r}; this server knows "
+            f"{' and '.join(map(repr, tcpstore.WORKER_STORES))}",
+            "Choose one of them with --rdzv-conf=worker_store=…, or update the server.",
+        )
+    if policy.min_nodes > policy.max_nodes or not seats(policy, policy.max_nodes):
+        raise Refused(
+            ErrorCode.MALFORMED,
+            f"no world size from {policy.min_nodes} to {policy.max_nodes} nodes is a multiple of "
+            f"node_unit {policy.node_unit}",
+            "Choose --nnodes and node_unit so that one is.",
+        )
+
+
+def _begin_life(tables: Tables, run: Run, session: Session, policy: Policy) -> None:
+    run.policy, run.policy_from = policy, words.node(session)
+    keys.claim(tables, run, session)
+    run.formed = run.renewals = run.announced = 0
+    run.forming_at = run.renewed_at = tables.t
+    run.min_met_at = run.newcomer_at = None
+    run.seen.clear()
+    run.departed.clear()
+    run.expected.clear()
+    run.expected_ready = 0
+    run.scale_ups.clear()
+    run.flaps = Flaps()
+    run.warned.clear()
+    for member in run.members.values():
+        member.seat = member.admitted_at = None
+        roster.recount(run, member)
+        tables.save("session", member.session.id)
+    move(tables, run, Cause.JOINED)
+    tables.deadlines.cancel(("forget", run.id, 0))
+    tables.report(
+        "run_opened", run=run.id, node=session.node_id, min_nodes=policy.min_nodes,
+        max_nodes=policy.max_nodes,
+    )  # fmt: skip
+    if run.id == DEFAULT_RUN_ID:
+        text = (
+            "run id 'none' is torchrun's default: every job that sets no --rdzv-id meets under "
+            "it; give each job its own"
+        )
+        tables.report(
+            "default_run_id", level="warning", run=run.id, node=session.node_id, text=text
+        )
+        tables.push(session, Notice(message=text))
+
+
+def _enter(tables: Tables, run: Run, session: Session) -> Member:
+    if len(run.members) >= limits.MEMBERS_PER_RUN_MAX:
+        raise Refused(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"run {run.id!r} already has {limits.MEMBERS_PER_RUN_MAX} members",
+        )
+    run.arrivals += 1
+    member = Member(session, run.arrivals)
+    session.member = member
+    roster.enter(run, member)
+    tables.save("run", run.id)
+    tables.save("session", session.id)
+    return member
+
+
+def _rank_rival(tables: Tables, run: Run, member: Member, hint: int | None) -> Member | None:
+    """A suspect that holds the same rank hint; a living one is a refusal."""
+    holder = None if hint is None else run.hints.get(hint)
+    if holder is None or holder is member:
+        return None
+    if holder.session.suspect:
+        return holder
+    if member.join is None and member.seat is None:
+        _leave(tables, run, member)
+        member.session.member = None
+    raise duplicate_rank(run, member, holder, hint)
+
+
+def _leave(tables: Tables, run: Run, member: Member) -> None:
+    tables.save_hints(run, member)
+    roster.leave(run, member)
+
+
+def _end_without_store(tables: Tables, run: Run, generation: Generation) -> None:
+    """Its workers' store ended with an earlier server process: who has not begun in it cannot any more."""
+    text = (
+        f"the workers' store of generation {generation.fence} ended with the server that served it"
+    )
+    generations.end(tables, run, Ended(kind="server_restarted", reason=text))
+
+
+def duplicate_rank(run: Run, member: Member, holder: Member, hint: int | None) -> Refused:
+    """Two living nodes with one rank hint: both are named."""
+    return Refused(
+        ErrorCode.DUPLICATE_RANK,
+        f"run {run.id!r}: {words.node(member)} asks for rank hint {hint}, which "
+        f"{words.node(holder)} already has",
+    )
+
+
+def _ahead_of_copy(tables: Tables, live: Fence, last: Fence | None) -> bool:
+    """Whether a node knows a later generation from before this start. Then the state was put back from a copy, and
+    the run has to form again, in the epoch of this start."""
+    return last is not None and last > live and last.epoch < tables.identity.fresh_epoch
+
+
+def _rejoined(tables: Tables, run: Run, member: Member) -> Ended:
+    who = words.node(member, member.seat)
+    if run.announced and run.live is not None:
+        new = [words.node(m) for m in run.joins.values() if m.ready]
+        count = len(run.live.participants)
+        text = f"{words.names(new)} came: scale-up from {count} to {count + run.announced} nodes"
+        return Ended(kind="scale_up", reason=text, node_id=member.node_id)
+    text = f"{who} rejoined: it restarts its workers"
+    # Workers often die of a broken collective before anybody knows for sure which node is gone.
+    gone = [m for m in run.members.values() if m.seat is not None and m.session.suspect]
+    if gone:
+        since_s = tables.t - min(m.session.dropped_at or tables.t for m in gone)
+        names = words.names([words.node(m, m.seat) for m in gone])
+        text += f"; the connection of {names} closed {words.seconds(since_s)} ago"
+    return Ended(kind="rejoined", reason=text, node_id=member.node_id)
+
+
+def _park(
+    tables: Tables, run: Run, member: Member, request_id: int, ask: Join, rival: Member | None
+) -> None:
+    session = member.session
+    since = tables.t
+    if member.join is not None:
+        since = member.join.since
+        refusal = Refused(ErrorCode.SUPERSEDED, "a newer join of this node took its place")
+        tables.answer(session, member.join.request_id, refusal.reply(), keep=True)
+    elif run.live is None:
+        _renew_patience(tables, run, member)
+    member.finished = member.gave_up = False
+    member.join = PendingJoin(request_id, since, ask.address, ask.last, ask.launch)
+    if ask.timeout_ms is not None:
+        member.join.timeout_s = ask.timeout_ms / 1000
+        tables.deadlines.set(("wait", session.id, request_id), tables.t + member.join.timeout_s)
+    tables.save_hints(run, member)
+    roster.take_hint(run, member, ask.rank_hint, rival)
+    if run.live is not None:
+        run.newcomer_last_at = tables.t
+    run.joins[member.node_id] = member
+    if roster.is_unused_spare(member):
+        run.spares[member.node_id] = member
+    _remember(run, member.node_id, ask.expected_nodes)
+    session.parked[request_id] = Join
+    roster.recount(run, member)
+    tables.touch(run)
+    tables.report(
+        "node_joined", run=run.id, node=member.node_id, fence=run.fence, name=member.name,
+        peer=session.peer_host, client=session.client,
+    )  # fmt: skip
+
+
+def _remember(run: Run, node_id: str, expected: list[str]) -> None:
+    """Whom the run has met and whom it waits for; neither grows without end."""
+    run.seen[node_id] = None
+    if len(run.seen) > limits.MEMBERS_PER_RUN_MAX:
+        del run.seen[next(iter(run.seen))]
+    for name in expected:
+        if name not in run.expected and len(run.expected) < limits.EXPECTED_NODES_MAX:
+            run.expected[name] = None
+            run.expected_ready += name in run.ready_names
+
+
+def _renew_patience(tables: Tables, run: Run, member: Member) -> None:
+    """A node that this run had not met before gives all waiting joins a new deadline (B08).
+
+    At most `max_nodes` times, so that a crowd of short-lived strangers cannot hold them for ever.
+    """
+    policy = run.policy
+    if policy is not None and member.node_id not in run.seen and run.renewals < policy.max_nodes:
+        run.renewals += 1
+        run.renewed_at = tables.t
+
+
+def _membership(tables: Tables, session: Session) -> tuple[Run, Member]:
+    run, member = tables.runs.get(session.run_id), session.member
+    if run is None or member is None:
+        raise Refused(
+            ErrorCode.NOT_A_MEMBER,
+            f"node {session.node_id!r} is not a member of run {session.run_id!r}",
+        )
+    return run, member

@@ -1,0 +1,156 @@
+"""Counting: which member is of which kind, kept in step at each change, so that asking is O(1)."""
+
+from collections.abc import Sequence
+
+from rdzv_proto.messages import Policy
+from rdzv_server.core.rules.quorum import Candidate, Roster, natural_key, seats
+from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.sessions import Kind, Member
+
+
+def kind_of(member: Member) -> Kind:
+    """What a member is to the quorum decision."""
+    if member.finished or member.gave_up or member.rival is not None:
+        return Kind.ASIDE
+    if member.join is not None and not member.session.suspect:
+        return Kind.READY_NEW if member.seat is None else Kind.READY_PRIOR
+    return Kind.AWAITED_NEW if member.seat is None else Kind.AWAITED_PRIOR
+
+
+def enter(run: Run, member: Member) -> None:
+    """A new member of the run."""
+    run.members[member.node_id] = member
+    member.kind = kind_of(member)
+    _count(run, member, 1)
+    # The sort keys are cached now, because all other runs wait while a world forms.
+    natural_key(member.name)
+    natural_key(member.node_id)
+
+
+def recount(run: Run, member: Member) -> None:
+    """Something about the member changed."""
+    kind = kind_of(member)
+    if kind is not member.kind:
+        _count(run, member, -1)
+        member.kind = kind
+        _count(run, member, 1)
+
+
+def seated(run: Run, members: Sequence[Member]) -> None:
+    """These ready members have formed a world. One count for all of them is quicker than a recount of each."""
+    kind = Kind.AWAITED_PRIOR
+    for member in members:
+        member.kind = kind
+    run.tally[:] = [0] * len(Kind)
+    run.tally[kind] = len(members)
+    run.ready_names.clear()
+    run.expected_ready = 0
+    for member in run.members.values():
+        if member.seat is None:
+            member.kind = kind_of(member)
+            _count(run, member, 1)
+
+
+def _count(run: Run, member: Member, change: int) -> None:
+    run.tally[member.kind] += change
+    if member.ready:
+        for name in (member.name, member.node_id):
+            before = run.ready_names.pop(name, 0)
+            if after := before + change:
+                run.ready_names[name] = after
+            if name in run.expected:
+                run.expected_ready += bool(after) - bool(before)
+
+
+def leave(run: Run, member: Member) -> None:
+    """The member is gone."""
+    release_hint(run, member)
+    _count(run, member, -1)
+    del run.members[member.node_id]
+    run.spares.pop(member.node_id, None)
+    run.joins.pop(member.node_id, None)
+
+
+def take_hint(run: Run, member: Member, hint: int | None, rival: Member | None) -> None:
+    """Note the rank hint of a join; with a rival it only counts once that one is gone."""
+    release_hint(run, member)
+    member.hint, member.rival = hint, rival
+    if rival is not None:
+        run.rivals[member.node_id] = member
+    elif hint is not None:
+        run.hints[hint] = member
+
+
+def release_hint(run: Run, member: Member) -> None:
+    """The member holds or claims its rank hint no longer; who waited for it gets it."""
+    run.rivals.pop(member.node_id, None)
+    member.rival = None
+    hint, member.hint = member.hint, None
+    if hint is None or run.hints.get(hint) is not member:
+        return
+    del run.hints[hint]
+    heir = next((m for m in run.rivals.values() if m.rival is member), None)
+    if heir is not None:
+        take_hint(run, heir, hint, None)
+        recount(run, heir)
+    for other in run.rivals.values():
+        if other.rival is member:
+            other.rival = heir
+
+
+def expected_missing(run: Run) -> list[str]:
+    """Names from `expected_nodes` that no ready member bears."""
+    return [name for name in run.expected if name not in run.ready_names]
+
+
+def is_unused_spare(member: Member) -> bool:
+    """It waits with `spare=yes` and has never been in a world."""
+    join = member.join
+    return join is not None and join.last is None and join.launch is not None and join.launch.spare
+
+
+def early_spares(run: Run) -> int:
+    """How many of the ready nodes are spares of a job that has not started yet."""
+    return 0 if run.formed else sum(m.ready and is_unused_spare(m) for m in run.spares.values())
+
+
+def spares_resume(run: Run) -> bool:
+    """Whether the last job lost all its nodes unfinished, and a spare with its script is here."""
+    last = run.generation
+    if run.formed or last is None or last.finished or (last.ended and last.ended.kind == "closed"):
+        return False
+    scripts = {launch.script for launch in last.launches}
+    joins = (m.join for m in run.spares.values() if m.ready)
+    return any(join and join.launch and join.launch.script in scripts for join in joins)
+
+
+def min_met(run: Run, policy: Policy) -> bool:
+    """Whether the ready nodes could form a world. Spares alone never start a new job."""
+    ready = run.counts.ready
+    return seats(policy, ready) > 0 and (ready > early_spares(run) or spares_resume(run))
+
+
+def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
+    """The run as the quorum decision sees it."""
+    tally = run.counts
+    enough = run.policy is not None and tally.ready >= run.policy.min_nodes
+    return Roster(
+        tally=tally,
+        candidates=lambda: [
+            Candidate(
+                m.node_id, m.name, m.order, m.seat, m.hint, not run.formed and is_unused_spare(m)
+            )
+            for m in run.joins.values()
+            if m.ready
+        ],
+        first=run.formed == 0,
+        min_met_at=run.min_met_at,
+        joins_end_at=joins_end_at,
+        expected_missing=len(run.expected) - run.expected_ready
+        if run.expected and enough
+        else None,
+        last=run.seats,
+        newcomers_held=run.flaps.holds(now),
+        spares=early_spares(run),
+        spares_resume=spares_resume(run),
+    )

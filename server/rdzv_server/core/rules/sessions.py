@@ -1,0 +1,471 @@
+"""Opening, resuming, suspecting and ending sessions.
+
+A session outlives its connections. A connection that breaks makes it a suspect; it is lost after
+`reconnect_grace`, or a whole lease after that when the connection broke together with most of the run's
+(then it is the network, not the nodes). Silence on a living connection costs the lease. While nothing can
+be stored nobody is lost, and everybody has a lease from when it can be again (S28). Every expiry is
+two-phase (S33): a session whose time is up at one tick is given one more poll of the sockets and
+expires at the next. Events are keyed by session, never by node, so that the late end of an old
+process cannot hurt its successor (S6).
+
+No run may take all of the server's descriptors, or members of other runs could not come back.
+
+A session counts with or without its connection, so resuming one needs no room and is never refused here. The rule
+holds only where a token is in force: without one, anybody can use any number of run ids.
+"""
+
+import hmac
+
+from rdzv_proto import limits
+from rdzv_proto.auth import Grant
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import Fence, HelloAdmin, HelloNode, HelloWorker, Resume, Welcome
+from rdzv_server.core.rules import generations, launches, rights, waits, words
+from rdzv_server.core.rules.roster import recount
+from rdzv_server.core.rules.views import view_of
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.sessions import ConnectionState, Role, Session
+from rdzv_server.core.state.tables import Tables, hash_of
+
+RECOVERY_S_PER_NODE = 0.002
+"""A TLS handshake for each, and room: ten thousand come back through one core (SEMANTICS D5, L7)."""
+
+RETURN_ROUND_TRIPS = 4
+"""A client needs half a round trip to learn of a break, one each for TCP, TLS and the challenge, and half a one
+for its proof."""
+
+LOST_TOLD_MAX = 16
+"""Connections of one moment that the log names one by one; thousands would take longer to write than to lose."""
+
+READ_ONLY_S = 1.0
+"""While nothing can be stored, expiries are looked at again this often: as often as storing is tried."""
+
+SOCKET_POLL_S = 0.001
+"""Between the two phases of an expiry: long enough for one more poll of all ready sockets."""
+
+
+def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) -> Welcome:
+    """Open or resume a node's session.
+
+    Raises:
+        Refused: FENCED, UNKNOWN_EPOCH, UNAUTHENTICATED, NOT_PERMITTED, SESSION_LOST, SUPERSEDED,
+            LIMIT_EXCEEDED, SERVER_BUSY.
+    """
+    rights.check_hello(connection, hello)
+    key = (hello.run, hello.node_id)
+    if (*key, hello.incarnation) in tables.superseded:
+        raise Refused(
+            ErrorCode.FENCED,
+            f"run {hello.run!r}: a newer process has taken over node id {hello.node_id!r}; this "
+            "one may not act for it any more",
+        )
+    session = tables.nodes.get(key)
+    if hello.resume is not None:
+        session = _proven(tables, connection.grant, hello.resume, hello.incarnation, "node")
+        if _bound_to(session) != (Role.NODE, *key, hello.incarnation, None):
+            raise Refused(ErrorCode.UNAUTHENTICATED, "the session belongs to another process")
+    elif session is None:
+        check_room(tables, hello.run)
+    elif session.incarnation != hello.incarnation:
+        rights.check_replaceable(session)
+        launches.check_takeover(tables, session, hello.script)
+        supersede(tables, session)
+        session = None
+    resumed = session is not None
+    if session is None:
+        session = _open(tables, Role.NODE, hello.run, hello.node_id, hello)
+        tables.has_come(*key, hello.incarnation)
+        session.name = hello.name
+        tables.nodes[key] = session
+    _attach(tables, session, connection, hello.attempt)
+    return _welcome(tables, session, hello.resume, resumed)
+
+
+def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker) -> Welcome:
+    """Attach a training process to its agent's node and generation.
+
+    Raises:
+        Refused: UNAUTHENTICATED, NOT_PERMITTED, STALE_GENERATION, UNKNOWN_RUN, SERVER_BUSY, and those of a resume.
+    """
+    rights.check_hello(connection, hello)
+    first = tables.identity.epoch
+    if not first <= hello.fence.epoch <= max(first, tables.later_epoch):
+        raise _unknown_epoch(tables, hello.fence.epoch)
+    run = tables.runs.get(hello.run)
+    if run is None:
+        raise Refused(ErrorCode.UNKNOWN_RUN, f"there is no run {hello.run!r}")
+    # Before the token: after a restart the server knows the tokens of the nodes that are still there, and a worker
+    # that outlived its node must hear that its generation is over, and not that its token is wrong.
+    waits.usable(run, hello.fence)
+    rights.check_worker_token(tables, hello)
+    key = (hello.run, hello.node_id, hello.incarnation)
+    session = tables.workers.get(key)
+    if hello.resume is not None:
+        session = _proven(
+            tables, connection.grant, hello.resume, hello.incarnation, "training process"
+        )
+        if _bound_to(session) != (Role.WORKER, *key, hello.fence):
+            raise Refused(ErrorCode.UNAUTHENTICATED, "the session belongs to another process")
+    resumed = session is not None
+    if session is None:
+        check_room(tables, hello.run)
+        session = _open(tables, Role.WORKER, hello.run, hello.node_id, hello)
+        session.name = hello.node_id
+        session.fence, session.rank = hello.fence, hello.rank
+        tables.workers[key] = session
+        run.add_worker(session)
+    _attach(tables, session, connection, hello.attempt)
+    return _welcome(tables, session, hello.resume, resumed)
+
+
+def _bound_to(session: Session) -> tuple[Role, str, str, bytes, Fence | None]:
+    """What a session is for, and for nothing else (T5): one process, in its part."""
+    return session.role, session.run_id, session.node_id, session.incarnation, session.fence
+
+
+def hello_admin(tables: Tables, connection: ConnectionState, hello: HelloAdmin) -> Welcome:
+    """Let a tool look at the server.
+
+    Raises:
+        Refused: SERVER_BUSY.
+    """
+    check_room(tables, connection.grant.run)
+    tables.tools[connection.grant.run] += 1
+    connection.role = Role.ADMIN
+    tables.deadlines.cancel(("hello", connection.id, 0))
+    admin_heard(tables, connection)
+    return Welcome(
+        server=tables.identity.version,
+        instance=tables.identity.instance,
+        epoch=tables.identity.epoch,
+        lease_ms=round(tables.settings.admin_idle_s * 1000),
+        observed_host=connection.peer_host,
+    )
+
+
+def admin_heard(tables: Tables, connection: ConnectionState) -> None:
+    """An admin connection without requests is closed after a while."""
+    tables.deadlines.set(("idle", connection.id, 0), tables.t + tables.settings.admin_idle_s)
+
+
+def heard(tables: Tables, session: Session) -> None:
+    """A frame of this session arrived: its lease starts anew."""
+    session.heard_at = tables.t
+    session.expiring_since = None
+    _arm(tables, session)
+
+
+def connection_lost(tables: Tables, connection: ConnectionState, reason: str) -> None:
+    """End of stream. Changes nothing unless this is the session's present connection (S6)."""
+    session = connection.session
+    current = session is not None and session.connection is connection
+    tables.forget_connection(connection)
+    if session is None or not current or tables.shutting_down:
+        return
+    session.dropped_at = tables.t
+    run = tables.runs.get(session.run_id)
+    member = session.member
+    if session.role is Role.WORKER or run is None or member is None or member.finished:
+        _arm(tables, session)
+        return
+    recount(run, member)
+    tables.touch(run)
+    _judge_together(tables, run, session)
+    tables.report(
+        "connection_lost", level="info" if len(run.burst) <= LOST_TOLD_MAX else "debug",
+        run=run.id, node=session.node_id, fence=run.fence, reason=reason,
+        grace_s=round(grace_s(tables, session), 3),
+    )  # fmt: skip
+    _arm(tables, session)
+
+
+def expire(tables: Tables, session: Session) -> None:
+    """Its time is up: at the first tick it is only marked, at the next one it is over.
+
+    It may have been heard since its deadline was set: requests do not move it, there are too many of
+    them. A mark from before a stall does not count (simulator, seed 20236): what came during the stall may
+    be unread when the first tick after it fires.
+    """
+    if _over_at(tables, session) > tables.t:
+        session.expiring_since = None
+        _arm(tables, session)
+        return
+    if session.expiring_since is None or session.expiring_since < tables.stall_ended_at:
+        session.expiring_since = tables.t
+        tables.deadlines.set(("session", session.id, 0), tables.t + SOCKET_POLL_S)
+        return
+    if session.role is Role.NODE:  # one that had left, too: its process may live on
+        tables.remember_lost(session)
+    generations.session_over(tables, session)
+    remove(tables, session)
+
+
+def fell_behind(tables: Tables, behind: bool) -> None:
+    """Nodes whose connection closed may wait where the server does not see them: as long as it does not
+    come to accept everybody, and the usual grace after that, only silence counts as death."""
+    tables.behind = behind
+    if not behind:
+        tables.caught_up_at = tables.t
+        for session in tables.sessions.values():
+            if session.suspect and session.expiring_since is None:
+                _arm(tables, session)
+
+
+def stored_again(tables: Tables) -> None:
+    """The storage works again. Sessions that waited for it get a new lease, but only one for each silence:
+    otherwise a disk that hangs every few seconds would keep dead nodes alive for ever."""
+    for session in tables.sessions.values():
+        if session.heard_at >= session.stored_again_at:
+            session.stored_again_at = tables.t
+        else:  # if that lease ran out meanwhile, it ends now
+            session.stored_again_at = max(session.stored_again_at, tables.t - session.lease_s)
+            _arm(tables, session)
+
+
+def supersede(tables: Tables, session: Session) -> None:
+    """A new process with this node id came: the old one is fenced for ever (S5)."""
+    tables.report(
+        "node_superseded", level="warning", run=session.run_id, node=session.node_id,
+        age_s=round(tables.t - session.opened_at, 3),
+    )  # fmt: skip
+    tables.remember_fenced(session)
+    generations.session_replaced(tables, session)
+    if session.connection is not None:
+        tables.close(
+            session.connection,
+            ErrorCode.FENCED,
+            f"a new process has taken over node id {session.node_id!r} in run {session.run_id!r}",
+        )
+    remove(tables, session)
+
+
+def remove(tables: Tables, session: Session) -> None:
+    """Forget a session. Its run has been told before."""
+    tables.save("session", session.id)
+    tables.save_all(("reply", session.id, request_id) for request_id in session.replies)
+    tables.drop_session(session)
+    tables.deadlines.cancel(("session", session.id, 0))
+    run = tables.runs.get(session.run_id)
+    if run is not None:
+        run.burst.back(session.id)
+    if session.role is Role.NODE:
+        key = (session.run_id, session.node_id)
+        if tables.nodes.get(key) is session:
+            del tables.nodes[key]
+    else:
+        tables.workers.pop((session.run_id, session.node_id, session.incarnation), None)
+        if run is not None:
+            run.drop_worker(session)
+    if session.connection is not None:
+        tables.close(
+            session.connection,
+            ErrorCode.SESSION_LOST,
+            f"node {session.node_id!r} was silent for its lease of "
+            f"{words.seconds(session.lease_s)}",
+        )
+
+
+def _open(
+    tables: Tables, role: Role, run_id: str, node_id: str, hello: HelloNode | HelloWorker
+) -> Session:
+    account = tables.accounts.get(run_id)
+    if account is not None and account.sessions[role.value] >= limits.SESSIONS_PER_RUN_MAX:
+        raise Refused(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"run {run_id!r} already has {limits.SESSIONS_PER_RUN_MAX} {role.value} sessions",
+            "Use one client in each process, and close it when it is no longer needed.",
+        )
+    settings = tables.settings
+    session = Session(
+        id=tables.next_session(),
+        role=role,
+        run_id=run_id,
+        node_id=node_id,
+        name=node_id,
+        incarnation=hello.incarnation,
+        lease_s=min(max(hello.lease_ms / 1000, settings.lease_s_min), settings.lease_s_max),
+        opened_at=tables.t,
+        client=hello.client,
+    )
+    tables.add_session(session)
+    tables.save("session", session.id)
+    return session
+
+
+def _attach(tables: Tables, session: Session, connection: ConnectionState, attempt: int) -> None:
+    """Make this the session's connection; the older one is cut, a still newer one wins."""
+    if attempt < session.attempt:
+        raise Refused(
+            ErrorCode.SUPERSEDED,
+            f"connection attempt {attempt} of node {session.node_id!r} came after attempt "
+            f"{session.attempt}",
+        )
+    session.attempt = attempt
+    old = session.connection
+    if old is not None and old is not connection:
+        old.session = None
+        tables.close(old)
+    session.connection = connection
+    connection.session, connection.role = session, session.role
+    session.peer_host, session.local_host = connection.peer_host, connection.local_host
+    session.grant, session.protocol = connection.grant, connection.protocol
+    tables.deadlines.cancel(("hello", connection.id, 0))
+    was_suspect_since, session.dropped_at = session.dropped_at, None
+    session.recover_until = 0.0  # it is back, so the next break has the usual grace
+    heard(tables, session)
+    run = tables.runs.get(session.run_id)
+    if run is not None:
+        run.burst.back(session.id)
+    if was_suspect_since is not None and run is not None and session.member is not None:
+        recount(run, session.member)
+        tables.touch(run)
+        tables.report(
+            "node_resumed", level="debug" if run.burst.told else "info",
+            run=run.id, node=session.node_id, fence=run.fence,
+            away_s=round(tables.t - was_suspect_since, 3),
+        )  # fmt: skip
+
+
+def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: bool) -> Welcome:
+    run = tables.runs.get(session.run_id)
+    # Whoever proved the session keeps its secret: the one that would be made now is another one after a restart.
+    token = (
+        resume.token
+        if resume is not None
+        else tables.session_token(session.id, session.run_id, session.node_id)
+    )
+    if session.token_hash != hash_of(token):
+        session.token_hash = hash_of(token)
+        tables.save("session", session.id)
+    return Welcome(
+        server=tables.identity.version,
+        instance=tables.identity.instance,
+        epoch=tables.identity.epoch,
+        session=session.id,
+        token=token,
+        resumed=resumed,
+        lease_ms=round(session.lease_s * 1000),
+        observed_host=session.peer_host,
+        view=None if run is None else view_of(run, session),
+    )
+
+
+def _proven(tables: Tables, grant: Grant, resume: Resume, incarnation: bytes, what: str) -> Session:
+    """The session that a resume proves to own; `what` it belongs to, for the text of a refusal."""
+    if resume.epoch != tables.identity.epoch:
+        raise _unknown_epoch(tables, resume.epoch)
+    session = tables.sessions.get(resume.session)
+    known = session or tables.fenced.get(resume.session)
+    if known and not grant.covers(known.run_id if isinstance(known, Session) else known.run):
+        known = None  # a token for one run must not learn which sessions of other runs are alive
+    proved = known is not None and hmac.compare_digest(known.token_hash, hash_of(resume.token))
+    # State that was put back from a copy gives out session ids again, so another process may have this one now.
+    maybe_copy = tables.identity.fresh_epoch > tables.identity.epoch
+    if known is None or (maybe_copy and not proved and known.incarnation != incarnation):
+        raise Refused(
+            ErrorCode.SESSION_LOST,
+            f"session {resume.session} is over: this {what} was lost while it was away",
+        )
+    if not proved:
+        raise Refused(ErrorCode.UNAUTHENTICATED, "the session token is wrong")
+    if session is None:
+        raise Refused(ErrorCode.FENCED, "a newer process has taken over this node id")
+    return session
+
+
+def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
+    return Refused(
+        ErrorCode.UNKNOWN_EPOCH,
+        f"the server restarted without its memory (epoch {epoch} is over, now "
+        f"{tables.identity.epoch}, instance {tables.identity.instance})",
+    )
+
+
+def _judge_together(tables: Tables, run: Run, session: Session) -> None:
+    """Most of the run's connections at once: the network or a proxy, not the nodes."""
+    burst = run.burst
+    burst.broke(session.id, tables.t)
+    if not burst.is_network(len(run.members)):
+        return
+    for one in burst.judge():
+        other = tables.sessions[one]
+        recovery_s = max(other.lease_s, len(run.members) * RECOVERY_S_PER_NODE)
+        other.recover_until = (other.dropped_at or tables.t) + recovery_s
+        _arm(tables, other)
+    if not burst.told:
+        burst.told = True
+        tables.report(
+            "connections_lost_together", level="warning", run=run.id, fence=run.fence,
+            lost=len(burst.away), members=len(run.members),
+            text="so many at once is the network or a proxy: the lease decides",
+        )  # fmt: skip
+
+
+def _arm(tables: Tables, session: Session) -> None:
+    """Set the time at which this session is over if nothing is heard."""
+    tables.deadlines.set(("session", session.id, 0), _over_at(tables, session))
+
+
+def grace_s(tables: Tables, session: Session) -> float:
+    """How long a session may take to come back after its connection closed. A slow link adds a lease at most."""
+    travel_s = min(RETURN_ROUND_TRIPS * session.round_trip_s, session.lease_s)
+    return tables.settings.reconnect_grace_s + travel_s
+
+
+def _over_at(tables: Tables, session: Session) -> float:
+    lease_end = session.heard_at + session.lease_s
+    due = lease_end
+    if session.dropped_at is not None:
+        since = max(session.dropped_at, tables.caught_up_at)
+        due = max(since + grace_s(tables, session), session.recover_until)
+        if tables.behind:
+            due = max(due, lease_end)
+    if tables.read_only:  # nobody could be told; and who comes back is not answered, so cannot beat
+        return max(due, tables.t + READ_ONLY_S)
+    return max(due, session.stored_again_at + session.lease_s)
+
+
+HELD_PER_FREE = 7
+"""A run holds at most this many descriptors for each free one: seven eighths of what the others leave. A fixed
+share would waste most of a server that has only one job."""
+
+RETRY_AFTER_MS = 1_000
+"""Sessions of processes that have ended are gone after about this long."""
+
+
+def shortage(tables: Tables, run_id: str) -> str:
+    """Why a run may have no further connection; empty if it may.
+
+    Args:
+        run_id: for a tool, the run of its token. Tools with a token for all runs count as one more run.
+    """
+    settings = tables.settings
+    if not settings.guarded:
+        return ""
+    used = len(tables.sessions) + len(tables.stores) + len(tables.store_clients)
+    used += tables.tools.total()
+    most = HELD_PER_FREE * (settings.connections_max - used)
+    if used < most:
+        return ""
+    held = tables.tools[run_id]
+    held += sum(1 + len(s.clients) for s in tables.stores.values() if s.run_id == run_id)
+    if (account := tables.accounts.get(run_id)) is not None:
+        held += account.sessions.total()
+    if held < most:
+        return ""
+    who = f"run {run_id!r} holds" if run_id else "clients without a run hold"
+    return (
+        f"{who} {held} of the server's {settings.connections_max} connections, and the rest is in use or "
+        "kept for other runs; close unused clients, or raise the limit of open files of rdzv-server"
+    )
+
+
+def check_room(tables: Tables, run_id: str) -> None:
+    """Check that a run may have one more session or tool.
+
+    Raises:
+        Refused: SERVER_BUSY.
+    """
+    if why := shortage(tables, run_id):
+        raise Refused(ErrorCode.SERVER_BUSY, why, retry_after_ms=RETRY_AFTER_MS)

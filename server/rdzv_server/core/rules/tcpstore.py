@@ -1,0 +1,382 @@
+"""The clients of the stores: torch's TCPStore connections, from the first byte to the last.
+
+What is wrong is closed without an answer, as torch's own server does; the log says why.
+
+The workers' stores that the server serves (`worker_store=server`): one for each generation.
+
+A generation does not form before the shell has opened a port for it; it ends with its port. Nothing
+that was set in one generation is ever visible in another, for each has a key space of its own. A
+worker that its agent is about to stop must not fail on its store first, so present connections
+outlive the generation by some seconds.
+"""
+
+from rdzv_proto import limits, tcpstore
+from rdzv_proto.messages import Fence, Notice
+from rdzv_proto.tcpstore import (
+    AnyRequest,
+    BadRequestError,
+    DeleteKey,
+    Get,
+    MultiGet,
+    MultiSet,
+    Ping,
+    Set,
+)
+from rdzv_server.core.events import (
+    CloseListener,
+    ListenerFailed,
+    ListenerOpened,
+    OpenListener,
+    StoreClose,
+    StoreLost,
+    StoreOpened,
+    StoreReceived,
+    StoreSend,
+)
+from rdzv_server.core.rules import sessions
+from rdzv_server.core.state.quotas import Quota
+from rdzv_server.core.state.runs import Generation, Run
+from rdzv_server.core.state.tables import Tables
+from rdzv_server.core.state.tcpstore import (
+    SHARED,
+    KeySpace,
+    Store,
+    StoreClient,
+    StoreFullError,
+    StoreStage,
+    rank_told_by,
+)
+
+LINGER_S = 5.0
+"""Agents learn of the end within milliseconds and poll ten times a second; loaded ones need longer."""
+
+RETRY_S = 1.0
+"""After a port could not be opened. Ports come free when some other generation ends."""
+
+WORKER_STORES = ("rank0", "server")
+"""What a policy may ask for."""
+
+
+def obstacle(tables: Tables, run: Run) -> str:
+    """Why the run's next generation, though decided, cannot form now; empty if it can. The port it
+    needs is asked for here."""
+    if run.policy is None or run.policy.worker_store != "server":
+        return ""
+    store = run.store
+    if store is None:
+        tables.listener_last += 1
+        quota = run.store_quota = run.store_quota or new_quota(tables)
+        store = Store(tables.listener_last, run.id, KeySpace(quota), quota)
+        run.store = tables.stores[store.listener] = store
+        tables.effects.append(OpenListener(store.listener))
+    elif store.stage is StoreStage.FAILED and tables.t >= store.retry_at:
+        store.stage = StoreStage.OPENING
+        tables.effects.append(OpenListener(store.listener))
+    if store.stage is StoreStage.OPEN:
+        return ""
+    if store.stage is StoreStage.OPENING:
+        return "opening a port for the workers' store"
+    return (
+        f"enough nodes joined, but the server cannot open a port for the workers' store: "
+        f"{store.reason}; it keeps trying"
+    )
+
+
+def retry_at(run: Run) -> float | None:
+    """When a failed attempt will be repeated; None if nothing failed."""
+    store = run.store
+    return store.retry_at if store is not None and store.stage is StoreStage.FAILED else None
+
+
+def being_opened(run: Run) -> bool:
+    """The shell has been asked, and answers in this very batch."""
+    return run.store is not None and run.store.stage is StoreStage.OPENING
+
+
+def listener_opened(tables: Tables, event: ListenerOpened) -> None:
+    """The port is there."""
+    store = tables.stores.get(event.listener)
+    if store is None:
+        tables.effects.append(CloseListener(event.listener))  # given back meanwhile
+        return
+    store.stage, store.port, store.reason = StoreStage.OPEN, event.port, ""
+    _touch(tables, store)
+
+
+def listener_failed(tables: Tables, event: ListenerFailed) -> None:
+    """There is no port. One line in the log for each new reason, not for each attempt."""
+    store = tables.stores.get(event.listener)
+    if store is None:
+        return
+    if event.reason != store.reason:
+        tables.report(
+            "store_not_opened", level="error", run=store.run_id, reason=event.reason,
+            text="the next generation waits for this",
+        )  # fmt: skip
+    store.stage, store.reason, store.retry_at = StoreStage.FAILED, event.reason, tables.t + RETRY_S
+    _touch(tables, store)
+
+
+def adopt(tables: Tables, run: Run, fence: Fence) -> Store | None:
+    """Give the waiting store to the generation that forms now."""
+    store, run.store = run.store, None
+    if store is not None:
+        store.fence = fence
+        tables.report("store_opened", run=run.id, fence=fence, port=store.port)
+    return store
+
+
+def retire(tables: Tables, generation: Generation) -> None:
+    """The generation is over: no new clients from now on, and the present ones go soon."""
+    store = generation.store
+    if store is None or store.stage is not StoreStage.OPEN:
+        return
+    store.stage = StoreStage.CLOSING
+    tables.effects.append(CloseListener(store.listener))
+    tables.report(
+        "store_closing", run=store.run_id, fence=store.fence, port=store.port,
+        clients=len(store.clients), accepted=store.accepted, keys=len(store.keys),
+    )  # fmt: skip
+    if store.clients:
+        tables.deadlines.set(("store", store.listener, 0), tables.t + LINGER_S)
+    else:
+        discard(tables, store)
+
+
+def give_back(tables: Tables, run: Run) -> None:
+    """No generation will form now: the port that waited for one is closed."""
+    store, run.store = run.store, None
+    if store is None:
+        return
+    if store.stage is not StoreStage.FAILED:
+        tables.effects.append(CloseListener(store.listener))
+    discard(tables, store)
+
+
+def linger_over(tables: Tables, listener: int) -> None:
+    """The last connections of an ended generation are cut."""
+    discard(tables, tables.stores[listener])
+
+
+def _touch(tables: Tables, store: Store) -> None:
+    run = tables.runs.get(store.run_id)
+    if run is not None and run.store is store:
+        tables.touch(run)
+
+
+REFUSALS_TOLD_S = 1.0
+"""Between two lines in the log about one store: a port scan must not fill the disk."""
+
+HELD_FREE_BYTES = 64 * 1024
+"""An incomplete request of up to this size does not count against the quota."""
+
+KEYS_PER_MIB = 1_600
+"""Keys that a store may hold for each MiB of its room. A key costs about 100 bytes beside its name and value."""
+
+
+def new_quota(tables: Tables) -> Quota:
+    """The room of one run's stores. It is apart from the room for the run's keys, because it grows with the square
+    of the world and is never written to disk."""
+    mib = tables.settings.store_mib
+    return Quota(mib << 20, mib * KEYS_PER_MIB)
+
+
+def opened(tables: Tables, event: StoreOpened) -> None:
+    """A client connected to a store's port, or said a TCPStore hello at the main port."""
+    store = tables.stores.get(event.listener)
+    if store is None and event.listener == SHARED:
+        store = _open_shared(tables)
+    if store is None or store.stage is not StoreStage.OPEN:
+        tables.effects.append(StoreClose(event.conn))  # came just before the listener closed
+        return
+    client = StoreClient(event.conn, event.peer_host, store)
+    if tables.settings.guarded and not _of_a_node(tables, store, event.peer_host):
+        tables.denied += 1
+        _report_refusal(tables, client, "its address is none of this generation's nodes")
+        tables.effects.append(StoreClose(event.conn))
+        return
+    if why := sessions.shortage(tables, store.run_id):
+        _report_refusal(tables, client, why)
+        tables.effects.append(StoreClose(event.conn))
+        return
+    store.clients[event.conn] = tables.store_clients[event.conn] = client
+    store.accepted += 1
+    tables.deadlines.set(("greet", event.conn, 0), tables.t + tables.settings.hello_timeout_s)
+
+
+def received(tables: Tables, event: StoreReceived) -> None:
+    """Bytes came: do every request that is complete, and answer them all at once."""
+    client = tables.store_clients.get(event.conn)
+    if client is None:
+        return  # closed in this very batch of input
+    greeted = client.parser.greeted
+    if client.held_bytes:
+        _hold(client, 0)
+    client.parser.feed(event.data)
+    answers: list[bytes] = []
+    wrong = _do_all(tables, client, answers)
+    if answers:
+        tables.effects.append(StoreSend(client.conn, b"".join(answers)))
+    if wrong:
+        _refuse(tables, client, wrong)
+    elif client.parser.greeted and not greeted:
+        tables.deadlines.cancel(("greet", client.conn, 0))
+
+
+def lost(tables: Tables, event: StoreLost) -> None:
+    """A client is gone."""
+    client = tables.store_clients.get(event.conn)
+    if client is not None:
+        _forget(tables, client)
+
+
+def not_greeted(tables: Tables, conn: int) -> None:
+    """The time for a hello is over."""
+    client = tables.store_clients[conn]
+    _refuse(tables, client, f"no hello within {tables.settings.hello_timeout_s:g} s")
+
+
+def discard(tables: Tables, store: Store) -> None:
+    """The store is over: its clients are cut, its keys are gone."""
+    for client in list(store.clients.values()):
+        tables.effects.append(StoreClose(client.conn))
+        _drop(tables, client)
+    store.keys.clear()
+    store.exchanges.clear()
+    tables.stores.pop(store.listener, None)
+    tables.deadlines.cancel(("store", store.listener, 0))
+
+
+def _open_shared(tables: Tables) -> Store:
+    """The store at the main port lives while it has clients, so that no job finds the keys of an
+    earlier one."""
+    quota = new_quota(tables)
+    store = Store(SHARED, "-", KeySpace(quota), quota, stage=StoreStage.OPEN)
+    tables.stores[SHARED] = store
+    tables.report("tcpstore_opened", text="first TCPStore client at the main port")
+    return store
+
+
+def _do_all(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
+    """Returns what was wrong, if something was; answers to what came before are good."""
+    store, parser = client.store, client.parser
+    size = 0
+    try:
+        while (ask := parser.next()) is not None:
+            answer = store.keys.do(client, ask)
+            _note(tables, client, ask)
+            for other in store.keys.woken():
+                if other is client:  # it woke itself: torch's server tells that first
+                    answers.append(tcpstore.YES)
+                else:
+                    tables.effects.append(StoreSend(other.conn, tcpstore.YES))
+            if answer:
+                answers.append(answer)
+                size += len(answer)
+                if size > limits.STORE_ANSWER_BYTES_MAX:
+                    return f"answers exceed {limits.STORE_ANSWER_BYTES_MAX} bytes"
+        if len(parser) > HELD_FREE_BYTES:
+            _hold(client, len(parser))
+    except BadRequestError as error:
+        if isinstance(error, StoreFullError):
+            _tell_full(tables, store, error)
+        return str(error)
+    return ""
+
+
+def _tell_full(tables: Tables, store: Store, error: StoreFullError) -> None:
+    """The worker only sees its connection reset, so the agents' logs must say why."""
+    run = tables.runs.get(store.run_id)
+    if run is not None and run.store_quota is store.quota and not store.told_full:
+        store.told_full = True
+        notice = Notice(message=f"a worker of run {run.id!r} was cut off from its store: {error}")
+        tables.broadcast([member.session for member in run.members.values()], notice)
+
+
+def _note(tables: Tables, client: StoreClient, ask: AnyRequest) -> None:
+    """What a request tells about its sender and about unique ids on their way."""
+    exchanges = client.store.exchanges
+    match ask:
+        case Get():
+            exchanges.fetched(ask.key, client)
+        case Set():
+            _note_set(tables, client, ask.key, ask.value)
+        case MultiSet():
+            for key, value in zip(ask.keys, ask.values, strict=True):
+                _note_set(tables, client, key, value)
+        case MultiGet() if exchanges.by_key:
+            for key in ask.keys:
+                exchanges.fetched(key, client)
+        case DeleteKey():
+            exchanges.deleted(ask.key)
+        case Ping() if client.pid is None:
+            client.pid = ask.nonce
+
+
+def _note_set(tables: Tables, client: StoreClient, key: bytes, value: bytes) -> None:
+    client.store.exchanges.published(key, len(value), client, tables.t)
+    if client.rank is None:
+        client.rank = rank_told_by(key)
+
+
+def _hold(client: StoreClient, held_bytes: int) -> None:
+    """Count what is held for an incomplete request.
+
+    Raises:
+        BadRequestError: it does not fit.
+    """
+    quota = client.store.quota
+    grown = held_bytes - client.held_bytes
+    if not quota.allows(grown, 0):
+        raise StoreFullError(quota)
+    quota.take(grown, 0)
+    client.held_bytes = held_bytes
+
+
+def _of_a_node(tables: Tables, store: Store, host: str) -> bool:
+    """The nodes' addresses are looked up again only for one that was not there before: a large world
+    connects within a second, and nodes seldom change their address."""
+    if host not in store.hosts:
+        run = tables.runs.get(store.run_id)
+        generation = None if run is None else run.generation
+        ids = generation.rank_of if generation is not None and generation.store is store else ()
+        nodes = (tables.sessions.get(id) for id in ids)
+        store.hosts = frozenset(node.peer_host for node in nodes if node is not None)
+    return host in store.hosts
+
+
+def _refuse(tables: Tables, client: StoreClient, reason: str) -> None:
+    _report_refusal(tables, client, reason)
+    tables.effects.append(StoreClose(client.conn))
+    _forget(tables, client)
+
+
+def _report_refusal(tables: Tables, client: StoreClient, reason: str) -> None:
+    store = client.store
+    store.refusals += 1
+    told = store.refusal_told_at
+    if told is None or tables.t - told >= REFUSALS_TOLD_S:
+        tables.report(
+            "store_client_closed", level="warning", run=store.run_id, fence=store.fence,
+            peer=client.peer_host, reason=reason, suppressed=store.refusals - 1,
+        )  # fmt: skip
+        store.refusals, store.refusal_told_at = 0, tables.t
+
+
+def _forget(tables: Tables, client: StoreClient) -> None:
+    _drop(tables, client)
+    store = client.store
+    if store.clients:
+        return
+    if store.stage is StoreStage.CLOSING:
+        discard(tables, store)
+    elif store.listener == SHARED:
+        tables.report("tcpstore_closed", keys=len(store.keys), text="its last client left")
+        discard(tables, store)
+
+
+def _drop(tables: Tables, client: StoreClient) -> None:
+    _hold(client, 0)
+    client.store.keys.drop(client)
+    del client.store.clients[client.conn], tables.store_clients[client.conn]
+    tables.deadlines.cancel(("greet", client.conn, 0))

@@ -1,0 +1,360 @@
+"""One key space: values, counters, revisions and the requests that wait for keys.
+
+A key space belongs to a generation and dies with it (S11), or to a run. Waits are entries in a table,
+woken by the write that completes them in the same step (S24). Limits refuse without side effect (S25).
+Every change has a number, the revision; a key's revision is that of its last change.
+"""
+
+import re
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from operator import attrgetter
+
+import msgspec
+
+from rdzv_proto import limits
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import KvGet, KvMultiGet, KvWait
+from rdzv_proto.tcpstore import INT64_MAX, INT64_MIN
+from rdzv_server.core.state.quotas import Quota
+from rdzv_server.core.state.refusal import Refused
+
+_DECIMAL = re.compile(rb"-?[0-9]{1,19}")
+
+WAIT_BYTES = 1_100
+WAITED_KEY_BYTES = 80
+"""Memory of a wait with its deadline, and of each key that it names without the characters."""
+
+Waiter = tuple[int, int]
+"""(session id, request id)."""
+
+
+Reading = KvGet | KvWait | KvMultiGet
+"""Requests that may wait for keys."""
+
+
+class Entry(msgspec.Struct, frozen=True, gc=False):
+    """What a key holds."""
+
+    value: bytes
+    revision: int
+    number: int | None = None
+    """The same as a number, where an addition wrote it: the next one need not read the digits."""
+
+
+@dataclass(slots=True)
+class KeyWait:
+    """A request that waits."""
+
+    waiter: Waiter
+    ask: Reading
+    serial: int
+    """Waits that end together are answered in this order."""
+    size: int
+    at: int = 0
+    """Index of the one missing key that it watches. An entry for every key would take five times the memory."""
+
+    @property
+    def key(self) -> str:
+        """The key that it watches."""
+        return keys_of(self.ask)[self.at]
+
+
+def wait_bytes(ask: Reading) -> int:
+    """The memory that a request takes while it waits."""
+    keys = keys_of(ask)
+    # Python takes up to four bytes for every character of a text that is not ASCII.
+    text = sum(len(key) if key.isascii() else 4 * len(key) for key in keys)
+    return WAIT_BYTES + WAITED_KEY_BYTES * len(keys) + text
+
+
+def keys_of(ask: Reading) -> list[str]:
+    """The keys that a request reads."""
+    return [ask.key] if isinstance(ask, KvGet) else ask.keys
+
+
+class Namespace:
+    """Keys and values, and who waits for which key.
+
+    Args:
+        quota: what the run's key spaces may hold together.
+    """
+
+    __slots__ = (
+        "_by_key",
+        "_bytes",
+        "_entries",
+        "_moved",
+        "_order",
+        "_quota",
+        "_serial",
+        "_waits",
+        "revision",
+    )
+
+    def __init__(self, quota: Quota) -> None:
+        self._quota = quota
+        self._entries: dict[str, Entry] = {}
+        self._bytes = 0
+        self.revision = 0
+        """Number of changes so far."""
+        self._waits: dict[Waiter, KeyWait] = {}
+        self._by_key: dict[str, dict[Waiter, KeyWait]] = {}
+        """Each wait under the one missing key that it watches."""
+        self._serial = 0
+        self._order: list[str] | None = None
+        """The sorted keys as of the last listing. Writes do not pay for it until somebody lists."""
+        self._moved: dict[str, None] = {}
+        """Keys that came or went since the last listing."""
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    @property
+    def bytes_used(self) -> int:
+        """Of keys and values together."""
+        return self._bytes
+
+    # --- reading ------------------------------------------------------------------------------
+
+    def get(self, keys: Sequence[str]) -> list[Entry] | None:
+        """The entries of all keys, or None if one is missing."""
+        try:
+            return [self._entries[key] for key in keys]
+        except KeyError:
+            return None
+
+    def names(self) -> list[str]:
+        """All keys."""
+        return list(self._entries)
+
+    def entries(self) -> Iterable[tuple[str, Entry]]:
+        """All keys and what they hold."""
+        return self._entries.items()
+
+    def restore(self, key: str, entry: Entry) -> None:
+        """Enter a key that was stored."""
+        self._entries[key] = entry
+        self._take(len(key.encode()) + len(entry.value), 1)
+
+    def find(self, key: str) -> Entry | None:
+        """One entry, or None."""
+        return self._entries.get(key)
+
+    def missing(self, keys: Sequence[str]) -> list[str]:
+        """Those keys that are not there."""
+        return [key for key in keys if key not in self._entries]
+
+    def count(self, prefix: str) -> int:
+        """How many keys begin with a prefix."""
+        return len(self._span(prefix)[1]) if prefix else len(self)
+
+    def page(self, prefix: str, after: str, keys_max: int) -> list[tuple[str, Entry]]:
+        """The first keys behind `after` that begin with a prefix, in order."""
+        order, span = self._span(prefix)
+        start = bisect_right(order, after, span.start, span.stop)
+        found = order[start : min(span.stop, start + keys_max)]
+        return [(key, self._entries[key]) for key in found]
+
+    # --- writing: each returns the waits that it completes, removed ---------------------------
+
+    def put(self, key: str, value: bytes, number: int | None = None) -> Sequence[KeyWait]:
+        """Set one key; `number` is what the value says, if it is known to be one.
+
+        Raises:
+            Refused: LIMIT_EXCEEDED; nothing is changed.
+        """
+        old = self._entries.get(key)
+        if old is None:
+            self._take(len(key.encode()) + len(value), 1)
+            if self._order is not None:
+                self._note_moved((key,))
+        elif len(old.value) != len(value):
+            self._take(len(value) - len(old.value), 0)
+        self.revision += 1
+        self._entries[key] = Entry(value, self.revision, number)
+        return list(self._wake(key)) if self._waits else ()
+
+    def set(self, keys: Sequence[str], values: Sequence[bytes]) -> list[KeyWait]:
+        """Set several keys in one change.
+
+        Raises:
+            Refused: LIMIT_EXCEEDED; nothing is changed.
+        """
+        new = dict(zip(keys, values, strict=True))
+        entries = self._entries
+        grown = added = 0
+        for key, value in new.items():
+            old = entries.get(key)
+            if old is None:
+                added += 1
+                grown += len(key.encode()) + len(value)
+            else:
+                grown += len(value) - len(old.value)
+        self._take(grown, added)
+        self._note_moved(key for key in new if key not in entries)
+        self.revision += 1
+        for key, value in new.items():
+            entries[key] = Entry(value, self.revision)
+        return [wait for key in new for wait in self._wake(key)] if self._waits else []
+
+    def add(self, key: str, delta: int) -> tuple[int, Sequence[KeyWait]]:
+        """Add to a decimal counter; a missing key counts as 0.
+
+        Raises:
+            Refused: NOT_A_NUMBER or LIMIT_EXCEEDED; nothing is changed.
+        """
+        entry = self._entries.get(key)
+        if entry is None:
+            old = 0
+        elif entry.number is not None:
+            old = entry.number
+        elif _DECIMAL.fullmatch(entry.value):
+            old = int(entry.value)
+        else:
+            raise Refused(ErrorCode.NOT_A_NUMBER, f"the value of key {key!r} is no decimal number")
+        total = old + delta
+        if not INT64_MIN <= total <= INT64_MAX:
+            raise Refused(ErrorCode.NOT_A_NUMBER, f"counter {key!r} would leave 64 bits")
+        return total, self.put(key, b"%d" % total, total)
+
+    def append(self, key: str, value: bytes) -> tuple[int, Sequence[KeyWait]]:
+        """Append to a value; a missing key counts as empty. Returns the new length as well.
+
+        Raises:
+            Refused: LIMIT_EXCEEDED; nothing is changed.
+        """
+        entry = self._entries.get(key)
+        joined = value if entry is None else entry.value + value
+        if len(joined) > limits.VALUE_BYTES_MAX:
+            raise Refused(
+                ErrorCode.LIMIT_EXCEEDED,
+                f"the value of key {key!r} would have {len(joined)} bytes; the limit is "
+                f"{limits.VALUE_BYTES_MAX}",
+            )
+        return len(joined), self.put(key, joined)
+
+    def delete(self, keys: Sequence[str]) -> int:
+        """Delete keys in one change; returns how many were there.
+
+        A wait for several keys is complete when all are there at one time, so those that had seen a
+        deleted key wait for it again.
+        """
+        there = [key for key in dict.fromkeys(keys) if key in self._entries]
+        if not there:
+            return 0
+        self.revision += 1
+        freed = 0
+        for key in there:
+            freed += len(key.encode()) + len(self._entries.pop(key).value)
+        self._note_moved(there)
+        self._take(-freed, -len(there))
+        return len(there)
+
+    def clear(self) -> None:
+        """Drop all keys and give their room back; waits go on."""
+        self.delete(list(self._entries))
+
+    # --- waits --------------------------------------------------------------------------------
+
+    def wait(self, waiter: Waiter, ask: Reading) -> None:
+        """Enter a wait for all keys of a request; at least one of them must be missing.
+
+        Raises:
+            Refused: LIMIT_EXCEEDED; nothing is changed.
+        """
+        size = wait_bytes(ask)
+        if self._quota.wait_bytes + size > limits.WAIT_BYTES_PER_RUN_MAX:
+            raise Refused(
+                ErrorCode.LIMIT_EXCEEDED,
+                f"the run's waits for keys would take more than {limits.WAIT_BYTES_PER_RUN_MAX} "
+                "bytes of the server's memory",
+                "Wait for fewer keys at a time, or gather the values at a barrier.",
+            )
+        self._quota.wait_bytes += size
+        self._serial += 1
+        wait = self._waits[waiter] = KeyWait(waiter, ask, self._serial, size)
+        self._watch(wait)
+
+    def drop(self, waiter: Waiter) -> KeyWait | None:
+        """Remove a wait, if it is there."""
+        wait = self._waits.pop(waiter, None)
+        if wait is not None:
+            self._quota.wait_bytes -= wait.size
+            waits = self._by_key.get(wait.key, {})
+            if waits.pop(waiter, None) is not None and not waits:
+                del self._by_key[wait.key]
+        return wait
+
+    def waiters(self) -> list[Waiter]:
+        """All waits, in the order in which they began."""
+        return list(self._waits)
+
+    def waits(self) -> list[KeyWait]:
+        """All requests that wait."""
+        return list(self._waits.values())
+
+    def _wake(self, key: str) -> Iterator[KeyWait]:
+        waits = self._by_key.pop(key, None)
+        for wait in sorted(waits.values(), key=attrgetter("serial")) if waits else ():
+            if not self._watch(wait):
+                self.drop(wait.waiter)
+                yield wait
+
+    def _watch(self, wait: KeyWait) -> bool:
+        """Let a wait watch its next missing key. Returns False if all keys are there."""
+        keys, entries = keys_of(wait.ask), self._entries
+        # Keys that it has passed may have been deleted since, so they are checked again at the end.
+        for at in chain(range(wait.at, len(keys)), range(wait.at)):
+            if keys[at] not in entries:
+                wait.at = at
+                self._by_key.setdefault(keys[at], {})[wait.waiter] = wait
+                return True
+        return False
+
+    def _span(self, prefix: str) -> tuple[list[str], range]:
+        """All keys in order, and the indexes of those that begin with a prefix."""
+        if self._order is None:
+            self._order = sorted(self._entries)
+        elif self._moved:
+            self._order = self._merged(self._order)
+        self._moved.clear()
+        order = self._order
+        start = bisect_left(order, prefix)
+        stop = bisect_right(order, prefix, start, key=lambda key: key[: len(prefix)])
+        return order, range(start, stop)
+
+    def _merged(self, old: list[str]) -> list[str]:
+        """Bring the sorted keys up to date. Only keys that came or went are compared."""
+        new: list[str] = []
+        done = 0
+        for key in sorted(self._moved):
+            at = bisect_left(old, key, done)
+            new += old[done:at]
+            done = at + (old[at : at + 1] == [key])
+            if key in self._entries:
+                new.append(key)
+        new += old[done:]
+        return new
+
+    def _note_moved(self, keys: Iterable[str]) -> None:
+        """These keys come or go. When they outnumber the keys that are there, sorting anew is cheaper."""
+        if self._order is not None:
+            self._moved.update(dict.fromkeys(keys))
+            if len(self._moved) > len(self._entries):
+                self._order = None
+                self._moved.clear()
+
+    def _take(self, grown: int, keys_new: int) -> None:
+        """Use room of the run's quota, or give it back."""
+        if (grown > 0 or keys_new > 0) and not self._quota.allows(grown, keys_new):
+            raise Refused(
+                ErrorCode.LIMIT_EXCEEDED,
+                f"the run's keys would exceed {self._quota.bytes_max} bytes of keys and values, or "
+                f"{self._quota.keys_max} keys",
+                "Delete keys that are not needed, or keep large values elsewhere.",
+            )
+        self._quota.take(grown, keys_new)
+        self._bytes += grown

@@ -1,0 +1,165 @@
+"""What the sessions of one run id hold together. Sessions can exist before their run, and outlast it.
+
+A table of things from the past that all runs share, and that no single run can flush.
+
+What one owner may hold: so many keys, so many bytes. All its key spaces share one quota.
+"""
+
+from collections import Counter, OrderedDict
+from collections.abc import Iterator, Mapping
+from typing import TypeVar
+
+from rdzv_proto import limits
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import Error, KvSwapped, Released
+from rdzv_server.core.state.refusal import RefusedUnread
+
+
+class Quota:
+    """Counts the keys and bytes of several key spaces against one limit.
+
+    Args:
+        bytes_max: of keys and values together.
+        keys_max: keys, queued values included.
+    """
+
+    __slots__ = ("bytes_max", "bytes_used", "keys_max", "keys_used", "wait_bytes")
+
+    def __init__(self, bytes_max: int, keys_max: int) -> None:
+        self.bytes_max, self.keys_max = bytes_max, keys_max
+        self.bytes_used = self.keys_used = 0
+        self.wait_bytes = 0
+        """Memory of the waits for keys. It has its own limit, so waits never block the write that ends them."""
+
+    def allows(self, grown_bytes: int, new_keys: int) -> bool:
+        """Whether a change fits. One that grows in neither always does."""
+        return (grown_bytes <= 0 or self.bytes_used + grown_bytes <= self.bytes_max) and (
+            new_keys <= 0 or self.keys_used + new_keys <= self.keys_max
+        )
+
+    def take(self, grown_bytes: int, new_keys: int) -> None:
+        """Count a change that was made; negative numbers give back."""
+        self.bytes_used += grown_bytes
+        self.keys_used += new_keys
+        assert self.bytes_used >= 0, "more bytes given back than taken"
+        assert self.keys_used >= 0, "more keys given back than taken"
+
+
+Large = KvSwapped | Released
+"""Recorded replies that can carry values. The others are small, so the limit on their number bounds them."""
+
+LARGE = frozenset(Large.__args__)
+
+ITEM_BYTES = 50
+"""Memory of one rank or payload in the lists of a reply, without the payload's own bytes."""
+
+
+def has_content(reply: Large) -> bool:
+    """Whether `bytes_of` is above 0. Most barriers carry nothing, and their members skip the accounting."""
+    if isinstance(reply, KvSwapped):
+        return bool(reply.value)
+    return bool(reply.payloads or reply.members or reply.against)
+
+
+def bytes_of(reply: Large | Error) -> int:
+    """The memory that the variable parts of a reply take."""
+    if isinstance(reply, KvSwapped):
+        return len(reply.value or b"")
+    if isinstance(reply, Error):
+        return len(reply.message)
+    items = len(reply.members) + len(reply.payloads) + len(reply.against)
+    return ITEM_BYTES * items + sum(len(payload) for payload in reply.payloads if payload)
+
+
+class Account:
+    """Counts sessions by role, and the bytes of their recorded replies."""
+
+    __slots__ = ("_holders", "pointers", "reply_bytes", "sessions")
+
+    def __init__(self) -> None:
+        self.sessions: Counter[str] = Counter()
+        self.reply_bytes = 0
+        self._holders: dict[int, int] = {}
+        """By the identity of a reply. All members of a barrier share one release, so it counts once."""
+        self.pointers: dict[int, bytes] = {}
+        """By the same identity: a cache for `durable.contents`, so that a shared reply is hashed once."""
+
+    def hold(self, reply: Large) -> None:
+        """A session has recorded this reply."""
+        holders = self._holders.get(id(reply), 0)
+        self._holders[id(reply)] = holders + 1
+        if not holders:
+            self.reply_bytes += bytes_of(reply)
+
+    def release(self, reply: Large) -> None:
+        """A session has forgotten this reply."""
+        holders = self._holders.pop(id(reply)) - 1
+        if holders:
+            self._holders[id(reply)] = holders
+        else:
+            self.reply_bytes -= bytes_of(reply)
+            self.pointers.pop(id(reply), None)
+
+    def check_room_for_reply(self, run_id: str) -> None:
+        """Call this before a request with a large reply changes anything.
+
+        Raises:
+            RefusedUnread: LIMIT_EXCEEDED.
+        """
+        if self.reply_bytes >= limits.REPLY_BYTES_PER_RUN_MAX:
+            raise RefusedUnread(
+                ErrorCode.LIMIT_EXCEEDED,
+                f"the clients of run {run_id!r} have not acknowledged {self.reply_bytes} bytes of "
+                f"replies; the limit is {limits.REPLY_BYTES_PER_RUN_MAX}",
+                "Try again after the next heartbeat, and have fewer large calls in flight.",
+            )
+
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+SHARES = 2
+"""The table is this many times what one run may have, so a run can push out at most its older half."""
+
+
+class Remembered(Mapping[K, V]):
+    """Entries in the order of their arrival. A run that is at its limit replaces its own oldest entry."""
+
+    def __init__(self) -> None:
+        self._entries: OrderedDict[K, tuple[str, V]] = OrderedDict()
+        self._of_run: dict[str, dict[K, None]] = {}
+
+    def __getitem__(self, key: K) -> V:
+        return self._entries[key][1]
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._entries)
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def add(self, run_id: str, key: K, value: V) -> None:
+        """Enter something as the newest entry of a run."""
+        self.remove(key)
+        self._entries[key] = (run_id, value)
+        self._of_run.setdefault(run_id, {})[key] = None
+
+    def remove(self, key: K) -> V | None:
+        """Remove an entry and return it, if it is there."""
+        if key not in self._entries:
+            return None
+        run_id, value = self._entries.pop(key)
+        del self._of_run[run_id][key]
+        if not self._of_run[run_id]:
+            del self._of_run[run_id]
+        return value
+
+    def trim(self, run_id: str, per_run_max: int) -> list[tuple[K, V]]:
+        """Remove and return the oldest entries that exceed the limit of this run, or of the table."""
+        gone: list[tuple[K, V]] = []
+        own = self._of_run.get(run_id, {})
+        while len(own) > per_run_max or len(self) > SHARES * per_run_max:
+            key = next(iter(own if len(own) > per_run_max else self))
+            gone.append((key, self[key]))
+            self.remove(key)
+        return gone

@@ -1,0 +1,1 @@
+"""Sockets and timers around the core: they feed it events and carry out its effects."""

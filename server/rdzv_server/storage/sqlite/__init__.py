@@ -1,0 +1,1 @@
+"""Stores records in a SQLite database on a local disk."""

@@ -1,0 +1,1 @@
+"""Checks what must hold between any two steps of the core."""

@@ -1,0 +1,24 @@
+"""A value that is set once."""
+
+import pytest
+
+from rdzv.engine.once import Once
+
+
+def test_the_first_value_stays_and_each_callback_runs_once() -> None:
+    once: Once[int] = Once()
+    heard: list[str] = []
+    once.then(lambda: heard.append("early"))
+    once.cancel(once.then(lambda: heard.append("cancelled")))
+    once.set(1)
+    once.set(2)
+    once.then(lambda: heard.append("late"))
+    assert (once.value, heard) == (1, ["early", "late"])
+    assert once.wait(float("inf"))
+
+
+@pytest.mark.parametrize("timeout_s", [0, -1, 0.001])
+def test_a_wait_that_timed_out_leaves_nothing_behind(timeout_s: float) -> None:
+    once: Once[int] = Once()
+    assert not once.wait(timeout_s)
+    assert not once._callbacks
