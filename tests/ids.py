@@ -5,20 +5,8 @@ import ipaddress
 import itertools
 from typing import Any
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyRequest,
-    Done,
-    Error,
-    Fence,
-    NcclFail,
-    NcclGet,
-    NcclIds,
-    NcclPut,
-    NcclReady,
-    NcclRevoked,
-    Welcome,
-)
 from tests.lab import Lab, Node, Wire, policy
 
 
@@ -38,11 +26,11 @@ class Process:
 
     request_ids = itertools.count(500_000)
 
-    def __init__(self, lab: Lab, wire: Wire, fence: Fence, rank: int) -> None:
+    def __init__(self, lab: Lab, wire: Wire, fence: msg.Fence, rank: int) -> None:
         self.lab, self.wire, self.fence, self.rank = lab, wire, fence, rank
         self.last = 0
 
-    def ask(self, message: AnyRequest, request_id: int = 0) -> object:
+    def ask(self, message: msg.AnyRequest, request_id: int = 0) -> object:
         """Returns the answer, or None if there is none yet."""
         self.last = request_id or next(self.request_ids)
         return self.lab.send(self.wire, self.last, message)
@@ -58,7 +46,7 @@ class Process:
         **more: Any,
     ) -> object:
         number = self.rank if rank is None else rank
-        ask = NcclGet(
+        ask = msg.NcclGet(
             fence=self.fence, group=group, rank=number, nranks=nranks,
             timeout_ms=round(timeout_s * 1000), **more,
         )  # fmt: skip
@@ -69,16 +57,20 @@ class Process:
     ) -> object:
         number = self.rank if rank is None else rank
         return self.ask(
-            NcclPut(fence=self.fence, group="dp", attempt=attempt, rank=number, index=index, id=raw)
+            msg.NcclPut(
+                fence=self.fence, group="dp", attempt=attempt, rank=number, index=index, id=raw
+            )
         )
 
     def ready(self, *, attempt: int = 0, rank: int | None = None) -> object:
         number = self.rank if rank is None else rank
-        return self.ask(NcclReady(fence=self.fence, group="dp", attempt=attempt, rank=number))
+        return self.ask(msg.NcclReady(fence=self.fence, group="dp", attempt=attempt, rank=number))
 
     def fail(self, reason: str = "it broke", *, attempt: int = 0) -> object:
         return self.ask(
-            NcclFail(fence=self.fence, group="dp", attempt=attempt, rank=self.rank, reason=reason)
+            msg.NcclFail(
+                fence=self.fence, group="dp", attempt=attempt, rank=self.rank, reason=reason
+            )
         )
 
     @property
@@ -88,8 +80,8 @@ class Process:
         return replies[-1] if replies else None
 
     @property
-    def revoked(self) -> list[NcclRevoked]:
-        return self.wire.all(NcclRevoked)
+    def revoked(self) -> list[msg.NcclRevoked]:
+        return self.wire.all(msg.NcclRevoked)
 
 
 def processes(lab: Lab, count: int = 2, **more: object) -> tuple[list[Node], list[Process]]:
@@ -106,7 +98,7 @@ def workers(lab: Lab, nodes: list[Node]) -> list[Process]:
     found = []
     for node in nodes:
         wire, reply = node.worker(rank=node.rank)
-        assert isinstance(reply, Welcome), reply
+        assert isinstance(reply, msg.Welcome), reply
         found.append(Process(lab, wire, node.live_fence(), node.rank))
     return found
 
@@ -114,18 +106,18 @@ def workers(lab: Lab, nodes: list[Node]) -> list[Process]:
 def publish(all_of: list[Process], number: int = 1, **more: Any) -> bytes:
     """Everybody asks, rank 0 mints, everybody has it."""
     raw = unique_id(number)
-    assert isinstance(all_of[0].get(len(all_of), **more), NcclIds)
+    assert isinstance(all_of[0].get(len(all_of), **more), msg.NcclIds)
     for process in all_of[1:]:
         assert process.get(len(all_of), **more) is None
     attempt = more.get("attempt", 0)
-    assert all_of[0].put(raw, attempt=attempt) == Done()
+    assert all_of[0].put(raw, attempt=attempt) == msg.Done()
     all_of[0].get(len(all_of), **more)
     for process in all_of:
-        assert process.answer == NcclIds(attempt=attempt, ids=[raw]), process.answer
+        assert process.answer == msg.NcclIds(attempt=attempt, ids=[raw]), process.answer
     return raw
 
 
-def error(reply: object, code: ErrorCode) -> Error:
-    assert isinstance(reply, Error), reply
+def error(reply: object, code: ErrorCode) -> msg.Error:
+    assert isinstance(reply, msg.Error), reply
     assert reply.code == code, reply
     return reply

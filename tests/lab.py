@@ -11,69 +11,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
+from rdzv_proto import messages as msg
 from rdzv_proto import tcpstore
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Barrier,
-    Error,
-    Fence,
-    Finished,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Join,
-    Joined,
-    KvAdd,
-    KvGet,
-    KvSet,
-    KvWait,
-    Launch,
-    Leave,
-    ListRuns,
-    MemberPage,
-    Members,
-    MemberStatus,
-    Notice,
-    Policy,
-    Progress,
-    Resume,
-    Runs,
-    RunStatus,
-    View,
-    ViewChanged,
-    Welcome,
-)
+from rdzv_server.core import events
 from rdzv_server.core.coordinator import PER_STEP as DUE_PER_STEP
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable import contents
 from rdzv_server.core.durable.saving import image, read_off
-from rdzv_server.core.events import (
-    Broadcast,
-    Close,
-    CloseListener,
-    Effect,
-    Event,
-    ListenerFailed,
-    ListenerOpened,
-    Lost,
-    Opened,
-    OpenListener,
-    Persist,
-    Received,
-    Release,
-    Report,
-    Send,
-    StoreClose,
-    StoreLost,
-    StoreOpened,
-    StoreReceived,
-    StoreSend,
-)
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.clock import TICK_S
 from rdzv_server.core.state.records import key_bytes
@@ -97,10 +42,10 @@ def policy(
     below_min: str = "stop",
     owner: str = "",
     worker_store: str = "rank0",
-) -> Policy:
+) -> msg.Policy:
     """A policy with the timing profile of the cases: join timeout 30 s, last call 2 s."""
     assert below_min in ("stop", "wait")
-    return Policy(
+    return msg.Policy(
         min_nodes=min_nodes,
         max_nodes=max_nodes or min_nodes,
         node_unit=node_unit,
@@ -122,13 +67,13 @@ class Wire:
     """What one connection was sent."""
 
     conn: int
-    got: list[tuple[int, AnyReply | AnyPush]] = field(default_factory=list)
+    got: list[tuple[int, msg.AnyReply | msg.AnyPush]] = field(default_factory=list)
     closed: bool = False
-    goodbye: Goodbye | None = None
+    goodbye: msg.Goodbye | None = None
     goodbyes: list[ErrorCode] = field(default_factory=list)
     """Every reason that it was given."""
 
-    def replies(self, request_id: int) -> list[AnyReply | AnyPush]:
+    def replies(self, request_id: int) -> list[msg.AnyReply | msg.AnyPush]:
         """All answers to one request."""
         return [m for r, m in self.got if r == request_id and r]
 
@@ -152,7 +97,7 @@ class StoreWire:
 
     def send(self, data: bytes) -> bytes:
         """Deliver bytes; returns what has come back since the last read."""
-        self.lab.apply(self.lab.core.handle(self.lab.now, StoreReceived(self.conn, data)))
+        self.lab.apply(self.lab.core.handle(self.lab.now, events.StoreReceived(self.conn, data)))
         return self.read()
 
     def read(self) -> bytes:
@@ -162,7 +107,7 @@ class StoreWire:
     def lose(self) -> None:
         """End of stream."""
         self.closed = True
-        self.lab.apply(self.lab.core.handle(self.lab.now, StoreLost(self.conn)))
+        self.lab.apply(self.lab.core.handle(self.lab.now, events.StoreLost(self.conn)))
 
 
 def save(stored: dict[bytes, bytes], changes: Mapping[bytes, bytes | None]) -> None:
@@ -235,7 +180,7 @@ class Lab:
         self.monitor = Monitor()
         self.now = 100.0
         self.wires: dict[int, Wire] = {}
-        self.reports: list[Report] = []
+        self.reports: list[events.Report] = []
         self._conns = iter(range(1, 1_000_000))
         self.listeners: dict[int, int] = {}
         """Open ones, with their ports."""
@@ -249,29 +194,29 @@ class Lab:
 
     # --- time and events ----------------------------------------------------------------------
 
-    def apply(self, effects: list[Effect]) -> None:
+    def apply(self, effects: list[events.Effect]) -> None:
         check_effects(self.core.tables, effects)
-        answers: list[Event] = []
+        answers: list[events.Event] = []
         for effect in effects:
             match effect:
-                case Persist(changes):
+                case events.Persist(changes):
                     assert effect is effects[0], "something is told before it is safe"
                     save(self.stored, changes)
-                case Send(conn, request_id, message):
+                case events.Send(conn, request_id, message):
                     self._deliver([(conn, request_id)], message)
-                case Broadcast(conns, message):
+                case events.Broadcast(conns, message):
                     self._deliver([(conn, 0) for conn in conns], message)
-                case Release(to, message):
+                case events.Release(to, message):
                     self._deliver(to, message)
-                case Close(conn, goodbye):
+                case events.Close(conn, goodbye):
                     self.wires[conn].closed = True
                     self.wires[conn].goodbye = goodbye
                     self.wires[conn].goodbyes += (
                         [] if goodbye is None else [ErrorCode(goodbye.code)]
                     )
-                case Report():
+                case events.Report():
                     self.reports.append(effect)
-                case OpenListener(listener):
+                case events.OpenListener(listener):
                     answers.append(self._open(listener))
                 case _:
                     self._apply_store(effect)
@@ -284,29 +229,31 @@ class Lab:
         for event in answers:
             self.apply(self.core.handle(self.now, event))
 
-    def _apply_store(self, effect: CloseListener | StoreSend | StoreClose) -> None:
+    def _apply_store(
+        self, effect: events.CloseListener | events.StoreSend | events.StoreClose
+    ) -> None:
         match effect:
-            case CloseListener(listener):
+            case events.CloseListener(listener):
                 self.listeners.pop(listener, None)
-            case StoreSend(conn, data):
+            case events.StoreSend(conn, data):
                 assert not self.store_wires[conn].closed, "sent on a closed connection"
                 self.store_wires[conn].sent += data
-            case StoreClose(conn):
+            case events.StoreClose(conn):
                 self.store_wires[conn].closed = True
 
-    def _deliver(self, to: Iterable[tuple[int, int]], message: AnyReply | AnyPush) -> None:
+    def _deliver(self, to: Iterable[tuple[int, int]], message: msg.AnyReply | msg.AnyPush) -> None:
         for conn, request_id in to:
             assert not self.wires[conn].closed, "sent on a closed connection"
             self.wires[conn].got.append((request_id, message))
 
-    def _open(self, listener: int) -> Event:
+    def _open(self, listener: int) -> events.Event:
         assert listener not in self.listeners, "opened twice"
         self.asked += 1
         if self.port_failure:
-            return ListenerFailed(listener, self.port_failure)
+            return events.ListenerFailed(listener, self.port_failure)
         self.port_last += 1
         self.listeners[listener] = self.port_last
-        return ListenerOpened(listener, self.port_last)
+        return events.ListenerOpened(listener, self.port_last)
 
     def advance(self, seconds: float) -> None:
         """Let time pass as it does under the shell: a tick each 0.1 s and at each deadline."""
@@ -327,19 +274,21 @@ class Lab:
     def connect(self, peer: str = "10.0.0.9", local: str = "10.0.0.1") -> Wire:
         wire = Wire(next(self._conns))
         self.wires[wire.conn] = wire
-        self.apply(self.core.handle(self.now, Opened(wire.conn, peer, local)))
+        self.apply(self.core.handle(self.now, events.Opened(wire.conn, peer, local)))
         return wire
 
-    def send(self, wire: Wire, request_id: int, message: AnyRequest) -> AnyReply | AnyPush | None:
+    def send(
+        self, wire: Wire, request_id: int, message: msg.AnyRequest
+    ) -> msg.AnyReply | msg.AnyPush | None:
         """Deliver a request; returns its newest answer, if there is one."""
-        self.apply(self.core.handle(self.now, Received(wire.conn, request_id, message)))
+        self.apply(self.core.handle(self.now, events.Received(wire.conn, request_id, message)))
         replies = wire.replies(request_id)
         return replies[-1] if replies else None
 
     def lose(self, wire: Wire, reason: str = "connection closed") -> None:
         """End of stream."""
         wire.closed = True
-        self.apply(self.core.handle(self.now, Lost(wire.conn, reason)))
+        self.apply(self.core.handle(self.now, events.Lost(wire.conn, reason)))
 
     def store(self, port: int = 0, peer: str = "10.0.0.9", hello: bool = True) -> StoreWire:
         """A TCPStore client at a store's port, or at the main port."""
@@ -347,7 +296,7 @@ class Lab:
         assert listener is not None, f"nobody listens on port {port}"
         wire = StoreWire(self, next(self._conns))
         self.store_wires[wire.conn] = wire
-        self.apply(self.core.handle(self.now, StoreOpened(wire.conn, listener, peer)))
+        self.apply(self.core.handle(self.now, events.StoreOpened(wire.conn, listener, peer)))
         if hello:
             wire.send(tcpstore.HELLO)
         return wire
@@ -371,7 +320,7 @@ class Lab:
     def nodes(self, *names: str, **more: object) -> list["Node"]:
         return [self.node(name, **more) for name in names]
 
-    def world(self, *names: str, rules: Policy, run: str = RUN) -> list["Node"]:
+    def world(self, *names: str, rules: msg.Policy, run: str = RUN) -> list["Node"]:
         """Nodes in a live generation."""
         nodes = [self.node(name, rules=rules, run=run) for name in names]
         for node in nodes:
@@ -386,20 +335,20 @@ class Lab:
 
     def admin(self) -> Wire:
         wire = self.connect()
-        self.send(wire, 1, HelloAdmin())
+        self.send(wire, 1, msg.HelloAdmin())
         return wire
 
-    def status(self, run: str = RUN) -> RunStatus:
-        reply = self.send(self.admin(), 2, ListRuns(only=run))
-        assert isinstance(reply, Runs), reply
+    def status(self, run: str = RUN) -> msg.RunStatus:
+        reply = self.send(self.admin(), 2, msg.ListRuns(only=run))
+        assert isinstance(reply, msg.Runs), reply
         return reply.runs[0]
 
-    def members(self, run: str = RUN) -> dict[str, MemberStatus]:
-        reply = self.send(self.admin(), 2, Members(run=run))
-        assert isinstance(reply, MemberPage), reply
+    def members(self, run: str = RUN) -> dict[str, msg.MemberStatus]:
+        reply = self.send(self.admin(), 2, msg.Members(run=run))
+        assert isinstance(reply, msg.MemberPage), reply
         return {m.node_id: m for m in reply.members}
 
-    def reported(self, event: str) -> list[Report]:
+    def reported(self, event: str) -> list[events.Report]:
         return [r for r in self.reports if r.event == event]
 
 
@@ -411,7 +360,7 @@ class Node:
         lab: Lab,
         name: str,
         *,
-        rules: Policy | None = None,
+        rules: msg.Policy | None = None,
         run: str = RUN,
         node_id: str = "",
         incarnation: int = 1,
@@ -432,13 +381,13 @@ class Node:
         self.wires: list[Wire] = []
         self.ids = iter(range(1, 1_000_000))
         self.join_id = 0
-        self.welcome: Welcome | None = None
-        self.refused: Error | None = None
-        self.fence: Fence | None = None
+        self.welcome: msg.Welcome | None = None
+        self.refused: msg.Error | None = None
+        self.fence: msg.Fence | None = None
         if hello:
             self.hello()
 
-    def hello(self, resume: Resume | None = None) -> "Node":
+    def hello(self, resume: msg.Resume | None = None) -> "Node":
         """Open a connection and say hello."""
         self.attempt += 1
         self.wire = self.lab.connect(self.peer, self.local)
@@ -446,7 +395,7 @@ class Node:
         reply = self.lab.send(
             self.wire,
             next(self.ids),
-            HelloNode(
+            msg.HelloNode(
                 run=self.run,
                 node_id=self.node_id,
                 name=self.name,
@@ -456,27 +405,29 @@ class Node:
                 resume=resume,
             ),
         )
-        if isinstance(reply, Welcome):
+        if isinstance(reply, msg.Welcome):
             self.welcome, self.refused = reply, None
         else:
-            assert isinstance(reply, Error)
+            assert isinstance(reply, msg.Error)
             self.refused = reply
         return self
 
     @property
-    def resume_proof(self) -> Resume:
+    def resume_proof(self) -> msg.Resume:
         assert self.welcome is not None
-        return Resume(self.welcome.epoch, self.welcome.session, self.welcome.token)
+        return msg.Resume(self.welcome.epoch, self.welcome.session, self.welcome.token)
 
     def resume(self) -> "Node":
         """Come back on a new connection, with proof."""
         return self.hello(self.resume_proof)
 
-    def ask(self, message: AnyRequest, request_id: int | None = None) -> AnyReply | AnyPush | None:
+    def ask(
+        self, message: msg.AnyRequest, request_id: int | None = None
+    ) -> msg.AnyReply | msg.AnyPush | None:
         return self.lab.send(self.wire, request_id or next(self.ids), message)
 
     def join(
-        self, *, last: Fence | None = None, again: bool = True, launch: Launch | None = None
+        self, *, last: msg.Fence | None = None, again: bool = True, launch: msg.Launch | None = None
     ) -> "Node":
         """Join; `again` names the last generation as a rejoining agent does."""
         if self.joined is not None:
@@ -485,7 +436,7 @@ class Node:
             last = self.fence
         self.join_id = next(self.ids)
         self.ask(
-            Join(
+            msg.Join(
                 policy=self.rules,
                 last=last,
                 rank_hint=self.hint,
@@ -498,34 +449,34 @@ class Node:
 
     def leave(self, kind: str = "finished", **more: object) -> None:
         assert kind in ("finished", "failed", "drained")
-        self.ask(Leave(kind=kind, **more))  # type: ignore[arg-type]
+        self.ask(msg.Leave(kind=kind, **more))  # type: ignore[arg-type]
 
     def finish(self) -> None:
         assert self.joined is not None
-        self.ask(Finished(fence=self.joined.fence))
+        self.ask(msg.Finished(fence=self.joined.fence))
 
     def lose(self) -> None:
         """Its connection ends."""
         self.lab.lose(self.wire)
 
     def beat(self) -> None:
-        self.ask(Heartbeat())
+        self.ask(msg.Heartbeat())
 
     @property
-    def answer(self) -> AnyReply | AnyPush | None:
+    def answer(self) -> msg.AnyReply | msg.AnyPush | None:
         """To the newest join."""
         replies = [m for wire in self.wires for m in wire.replies(self.join_id)]
         return replies[-1] if replies else None
 
     @property
-    def joined(self) -> Joined | None:
+    def joined(self) -> msg.Joined | None:
         answer = self.answer
-        return answer if isinstance(answer, Joined) else None
+        return answer if isinstance(answer, msg.Joined) else None
 
     @property
-    def error(self) -> Error | None:
+    def error(self) -> msg.Error | None:
         answer = self.answer
-        return answer if isinstance(answer, Error) else None
+        return answer if isinstance(answer, msg.Error) else None
 
     @property
     def code(self) -> ErrorCode | None:
@@ -537,13 +488,13 @@ class Node:
         return self.joined.group_rank
 
     @property
-    def view(self) -> View:
+    def view(self) -> msg.View:
         """As a client would hold it: the newest push, unless an assignment is newer."""
-        push = self.wire.last(ViewChanged)
-        view = View() if push is None else push.view
-        joined = self.wire.last(Joined)
+        push = self.wire.last(msg.ViewChanged)
+        view = msg.View() if push is None else push.view
+        joined = self.wire.last(msg.Joined)
         if joined is not None and (view.fence is None or view.fence < joined.fence):
-            return View(fence=joined.fence)
+            return msg.View(fence=joined.fence)
         return view
 
     @property
@@ -557,30 +508,32 @@ class Node:
 
     @property
     def notices(self) -> list[str]:
-        return [n.message for n in self.wire.all(Notice)]
+        return [n.message for n in self.wire.all(msg.Notice)]
 
     @property
-    def progress(self) -> Progress | None:
-        return self.wire.last(Progress)
+    def progress(self) -> msg.Progress | None:
+        return self.wire.last(msg.Progress)
 
     # --- keys ---------------------------------------------------------------------------------
 
-    def live_fence(self) -> Fence:
+    def live_fence(self) -> msg.Fence:
         assert self.joined is not None
         return self.joined.fence
 
-    def set(self, key: str, value: bytes = b"v", fence: Fence | None = None) -> object:
-        return self.ask(KvSet(fence=fence or self.live_fence(), key=key, value=value))
+    def set(self, key: str, value: bytes = b"v", fence: msg.Fence | None = None) -> object:
+        return self.ask(msg.KvSet(fence=fence or self.live_fence(), key=key, value=value))
 
     def add(self, key: str, delta: int = 1, request_id: int | None = None) -> object:
-        return self.ask(KvAdd(fence=self.live_fence(), key=key, delta=delta), request_id)
+        return self.ask(msg.KvAdd(fence=self.live_fence(), key=key, delta=delta), request_id)
 
     def get(self, key: str, timeout_s: float = 0, request_id: int | None = None) -> object:
-        ask = KvGet(fence=self.live_fence(), key=key, timeout_ms=round(timeout_s * 1000))
+        ask = msg.KvGet(fence=self.live_fence(), key=key, timeout_ms=round(timeout_s * 1000))
         return self.ask(ask, request_id)
 
     def wait(self, *keys: str, timeout_s: float = 10, request_id: int | None = None) -> object:
-        ask = KvWait(fence=self.live_fence(), keys=list(keys), timeout_ms=round(timeout_s * 1000))
+        ask = msg.KvWait(
+            fence=self.live_fence(), keys=list(keys), timeout_ms=round(timeout_s * 1000)
+        )
         return self.ask(ask, request_id)
 
     # --- barriers -----------------------------------------------------------------------------
@@ -590,7 +543,7 @@ class Node:
     ) -> object:
         """Arrive at a barrier of this generation's nodes."""
         options: dict[str, Any] = {"timeout_ms": round(timeout_s * 1000)} | more
-        ask = Barrier(fence=self.live_fence(), name=name, **options)
+        ask = msg.Barrier(fence=self.live_fence(), name=name, **options)
         return self.ask(ask, request_id)
 
     def worker(self, rank: int = 0, token: bytes | None = None) -> tuple[Wire, object]:
@@ -600,7 +553,7 @@ class Node:
         reply = self.lab.send(
             wire,
             1,
-            HelloWorker(
+            msg.HelloWorker(
                 run=self.run,
                 node_id=self.node_id,
                 fence=self.joined.fence,

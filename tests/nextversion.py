@@ -14,28 +14,8 @@ from msgspec import field
 from msgspec.structs import replace
 
 from rdzv_proto import codec
+from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec, Spoken
-from rdzv_proto.messages import (
-    PUSHES,
-    REPLIES,
-    REQUESTS,
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Barrier,
-    Count,
-    Fence,
-    Key,
-    KvSet,
-    Message,
-    Ms,
-    Name,
-    RankCount,
-    Ranks,
-    Released,
-    Text,
-    Value,
-)
 from rdzv_proto.versions import V1, Form, Version
 from rdzv_server import startup
 from rdzv_server.core import requests
@@ -50,91 +30,91 @@ from rdzv_server.storage.sqlite.store import SqliteStore
 WITHIN_MS = 60_000
 
 
-class Ping(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Ping(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
     """Answered, and told to everybody in the run."""
 
     op = "ping"
     answer: ClassVar[str] = "pong"
     recorded: ClassVar[bool] = False
     carries_values: ClassVar[bool] = False
-    text: Text = ""
+    text: msg.Text = ""
 
 
-class Pong(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Pong(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
     """The answer."""
 
     op = "pong"
-    text: Text = ""
+    text: msg.Text = ""
 
 
-class Nudge(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Nudge(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
     """Somebody pinged."""
 
     op = "nudge"
-    by: Text
+    by: msg.Text
 
 
-class Barrier2(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Barrier2(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
     """`barrier` in version 2."""
 
     op = "barrier"
-    fence: Fence | None = None
-    name: Name
+    fence: msg.Fence | None = None
+    name: msg.Name
     of: str = "nodes"
-    members: Ranks = field(default_factory=list)
-    count: RankCount = 0
-    round: Count | None = None
-    payload: Value | None = None
+    members: msg.Ranks = field(default_factory=list)
+    count: msg.RankCount = 0
+    round: msg.Count | None = None
+    payload: msg.Value | None = None
     vote: bool | None = None
-    within_ms: Ms = WITHIN_MS
+    within_ms: msg.Ms = WITHIN_MS
 
 
-class Released2(Message, frozen=True, kw_only=True, omit_defaults=True):
+class Released2(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
     """`released` in version 2."""
 
     op = "released"
-    round: Count
-    members: list[Count] = field(default_factory=list)
+    round: msg.Count
+    members: list[msg.Count] = field(default_factory=list)
     payloads: list[bytes | None] = field(default_factory=list)
     committed: bool | None = None
 
 
-class KvSet2(Message, frozen=True, kw_only=True, omit_defaults=True):
+class KvSet2(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
     """`kv_set` in version 2."""
 
     op = "kv_set"
-    fence: Fence | None = None
-    key: Key
-    value: Value
-    note: Text = ""
+    fence: msg.Fence | None = None
+    key: msg.Key
+    value: msg.Value
+    note: msg.Text = ""
 
 
-def _fields(message: Message, *without: str) -> dict[str, Any]:
+def _fields(message: msg.Message, *without: str) -> dict[str, Any]:
     return {n: getattr(message, n) for n in message.__struct_fields__ if n not in without}
 
 
 FORMS = {
-    Barrier: Form(
+    msg.Barrier: Form(
         Barrier2,
-        up=lambda m: Barrier(**_fields(m, "within_ms"), timeout_ms=m.within_ms),
+        up=lambda m: msg.Barrier(**_fields(m, "within_ms"), timeout_ms=m.within_ms),
         down=lambda m: Barrier2(**_fields(m, "timeout_ms"), within_ms=m.timeout_ms),
     ),
-    Released: Form(
+    msg.Released: Form(
         Released2,
-        up=lambda m: Released(**_fields(m)),
+        up=lambda m: msg.Released(**_fields(m)),
         down=lambda m: Released2(**_fields(m, "against")),
     ),
-    KvSet: Form(
-        KvSet2, up=lambda m: KvSet(**_fields(m, "note")), down=lambda m: KvSet2(**_fields(m))
+    msg.KvSet: Form(
+        KvSet2, up=lambda m: msg.KvSet(**_fields(m, "note")), down=lambda m: KvSet2(**_fields(m))
     ),
 }
 
 V2 = Version(
     2,
-    {**REQUESTS, Ping.op: Ping},
-    {**REPLIES, Pong.op: Pong},
-    {**PUSHES, Nudge.op: Nudge},
-    cast("dict[type[Message], Form]", FORMS),
+    {**msg.REQUESTS, Ping.op: Ping},
+    {**msg.REPLIES, Pong.op: Pong},
+    {**msg.PUSHES, Nudge.op: Nudge},
+    cast("dict[type[msg.Message], Form]", FORMS),
 )
 
 CODEC_2 = Codec(V2)
@@ -146,18 +126,18 @@ LATER = Spoken((CODEC_2, Codec(Version(3, V2.requests, V2.replies, V2.pushes))))
 assert V1.number == 1
 
 
-def _ping(tables: Tables, session: Session, _: int, message: Any) -> AnyReply:
+def _ping(tables: Tables, session: Session, _: int, message: Any) -> msg.AnyReply:
     """As a handler of the core."""
     of_run = [s.connection for s in tables.sessions.values() if s.run_id == session.run_id]
     conns = tuple(connection.id for connection in of_run if connection is not None)
-    tables.effects.append(Broadcast(conns, cast("AnyPush", Nudge(by=session.node_id))))
-    return cast("AnyReply", Pong(text=message.text))
+    tables.effects.append(Broadcast(conns, cast("msg.AnyPush", Nudge(by=session.node_id))))
+    return cast("msg.AnyReply", Pong(text=message.text))
 
 
 def install(patch: pytest.MonkeyPatch, spoken: Spoken = BOTH) -> None:
     """From here on this process speaks version 2 as well, as client and as server."""
     patch.setattr(codec, "SPOKEN", spoken)
-    ping = cast("type[AnyRequest]", Ping)
+    ping = cast("type[msg.AnyRequest]", Ping)
     nodes = {**requests.HANDLERS[Role.NODE], ping: _ping}
     patch.setattr(requests, "HANDLERS", {**requests.HANDLERS, Role.NODE: nodes})
 

@@ -24,15 +24,7 @@ from rdzv.kv import AsyncKv
 from rdzv.nccl.communicator import AsyncNcclGeneration
 from rdzv.operations import Data, LeaveKind, Meeting
 from rdzv.options import NodeOptions
-from rdzv_proto.messages import (
-    Address,
-    Done,
-    Finished,
-    Joined,
-    MemberPage,
-    Members,
-    Released,
-)
+from rdzv_proto import messages as msg
 
 
 class AsyncGeneration(AsyncNcclGeneration):
@@ -60,7 +52,7 @@ class AsyncGeneration(AsyncNcclGeneration):
             round=round, timeout_s=timeout,
         )  # fmt: skip
         return operations.meeting(
-            await self._calls.ask(ask, Released, ask.timeout_ms / 1000, operations.SLACK_S)
+            await self._calls.ask(ask, msg.Released, ask.timeout_ms / 1000, operations.SLACK_S)
         )
 
     async def members(self) -> list[Member]:
@@ -70,8 +62,8 @@ class AsyncGeneration(AsyncNcclGeneration):
         rows: list[Member] = []
         offset, total = 0, 1
         while offset < total:
-            ask = Members(run=self.run, offset=offset, fence=self.fence)
-            page = await self._calls.ask(ask, MemberPage, operations.OPERATION_S)
+            ask = msg.Members(run=self.run, offset=offset, fence=self.fence)
+            page = await self._calls.ask(ask, msg.MemberPage, operations.OPERATION_S)
             rows += participants(page.members)
             offset, total = offset + max(1, len(page.members)), page.total
         self._members = tuple(rows)
@@ -109,15 +101,15 @@ class AsyncClient:
         self,
         timeout: float | None = None,
         *,
-        address: Address | None = None,
+        address: msg.Address | None = None,
     ) -> AsyncGeneration:
         """Wait for a generation with this node in it. Cancelling it withdraws the node."""
         timeout = None if timeout is None else arguments.seconds(timeout)
-        ask = self.options.join(self._engine.view.fence, address or Address(), timeout)
+        ask = self.options.join(self._engine.view.fence, address or msg.Address(), timeout)
         self._engine.session.check(ask)
         self._engine.handout.reports.wait_begins(time.monotonic(), timeout)
         try:
-            joined = await self._calls.ask(ask, Joined, timeout, operations.JOIN_SLACK_S)
+            joined = await self._calls.ask(ask, msg.Joined, timeout, operations.JOIN_SLACK_S)
         except asyncio.CancelledError:
             withdrawal = operations.leave("drained", "cancelled", None)
             self._engine.tell(withdrawal)
@@ -162,14 +154,14 @@ class AsyncClient:
             timeout_s=timeout,
         )  # fmt: skip
         return operations.meeting(
-            await self._calls.ask(ask, Released, ask.timeout_ms / 1000, operations.SLACK_S)
+            await self._calls.ask(ask, msg.Released, ask.timeout_ms / 1000, operations.SLACK_S)
         )
 
     async def finished(self) -> None:
         """Say that this node's work in its generation is done."""
         if self.generation is not None:
-            ask = Finished(fence=self.generation.fence)
-            await self._calls.ask(ask, Done, operations.OPERATION_S)
+            ask = msg.Finished(fence=self.generation.fence)
+            await self._calls.ask(ask, msg.Done, operations.OPERATION_S)
 
     async def leave(
         self,
@@ -181,14 +173,14 @@ class AsyncClient:
     ) -> None:
         """Leave the run in an orderly way."""
         await self._calls.ask(
-            operations.leave(kind, detail, exit_code), Done, arguments.seconds(timeout)
+            operations.leave(kind, detail, exit_code), msg.Done, arguments.seconds(timeout)
         )
         self._follower.keep_open = None
 
     async def close_run(self, detail: str = "") -> None:
         """End the run for everybody."""
         ask = operations.close_run(self.options.run, detail)
-        await self._calls.ask(ask, Done, operations.OPERATION_S)
+        await self._calls.ask(ask, msg.Done, operations.OPERATION_S)
 
     async def close(self) -> None:
         """Close the connection. Without a `leave` before, the server sees this as a loss."""

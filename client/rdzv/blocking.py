@@ -27,16 +27,8 @@ from rdzv.nccl.communicator import NcclGeneration
 from rdzv.operations import Data, LeaveKind, Meeting
 from rdzv.options import NodeOptions
 from rdzv.worker import WorkerEnvironment
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope
-from rdzv_proto.messages import (
-    Address,
-    Done,
-    Finished,
-    Joined,
-    MemberPage,
-    Members,
-    Released,
-)
 from rdzv_proto.text import visible
 
 
@@ -82,7 +74,7 @@ class Generation(NcclGeneration):
             timeout_s=timeout,
         )  # fmt: skip
         return operations.meeting(
-            self._calls.ask(ask, Released, ask.timeout_ms / 1000, operations.SLACK_S)
+            self._calls.ask(ask, msg.Released, ask.timeout_ms / 1000, operations.SLACK_S)
         )
 
     @property
@@ -98,8 +90,8 @@ class Generation(NcclGeneration):
         rows: list[Member] = []
         offset, total = 0, 1
         while offset < total:
-            ask = Members(run=self.run, offset=offset, fence=self.fence)
-            page = self._calls.ask(ask, MemberPage, operations.OPERATION_S)
+            ask = msg.Members(run=self.run, offset=offset, fence=self.fence)
+            page = self._calls.ask(ask, msg.MemberPage, operations.OPERATION_S)
             rows += participants(page.members)
             offset, total = offset + max(1, len(page.members)), page.total
         self._members = tuple(rows)
@@ -168,7 +160,9 @@ class Client:
         if failure is not None:
             raise from_reply(failure)
 
-    def join(self, timeout: float | None = None, *, address: Address | None = None) -> Generation:
+    def join(
+        self, timeout: float | None = None, *, address: msg.Address | None = None
+    ) -> Generation:
         """Wait for a generation with this node in it.
 
         Args:
@@ -182,11 +176,11 @@ class Client:
             PolicyMismatch, DuplicateRank, Fenced, ConnectionLost.
         """
         timeout = None if timeout is None else arguments.seconds(timeout)
-        ask = self.options.join(self._engine.view.fence, address or Address(), timeout)
+        ask = self.options.join(self._engine.view.fence, address or msg.Address(), timeout)
         self._engine.session.check(ask)
         self._engine.handout.reports.wait_begins(time.monotonic(), timeout)
         try:
-            joined = self._calls.ask(ask, Joined, timeout, operations.JOIN_SLACK_S)
+            joined = self._calls.ask(ask, msg.Joined, timeout, operations.JOIN_SLACK_S)
         except RequestTimeout as error:
             self._engine.tell(operations.leave("drained", "its join timed out", None))
             raise operations.join_timeout(error) from None
@@ -230,14 +224,14 @@ class Client:
             timeout_s=timeout,
         )  # fmt: skip
         return operations.meeting(
-            self._calls.ask(ask, Released, ask.timeout_ms / 1000, operations.SLACK_S)
+            self._calls.ask(ask, msg.Released, ask.timeout_ms / 1000, operations.SLACK_S)
         )
 
     def finished(self) -> None:
         """Say that this node's work in its generation is done: its departure will be no loss."""
         if self.generation is not None:
-            ask = Finished(fence=self.generation.fence)
-            self._calls.ask(ask, Done, operations.OPERATION_S)
+            ask = msg.Finished(fence=self.generation.fence)
+            self._calls.ask(ask, msg.Done, operations.OPERATION_S)
 
     def leave(
         self,
@@ -255,13 +249,15 @@ class Client:
             exit_code: of the worker that failed.
             timeout: patience for the server's confirmation.
         """
-        self._calls.ask(operations.leave(kind, detail, exit_code), Done, arguments.seconds(timeout))
+        self._calls.ask(
+            operations.leave(kind, detail, exit_code), msg.Done, arguments.seconds(timeout)
+        )
         self._follower.keep_open = None
 
     def close_run(self, detail: str = "") -> None:
         """End the run for everybody."""
         ask = operations.close_run(self.options.run, detail)
-        self._calls.ask(ask, Done, operations.OPERATION_S)
+        self._calls.ask(ask, msg.Done, operations.OPERATION_S)
 
     def close(self) -> None:
         """Close the connection. Without a `leave` before, the server sees this as a loss."""

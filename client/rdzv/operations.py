@@ -3,45 +3,14 @@
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, TypeVar, get_args
 
-from rdzv import arguments
+from rdzv import arguments, errors
 from rdzv import options as names
-from rdzv.errors import (
-    InternalServerError,
-    JoinTimeout,
-    RdzvError,
-    RequestTimeout,
-    from_reply,
-)
 from rdzv.session.session import ClientSession
 from rdzv_proto import limits
-from rdzv_proto.messages import (
-    AnyReply,
-    AnyRequest,
-    Barrier,
-    CloseRun,
-    Error,
-    Fence,
-    KvAdd,
-    KvAppend,
-    KvCas,
-    KvCheck,
-    KvCount,
-    KvDelete,
-    KvGet,
-    KvList,
-    KvMultiGet,
-    KvMultiSet,
-    KvPage,
-    KvSet,
-    KvSwapped,
-    KvWait,
-    Leave,
-    Message,
-    Released,
-)
+from rdzv_proto import messages as msg
 from rdzv_proto.text import visible
 
-R = TypeVar("R", bound=Message)
+R = TypeVar("R", bound=msg.Message)
 Data = bytes | str
 LeaveKind = Literal["finished", "failed", "drained"]
 
@@ -103,7 +72,7 @@ DETAIL_CHARS = limits.TEXT_CHARS_MAX // 2
 """The server puts a detail into a sentence of its own, which has the protocol's limit."""
 
 
-def expect(reply: AnyReply, kind: type[R]) -> R:
+def expect(reply: msg.AnyReply, kind: type[R]) -> R:
     """The reply as the kind it must be.
 
     Raises:
@@ -111,12 +80,12 @@ def expect(reply: AnyReply, kind: type[R]) -> R:
     """
     if isinstance(reply, kind):
         return reply
-    if isinstance(reply, Error):
-        raise from_reply(reply) from None
-    raise InternalServerError(f"the server answered with {reply.op} instead of {kind.op}")
+    if isinstance(reply, msg.Error):
+        raise errors.from_reply(reply) from None
+    raise errors.InternalServerError(f"the server answered with {reply.op} instead of {kind.op}")
 
 
-def located(error: RdzvError, session: ClientSession) -> RdzvError:
+def located(error: errors.RdzvError, session: ClientSession) -> errors.RdzvError:
     """The same error, saying which server told it: two servers at two addresses look alike."""
     welcome = session.welcome
     instance = "" if welcome is None else f", instance {welcome.instance}"
@@ -137,25 +106,25 @@ def overtime_s(session: ClientSession, timeout_s: float, slack_s: float) -> floa
 
 
 def unanswered(
-    message: AnyRequest, session: ClientSession, timeout_s: float | None, request_id: int = 0
-) -> RequestTimeout:
+    message: msg.AnyRequest, session: ClientSession, timeout_s: float | None, request_id: int = 0
+) -> errors.RequestTimeout:
     """The error of a request whose answer did not come within `timeout_s`."""
     text = f"{message.op}: no answer from {session.where} for {timeout_s:g} s"
     if not session.connected_now:
         text += f"; there is no connection (last error: {visible(session.last_error)})"
     elif session.queues(request_id):
         text += "; it was never sent, because hundreds of earlier calls of this client still wait"
-    return RequestTimeout(text)
+    return errors.RequestTimeout(text)
 
 
-def join_timeout(error: RequestTimeout) -> JoinTimeout:
+def join_timeout(error: errors.RequestTimeout) -> errors.JoinTimeout:
     """The error of a join that the server did not answer in time."""
-    return JoinTimeout(
+    return errors.JoinTimeout(
         error.message, "Check that the server runs and can be reached, and join again."
     )
 
 
-def withdrawal(why: BaseException) -> Leave:
+def withdrawal(why: BaseException) -> msg.Leave:
     """Takes back a join that an exception has interrupted."""
     interrupted = isinstance(why, KeyboardInterrupt)
     return leave("drained", "interrupted" if interrupted else f"{type(why).__name__}: {why}", None)
@@ -166,90 +135,92 @@ def to_bytes(value: Data) -> bytes:
     return arguments.data(value, "a value or payload")
 
 
-def kv_set(fence: Fence | None, key: str, value: Data) -> KvSet:
+def kv_set(fence: msg.Fence | None, key: str, value: Data) -> msg.KvSet:
     """Set a key."""
-    return KvSet(fence=fence, key=_key(key), value=to_bytes(value))
+    return msg.KvSet(fence=fence, key=_key(key), value=to_bytes(value))
 
 
-def kv_get(fence: Fence | None, key: str, timeout_s: float) -> KvGet:
+def kv_get(fence: msg.Fence | None, key: str, timeout_s: float) -> msg.KvGet:
     """Get a key, waiting for it."""
-    return KvGet(fence=fence, key=_key(key), timeout_ms=_ms(timeout_s))
+    return msg.KvGet(fence=fence, key=_key(key), timeout_ms=_ms(timeout_s))
 
 
-def kv_wait(fence: Fence | None, keys: Iterable[str], timeout_s: float) -> KvWait:
+def kv_wait(fence: msg.Fence | None, keys: Iterable[str], timeout_s: float) -> msg.KvWait:
     """Wait for keys."""
-    return KvWait(fence=fence, keys=_keys(keys), timeout_ms=_ms(timeout_s))
+    return msg.KvWait(fence=fence, keys=_keys(keys), timeout_ms=_ms(timeout_s))
 
 
-def kv_add(fence: Fence | None, key: str, delta: int) -> KvAdd:
+def kv_add(fence: msg.Fence | None, key: str, delta: int) -> msg.KvAdd:
     """Add to a counter."""
     delta = arguments.integer(delta, "delta")
     if not -(1 << 63) <= delta < 1 << 63:
         raise ValueError(f"a counter has 64 bits; {delta} does not fit")
-    return KvAdd(fence=fence, key=_key(key), delta=delta)
+    return msg.KvAdd(fence=fence, key=_key(key), delta=delta)
 
 
-def kv_multi_get(fence: Fence | None, keys: Iterable[str], timeout_s: float) -> KvMultiGet:
+def kv_multi_get(fence: msg.Fence | None, keys: Iterable[str], timeout_s: float) -> msg.KvMultiGet:
     """Get keys, waiting for them."""
-    return KvMultiGet(fence=fence, keys=_keys(keys), timeout_ms=_ms(timeout_s))
+    return msg.KvMultiGet(fence=fence, keys=_keys(keys), timeout_ms=_ms(timeout_s))
 
 
-def kv_multi_set(fence: Fence | None, keys: Iterable[str], values: Iterable[Data]) -> KvMultiSet:
+def kv_multi_set(
+    fence: msg.Fence | None, keys: Iterable[str], values: Iterable[Data]
+) -> msg.KvMultiSet:
     """Set keys in one step."""
     names, new = _keys(keys), [to_bytes(value) for value in arguments.several(values, "values")]
     if len(names) != len(new):
         raise ValueError(f"{len(names)} keys and {len(new)} values")
-    return KvMultiSet(fence=fence, keys=names, values=new)
+    return msg.KvMultiSet(fence=fence, keys=names, values=new)
 
 
-def kv_check(fence: Fence | None, keys: Iterable[str]) -> KvCheck:
+def kv_check(fence: msg.Fence | None, keys: Iterable[str]) -> msg.KvCheck:
     """Ask which keys are missing."""
-    return KvCheck(fence=fence, keys=_keys(keys))
+    return msg.KvCheck(fence=fence, keys=_keys(keys))
 
 
 def kv_cas(
-    fence: Fence | None, key: str, expected: Data | None, value: Data, revision: int | None
-) -> KvCas:
+    fence: msg.Fence | None, key: str, expected: Data | None, value: Data, revision: int | None
+) -> msg.KvCas:
     """Set a key if it is as expected."""
     before = None if expected is None else to_bytes(expected)
     new = to_bytes(value)
     revision = arguments.optional_count(revision, "revision")
-    return KvCas(fence=fence, key=_key(key), expected=before, value=new, revision=revision)
+    return msg.KvCas(fence=fence, key=_key(key), expected=before, value=new, revision=revision)
 
 
-def kv_append(fence: Fence | None, key: str, value: Data) -> KvAppend:
+def kv_append(fence: msg.Fence | None, key: str, value: Data) -> msg.KvAppend:
     """Append to a key."""
-    return KvAppend(fence=fence, key=_key(key), value=to_bytes(value))
+    return msg.KvAppend(fence=fence, key=_key(key), value=to_bytes(value))
 
 
-def kv_delete(fence: Fence | None, keys: Iterable[str]) -> KvDelete:
+def kv_delete(fence: msg.Fence | None, keys: Iterable[str]) -> msg.KvDelete:
     """Delete keys."""
-    return KvDelete(fence=fence, keys=_keys(keys))
+    return msg.KvDelete(fence=fence, keys=_keys(keys))
 
 
-def kv_count(fence: Fence | None, prefix: str) -> KvCount:
+def kv_count(fence: msg.Fence | None, prefix: str) -> msg.KvCount:
     """Count keys."""
-    return KvCount(fence=fence, prefix=_short(prefix, "prefix"))
+    return msg.KvCount(fence=fence, prefix=_short(prefix, "prefix"))
 
 
-def kv_list(fence: Fence | None, prefix: str, after: str, values: bool) -> KvList:
+def kv_list(fence: msg.Fence | None, prefix: str, after: str, values: bool) -> msg.KvList:
     """One page of keys."""
     arguments.instance(values, bool, "values")
-    return KvList(fence=fence, prefix=_short(prefix, "prefix"), after=after, values=values)
+    return msg.KvList(fence=fence, prefix=_short(prefix, "prefix"), after=after, values=values)
 
 
-def entries(page: KvPage) -> "list[KeyEntry]":
+def entries(page: msg.KvPage) -> "list[KeyEntry]":
     """The rows of a page."""
     return [KeyEntry(e.key, e.revision, e.value_bytes, e.value) for e in page.entries]
 
 
-def swapped(reply: KvSwapped) -> Swapped:
+def swapped(reply: msg.KvSwapped) -> Swapped:
     """What a compare-and-set did."""
     return Swapped(reply.swapped, reply.value, reply.revision)
 
 
 def barrier(
-    fence: Fence | None,
+    fence: msg.Fence | None,
     name: str,
     of: BarrierKind,
     *,
@@ -259,7 +230,7 @@ def barrier(
     vote: bool | None,
     round: int | None,
     timeout_s: float,
-) -> Barrier:
+) -> msg.Barrier:
     """Meet at a barrier.
 
     Raises:
@@ -275,7 +246,7 @@ def barrier(
     for number, what in ((count, "count"), *((rank, "rank") for rank in ranks)):
         if not 0 <= number <= limits.RANKS_MAX:
             raise ValueError(f"{what} {number} is not between 0 and {limits.RANKS_MAX}")
-    return Barrier(
+    return msg.Barrier(
         fence=fence,
         name=names.checked(name, "barrier name"),
         of=of,
@@ -288,23 +259,23 @@ def barrier(
     )
 
 
-def meeting(reply: Released) -> Meeting:
+def meeting(reply: msg.Released) -> Meeting:
     """A barrier round that was released."""
     return Meeting(reply.round, reply.payloads, reply.committed, reply.against)
 
 
-def leave(kind: LeaveKind, detail: str, exit_code: int | None) -> Leave:
+def leave(kind: LeaveKind, detail: str, exit_code: int | None) -> msg.Leave:
     """Leave the run, with a detail for the others to read."""
     if arguments.instance(kind, str, "kind") not in get_args(LeaveKind):
         raise ValueError(f"kind must be one of {', '.join(get_args(LeaveKind))}, not {kind!r}")
     if exit_code is not None:
         exit_code = arguments.integer(exit_code, "exit_code")
-    return Leave(kind=kind, detail=printable(detail), exit_code=exit_code)
+    return msg.Leave(kind=kind, detail=printable(detail), exit_code=exit_code)
 
 
-def close_run(run: str, detail: str) -> CloseRun:
+def close_run(run: str, detail: str) -> msg.CloseRun:
     """End a run, with a detail for its nodes to read."""
-    return CloseRun(run=run, detail=printable(detail))
+    return msg.CloseRun(run=run, detail=printable(detail))
 
 
 def printable(text: str) -> str:

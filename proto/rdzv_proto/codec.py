@@ -16,20 +16,9 @@ from typing import Any, Literal
 import msgspec
 
 from rdzv_proto import bounds, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.framing import LENGTH_BYTES
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Error,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Message,
-    Notice,
-    Push,
-)
 from rdzv_proto.versions import NEWEST, Version
 
 # RecursionError: deep nesting inside a skipped field. MemoryError: a length that lies.
@@ -92,7 +81,7 @@ class Codec:
         self._names = dict(zip(version.messages.values(), version.messages, strict=True))
         self._ops = {kind: _encode(op) for op, kind in version.messages.items()}
         self._down = {kind: form.down for kind, form in version.forms.items()}
-        self._up: dict[str, Callable[[Any], Message]] = {
+        self._up: dict[str, Callable[[Any], msg.Message]] = {
             kind.op: form.up for kind, form in version.forms.items()
         }
         self._requests: _Decoders = {
@@ -110,12 +99,12 @@ class Codec:
         }
         """Envelope and payload in one step, for each operation."""
 
-    def has(self, kind: type[Message]) -> bool:
+    def has(self, kind: type[msg.Message]) -> bool:
         """This version has that message. A push that it has not is not sent; a request is answered by the client
         itself; a reply without its request cannot be."""
         return kind in self._ops
 
-    def encode(self, request_id: int, message: Message) -> bytes:
+    def encode(self, request_id: int, message: msg.Message) -> bytes:
         """A whole frame, length prefix included. Pushes have request id 0."""
         if type(message) in self._bounded:
             if type(message) in self._wide:
@@ -132,7 +121,7 @@ class Codec:
             return self.encode(request_id, _too_large(message, size))
         return size.to_bytes(LENGTH_BYTES, "big") + body
 
-    def encode_tail(self, message: Message) -> bytes:
+    def encode_tail(self, message: msg.Message) -> bytes:
         """What follows the request id in a frame: for one reply to many requests, encoded once."""
         if type(message) in self._bounded:
             message = _readable(message)
@@ -144,14 +133,16 @@ class Codec:
             return self.encode_tail(_too_large(message, size))
         return tail
 
-    def decode_tail(self, tail: bytes) -> AnyReply | AnyPush:
+    def decode_tail(self, tail: bytes) -> msg.AnyReply | msg.AnyPush:
         """The message of `encode_tail` back, from storage. Texts that were stored too long are cut.
 
         Raises:
             MalformedError: it is none.
         """
         body = self._head + _encode(1) + tail
-        message: AnyReply | AnyPush = self._decode(body, self._answers, False, stored=True)[1]
+        message: msg.AnyReply | msg.AnyPush = self._decode(body, self._answers, False, stored=True)[
+            1
+        ]
         return message
 
     def frame(self, request_id: int, tail: bytes) -> bytes:
@@ -163,7 +154,7 @@ class Codec:
         begin = self._head + _encode(request_id)
         return (len(begin) + len(tail)).to_bytes(LENGTH_BYTES, "big") + begin
 
-    def decode_request(self, body: bytes, *, agreed: bool = False) -> tuple[int, AnyRequest]:
+    def decode_request(self, body: bytes, *, agreed: bool = False) -> tuple[int, msg.AnyRequest]:
         """Decode a frame body on the server's side.
 
         Args:
@@ -194,7 +185,9 @@ class Codec:
             raise MalformedError(f"request id {request_id} is not above 0")
         return request_id, message
 
-    def decode_answer(self, body: bytes, *, agreed: bool = False) -> tuple[int, AnyReply | AnyPush]:
+    def decode_answer(
+        self, body: bytes, *, agreed: bool = False
+    ) -> tuple[int, msg.AnyReply | msg.AnyPush]:
         """Decode a frame body on the client's side: request id (0 for a push) and message.
 
         Args:
@@ -206,7 +199,7 @@ class Codec:
         """
         return self._decode(body, self._answers, agreed)
 
-    def _lowered(self, message: Message) -> Message:
+    def _lowered(self, message: msg.Message) -> msg.Message:
         down = self._down.get(type(message))
         return message if down is None else down(message)
 
@@ -246,25 +239,27 @@ def version_of(body: bytes) -> int:
     return _opened(body).version
 
 
-def _readable(message: Message) -> Message:
+def _readable(message: msg.Message) -> msg.Message:
     try:
         return bounds.fit(message)
     except bounds.BoundsError as error:
         return _instead(message, str(error))
 
 
-def _too_large(message: Message, size: int) -> Message:
+def _too_large(message: msg.Message, size: int) -> msg.Message:
     why = f"{size} bytes exceed the limit of {limits.FRAME_BYTES_MAX_CLIENT}"
     return _instead(message, why)
 
 
-def _instead(message: Message, why: str) -> Message:
+def _instead(message: msg.Message, why: str) -> msg.Message:
     """What is sent in place of a message that the client would refuse. It would drop the connection, reconnect
     and get the same message again."""
     text = bounds.cut(f"the server cannot send its `{message.op}`: {why}", limits.TEXT_CHARS_MAX)
-    if isinstance(message, Push):
-        return Notice(message=text)
-    return Error(code=ErrorCode.INTERNAL, message=text, action=ERRORS[ErrorCode.INTERNAL].action)
+    if isinstance(message, msg.Push):
+        return msg.Notice(message=text)
+    return msg.Error(
+        code=ErrorCode.INTERNAL, message=text, action=ERRORS[ErrorCode.INTERNAL].action
+    )
 
 
 def _opened(body: bytes) -> Envelope:
@@ -274,7 +269,7 @@ def _opened(body: bytes) -> Envelope:
         raise MalformedError(f"not a frame of this protocol: {error}") from None
 
 
-def _whole(op: str, kind: type[Message]) -> msgspec.msgpack.Decoder[Any]:
+def _whole(op: str, kind: type[msg.Message]) -> msgspec.msgpack.Decoder[Any]:
     fields = [("version", int), ("request_id", int), ("op", Literal[op]), ("payload", kind)]
     struct = msgspec.defstruct(
         f"Whole{kind.__name__}", fields, frozen=True, array_like=True, gc=False
@@ -330,7 +325,9 @@ class Spoken:
         return self._by_number.get(common) if common >= oldest else None
 
 
-def announced(hello: HelloNode | HelloWorker | HelloAdmin, body: bytes) -> tuple[int, int]:
+def announced(
+    hello: msg.HelloNode | msg.HelloWorker | msg.HelloAdmin, body: bytes
+) -> tuple[int, int]:
     """The oldest and the newest version that a client speaks.
 
     Args:

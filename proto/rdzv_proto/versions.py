@@ -14,28 +14,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rdzv_proto import PROTOCOL_VERSION
-from rdzv_proto.messages import (
-    PUSHES,
-    REPLIES,
-    REQUESTS,
-    Authenticate,
-    Error,
-    Goodbye,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Message,
-    Welcome,
-)
+from rdzv_proto import messages as msg
 
-OPENING: tuple[type[Message], ...] = (
-    HelloNode,
-    HelloWorker,
-    HelloAdmin,
-    Authenticate,
-    Welcome,
-    Error,
-    Goodbye,
+OPENING: tuple[type[msg.Message], ...] = (
+    msg.HelloNode,
+    msg.HelloWorker,
+    msg.HelloAdmin,
+    msg.Authenticate,
+    msg.Welcome,
+    msg.Error,
+    msg.Goodbye,
 )
 """What may be said before both sides have agreed on a version."""
 
@@ -44,12 +32,12 @@ OPENING: tuple[type[Message], ...] = (
 class Form:
     """How a message looks in a version where it is not as in the table of messages."""
 
-    wire: type[Message]
+    wire: type[msg.Message]
     """Under the same operation."""
-    up: Callable[[Any], Message]
+    up: Callable[[Any], msg.Message]
     """From that to the message of the table. It is given what was decoded, and gives what is within the table's
     bounds."""
-    down: Callable[[Any], Message]
+    down: Callable[[Any], msg.Message]
     """The other way."""
 
 
@@ -62,11 +50,11 @@ class Version:
     """
 
     number: int
-    requests: Mapping[str, type[Message]]
+    requests: Mapping[str, type[msg.Message]]
     """By operation, as are the others."""
-    replies: Mapping[str, type[Message]]
-    pushes: Mapping[str, type[Message]]
-    forms: Mapping[type[Message], Form] = field(default_factory=dict)
+    replies: Mapping[str, type[msg.Message]]
+    pushes: Mapping[str, type[msg.Message]]
+    forms: Mapping[type[msg.Message], Form] = field(default_factory=dict)
     """Of those that are different in this version."""
 
     def __post_init__(self) -> None:
@@ -83,17 +71,17 @@ class Version:
                 raise ValueError(f"version {self.number}: {kind.op} has a form and is not there")
 
     @property
-    def messages(self) -> dict[str, type[Message]]:
+    def messages(self) -> dict[str, type[msg.Message]]:
         """All of them by operation, as in the table of messages."""
         return {**self.requests, **self.replies, **self.pushes}
 
-    def wire(self, kind: type[Message]) -> type[Message]:
+    def wire(self, kind: type[msg.Message]) -> type[msg.Message]:
         """The type of a message as it is sent."""
         form = self.forms.get(kind)
         return kind if form is None else form.wire
 
 
-V1 = Version(1, REQUESTS, REPLIES, PUSHES)
+V1 = Version(1, msg.REQUESTS, msg.REPLIES, msg.PUSHES)
 
 NEWEST = V1
 assert NEWEST.number == PROTOCOL_VERSION

@@ -10,19 +10,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
 from rdzv_proto import codec
+from rdzv_proto import messages as msg
 from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE
-from rdzv_proto.messages import (
-    Barrier,
-    Fence,
-    Heartbeat,
-    HelloNode,
-    Join,
-    KvAdd,
-    KvGet,
-    KvSet,
-    Message,
-    Policy,
-)
 from tests.bench.load import Client, Load
 from tests.bench.servers import Server
 
@@ -69,7 +58,7 @@ class Rdzv(Dialect):
     """Ours. Every run of a load is a run of its own here, so its first generation is number 1."""
 
     def barrier(self, n: int) -> Load:
-        request = Barrier(fence=self._fence(), name="step", timeout_ms=60_000)
+        request = msg.Barrier(fence=self._fence(), name="step", timeout_ms=60_000)
         return self._load(self._members(n), [request] * n, "released")
 
     def join(self, n: int) -> Load:
@@ -79,22 +68,22 @@ class Rdzv(Dialect):
         setup = self._members(n)
         keys = [f"cnt{i:08d}" for i in range(n)]
         fence = self._fence()
-        requests: list[Message]
+        requests: list[msg.Message]
         match op:
             case "add":
-                requests = [KvAdd(fence=fence, key=key, delta=1) for key in keys]
+                requests = [msg.KvAdd(fence=fence, key=key, delta=1) for key in keys]
                 return self._load(setup, requests, "kv_number")
             case "set":
-                requests = [KvSet(fence=fence, key=key, value=VALUE) for key in keys]
+                requests = [msg.KvSet(fence=fence, key=key, value=VALUE) for key in keys]
                 return self._load(setup, requests, "done")
             case _:
-                puts = [KvSet(fence=fence, key=key, value=VALUE) for key in keys]
-                requests = [KvGet(fence=fence, key=key) for key in keys]
+                puts = [msg.KvSet(fence=fence, key=key, value=VALUE) for key in keys]
+                requests = [msg.KvGet(fence=fence, key=key) for key in keys]
                 return self._load(setup, requests, "kv_value", puts)
 
     def idle(self, n: int, *, members: bool) -> Load:
         setup = self._members(n) if members else self._hellos(n)
-        return self._load(setup, [Heartbeat()] * n, "alive")
+        return self._load(setup, [msg.Heartbeat()] * n, "alive")
 
     def _hellos(self, n: int) -> list[list[bytes]]:
         run = f"bench{next(self._serial)}"
@@ -102,7 +91,7 @@ class Rdzv(Dialect):
             [
                 codec.encode(
                     1,
-                    HelloNode(
+                    msg.HelloNode(
                         run=run, node_id=f"node{i:05d}", name=f"node{i:05d}",
                         incarnation=i.to_bytes(16, "big"),
                     ),
@@ -118,17 +107,17 @@ class Rdzv(Dialect):
             frames.append(join)
         return setup
 
-    def _fence(self) -> Fence:
-        return Fence(self.server.epoch, 1)
+    def _fence(self) -> msg.Fence:
+        return msg.Fence(self.server.epoch, 1)
 
     def _load(
         self,
         setup: list[list[bytes]],
-        requests: Sequence[Message],
+        requests: Sequence[msg.Message],
         answer: str,
-        before: Sequence[Message] = (),
+        before: Sequence[msg.Message] = (),
     ) -> Load:
-        acknowledge = codec.encode(ID, Heartbeat(acknowledged=ID))
+        acknowledge = codec.encode(ID, msg.Heartbeat(acknowledged=ID))
         at = acknowledge.rindex(ID.to_bytes(4, "big"))
         steps = [[(PREAMBLE + b"".join(frames), len(frames))] for frames in setup]
         for one, message in zip(steps, before, strict=False):
@@ -145,8 +134,8 @@ class Rdzv(Dialect):
         )
 
 
-def _join(n: int) -> Join:
-    return Join(policy=Policy(min_nodes=n, max_nodes=n))
+def _join(n: int) -> msg.Join:
+    return msg.Join(policy=msg.Policy(min_nodes=n, max_nodes=n))
 
 
 class Store(Dialect):

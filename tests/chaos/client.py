@@ -16,22 +16,12 @@ from typing import Any, TypeVar
 from rdzv import Client, RdzvError, operations
 from rdzv.blocking import Generation
 from rdzv.errors import Final, GenerationEnded, RequestTimeout, Unreachable
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyReply,
-    AnyRequest,
-    Done,
-    Fence,
-    KvNumber,
-    KvSwapped,
-    KvValue,
-    Message,
-    Released,
-)
 from tests.chaos.board import Board, Place
 from tests.chaos.recorder import Recorder
 
-R = TypeVar("R", bound=Message)
+R = TypeVar("R", bound=msg.Message)
 
 PATIENCE_S = 20.0
 """For any answer. Longer than any fault, so that few outcomes are unknown."""
@@ -74,7 +64,7 @@ class Life:
         path = Path(orders.folder) / f"{orders.name}.ops"
         self._recorder = Recorder(path, orders.name, orders.run)
         self._tokens = 0
-        self._seen: dict[tuple[Fence | None, str], str | None] = {}
+        self._seen: dict[tuple[msg.Fence | None, str], str | None] = {}
         """What a key held when this client last saw it whole."""
         self._told_epoch = 0
         self._client = Client(
@@ -141,7 +131,7 @@ class Life:
             timeout_s=PATIENCE_S / 2,
         )  # fmt: skip
         try:
-            released, _ = self._ask(ask, Released)
+            released, _ = self._ask(ask, msg.Released)
         except RdzvError as error:
             self._failed(number, error)
             if isinstance(error, GenerationEnded | RequestTimeout | Final | Unreachable):
@@ -208,38 +198,38 @@ class Life:
         self._recorder.end(number, True, result, **({"epoch": epoch} if fence is None else {}))
 
     def _request(
-        self, op: str, fence: Fence | None, key: str
-    ) -> tuple[dict[str, Any], AnyRequest, type[Any]]:
+        self, op: str, fence: msg.Fence | None, key: str
+    ) -> tuple[dict[str, Any], msg.AnyRequest, type[Any]]:
         token = self._token()
         match op:
             case "put":
-                return {"value": token}, operations.kv_set(fence, key, token), Done
+                return {"value": token}, operations.kv_set(fence, key, token), msg.Done
             case "get":
-                return {}, operations.kv_get(fence, key, 0.0), KvValue
+                return {}, operations.kv_get(fence, key, 0.0), msg.KvValue
             case "add":
                 delta = self._rng.randint(1, 3)
-                return {"delta": delta}, operations.kv_add(fence, key, delta), KvNumber
+                return {"delta": delta}, operations.kv_add(fence, key, delta), msg.KvNumber
             case "append":
-                return {"value": token}, operations.kv_append(fence, key, token), KvNumber
+                return {"value": token}, operations.kv_append(fence, key, token), msg.KvNumber
             case "delete":
-                return {}, operations.kv_delete(fence, [key]), KvNumber
+                return {}, operations.kv_delete(fence, [key]), msg.KvNumber
             case _:
                 expected = self._seen.get((fence, key))
                 ask = operations.kv_cas(fence, key, expected, token, None)
-                return {"expected": expected, "value": token}, ask, KvSwapped
+                return {"expected": expected, "value": token}, ask, msg.KvSwapped
 
     # --- how it asks --------------------------------------------------------------------------
 
-    def _ask(self, message: AnyRequest, kind: type[R]) -> tuple[R, int]:
+    def _ask(self, message: msg.AnyRequest, kind: type[R]) -> tuple[R, int]:
         """An answer, and the epoch of the server that gave it.
 
         Raises:
             RdzvError: it refused, or did not answer.
         """
         engine, gate = self._client.engine, threading.Semaphore(0)
-        told: list[tuple[AnyReply, int]] = []
+        told: list[tuple[msg.AnyReply, int]] = []
 
-        def take(reply: AnyReply) -> None:
+        def take(reply: msg.AnyReply) -> None:
             told.append((reply, self._epoch))
             gate.release()
 

@@ -9,22 +9,8 @@ from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
 from rdzv.engine.tls import ClientAccess
 from rdzv.errors import Unsupported, from_reply
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope
-from rdzv_proto.messages import (
-    Done,
-    GenerationStatus,
-    HelloAdmin,
-    ListRuns,
-    MemberPage,
-    Members,
-    MemberStatus,
-    Runs,
-    RunStatus,
-    ServerStatus,
-    ShowGeneration,
-    Status,
-    Welcome,
-)
 
 
 class Admin:
@@ -57,7 +43,7 @@ class Admin:
         self.timeout_s = timeout_s = arguments.seconds(timeout_s, "timeout_s")
         self.endpoints = endpoint.find(server)
         self._engine = Engine(
-            HelloAdmin(client=options.CLIENT),
+            msg.HelloAdmin(client=options.CLIENT),
             self.endpoints,
             ClientAccess(credentials, Grant(scope, run)),
             connect_timeout_s=timeout_s,
@@ -72,7 +58,7 @@ class Admin:
             raise from_reply(failure)
 
     @property
-    def welcome(self) -> Welcome:
+    def welcome(self) -> msg.Welcome:
         """What the server said of itself."""
         welcome = self._engine.session.welcome
         assert welcome is not None, "connected without a welcome"
@@ -83,48 +69,50 @@ class Admin:
         """The version of the protocol that is spoken with the server."""
         return self._engine.session.wire.version
 
-    def status(self) -> tuple[ServerStatus, float]:
+    def status(self) -> tuple[msg.ServerStatus, float]:
         """How the server is, and the round trip time in seconds."""
         began = time.perf_counter()
-        status = self._calls.ask(Status(), ServerStatus, self.timeout_s)
+        status = self._calls.ask(msg.Status(), msg.ServerStatus, self.timeout_s)
         return status, time.perf_counter() - began
 
-    def runs(self, only: str = "") -> list[RunStatus]:
+    def runs(self, only: str = "") -> list[msg.RunStatus]:
         """All runs, or one.
 
         Raises:
             UnknownRun: the one is not there.
         """
-        rows: list[RunStatus] = []
+        rows: list[msg.RunStatus] = []
         more = True
         while more:
-            ask = ListRuns(after=rows[-1].run if rows else "", only=only)
-            page = self._calls.ask(ask, Runs, self.timeout_s)
+            ask = msg.ListRuns(after=rows[-1].run if rows else "", only=only)
+            page = self._calls.ask(ask, msg.Runs, self.timeout_s)
             rows += page.runs
             more = page.more
         return rows
 
-    def members(self, run: str) -> list[MemberStatus]:
+    def members(self, run: str) -> list[msg.MemberStatus]:
         """The members of a run: participants by rank, then the others."""
-        rows: list[MemberStatus] = []
+        rows: list[msg.MemberStatus] = []
         total = 1
         while len(rows) < total:
-            ask = Members(run=run, offset=len(rows))
-            page = self._calls.ask(ask, MemberPage, self.timeout_s)
+            ask = msg.Members(run=run, offset=len(rows))
+            page = self._calls.ask(ask, msg.MemberPage, self.timeout_s)
             if not page.members:
                 break
             rows += page.members
             total = page.total
         return rows
 
-    def generation(self, run: str) -> GenerationStatus | None:
+    def generation(self, run: str) -> msg.GenerationStatus | None:
         """What goes on inside a run's generation; None if the server is too old to say.
 
         Raises:
             UnknownRun: it is not there.
         """
         try:
-            return self._calls.ask(ShowGeneration(run=run), GenerationStatus, self.timeout_s)
+            return self._calls.ask(
+                msg.ShowGeneration(run=run), msg.GenerationStatus, self.timeout_s
+            )
         except Unsupported:
             return None
 
@@ -134,7 +122,7 @@ class Admin:
         Raises:
             UnknownRun.
         """
-        self._calls.ask(operations.close_run(run, detail), Done, self.timeout_s)
+        self._calls.ask(operations.close_run(run, detail), msg.Done, self.timeout_s)
 
     def close(self) -> None:
         """Close the connection."""

@@ -9,17 +9,8 @@ from collections.abc import Sequence
 import msgspec
 
 from rdzv.operations import KeyEntry
+from rdzv_proto import messages as msg
 from rdzv_proto.codec import versions
-from rdzv_proto.messages import (
-    BarrierStatus,
-    CommunicatorStatus,
-    GenerationStatus,
-    MemberStatus,
-    ProbeStatus,
-    RunStatus,
-    ServerStatus,
-    StoreStatus,
-)
 from rdzv_proto.text import visible
 
 _NONE = "–"
@@ -52,7 +43,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def server_lines(
-    where: str, status: ServerStatus, round_trip_s: float, spoken: int | None = None
+    where: str, status: msg.ServerStatus, round_trip_s: float, spoken: int | None = None
 ) -> str:
     """Two lines about the server itself, and one more for each trouble that it has.
 
@@ -84,7 +75,7 @@ def server_lines(
     )
 
 
-def runs_table(runs: Sequence[RunStatus]) -> str:
+def runs_table(runs: Sequence[msg.RunStatus]) -> str:
     """One row per run."""
     rows = [
         (
@@ -100,7 +91,7 @@ def runs_table(runs: Sequence[RunStatus]) -> str:
     return table(("RUN", "STATE", "GEN", "NODES", "SINCE", "WHY"), rows)
 
 
-def nodes(run: RunStatus) -> str:
+def nodes(run: msg.RunStatus) -> str:
     """`3 of 2:4, 1 standby`."""
     policy = run.policy
     limits = "" if policy is None else f" of {_range(policy.min_nodes, policy.max_nodes)}"
@@ -113,7 +104,7 @@ def nodes(run: RunStatus) -> str:
     return text
 
 
-def why(run: RunStatus) -> str:
+def why(run: msg.RunStatus) -> str:
     """The decision's reason, and who is missing."""
     text = run.reason
     if run.waiting_for:
@@ -121,7 +112,7 @@ def why(run: RunStatus) -> str:
     return text or _NONE
 
 
-def run_lines(run: RunStatus, members: Sequence[MemberStatus], newest: int = 0) -> str:
+def run_lines(run: msg.RunStatus, members: Sequence[msg.MemberStatus], newest: int = 0) -> str:
     """Everything about one run.
 
     Args:
@@ -155,7 +146,7 @@ def run_lines(run: RunStatus, members: Sequence[MemberStatus], newest: int = 0) 
     return "\n".join([*lines, "", table(head, rows)] if rows else [*lines, "no members"])
 
 
-def skew(members: Sequence[MemberStatus], newest: int) -> str:
+def skew(members: Sequence[msg.MemberStatus], newest: int) -> str:
     """Which nodes run which software, if they differ among themselves or are behind the server; otherwise empty.
 
     Args:
@@ -177,10 +168,10 @@ def skew(members: Sequence[MemberStatus], newest: int) -> str:
 
 def document(
     where: str,
-    status: ServerStatus,
+    status: msg.ServerStatus,
     round_trip_s: float,
     spoken: int,
-    runs: Sequence[tuple[RunStatus, Sequence[MemberStatus], GenerationStatus | None]],
+    runs: Sequence[tuple[msg.RunStatus, Sequence[msg.MemberStatus], msg.GenerationStatus | None]],
 ) -> str:
     """The whole status as JSON. Its keys are API: they only ever grow."""
     server = _fields(status)
@@ -194,7 +185,7 @@ def document(
 
 
 def _run(
-    run: RunStatus, members: Sequence[MemberStatus], inside: GenerationStatus | None
+    run: msg.RunStatus, members: Sequence[msg.MemberStatus], inside: msg.GenerationStatus | None
 ) -> dict[str, object]:
     data = _fields(run)
     data["inside"] = None if inside is None else _inside(inside)
@@ -203,7 +194,7 @@ def _run(
     return data
 
 
-def _inside(status: GenerationStatus) -> dict[str, object]:
+def _inside(status: msg.GenerationStatus) -> dict[str, object]:
     data = _fields(status)
     data["store"] = None if status.store is None else _fields(status.store)
     for name in ("barriers", "communicators", "probes"):
@@ -224,7 +215,7 @@ def _range(low: int, high: int) -> str:
     return str(low) if low == high else f"{low}:{high}"
 
 
-def _address(member: MemberStatus) -> str:
+def _address(member: msg.MemberStatus) -> str:
     address = member.address
     if not address.host:
         return member.peer or _NONE
@@ -244,7 +235,7 @@ RANKS_SHOWN_MAX = 16
 """Single ranks and ranges in one line."""
 
 
-def lines(status: GenerationStatus) -> str:
+def lines(status: msg.GenerationStatus) -> str:
     """Everything that is worth a line; empty if nothing is."""
     parts = []
     if status.store_lost:
@@ -291,7 +282,7 @@ def _key(row: KeyEntry) -> dict[str, object]:
     return data
 
 
-def _master(status: GenerationStatus) -> str:
+def _master(status: msg.GenerationStatus) -> str:
     """MASTER_ADDR and who can reach it."""
     host = f"[{status.master.host}]" if ":" in status.master.host else status.master.host
     text = f"master: {host}:{status.master.port}"
@@ -304,11 +295,11 @@ def _master(status: GenerationStatus) -> str:
     return "\n".join([text, *(_probe(probe) for probe in failed)])
 
 
-def _probe(probe: ProbeStatus) -> str:
+def _probe(probe: msg.ProbeStatus) -> str:
     return f"  {probe.node} cannot reach it ({probe.error}), after {duration(probe.after_ms)}"
 
 
-def _store(store: StoreStatus) -> str:
+def _store(store: msg.StoreStatus) -> str:
     of = f" of {store.world_size}" if store.world_size else ""
     text = f"workers' store: {store.clients}{of} connected"
     if store.ranks:
@@ -318,7 +309,7 @@ def _store(store: StoreStatus) -> str:
     return f"{text} · {store.keys} keys, {store.value_bytes} bytes"
 
 
-def _barrier(row: BarrierStatus) -> str:
+def _barrier(row: msg.BarrierStatus) -> str:
     text = (
         f"barrier {row.name} (round {row.round}): {row.arrived} of {row.needed} "
         f"{'clients' if row.of == 'count' else row.of}, for {duration(row.age_ms)}, "
@@ -327,7 +318,7 @@ def _barrier(row: BarrierStatus) -> str:
     return text + (f" · missing: {', '.join(row.missing)}" if row.missing else "")
 
 
-def _communicator(row: CommunicatorStatus) -> str:
+def _communicator(row: msg.CommunicatorStatus) -> str:
     text = f"communicator {row.name} (via {row.via}): {row.state}"
     if row.attempt:
         text += f", attempt {row.attempt}"

@@ -10,13 +10,9 @@ from rdzv import operations
 from rdzv.engine.engine import Engine
 from rdzv.engine.once import acquire
 from rdzv.operations import expect, overtime_s, unanswered
-from rdzv_proto.messages import (
-    AnyReply,
-    AnyRequest,
-    Message,
-)
+from rdzv_proto import messages as msg
 
-R = TypeVar("R", bound=Message)
+R = TypeVar("R", bound=msg.Message)
 
 
 class Waiter:
@@ -29,11 +25,11 @@ class Waiter:
     __slots__ = ("_gate", "reply")
 
     def __init__(self) -> None:
-        self.reply: AnyReply | None = None
+        self.reply: msg.AnyReply | None = None
         self._gate = threading.Lock()
         self._gate.acquire()
 
-    def take(self, reply: AnyReply) -> None:
+    def take(self, reply: msg.AnyReply) -> None:
         """The reply is there. Called once, by whichever thread has it."""
         self.reply = reply
         self._gate.release()
@@ -50,7 +46,7 @@ class Calls:
         self.engine = engine
 
     def ask(
-        self, message: AnyRequest, kind: type[R], timeout_s: float | None, slack_s: float = 0.0
+        self, message: msg.AnyRequest, kind: type[R], timeout_s: float | None, slack_s: float = 0.0
     ) -> R:
         """One request and its reply.
 
@@ -91,7 +87,7 @@ class AsyncCalls:
         self.engine = engine
 
     async def ask(
-        self, message: AnyRequest, kind: type[R], timeout_s: float | None, slack_s: float = 0.0
+        self, message: msg.AnyRequest, kind: type[R], timeout_s: float | None, slack_s: float = 0.0
     ) -> R:
         """One request and its reply; cancelling it is safe.
 
@@ -99,13 +95,13 @@ class AsyncCalls:
             RdzvError: the server refused, or no answer came in time.
         """
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[AnyReply] = loop.create_future()
+        future: asyncio.Future[msg.AnyReply] = loop.create_future()
 
-        def resolve(reply: AnyReply) -> None:
+        def resolve(reply: msg.AnyReply) -> None:
             if not future.done():
                 future.set_result(reply)
 
-        def take(reply: AnyReply) -> None:
+        def take(reply: msg.AnyReply) -> None:
             _call_soon(loop, resolve, reply)
 
         def give_up() -> None:

@@ -15,16 +15,7 @@ from rdzv.errors import DuplicateId, MintFailed, RdzvError, UnroutableRoot
 from rdzv.nccl import library as nccl_library
 from rdzv.nccl.library import Source
 from rdzv.operations import OPERATION_S, SLACK_S, printable
-from rdzv_proto.messages import (
-    AnyReply,
-    AnyRequest,
-    Done,
-    Fence,
-    NcclFail,
-    NcclGet,
-    NcclIds,
-    NcclPut,
-)
+from rdzv_proto import messages as msg
 
 RANKS_PER_ROOT = 128
 """With `n_ids="auto"`: as many ranks for each root as torch gives it."""
@@ -96,7 +87,7 @@ class Wanted:
 class Ask:
     """Send a request; the result is its reply."""
 
-    message: AnyRequest
+    message: msg.AnyRequest
     kind: type[Any]
     timeout_s: float
     slack_s: float = 0.0
@@ -106,7 +97,7 @@ class Ask:
 class Tell:
     """Send a request and go on."""
 
-    message: AnyRequest
+    message: msg.AnyRequest
 
 
 @dataclass(frozen=True)
@@ -117,10 +108,10 @@ class Mint:
 
 
 Step = Ask | Tell | Mint
-Flow = Generator[Step, Any, NcclIds]
+Flow = Generator[Step, Any, msg.NcclIds]
 
 
-def obtain(wanted: Wanted, fence: Fence) -> Flow:
+def obtain(wanted: Wanted, fence: msg.Fence) -> Flow:
     """Get the ids, minting some of them if this rank is told to.
 
     Returns:
@@ -138,8 +129,8 @@ def obtain(wanted: Wanted, fence: Fence) -> Flow:
     while True:
         left_s = max(0.0, ends_at - time.monotonic())
         ask = _get(wanted, fence, attempt, version, left_s)
-        reply: AnyReply = yield Ask(ask, NcclIds, left_s, SLACK_S)
-        assert isinstance(reply, NcclIds), "the driver checks the kind of a reply"
+        reply: msg.AnyReply = yield Ask(ask, msg.NcclIds, left_s, SLACK_S)
+        assert isinstance(reply, msg.NcclIds), "the driver checks the kind of a reply"
         if reply.ids:
             return reply
         attempt = reply.attempt
@@ -149,10 +140,12 @@ def obtain(wanted: Wanted, fence: Fence) -> Flow:
             yield from _mint(wanted, fence, attempt, index, source, problem)
 
 
-def failure(wanted: Wanted, fence: Fence, attempt: int, why: BaseException | str) -> NcclFail:
+def failure(
+    wanted: Wanted, fence: msg.Fence, attempt: int, why: BaseException | str
+) -> msg.NcclFail:
     """Tell the others that this rank will not be there."""
     text = why if isinstance(why, str) else f"{type(why).__name__}: {why}"
-    return NcclFail(
+    return msg.NcclFail(
         fence=fence,
         group=wanted.group,
         attempt=attempt,
@@ -163,7 +156,7 @@ def failure(wanted: Wanted, fence: Fence, attempt: int, why: BaseException | str
 
 def _mint(
     wanted: Wanted,
-    fence: Fence,
+    fence: msg.Fence,
     attempt: int,
     index: int,
     source: Source | None,
@@ -185,14 +178,14 @@ def _mint(
     except BaseException as error:
         yield Tell(failure(wanted, fence, attempt, error))
         raise
-    put = NcclPut(
+    put = msg.NcclPut(
         fence=fence, group=wanted.group, attempt=attempt, rank=wanted.rank, index=index, id=raw
     )
     try:
-        yield Ask(put, Done, OPERATION_S)
+        yield Ask(put, msg.Done, OPERATION_S)
     except DuplicateId as error:
         # Either another id is there, and the others have it; or nobody has one.
-        again = yield Ask(_get(wanted, fence, attempt, 0, 0.0), NcclIds, OPERATION_S)
+        again = yield Ask(_get(wanted, fence, attempt, 0, 0.0), msg.NcclIds, OPERATION_S)
         if index in again.mint:
             yield Tell(failure(wanted, fence, attempt, error.message))
         raise
@@ -202,9 +195,9 @@ def _mint(
 
 
 def _get(
-    wanted: Wanted, fence: Fence, attempt: int | None, version: int, timeout_s: float
-) -> NcclGet:
-    return NcclGet(
+    wanted: Wanted, fence: msg.Fence, attempt: int | None, version: int, timeout_s: float
+) -> msg.NcclGet:
+    return msg.NcclGet(
         fence=fence,
         group=wanted.group,
         rank=wanted.rank,

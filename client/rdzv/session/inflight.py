@@ -7,20 +7,8 @@ import random
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode, Retry, info
-from rdzv_proto.messages import (
-    AnyRequest,
-    Barrier,
-    Error,
-    Finished,
-    Heartbeat,
-    Join,
-    KvGet,
-    KvMultiGet,
-    KvWait,
-    Leave,
-    NcclGet,
-)
 
 ACKNOWLEDGE_EVERY = 256
 """Answers after which the server is told that it may forget them; its window holds 1,024."""
@@ -75,7 +63,7 @@ class InFlight:
 
     def __init__(self) -> None:
         self._last = 0
-        self._requests: dict[int, AnyRequest] = {}
+        self._requests: dict[int, msg.AnyRequest] = {}
         self._unsent: set[int] = set()
         self._answered = self._answered_bytes = 0
         self._operations = Lane(OPERATIONS_MAX, OPERATION_BYTES_MAX)
@@ -91,7 +79,7 @@ class InFlight:
         self._last += 1
         return self._last
 
-    def add(self, request_id: int, message: AnyRequest, size: int = 0) -> bool:
+    def add(self, request_id: int, message: msg.AnyRequest, size: int = 0) -> bool:
         """A request that must be answered, on this connection or a later one. False: it has to queue."""
         self._requests[request_id] = message
         self._unsent.add(request_id)
@@ -102,7 +90,7 @@ class InFlight:
         lane.admit(request_id, size)
         return True
 
-    def admit(self) -> list[tuple[int, AnyRequest]]:
+    def admit(self) -> list[tuple[int, msg.AnyRequest]]:
         """Give the free places to requests that queue, and return these."""
         admitted = []
         for lane in self._lanes:
@@ -116,16 +104,18 @@ class InFlight:
         """Whether a request still waits for a place."""
         return any(request_id in lane.queue for lane in self._lanes)
 
-    def _lane(self, message: AnyRequest) -> Lane:
-        if isinstance(message, (KvGet, KvMultiGet, KvWait)) and message.timeout_ms:
+    def _lane(self, message: msg.AnyRequest) -> Lane:
+        if isinstance(message, (msg.KvGet, msg.KvMultiGet, msg.KvWait)) and message.timeout_ms:
             return self._key_waits
-        return self._meetings if isinstance(message, (Barrier, NcclGet)) else self._operations
+        return (
+            self._meetings if isinstance(message, (msg.Barrier, msg.NcclGet)) else self._operations
+        )
 
     def sent(self, request_id: int) -> None:
         """It went to a server."""
         self._unsent.discard(request_id)
 
-    def take(self, request_id: int) -> AnyRequest | None:
+    def take(self, request_id: int) -> msg.AnyRequest | None:
         """Its answer came, or nobody waits for it any more; None if it was not there."""
         message = self._requests.pop(request_id, None)
         self._unsent.discard(request_id)
@@ -147,19 +137,19 @@ class InFlight:
         """So many bytes came from the server."""
         self._answered_bytes += frame_bytes
 
-    def __iter__(self) -> Iterator[tuple[int, AnyRequest]]:
+    def __iter__(self) -> Iterator[tuple[int, msg.AnyRequest]]:
         return iter(list(self._requests.items()))
 
-    def without_answer(self, request_id: int, why: Error) -> Error:
+    def without_answer(self, request_id: int, why: msg.Error) -> msg.Error:
         """What a request is told that never gets an answer. One that was sent may have been done: `why` is told
         of what came after it, and must not say that it certainly was not (`definite` in the table of errors), or
         somebody does it twice. For those that change nothing, or may be repeated, that makes no difference."""
         message, row = self._requests[request_id], info(why.code)
-        harmless = not message.recorded or isinstance(message, Join | Leave | Finished)
+        harmless = not message.recorded or isinstance(message, msg.Join | msg.Leave | msg.Finished)
         if not row.definite or harmless or request_id in self._unsent:
             return why
         rejoin = row.retry is Retry.REJOIN
-        return Error(
+        return msg.Error(
             code=ErrorCode.SESSION_LOST if rejoin else ErrorCode.CONNECTION_LOST,
             message=f"{why.message}; `{message.op}` had been sent before, and may have been done",
             action=why.action or row.action,
@@ -170,13 +160,13 @@ class InFlight:
         self._answered = self._answered_bytes = 0
         return next(iter(self._requests), self._last + 1) - 1
 
-    def heartbeat(self) -> Heartbeat:
+    def heartbeat(self) -> msg.Heartbeat:
         """Tell the server what it may forget. Each one says all of it, so a lost one does no harm."""
         acknowledged, self._abandoned = self.acknowledge(), False
         if self._newest_recorded <= acknowledged and not self._ever_abandoned:
-            return Heartbeat(acknowledged=acknowledged)
+            return msg.Heartbeat(acknowledged=acknowledged)
         pending = [request_id for lane in self._lanes for request_id in lane.admitted]
-        return Heartbeat(acknowledged=acknowledged, settled=self._last, pending=pending)
+        return msg.Heartbeat(acknowledged=acknowledged, settled=self._last, pending=pending)
 
     @property
     def server_may_be_full(self) -> bool:

@@ -27,30 +27,10 @@ from rdzv.session.events import (
 from rdzv.session.inflight import Heartbeats, InFlight
 from rdzv.session.reconnect import Reconnect, hello_s
 from rdzv.session.wire import Hello, Wire
+from rdzv_proto import messages as msg
 from rdzv_proto.codec import MalformedError, Spoken
 from rdzv_proto.errors import ErrorCode, Retry, info
 from rdzv_proto.framing import LENGTH_BYTES, FrameTooLargeError
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Done,
-    Error,
-    Finished,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    HelloWorker,
-    Join,
-    Joined,
-    Leave,
-    NcclRevoked,
-    Notice,
-    Progress,
-    Resume,
-    ViewChanged,
-    Welcome,
-)
 
 UNPROVABLE = (ErrorCode.UNAUTHENTICATED, ErrorCode.UNSUPPORTED)
 """The real server cannot prove these refusals either: it shares no token, or no version, with the client."""
@@ -87,9 +67,9 @@ class ClientSession:
         self.reconnect = Reconnect(now, rng, connect_timeout_s, reconnect_timeout_s)
         self.watch = Watch()
         self.state = SessionState.SUSPENDED
-        self.welcome: Welcome | None = None
+        self.welcome: msg.Welcome | None = None
         self.last_error = "no attempt yet"
-        self.failure: Error | None = None
+        self.failure: msg.Error | None = None
         """Why the session is over."""
         self.wants_disconnect = False
         self._in_flight = InFlight()
@@ -104,7 +84,7 @@ class ClientSession:
         self._hello_failed = False
         """The last attempt got a connection, but no welcome."""
         self._hello_until: float | None = None
-        self._resume: Resume | None = None
+        self._resume: msg.Resume | None = None
         self._beats = Heartbeats()
         self._pause_s = 0.0
         self._stall: tuple[float, str] | None = None
@@ -122,7 +102,7 @@ class ClientSession:
         """Nothing comes any more."""
         return self.state is SessionState.OVER
 
-    def request(self, message: AnyRequest) -> int:
+    def request(self, message: msg.AnyRequest) -> int:
         """Send a request, now or as soon as there is a connection; returns its id.
 
         Raises:
@@ -130,16 +110,16 @@ class ClientSession:
         """
         return self.enqueue(self.check(message))
 
-    def check(self, message: AnyRequest) -> AnyRequest:
+    def check(self, message: msg.AnyRequest) -> msg.AnyRequest:
         """The message as it will be sent. Raises what `request` raises. Any thread may call this."""
         return self.wire.fit(message)
 
-    def enqueue(self, message: AnyRequest) -> int:
+    def enqueue(self, message: msg.AnyRequest) -> int:
         """Like `request`, for a message that `check` has returned."""
         request_id = self._in_flight.next_id()
         frame = self.wire.frame(request_id, message)
         if self.state is SessionState.OVER:
-            failure = self.failure or Error(code=ErrorCode.CONNECTION_LOST, message="closed")
+            failure = self.failure or msg.Error(code=ErrorCode.CONNECTION_LOST, message="closed")
             self._events.append(Answered(request_id, failure))
             return request_id
         if (
@@ -164,7 +144,7 @@ class ClientSession:
     def close(self, reason: str = "closed by this process", action: str = "") -> None:
         """End the session from this side; no events follow but the answers that fail."""
         if self.state is not SessionState.OVER:
-            self._over(Error(code=ErrorCode.CONNECTION_LOST, message=reason, action=action))
+            self._over(msg.Error(code=ErrorCode.CONNECTION_LOST, message=reason, action=action))
 
     def data_to_send(self) -> bytes:
         """Bytes for the socket; each is returned once."""
@@ -263,7 +243,7 @@ class ClientSession:
             f"keep_alive_interval={math.ceil(2 * silent_s / 3)})"
         )
         self._stall = (now, text)
-        self._events.append(Notice(message=text))
+        self._events.append(msg.Notice(message=text))
 
     def tick(self, now: float) -> None:
         """Do what is due."""
@@ -298,7 +278,7 @@ class ClientSession:
         elif beats.due_at is not None and now >= beats.due_at:
             self._beat(now)
 
-    def _heartbeat(self) -> Heartbeat:
+    def _heartbeat(self) -> msg.Heartbeat:
         return replace(self._in_flight.heartbeat(), round_trip_ms=self.reconnect.round_trip.slow_ms)
 
     def _beat(self, now: float) -> None:
@@ -314,21 +294,21 @@ class ClientSession:
         self._hello_id = self._in_flight.next_id()
         self._hello_at, self._hello_until = now, now + self._hello_s
         hello = replace(self._hello, ticket=self._prover.ticket())
-        if not isinstance(hello, HelloAdmin):
+        if not isinstance(hello, msg.HelloAdmin):
             hello = replace(hello, attempt=self._attempts, resume=self._resume)
         frame = self.wire.hello(self._hello_id, hello)
         self._prover.hello(frame[LENGTH_BYTES:])
         self._out.append(frame)
 
-    def _message(self, now: float, request_id: int, message: AnyReply | AnyPush) -> None:
+    def _message(self, now: float, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         if self.state is not SessionState.CONNECTED and not self._trusted(request_id, message):
             return
         match message:
-            case Goodbye():
+            case msg.Goodbye():
                 self._goodbye(now, message)
-            case ViewChanged(view=view):
+            case msg.ViewChanged(view=view):
                 self._note(self.watch.take(view))
-            case Progress() | Notice() | NcclRevoked():
+            case msg.Progress() | msg.Notice() | msg.NcclRevoked():
                 self._events.append(message)
             case _ if request_id == self._hello_id:
                 self._hello_answered(now, message)
@@ -340,10 +320,10 @@ class ClientSession:
             case _:
                 pass  # answer to a request that was forgotten, or to an extra heartbeat
 
-    def _trusted(self, request_id: int, message: AnyReply | AnyPush) -> bool:
+    def _trusted(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> bool:
         """Whether a message that comes before the welcome may be acted on. Answers a challenge."""
         prover, to_hello = self._prover, request_id == self._hello_id
-        if isinstance(message, Welcome) and to_hello:
+        if isinstance(message, msg.Welcome) and to_hello:
             if (answer := prover.answer(message)) is not None:
                 self._hello_id = self._in_flight.next_id()
                 self._out.append(self.wire.encode(self._hello_id, answer))
@@ -353,15 +333,15 @@ class ClientSession:
             return doubt is None
         if not prover.required:
             return True
-        if isinstance(message, Goodbye) or (isinstance(message, Error) and to_hello):
+        if isinstance(message, msg.Goodbye) or (isinstance(message, msg.Error) and to_hello):
             if prover.accepts(message.proof):
                 return True
             text = message.message[:QUOTED_CHARS_MAX]
-            refusal = Error(code=message.code, message=text, action=info(message.code).action)
+            refusal = msg.Error(code=message.code, message=text, action=info(message.code).action)
             self._unproved(refusal, f"{self.where} said, without proof of the token: {text}")
         return False
 
-    def _unproved(self, refusal: Error, reason: str) -> None:
+    def _unproved(self, refusal: msg.Error, reason: str) -> None:
         """Anybody could have sent this refusal, so it counts as a closed connection. Only a client that never
         had a session gives up: its token or version is probably wrong, and its user should not wait."""
         self.last_error = reason
@@ -370,8 +350,8 @@ class ClientSession:
         if first or not self._prover.required:
             self._over(refusal)
 
-    def _answered(self, now: float, request_id: int, reply: AnyReply) -> None:
-        if isinstance(reply, Joined):
+    def _answered(self, now: float, request_id: int, reply: msg.AnyReply) -> None:
+        if isinstance(reply, msg.Joined):
             self._note(self.watch.joined(reply.fence))
         self._events.append(Answered(request_id, reply))
         if self._in_flight.acknowledgement_due and self._resume is not None:
@@ -389,15 +369,15 @@ class ClientSession:
             for request_id, message in admitted:
                 self._send(request_id, message, self.wire.frame(request_id, message))
 
-    def _other_state(self, reply: AnyReply) -> bool:
+    def _other_state(self, reply: msg.AnyReply) -> bool:
         """Whether the answer to a hello comes from other state than the last welcome did."""
         if self.welcome is None:
             return False
-        if isinstance(reply, Welcome):
+        if isinstance(reply, msg.Welcome):
             return reply.epoch != self.welcome.epoch
-        return isinstance(reply, Error) and reply.code == ErrorCode.UNKNOWN_EPOCH
+        return isinstance(reply, msg.Error) and reply.code == ErrorCode.UNKNOWN_EPOCH
 
-    def _hello_answered(self, now: float, reply: AnyReply) -> None:
+    def _hello_answered(self, now: float, reply: msg.AnyReply) -> None:
         if not self._familiar and self._other_state(reply):
             # Our server may still run the job. Joining here would start a second world beside it.
             self.last_error = self.reconnect.remark = (
@@ -406,11 +386,11 @@ class ClientSession:
             )
             self.wants_disconnect = True
             return
-        if isinstance(reply, Welcome):
+        if isinstance(reply, msg.Welcome):
             self._welcomed(now, reply)
             return
         self._hello_until = None
-        if not isinstance(reply, Error):
+        if not isinstance(reply, msg.Error):
             self.last_error = f"{self.where} answered a hello with {reply.op}"
             self.wants_disconnect = True
             return
@@ -424,12 +404,12 @@ class ClientSession:
         else:
             self._over(reply)
 
-    def _welcomed(self, now: float, welcome: Welcome) -> None:
+    def _welcomed(self, now: float, welcome: msg.Welcome) -> None:
         before, self.welcome, self._hello_until = self.welcome, welcome, None
         if before is not None and before.epoch != welcome.epoch:
             self.watch.new_epoch()
         if welcome.session:
-            self._resume = Resume(welcome.epoch, welcome.session, welcome.token)
+            self._resume = msg.Resume(welcome.epoch, welcome.session, welcome.token)
             self._beats.start(now, self.lease_s, self._rng)
             round_trip = self.reconnect.round_trip
             if round_trip.measured(now - self._hello_at) or round_trip.slow_s:
@@ -447,14 +427,14 @@ class ClientSession:
                 self._send(request_id, message, self.wire.frame(request_id, message))
         self._send_queued()
 
-    def _send(self, request_id: int, message: AnyRequest, frame: bytes) -> None:
+    def _send(self, request_id: int, message: msg.AnyRequest, frame: bytes) -> None:
         if (lacking := self.wire.lacking(message, self.where)) is None:
             self._in_flight.sent(request_id)
             self._out.append(frame)
         else:
             self._settle(request_id, self._in_flight.without_answer(request_id, lacking))
 
-    def _session_gone(self, why: Error) -> None:
+    def _session_gone(self, why: msg.Error) -> None:
         """The server knows this session no more: joins go on, everything else has ended. The generation of a worker
         does not end with its session; how it stands, the next welcome tells."""
         self._resume = None
@@ -463,23 +443,23 @@ class ClientSession:
             why = replace(why, message=f"{why.message}; {stall[1]}")
         if why.code == ErrorCode.UNKNOWN_EPOCH:
             self._note(self.watch.end("server_restarted", why.message))
-        elif not isinstance(self._hello, HelloWorker):
+        elif not isinstance(self._hello, msg.HelloWorker):
             self._note(self.watch.end("session_lost", why.message))
         for request_id, message in self._in_flight:
-            if isinstance(message, Leave | Finished):
-                self._settle(request_id, Done())
-            elif not isinstance(message, Join):
+            if isinstance(message, msg.Leave | msg.Finished):
+                self._settle(request_id, msg.Done())
+            elif not isinstance(message, msg.Join):
                 self._settle(request_id, why)
 
     def _note(self, changed: bool) -> None:
         if changed:
             self._events.append(self.watch.view)
 
-    def _settle(self, request_id: int, reply: AnyReply) -> None:
+    def _settle(self, request_id: int, reply: msg.AnyReply) -> None:
         self._in_flight.take(request_id)
         self._events.append(Answered(request_id, reply))
 
-    def _goodbye(self, now: float, goodbye: Goodbye) -> None:
+    def _goodbye(self, now: float, goodbye: msg.Goodbye) -> None:
         self.last_error = goodbye.message
         self._pause_s = goodbye.retry_after_ms / 1000
         self._hello_until = None
@@ -489,9 +469,9 @@ class ClientSession:
             self.reconnect.sent_on(now, goodbye, has_session=waits)
         row = info(goodbye.code)
         if row.retry is Retry.NO and row.code is not ErrorCode.SUPERSEDED:
-            self._over(Error(code=goodbye.code, message=goodbye.message, action=row.action))
+            self._over(msg.Error(code=goodbye.code, message=goodbye.message, action=row.action))
 
-    def _over(self, why: Error) -> None:
+    def _over(self, why: msg.Error) -> None:
         self.state, self.failure = SessionState.OVER, why
         self.wants_disconnect = True
         self.reconnect.attempt_at = self._hello_until = None

@@ -7,21 +7,12 @@ from msgspec.structs import replace
 from rdzv.errors import RequestTooLarge
 from rdzv_proto import bounds, codec, limits
 from rdzv_proto import codec as agreement
+from rdzv_proto import messages as msg
 from rdzv_proto.codec import MalformedError, Spoken
 from rdzv_proto.errors import ErrorCode, info
 from rdzv_proto.framing import LENGTH_BYTES, FrameBuffer, preamble
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Error,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Welcome,
-)
 
-Hello = HelloNode | HelloWorker | HelloAdmin
+Hello = msg.HelloNode | msg.HelloWorker | msg.HelloAdmin
 
 TLS_ALERT = b"\x15\x03"
 """How a server that speaks TLS turns away a client that does not; no frame begins like this."""
@@ -65,7 +56,7 @@ class Wire:
             hello = bounds.fit(hello, request=True)
         return self._spoken.oldest.encode(request_id, hello)
 
-    def encode(self, request_id: int, message: AnyRequest) -> bytes:
+    def encode(self, request_id: int, message: msg.AnyRequest) -> bytes:
         """A frame in the version of this connection; in the newest if this one is `lacking` the message.
         Free texts are cut to their limit.
 
@@ -75,12 +66,12 @@ class Wire:
         """
         return self.frame(request_id, self.fit(message))
 
-    def frame(self, request_id: int, message: AnyRequest) -> bytes:
+    def frame(self, request_id: int, message: msg.AnyRequest) -> bytes:
         """Like `encode`, for a message that `fit` has returned."""
         codec = self._codec if self._codec.has(type(message)) else self._spoken.newest
         return codec.encode(request_id, message)
 
-    def fit(self, message: AnyRequest) -> AnyRequest:
+    def fit(self, message: msg.AnyRequest) -> msg.AnyRequest:
         """The message as a server takes it. Raises what `encode` raises."""
         try:
             message = bounds.fit(message, request=True)
@@ -93,7 +84,7 @@ class Wire:
             )
         return message
 
-    def lacking(self, message: AnyRequest, where: str) -> Error | None:
+    def lacking(self, message: msg.AnyRequest, where: str) -> msg.Error | None:
         """Why a request cannot be made; None if it can.
 
         Args:
@@ -107,14 +98,14 @@ class Wire:
             f"{message.op} is not in protocol version {self.version}, which is spoken with {where}; this "
             f"client speaks {self._spoken}"
         )
-        return Error(code=code, message=text, action=info(code).action)
+        return msg.Error(code=code, message=text, action=info(code).action)
 
     def feed(self, data: bytes) -> None:
         """Bytes came."""
         self._first = self._first or data[:FIRST_BYTES]
         self._frames.feed(data)
 
-    def pop(self) -> tuple[int, int, AnyReply | AnyPush] | None:
+    def pop(self) -> tuple[int, int, msg.AnyReply | msg.AnyPush] | None:
         """How many bytes the next message has, whose answer it is, and the message; None until more bytes come. Pushes
         that are newer than this client are passed over. A welcome settles the version.
 
@@ -129,7 +120,7 @@ class Wire:
                 if error.op_known or error.request_id:
                     raise
                 continue
-            if not self._settled and isinstance(message, Welcome):
+            if not self._settled and isinstance(message, msg.Welcome):
                 self._settle(codec.version_of(body))
             return len(body), request_id, message
         return None

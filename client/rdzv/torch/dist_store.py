@@ -21,14 +21,8 @@ from typing import Any, ParamSpec, TypeVar
 
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
+from rdzv import errors
 from rdzv.blocking import Client, Worker
-from rdzv.errors import (
-    GenerationEnded,
-    NotAMember,
-    RdzvError,
-    RequestTimeout,
-    Unreachable,
-)
 from rdzv.kv import Kv
 from rdzv_proto import limits
 
@@ -213,9 +207,14 @@ class RdzvStore(Store):
         """The errors are those of torch's own stores."""
         try:
             return action(*args, **more)
-        except (GenerationEnded, NotAMember, Unreachable, RequestTimeout) as error:
+        except (
+            errors.GenerationEnded,
+            errors.NotAMember,
+            errors.Unreachable,
+            errors.RequestTimeout,
+        ) as error:
             raise DistNetworkError(str(error)) from None
-        except (RdzvError, ValueError) as error:
+        except (errors.RdzvError, ValueError) as error:
             raise DistStoreError(str(error)) from None
 
 

@@ -12,51 +12,10 @@ Events that are no requests: what the shell found out, and what comes from the w
 from collections.abc import Mapping
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Alive,
-    AnyReply,
-    AnyRequest,
-    CloseRun,
-    GenerationStatus,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    ListRuns,
-    MemberPage,
-    Members,
-    Runs,
-    ServerStatus,
-    ShowGeneration,
-    Status,
-    Welcome,
-)
-from rdzv_server.core import requests
+from rdzv_server.core import events, requests
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.events import (
-    Agreed,
-    Behind,
-    Broadcast,
-    Condition,
-    Denied,
-    Effect,
-    Event,
-    Identified,
-    ListenerFailed,
-    ListenerOpened,
-    Lost,
-    Opened,
-    Persist,
-    Received,
-    Send,
-    StorageTrouble,
-    StoreLost,
-    StoreOpened,
-    StoreReceived,
-)
-from rdzv_server.core.events import Alive as TakesAnswers
 from rdzv_server.core.rules import (
     barriers,
     communicator_ends,
@@ -75,13 +34,13 @@ from rdzv_server.core.state.refusal import Refused, RefusedUnread
 from rdzv_server.core.state.sessions import ConnectionState, Role, Session
 from rdzv_server.core.state.tables import Tables
 
-_HELLOS = (HelloNode, HelloWorker, HelloAdmin)
-_LOOKING = (Status, ListRuns, Members, ShowGeneration)
-_SHOWN = (Welcome, ServerStatus, Runs, MemberPage, GenerationStatus)
+_HELLOS = (msg.HelloNode, msg.HelloWorker, msg.HelloAdmin)
+_LOOKING = (msg.Status, msg.ListRuns, msg.Members, msg.ShowGeneration)
+_SHOWN = (msg.Welcome, msg.ServerStatus, msg.Runs, msg.MemberPage, msg.GenerationStatus)
 
-WITHOUT_SESSION: Mapping[Role | None, frozenset[type[AnyRequest]]] = {
+WITHOUT_SESSION: Mapping[Role | None, frozenset[type[msg.AnyRequest]]] = {
     None: frozenset(_HELLOS),
-    Role.ADMIN: frozenset((Heartbeat, CloseRun, *_LOOKING)),
+    Role.ADMIN: frozenset((msg.Heartbeat, msg.CloseRun, *_LOOKING)),
 }
 """Operations before a hello (None) and of tools; those of sessions are in `dispatch`. Everything else is refused."""
 
@@ -101,7 +60,7 @@ class Coordinator:
         if durable:
             self.tables.keep_saves()
 
-    def resume(self, now: float, records: Mapping[bytes, bytes]) -> list[Effect]:
+    def resume(self, now: float, records: Mapping[bytes, bytes]) -> list[events.Effect]:
         """Begin with the state of an earlier server process, of the epoch in this one's identity.
 
         Args:
@@ -117,7 +76,7 @@ class Coordinator:
         self.tables.report("resumed", runs=len(self.tables.runs), sessions=sessions)
         return self._leave()
 
-    def handle(self, now: float, event: Event) -> list[Effect]:
+    def handle(self, now: float, event: events.Event) -> list[events.Effect]:
         """Take one event.
 
         Args:
@@ -128,19 +87,26 @@ class Coordinator:
         """
         self._enter(now)
         match event:
-            case Opened():
+            case events.Opened():
                 self._opened(event)
-            case Received(conn, request_id, message):
+            case events.Received(conn, request_id, message):
                 reply = self.request(conn, request_id, message)
                 if reply is not None:
-                    self.tables.effects.append(Send(conn, request_id, reply))
-            case Lost():
+                    self.tables.effects.append(events.Send(conn, request_id, reply))
+            case events.Lost():
                 connection = self.tables.connections.get(event.conn)
                 if connection is not None:
                     sessions.connection_lost(self.tables, connection, event.reason)
-            case Condition():
+            case events.Condition():
                 self.tables.condition = event
-            case Agreed() | Identified() | Denied() | TakesAnswers() | StorageTrouble() | Behind():
+            case (
+                events.Agreed()
+                | events.Identified()
+                | events.Denied()
+                | events.Alive()
+                | events.StorageTrouble()
+                | events.Behind()
+            ):
                 of_shell(self.tables, event)
             case _:
                 of_stores(self.tables, event)
@@ -150,7 +116,7 @@ class Coordinator:
         """Read the clock, once for all requests that came in one piece."""
         self._enter(now)
 
-    def request(self, conn: int, request_id: int, message: AnyRequest) -> AnyReply | None:
+    def request(self, conn: int, request_id: int, message: msg.AnyRequest) -> msg.AnyReply | None:
         """Take one request, at the time of `begin`. What else comes of it is in `outcome`.
 
         Returns:
@@ -175,7 +141,7 @@ class Coordinator:
         keep = message.recorded
         try:
             if session is None:
-                reply: AnyReply | None = self._without_session(connection, message)
+                reply: msg.AnyReply | None = self._without_session(connection, message)
             else:
                 reply = self._of_session(session, request_id, message)
         except Refused as refused:
@@ -186,9 +152,9 @@ class Coordinator:
             return None
         saves = tables.saves
         storing = saves is not None and (keep or saves.marked)  # comes before it is told
-        if (storing or tables.effects or tables.dirty or type(reply) is Welcome) and not self.looks(
-            conn, message
-        ):
+        if (
+            storing or tables.effects or tables.dirty or type(reply) is msg.Welcome
+        ) and not self.looks(conn, message):
             self._reply_among_others(connection, request_id, reply, keep=keep)
             return None
         if keep and session is not None:
@@ -198,20 +164,20 @@ class Coordinator:
                 session.replies[request_id] = reply  # as `record`, where nothing is stored
         return reply
 
-    def outcome(self) -> list[Effect]:
+    def outcome(self) -> list[events.Effect]:
         """What came of the requests since the last call, their runs brought to rest."""
         tables = self.tables
         saves = tables.saves
         more = tables.effects or tables.dirty or (saves is not None and saves.marked)
         return self._leave() if more else []
 
-    def looks(self, conn: int, message: AnyRequest) -> bool:
+    def looks(self, conn: int, message: msg.AnyRequest) -> bool:
         """A tool's look at a server that can store nothing now: it is answered at once, for it asks why."""
         connection = self.tables.connections.get(conn)
         admin = connection is not None and connection.role is Role.ADMIN
-        return admin and bool(self.tables.read_only) and type(message) is not CloseRun
+        return admin and bool(self.tables.read_only) and type(message) is not msg.CloseRun
 
-    def answers_look(self, send: Send) -> bool:
+    def answers_look(self, send: events.Send) -> bool:
         """Whether this answers a tool that only looks, and so acknowledges nothing."""
         connection = self.tables.connections.get(send.conn)
         admin = connection is not None and connection.role is Role.ADMIN
@@ -241,7 +207,7 @@ class Coordinator:
         tables = self.tables
         return tables.deadlines.none_before(at - tables.clock.stalled_s)
 
-    def tick(self, now: float) -> list[Effect]:
+    def tick(self, now: float) -> list[events.Effect]:
         """Do what is due, up to a step's part. Called at least once per `TICK_S`, and at `next_deadline`."""
         self._enter(now)
         for kind, name, number in self.tables.deadlines.pop_due(self.tables.t, self.due_per_step):
@@ -255,19 +221,19 @@ class Coordinator:
             return None
         return self.tables.clock.monotonic(max(due, self.tables.t + sessions.SOCKET_POLL_S))
 
-    def shut_down(self, now: float, retry_after_ms: int) -> list[Effect]:
+    def shut_down(self, now: float, retry_after_ms: int) -> list[events.Effect]:
         """Tell everyone that the server is going away. Who comes after that is refused; what a session still
         asks gets no answer: it is asked again of the next server, and not failed."""
         self._enter(now)
         tables = self.tables
         tables.shutting_down = True
-        goodbye = Goodbye(
+        goodbye = msg.Goodbye(
             code=ErrorCode.SHUTTING_DOWN,
             message=f"the server is shutting down (instance {tables.identity.instance})",
             retry_after_ms=retry_after_ms,
         )
         tables.report("shutting_down", connections=len(tables.connections))
-        tables.effects.append(Broadcast(tuple(tables.connections), goodbye))
+        tables.effects.append(events.Broadcast(tuple(tables.connections), goodbye))
         return self._leave()
 
     # --- one step ---------------------------------------------------------------------------
@@ -284,7 +250,7 @@ class Coordinator:
                 text="the server did not run for this long; all deadlines were moved by as much",
             )  # fmt: skip
 
-    def _leave(self) -> list[Effect]:
+    def _leave(self) -> list[events.Effect]:
         tables = self.tables
         while tables.dirty:
             run_id, _ = tables.dirty.popitem()
@@ -293,10 +259,10 @@ class Coordinator:
                 forming.settle(tables, run)
         effects, tables.effects = tables.effects, []
         if tables.saves is not None and (changes := tables.saves.changes(tables)):
-            effects.insert(0, Persist(changes))
+            effects.insert(0, events.Persist(changes))
         return effects
 
-    def _opened(self, event: Opened) -> None:
+    def _opened(self, event: events.Opened) -> None:
         tables = self.tables
         tables.connections[event.conn] = ConnectionState(
             event.conn, event.peer_host, event.local_host
@@ -304,25 +270,27 @@ class Coordinator:
         tables.deadlines.set(("hello", event.conn, 0), tables.t + tables.settings.hello_timeout_s)
 
     def _reply_among_others(
-        self, connection: ConnectionState, request_id: int, reply: AnyReply, *, keep: bool
+        self, connection: ConnectionState, request_id: int, reply: msg.AnyReply, *, keep: bool
     ) -> None:
         tables, session = self.tables, connection.session
-        if session is None or isinstance(reply, Welcome):  # which ends no request of the session
-            tables.effects.append(Send(connection.id, request_id, reply))
+        if session is None or isinstance(
+            reply, msg.Welcome
+        ):  # which ends no request of the session
+            tables.effects.append(events.Send(connection.id, request_id, reply))
         else:
             tables.answer(session, request_id, reply, keep=keep)
-        if session is not None and isinstance(reply, Welcome) and reply.resumed:
+        if session is not None and isinstance(reply, msg.Welcome) and reply.resumed:
             communicator_ends.resumed(tables, session)
 
     def _of_session(
-        self, session: Session, request_id: int, message: AnyRequest
-    ) -> AnyReply | None:
+        self, session: Session, request_id: int, message: msg.AnyRequest
+    ) -> msg.AnyReply | None:
         """The answer to a node or a training process; None if it waits, or will be had from the next server."""
         tables = self.tables
         handler = requests.HANDLERS[session.role].get(type(message))
         if handler is None:
             raise _not_allowed(session.role, message)
-        if tables.shutting_down and type(message) is not Heartbeat:
+        if tables.shutting_down and type(message) is not msg.Heartbeat:
             return None
         if message.recorded:
             recorded = session.replies.get(request_id)
@@ -335,31 +303,33 @@ class Coordinator:
                 raise replies.not_kept(session, request_id)
         return handler(tables, session, request_id, message)
 
-    def _without_session(self, connection: ConnectionState, message: AnyRequest) -> AnyReply:
+    def _without_session(
+        self, connection: ConnectionState, message: msg.AnyRequest
+    ) -> msg.AnyReply:
         """The answer to somebody who says hello, or to a tool."""
         tables = self.tables
         if type(message) not in WITHOUT_SESSION[connection.role]:
             raise _not_allowed(connection.role, message)
-        if tables.shutting_down and type(message) is not Heartbeat:
+        if tables.shutting_down and type(message) is not msg.Heartbeat:
             raise Refused(ErrorCode.SHUTTING_DOWN, "the server is shutting down")
         match message:
-            case HelloNode():
+            case msg.HelloNode():
                 return sessions.hello_node(tables, connection, message)
-            case HelloWorker():
+            case msg.HelloWorker():
                 return sessions.hello_worker(tables, connection, message)
-            case HelloAdmin():
+            case msg.HelloAdmin():
                 return sessions.hello_admin(tables, connection, message)
-            case Heartbeat():
-                return Alive()
-            case Status():
+            case msg.Heartbeat():
+                return msg.Alive()
+            case msg.Status():
                 return status.server_status(tables, connection.grant)
-            case ListRuns():
+            case msg.ListRuns():
                 return status.list_runs(tables, connection.grant, message)
-            case ShowGeneration():
+            case msg.ShowGeneration():
                 return status.show_generation(tables, connection.grant, message)
-            case Members():
+            case msg.Members():
                 return status.members(tables, connection.grant, message)
-            case CloseRun():
+            case msg.CloseRun():
                 rights.check_admin(connection, message)
                 who = f"an operator at {connection.peer_host}"
                 return membership.close_run(tables, connection.grant, message.run, who, message)
@@ -367,7 +337,7 @@ class Coordinator:
                 raise AssertionError(f"{message.op} of somebody who has no session")
 
 
-def _not_allowed(role: Role | None, message: AnyRequest) -> Refused:
+def _not_allowed(role: Role | None, message: msg.AnyRequest) -> Refused:
     if role is None:
         return Refused(ErrorCode.NOT_A_MEMBER, f"{message.op} before a hello", "Say hello first.")
     if type(message) in _HELLOS:
@@ -421,44 +391,55 @@ def do(tables: Tables, kind: str, name: str | int, number: int) -> None:
 
 
 def of_shell(
-    tables: Tables, event: Agreed | Identified | Denied | TakesAnswers | StorageTrouble | Behind
+    tables: Tables,
+    event: events.Agreed
+    | events.Identified
+    | events.Denied
+    | events.Alive
+    | events.StorageTrouble
+    | events.Behind,
 ) -> None:
     """What the shell found out."""
     match event:
-        case Agreed(conn, version):
+        case events.Agreed(conn, version):
             connection = tables.connections.get(conn)
             if connection is not None:
                 connection.protocol = version
-        case Identified(conn, grant, names):
+        case events.Identified(conn, grant, names):
             connection = tables.connections.get(conn)
             if connection is not None:
                 connection.grant, connection.names = grant, names
-        case Denied():
+        case events.Denied():
             tables.denied += 1
-        case TakesAnswers(conn):
+        case events.Alive(conn):
             connection = tables.connections.get(conn)
             if connection is not None and connection.session is not None:
                 sessions.heard(tables, connection.session)
-        case StorageTrouble(reason):
+        case events.StorageTrouble(reason):
             tables.read_only = reason
             if not reason:
                 sessions.stored_again(tables)
-        case Behind(behind):
+        case events.Behind(behind):
             sessions.fell_behind(tables, behind)
 
 
 def of_stores(
-    tables: Tables, event: StoreReceived | StoreOpened | StoreLost | ListenerOpened | ListenerFailed
+    tables: Tables,
+    event: events.StoreReceived
+    | events.StoreOpened
+    | events.StoreLost
+    | events.ListenerOpened
+    | events.ListenerFailed,
 ) -> None:
     """From the ports and clients of workers' stores."""
     match event:
-        case StoreReceived():
+        case events.StoreReceived():
             tcpstore.received(tables, event)
-        case StoreOpened():
+        case events.StoreOpened():
             tcpstore.opened(tables, event)
-        case StoreLost():
+        case events.StoreLost():
             tcpstore.lost(tables, event)
-        case ListenerOpened():
+        case events.ListenerOpened():
             tcpstore.listener_opened(tables, event)
-        case ListenerFailed():
+        case events.ListenerFailed():
             tcpstore.listener_failed(tables, event)

@@ -6,28 +6,8 @@ Tables, and no chain of cases: most of what a server does comes through here.
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Alive,
-    AnyReply,
-    AnyRequest,
-    Barrier,
-    CloseRun,
-    Done,
-    Finished,
-    Heartbeat,
-    Join,
-    KvAdd,
-    KvAppend,
-    KvCas,
-    KvDelete,
-    KvGet,
-    KvMultiSet,
-    KvSet,
-    Leave,
-    MemberPage,
-    Members,
-)
 from rdzv_server.core.rules import (
     barriers,
     communicator_ends,
@@ -47,19 +27,19 @@ ROUND_TRIP_S_MAX = 2.0
 """The longest round trip that a client is believed: three times that of a geostationary link. The claim keeps a
 session without a connection alive."""
 
-Handler = Callable[[Tables, Session, int, Any], AnyReply | None]
+Handler = Callable[[Tables, Session, int, Any], msg.AnyReply | None]
 """Gives the answer, or None if the request waits; raises `Refused`."""
 
 
 def wait_over(tables: Tables, session: Session, request_id: int) -> None:
     """The time of a request that waits for a generation, ids or keys is up."""
-    if session.parked.get(request_id) is Join:
+    if session.parked.get(request_id) is msg.Join:
         forming.join_over(tables, session)
     elif not communicator_ends.wait_over(tables, session, request_id):
         keys.wait_over(tables, session, request_id)
 
 
-def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: Heartbeat) -> Alive:
+def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: msg.Heartbeat) -> msg.Alive:
     replies.acknowledge(tables, session, ask.acknowledged)
     if ask.settled:
         pending = set(ask.pending)
@@ -67,15 +47,17 @@ def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: Heartbea
         for request_id in [i for i in session.parked if i <= ask.settled and i not in pending]:
             keys.wait_over(tables, session, request_id)
     session.round_trip_s = min(ask.round_trip_ms / 1000, ROUND_TRIP_S_MAX)
-    return Alive()
+    return msg.Alive()
 
 
-def _members(tables: Tables, session: Session, _request_id: int, ask: Members) -> MemberPage:
+def _members(
+    tables: Tables, session: Session, _request_id: int, ask: msg.Members
+) -> msg.MemberPage:
     _check_own_run(session, ask.run)
     return status.members(tables, session.grant, ask)
 
 
-def _close_run(tables: Tables, session: Session, _request_id: int, ask: CloseRun) -> Done:
+def _close_run(tables: Tables, session: Session, _request_id: int, ask: msg.CloseRun) -> msg.Done:
     _check_own_run(session, ask.run)
     who = f"node {session.node_id}"
     return membership.close_run(tables, session.grant, session.run_id, who, ask)
@@ -86,38 +68,38 @@ def _check_own_run(session: Session, run_id: str) -> None:
         raise Refused(ErrorCode.UNKNOWN_RUN, f"this session is not of run {run_id!r}")
 
 
-def _each(kinds: Any, handler: Handler) -> dict[type[AnyRequest], Handler]:
+def _each(kinds: Any, handler: Handler) -> dict[type[msg.AnyRequest], Handler]:
     return dict.fromkeys(kinds.__args__, handler)
 
 
-def _at_once(answer: Callable[[Tables, Session, Any], AnyReply]) -> Handler:
+def _at_once(answer: Callable[[Tables, Session, Any], msg.AnyReply]) -> Handler:
     """Of a function that never lets a request wait, and so need not know its id."""
     return lambda tables, session, _, message: answer(tables, session, message)
 
 
-_OF_BOTH: dict[type[AnyRequest], Handler] = {
-    Heartbeat: _heartbeat,
-    Members: _members,
-    Barrier: barriers.arrive,
-    KvGet: keys.get,
+_OF_BOTH: dict[type[msg.AnyRequest], Handler] = {
+    msg.Heartbeat: _heartbeat,
+    msg.Members: _members,
+    msg.Barrier: barriers.arrive,
+    msg.KvGet: keys.get,
     **_each(keys.Several, keys.read),
-    KvSet: keys.put,
-    KvAdd: keys.add,
-    KvMultiSet: keys.put_several,
-    KvCas: keys.compare_and_set,
-    KvAppend: keys.append,
-    KvDelete: keys.delete,
+    msg.KvSet: keys.put,
+    msg.KvAdd: keys.add,
+    msg.KvMultiSet: keys.put_several,
+    msg.KvCas: keys.compare_and_set,
+    msg.KvAppend: keys.append,
+    msg.KvDelete: keys.delete,
     **_each(keys.Looking, keys.look),
     **_each(communicators.Requests, communicators.handle),
 }
 
-HANDLERS: Mapping[Role, Mapping[type[AnyRequest], Handler]] = {
+HANDLERS: Mapping[Role, Mapping[type[msg.AnyRequest], Handler]] = {
     Role.NODE: {
         **_OF_BOTH,
-        Join: membership.join,
-        Finished: _at_once(membership.finished),
-        Leave: _at_once(membership.leave),
-        CloseRun: _close_run,
+        msg.Join: membership.join,
+        msg.Finished: _at_once(membership.finished),
+        msg.Leave: _at_once(membership.leave),
+        msg.CloseRun: _close_run,
         **_each(probes.Reports, _at_once(probes.take)),
     },
     Role.WORKER: _OF_BOTH,

@@ -10,19 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    Barrier,
-    Heartbeat,
-    KvPage,
-    KvSwapped,
-    KvValue,
-    KvValues,
-    MemberPage,
-    Members,
-    Released,
-)
+from rdzv_proto import messages as msg
 from rdzv_server.core.events import Effect, Persist, Send, StoreSend
 from rdzv_server.core.requests import HANDLERS
 from rdzv_server.core.state.sessions import Role
@@ -56,11 +44,11 @@ SMALL_BYTES_MAX = 4_096
 """A value of this size costs less than its connection, and is always sent at once."""
 
 PACED = frozenset(
-    (Barrier, Members, *(kind for kind in HANDLERS[Role.NODE] if kind.op.startswith("kv_")))
+    (msg.Barrier, msg.Members, *(kind for kind in HANDLERS[Role.NODE] if kind.op.startswith("kv_")))
 )
 """Requests that wait for room. Joins and leaves do not, because a world must form in time."""
 
-_WITH_LISTS = frozenset((KvValues, KvPage, MemberPage, Released))
+_WITH_LISTS = frozenset((msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released))
 
 
 class Room:
@@ -128,7 +116,7 @@ class Pinned:
         self.used = 0
         self._holders: dict[int, int] = {}
 
-    def change(self, message: AnyReply | AnyPush, by: int) -> None:
+    def change(self, message: msg.AnyReply | msg.AnyPush, by: int) -> None:
         """Count an answer that begins to wait (1) or stops waiting (-1)."""
         values = _values(message)
         self.used += by * 8 * len(values)
@@ -140,15 +128,15 @@ class Pinned:
                 self.used += by * (ROW_BYTES + len(value))
 
 
-def _values(message: AnyReply | AnyPush) -> Sequence[bytes | None]:
+def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | None]:
     match message:
-        case KvValue(value=value) | KvSwapped(value=value):
+        case msg.KvValue(value=value) | msg.KvSwapped(value=value):
             return (value,)
-        case KvValues():
+        case msg.KvValues():
             return message.values
-        case KvPage():
+        case msg.KvPage():
             return [entry.value for entry in message.entries]
-        case Released():
+        case msg.Released():
             return message.payloads
         case _:
             return ()
@@ -174,18 +162,18 @@ def weight(effects: Iterable[Effect]) -> int:
             size += len(effect.data)
         elif isinstance(effect, Send):  # its values are those of the state, and no copies
             message = effect.message
-            if type(message) is KvValues:
+            if type(message) is msg.KvValues:
                 size += 8 * len(message.values)
-            elif type(message) is KvPage:
+            elif type(message) is msg.KvPage:
                 size += ROW_BYTES * len(message.entries)
-            elif type(message) is MemberPage:
+            elif type(message) is msg.MemberPage:
                 size += ROW_BYTES * len(message.members)
     return size
 
 
-def may_be_large(message: AnyReply | AnyPush) -> bool:
+def may_be_large(message: msg.AnyReply | msg.AnyPush) -> bool:
     """Whether an answer needs room before it is encoded."""
-    if type(message) is KvValue or type(message) is KvSwapped:
+    if type(message) is msg.KvValue or type(message) is msg.KvSwapped:
         return len(message.value or b"") > SMALL_BYTES_MAX
     return type(message) in _WITH_LISTS
 
@@ -198,7 +186,7 @@ class Postponed:
 
     def __init__(self, server: "Server", connection: "Connection", backlog: Backlog) -> None:
         self._server, self._connection, self._backlog = server, connection, backlog
-        self._answers: deque[tuple[int, AnyReply | AnyPush]] = deque()
+        self._answers: deque[tuple[int, msg.AnyReply | msg.AnyPush]] = deque()
         self._requests: deque[tuple[int, bytes]] = deque()
         self._bytes = 0
 
@@ -207,7 +195,7 @@ class Postponed:
         """Nothing more should be read from the connection."""
         return self._bytes > POSTPONED_BYTES_MAX
 
-    def add_answer(self, request_id: int, message: AnyReply | AnyPush) -> None:
+    def add_answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         """Send this later."""
         self._answers.append((request_id, message))
         self._backlog.pinned.change(message, 1)
@@ -225,7 +213,7 @@ class Postponed:
         self._bytes += ROW_BYTES + len(body)
         self.schedule()
 
-    def passing(self, beat: Heartbeat) -> Heartbeat:
+    def passing(self, beat: msg.Heartbeat) -> msg.Heartbeat:
         """A heartbeat that passes a retry must leave its reply on record, or the request would be done twice."""
         return replace(beat, pending=[*beat.pending, *(number for number, _ in self._requests)])
 

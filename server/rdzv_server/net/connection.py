@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 
 from rdzv_proto import codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING
 from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.framing import (
@@ -20,19 +21,6 @@ from rdzv_proto.framing import (
     FrameTooLargeError,
     Opening,
     sniff,
-)
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Authenticate,
-    Error,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Welcome,
 )
 from rdzv_server import log, tls
 from rdzv_server.core.events import Agreed
@@ -59,7 +47,7 @@ OPENING_FRAMES_MAX = 8
 """Frames until a hello is accepted. A client needs four: hello and proof, and both again if its session is lost.
 All new connections share their time, so more frames would delay members that come back."""
 
-_Answer = TypeVar("_Answer", Welcome, Error)
+_Answer = TypeVar("_Answer", msg.Welcome, msg.Error)
 
 PAUSE_S = 0.05
 """A connection that is not read, because too many of its requests wait, is looked at again after this long."""
@@ -153,7 +141,7 @@ class Connection(Framed):
 
     # --- from the server ----------------------------------------------------------------------
 
-    def welcome(self, welcome: Welcome, run: str) -> Welcome:
+    def welcome(self, welcome: msg.Welcome, run: str) -> msg.Welcome:
         """The hello was accepted: larger frames are fine from now on.
 
         Args:
@@ -173,7 +161,7 @@ class Connection(Framed):
         self._end_unacknowledged(welcome.lease_ms)
         return self.proved(welcome)
 
-    def answer(self, request_id: int, message: AnyReply | AnyPush) -> None:
+    def answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         """Send a message. A large one waits while too much is unsent."""
         backlog = self.backlog
         if self._closing:
@@ -190,7 +178,7 @@ class Connection(Framed):
         proof, self._proof = self._proof, None
         return answer if proof is None else replace(answer, proof=proof)
 
-    def deny(self, request_id: int, error: Error) -> None:
+    def deny(self, request_id: int, error: msg.Error) -> None:
         """Somebody may not come in. He learns it after a while, and until then nothing is read."""
         self._server.refused(self, "auth_failed", error.message)
         self._deaf = True
@@ -209,7 +197,7 @@ class Connection(Framed):
         if self.greeted:
             self._server.alive(self)
 
-    def goodbye(self, goodbye: Goodbye | None) -> None:
+    def goodbye(self, goodbye: msg.Goodbye | None) -> None:
         """Say why, if there is a why, and close."""
         if goodbye is None:
             self.abort()
@@ -286,7 +274,7 @@ class Connection(Framed):
     def too_large(self, error: FrameTooLargeError) -> None:
         """A length that exceeds the limit: nothing behind it can be read."""
         self._server.refused(self, "frame_too_large", str(error))
-        self.goodbye(Goodbye(code=ErrorCode.FRAME_TOO_LARGE, message=str(error)))
+        self.goodbye(msg.Goodbye(code=ErrorCode.FRAME_TOO_LARGE, message=str(error)))
         self._server.lost(self, str(error))
 
     def take(self, body: bytes) -> None:
@@ -296,7 +284,7 @@ class Connection(Framed):
             if self._opening_frames > OPENING_FRAMES_MAX:
                 text = f"more than {OPENING_FRAMES_MAX} frames came without an accepted hello"
                 self._server.refused(self, "malformed_request", text)
-                self.goodbye(Goodbye(code=ErrorCode.MALFORMED, message=text))
+                self.goodbye(msg.Goodbye(code=ErrorCode.MALFORMED, message=text))
                 self._server.lost(self, text)
                 return
         try:
@@ -319,7 +307,7 @@ class Connection(Framed):
                 and type(message) in PACED
             )
         ):
-            if not isinstance(message, Heartbeat):
+            if not isinstance(message, msg.Heartbeat):
                 self._postponed(backlog).add_request(request_id, body)
                 return
             message = self._postponed(backlog).passing(message)
@@ -329,13 +317,13 @@ class Connection(Framed):
             self._before_welcome(request_id, message, body)
             self.backlog = self.backlog or self._server.backlog_of(self)
 
-    def _before_welcome(self, request_id: int, message: AnyRequest, body: bytes) -> None:
+    def _before_welcome(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         """A hello goes on to the core when its sender has proved who he is, if he has to."""
         gate = self._server.gate
         ssl_object = (
             None if self._transport is None else self._transport.get_extra_info("ssl_object")
         )
-        if isinstance(message, HelloNode | HelloWorker | HelloAdmin):
+        if isinstance(message, msg.HelloNode | msg.HelloWorker | msg.HelloAdmin):
             if not self._agree(message, body):
                 return
             if gate is not None:
@@ -346,7 +334,11 @@ class Connection(Framed):
             self._server.advanced(self, Stage.CREDIBLE)
             if (names := tls.peer_names(ssl_object)) is not None:
                 self._server.identified(self, EVERYTHING, names)
-        elif isinstance(message, Authenticate) and gate is not None and self._challenge is not None:
+        elif (
+            isinstance(message, msg.Authenticate)
+            and gate is not None
+            and self._challenge is not None
+        ):
             asked, self._challenge = self._challenge, None
             passed = gate.check(asked, message, tls.own_digest(ssl_object))
             if passed is None:
@@ -357,7 +349,7 @@ class Connection(Framed):
             self._server.advanced(self, Stage.CREDIBLE)
             self._server.identified(self, passed.grant, tls.peer_names(ssl_object))
             message = passed.hello
-        if isinstance(message, HelloNode | HelloWorker):
+        if isinstance(message, msg.HelloNode | msg.HelloWorker):
             self.resuming = message.resume is not None
             if not self.resuming and (why := self._server.tables.read_only):
                 self.send(self.codec.encode(request_id, self.proved(read_only.refusal(why))))
@@ -367,7 +359,7 @@ class Connection(Framed):
             self._accepted = True
             self.share = self._server.turns.share(payer)
 
-    def _agree(self, hello: HelloNode | HelloWorker | HelloAdmin, body: bytes) -> bool:
+    def _agree(self, hello: msg.HelloNode | msg.HelloWorker | msg.HelloAdmin, body: bytes) -> bool:
         """Settle the version that is spoken from here on; False if there is none."""
         oldest, newest = codec.announced(hello, body)
         found = codec.SPOKEN.agree(oldest, newest)
@@ -386,7 +378,7 @@ class Connection(Framed):
             f"({self._server.version})"
         )
         self._server.refused(self, "version_refused", text)
-        self.goodbye(Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
+        self.goodbye(msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
 
     def _malformed(self, error: codec.MalformedError) -> None:
         self._server.refused(self, "malformed_request", str(error))
@@ -394,13 +386,13 @@ class Connection(Framed):
         if error.request_id > 0:
             self._refuse(error.request_id, code, str(error))
         else:
-            self.goodbye(Goodbye(code=code, message=str(error)))
+            self.goodbye(msg.Goodbye(code=code, message=str(error)))
             self._server.lost(self, str(error))
 
     def _refuse(self, request_id: int, code: ErrorCode, text: str) -> None:
         text = text[: limits.TEXT_CHARS_MAX]
         self.send(
             self.codec.encode(
-                request_id, Error(code=code, message=text, action=ERRORS[code].action)
+                request_id, msg.Error(code=code, message=text, action=ERRORS[code].action)
             )
         )

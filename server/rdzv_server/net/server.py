@@ -24,31 +24,8 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Alive as AliveReply
 from rdzv_proto.messages import AnyPush, AnyReply, AnyRequest, Error, Joined, ServerStatus, Welcome
 from rdzv_server import log
+from rdzv_server.core import events
 from rdzv_server.core.coordinator import Coordinator
-from rdzv_server.core.events import (
-    Alive,
-    Behind,
-    Broadcast,
-    Close,
-    CloseListener,
-    Condition,
-    Denied,
-    Effect,
-    Event,
-    Identified,
-    ListenerFailed,
-    ListenerOpened,
-    Lost,
-    Opened,
-    OpenListener,
-    Persist,
-    Release,
-    Report,
-    Send,
-    StorageTrouble,
-    StoreClose,
-    StoreSend,
-)
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.tables import Tables
 from rdzv_server.health import CommitNumbers, Health, Starvation
@@ -159,7 +136,9 @@ class Server:
         self._empty.set()
         self._stopped = False
         if stored is not None and (stored.unsaved or stored.full):
-            self._execute([Persist(stored.unsaved)])  # on a full disk it fails until there is room
+            self._execute(
+                [events.Persist(stored.unsaved)]
+            )  # on a full disk it fails until there is room
         self._execute(first)
         self._timer.arm()
 
@@ -235,7 +214,7 @@ class Server:
         """A good preamble came."""
         self._unopened.discard(connection)
         self._connections[connection.conn] = connection
-        self.handle(Opened(connection.conn, connection.peer_host, connection.local_host))
+        self.handle(events.Opened(connection.conn, connection.peer_host, connection.local_host))
 
     def begin(self) -> float:
         """Requests came. They are done at one time if they are read in one short turn of the loop, and
@@ -265,7 +244,7 @@ class Server:
             or isinstance(reply, AliveReply)
             or self._core.looks(connection.conn, message)
         ):
-            effects = [Send(connection.conn, request_id, reply)]
+            effects = [events.Send(connection.conn, request_id, reply)]
             if not connection.greeted and self.tables.read_only:
                 self._welcome_back(effects)
             self._execute(effects)
@@ -296,7 +275,7 @@ class Server:
             backlog = self._backlogs[key] = Backlog(self, share)
         return backlog
 
-    def _charge(self, peer: Peer, effects: list[Effect]) -> None:
+    def _charge(self, peer: Peer, effects: list[events.Effect]) -> None:
         if not self._ledger.clean and peer.backlog is not None:
             self._ledger.charge(peer.backlog, weight(effects))
 
@@ -304,20 +283,20 @@ class Server:
         self, connection: Connection, grant: Grant, names: tuple[str, ...] | None
     ) -> None:
         """The sender of a hello proved who he is."""
-        self.handle(Identified(connection.conn, grant, names))
+        self.handle(events.Identified(connection.conn, grant, names))
 
     def behind(self, behind: bool) -> None:
         """Connections wait to be accepted, or none does any more."""
-        self.handle(Behind(behind))
+        self.handle(events.Behind(behind))
         self._timer.arm()
 
     def alive(self, connection: Connection) -> None:
         """The peer takes what it is sent."""
-        self.handle(Alive(connection.conn))
+        self.handle(events.Alive(connection.conn))
 
     def denied(self) -> None:
         """Somebody could not."""
-        self.handle(Denied())
+        self.handle(events.Denied())
 
     def delay_of_refusal_s(self, connection: Connection) -> float:
         """How late the next refusal of that address is."""
@@ -326,7 +305,7 @@ class Server:
     def lost(self, connection: Connection, reason: str) -> None:
         """The connection is gone, or is being closed by the shell."""
         if self._connections.pop(connection.conn, None) is not None:
-            self.handle(Lost(connection.conn, reason))
+            self.handle(events.Lost(connection.conn, reason))
             self.flush()
 
     def disconnected(self, connection: Connection, reason: str) -> None:
@@ -387,7 +366,7 @@ class Server:
 
     # --- effects and time ---------------------------------------------------------------------
 
-    def handle(self, event: Event, cause: Peer | None = None) -> None:
+    def handle(self, event: events.Event, cause: Peer | None = None) -> None:
         """Tell the core. Effects that wait for a commit count against the run of `cause`."""
         now = time.monotonic()
         if self._leads(now):
@@ -396,12 +375,12 @@ class Server:
             if effects and cause is not None:
                 self._charge(cause, effects)
 
-    def _execute(self, effects: list[Effect]) -> None:
+    def _execute(self, effects: list[events.Effect]) -> None:
         """Do effects as soon as what they rest on is safe: at once, mostly."""
         if effects:
             self._ledger.take(effects)
 
-    def _execute_and_flush(self, effects: list[Effect]) -> None:
+    def _execute_and_flush(self, effects: list[events.Effect]) -> None:
         if not self._leads(time.monotonic()):
             return
         self._doer.do(effects)
@@ -412,7 +391,7 @@ class Server:
         """Nothing can be stored, or it can be again."""
         self.commits.failures += bool(why) and not self._health.read_only
         self._health.read_only = why
-        self.handle(StorageTrouble(why))
+        self.handle(events.StorageTrouble(why))
         if why:
             log.event(
                 "storage_failed", "error", reason=why, text="nothing is acknowledged until it works"
@@ -423,7 +402,7 @@ class Server:
         else:
             log.event("storage_works_again", "warning")
 
-    def _welcome_back(self, effects: list[Effect]) -> None:
+    def _welcome_back(self, effects: list[events.Effect]) -> None:
         """A client that resumes its session must not wait for the storage: it would give up, and end its job."""
 
         def resuming(conn: int) -> bool:
@@ -439,14 +418,14 @@ class Server:
             message = send.message
             if isinstance(message, ServerStatus):
                 message = replace(message, read_only=why)
-            self._execute_and_flush([Send(send.conn, send.request_id, message)])
+            self._execute_and_flush([events.Send(send.conn, send.request_id, message)])
 
     def _tick(self, now: float) -> None:
         """A deadline is due."""
         if self._leads(now):
             self._execute(self._core.tick(now))
             self._starvation.check(now)
-            condition = Condition(log.lost(), log.trouble(), self._starvation.warning)
+            condition = events.Condition(log.lost(), log.trouble(), self._starvation.warning)
             if condition != self.tables.condition:
                 self.handle(condition)
             self.flush()
@@ -477,34 +456,36 @@ class Doer:
         self._admission = admission
         self._memory = Memory()
 
-    def do(self, effects: list[Effect]) -> None:
+    def do(self, effects: list[events.Effect]) -> None:
         """One after the other."""
-        answers: list[ListenerOpened | ListenerFailed] = []
+        answers: list[events.ListenerOpened | events.ListenerFailed] = []
         for effect in effects:
-            if type(effect) is Send and type(effect.message) is Joined:
+            if type(effect) is events.Send and type(effect.message) is Joined:
                 # Every node of a world gets its own, and other runs must not wait for their encoding.
                 if (to := self._connections.get(effect.conn)) is not None:
                     to.send_lazily(partial(to.codec.encode, effect.request_id, effect.message))
                 continue
             match effect:
-                case Send() | Broadcast() | Release() | Close():
+                case events.Send() | events.Broadcast() | events.Release() | events.Close():
                     self._speak(effect)
-                case Persist():
+                case events.Persist():
                     pass  # the ledger has it
-                case StoreSend() | StoreClose() | CloseListener():
+                case events.StoreSend() | events.StoreClose() | events.CloseListener():
                     self._server.stores.execute(effect)
-                case OpenListener(listener):
+                case events.OpenListener(listener):
                     answers.append(self._server.stores.listen(listener))
-                case Report():
+                case events.Report():
                     log.write(effect)
                     if effect.event == "run_forgotten":
                         self._memory.freed()
         for event in answers:
             self._server.handle(event)
 
-    def _speak(self, effect: Send | Broadcast | Release | Close) -> None:
+    def _speak(
+        self, effect: events.Send | events.Broadcast | events.Release | events.Close
+    ) -> None:
         match effect:
-            case Send(conn, request_id, message):
+            case events.Send(conn, request_id, message):
                 connection = self._connections.get(conn)
                 if connection is None:
                     return
@@ -512,11 +493,11 @@ class Doer:
                     self._send(connection, request_id, message)
                 else:
                     self.answer_hello(connection, request_id, message)
-            case Broadcast(conns, push):
+            case events.Broadcast(conns, push):
                 self._send_to_all(push, conns)
-            case Release(to, reply):
+            case events.Release(to, reply):
                 self._send_tails(reply, to)
-            case Close(conn, goodbye):
+            case events.Close(conn, goodbye):
                 connection = self._connections.pop(conn, None)
                 if connection is not None:
                     connection.goodbye(goodbye)

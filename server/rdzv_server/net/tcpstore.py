@@ -17,17 +17,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rdzv_proto import limits
+from rdzv_server.core import events
 from rdzv_server.core.coordinator import Coordinator
-from rdzv_server.core.events import (
-    CloseListener,
-    ListenerFailed,
-    ListenerOpened,
-    StoreClose,
-    StoreLost,
-    StoreOpened,
-    StoreReceived,
-    StoreSend,
-)
 from rdzv_server.net.accept import Acceptor, Reporter
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.backlog import SMALL_BYTES_MAX, Room
@@ -323,12 +314,14 @@ class StoreSide:
         """A client connected."""
         self._server.count(1)
         self._connections[connection.conn] = connection
-        self._server.handle(StoreOpened(connection.conn, connection.listener, connection.peer_host))
+        self._server.handle(
+            events.StoreOpened(connection.conn, connection.listener, connection.peer_host)
+        )
         self._server.flush()
 
     def received(self, connection: StoreConnection, data: bytes) -> None:
         """Bytes came."""
-        self._server.handle(StoreReceived(connection.conn, data), connection)
+        self._server.handle(events.StoreReceived(connection.conn, data), connection)
         if not connection.greeted and self._core.store_greeted(connection.conn):
             connection.greeted = True
             self._admission.greeted(connection)
@@ -338,15 +331,15 @@ class StoreSide:
         self._connections.pop(connection.conn, None)
         self._admission.closed(connection)
         self._server.count(-1)
-        self._server.handle(StoreLost(connection.conn))
+        self._server.handle(events.StoreLost(connection.conn))
         self._server.flush()
 
     # --- from the core ------------------------------------------------------------------------
 
-    def execute(self, effect: CloseListener | StoreSend | StoreClose) -> None:
+    def execute(self, effect: events.CloseListener | events.StoreSend | events.StoreClose) -> None:
         """What the core wants."""
         match effect:
-            case StoreSend(conn, data):
+            case events.StoreSend(conn, data):
                 connection = self._connections.get(conn)
                 if connection is None:
                     return
@@ -354,16 +347,16 @@ class StoreSide:
                     connection.send_counted(data)
                 else:
                     connection.send(data)
-            case StoreClose(conn):
+            case events.StoreClose(conn):
                 connection = self._connections.get(conn)
                 if connection is not None:
                     connection.finish()
-            case CloseListener(listener):
+            case events.CloseListener(listener):
                 self._listeners.close(listener)
 
-    def listen(self, listener: int) -> ListenerOpened | ListenerFailed:
+    def listen(self, listener: int) -> events.ListenerOpened | events.ListenerFailed:
         """Open a port."""
         try:
-            return ListenerOpened(listener, self._listeners.open(listener))
+            return events.ListenerOpened(listener, self._listeners.open(listener))
         except NoPortError as error:
-            return ListenerFailed(listener, str(error))
+            return events.ListenerFailed(listener, str(error))

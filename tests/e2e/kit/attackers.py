@@ -15,22 +15,8 @@ from collections.abc import Callable
 from typing import Any
 
 from rdzv_proto import codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.framing import FrameBuffer
-from rdzv_proto.messages import (
-    Barrier,
-    Error,
-    Heartbeat,
-    KvCheck,
-    KvCount,
-    KvGet,
-    KvList,
-    KvMultiGet,
-    KvMultiSet,
-    KvSet,
-    KvWait,
-    Released,
-    Request,
-)
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.hostile import Raw, world
 from tests.e2e.kit.processes import MARKER
@@ -40,15 +26,15 @@ KEYS = [f"{i:06d}" for i in range(limits.KEYS_PER_REQUEST_MAX)]
 CHUNK = 256
 """Requests in one write. Their ids repeat: none of them is recorded, and none waits."""
 
-OPS: dict[str, Callable[[], Request]] = {
-    "heartbeat": Heartbeat,
-    "get": lambda: KvGet(key="missing"),
-    "list": lambda: KvList(values=True),
-    "count": lambda: KvCount(prefix="0"),
-    "check many": lambda: KvCheck(keys=KEYS),
-    "get many": lambda: KvMultiGet(keys=KEYS),
-    "wait for many": lambda: KvWait(keys=[*KEYS[:-1], "missing"]),
-    "get large": lambda: KvGet(key="large"),
+OPS: dict[str, Callable[[], msg.Request]] = {
+    "heartbeat": msg.Heartbeat,
+    "get": lambda: msg.KvGet(key="missing"),
+    "list": lambda: msg.KvList(values=True),
+    "count": lambda: msg.KvCount(prefix="0"),
+    "check many": lambda: msg.KvCheck(keys=KEYS),
+    "get many": lambda: msg.KvMultiGet(keys=KEYS),
+    "wait for many": lambda: msg.KvWait(keys=[*KEYS[:-1], "missing"]),
+    "get large": lambda: msg.KvGet(key="large"),
 }
 
 
@@ -104,15 +90,15 @@ class Flooder:
             self.errors += b"\xa5error" in body[:16]
 
 
-def _done(raw: Raw, message: Request) -> None:
+def _done(raw: Raw, message: msg.Request) -> None:
     reply = raw.ask(message)
-    assert not isinstance(reply, Error), reply
+    assert not isinstance(reply, msg.Error), reply
 
 
 def fill(raw: Raw) -> None:
     """Keys to ask for."""
-    _done(raw, KvMultiSet(keys=KEYS, values=[b"v"] * len(KEYS)))
-    _done(raw, KvSet(key="large", value=b"x" * limits.VALUE_BYTES_MAX))
+    _done(raw, msg.KvMultiSet(keys=KEYS, values=[b"v"] * len(KEYS)))
+    _done(raw, msg.KvSet(key="large", value=b"x" * limits.VALUE_BYTES_MAX))
 
 
 def flood(options: dict[str, Any], server: tuple[str, int]) -> dict[str, Any]:
@@ -151,11 +137,13 @@ def gather(options: dict[str, Any], server: tuple[str, int]) -> dict[str, Any]:
         fence, rounds = told[0].fence, 0
         began = time.monotonic()
         while time.monotonic() < began + options["seconds"]:
-            ask = Barrier(fence=fence, name="b", payload=bytes(options["bytes"]), timeout_ms=60_000)
+            ask = msg.Barrier(
+                fence=fence, name="b", payload=bytes(options["bytes"]), timeout_ms=60_000
+            )
             ids = [node.post(ask) for node in nodes]
             for node, request_id in zip(nodes, ids, strict=True):
-                assert isinstance(node.answer(request_id), Released)
-                node.post(Heartbeat(acknowledged=request_id))
+                assert isinstance(node.answer(request_id), msg.Released)
+                node.post(msg.Heartbeat(acknowledged=request_id))
             rounds += 1
         return {"rounds": rounds, "seconds": time.monotonic() - began}
 

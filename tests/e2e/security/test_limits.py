@@ -3,19 +3,8 @@
 import pytest
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Barrier,
-    Done,
-    Error,
-    Goodbye,
-    KvCount,
-    KvMultiSet,
-    KvNumber,
-    KvSet,
-    Reply,
-    Welcome,
-)
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.hostile import Raw, join, world
 from tests.e2e.kit.swarm import Swarm
@@ -38,14 +27,14 @@ def test_names_that_are_too_long_or_hold_control_characters_open_no_session(
     for kind, text in (STRANGE | {"long": LONG} | empty).items():
         with Raw(server) as raw:
             reply = raw.hello("r", "n", **{field: text})  # type: ignore[arg-type]
-            assert isinstance(reply, Error), kind
+            assert isinstance(reply, msg.Error), kind
             assert reply.code == ErrorCode.MALFORMED
             assert field in reply.message
             assert len(reply.message) <= limits.TEXT_CHARS_MAX
     assert not server.runs()
     assert not server.log_lines("run_opened")
     with Raw(server) as raw:
-        assert isinstance(raw.hello("r", "n", **{field: LONG[1:]}), Welcome), "128 are fine"  # type: ignore[arg-type]
+        assert isinstance(raw.hello("r", "n", **{field: LONG[1:]}), msg.Welcome), "128 are fine"  # type: ignore[arg-type]
 
 
 def test_names_inside_a_run_are_held_to_the_same(cluster: Cluster) -> None:
@@ -53,18 +42,21 @@ def test_names_inside_a_run_are_held_to_the_same(cluster: Cluster) -> None:
     server = cluster.server()
     with world(server, "r", 1) as ((node,), (told,)):
         for text in (*STRANGE.values(), LONG, ""):
-            ask = Barrier(fence=told.fence, name=text, timeout_ms=0)
+            ask = msg.Barrier(fence=told.fence, name=text, timeout_ms=0)
             assert node.refused(ask).code == ErrorCode.MALFORMED
             assert node.refused(join(1, expected_nodes=[text])).code == ErrorCode.MALFORMED
         key = "k" * (limits.KEY_CHARS_MAX + 1)
-        assert node.refused(KvSet(fence=told.fence, key=key, value=b"")).code == ErrorCode.MALFORMED
-        node.good(KvSet(fence=told.fence, key=key[1:], value=b""), Done)
+        assert (
+            node.refused(msg.KvSet(fence=told.fence, key=key, value=b"")).code
+            == ErrorCode.MALFORMED
+        )
+        node.good(msg.KvSet(fence=told.fence, key=key[1:], value=b""), msg.Done)
     assert server.generation("r") == 1
     assert server.inside("r").keys == 1
 
 
-def _limit(reply: Reply) -> Error:
-    assert isinstance(reply, Error), reply
+def _limit(reply: msg.Reply) -> msg.Error:
+    assert isinstance(reply, msg.Error), reply
     assert reply.code == ErrorCode.LIMIT_EXCEEDED
     return reply
 
@@ -79,16 +71,16 @@ def test_keys_beyond_what_a_run_may_hold_are_refused_and_none_of_them_is_set(
         rounds, rest = divmod(limits.KV_KEYS_PER_RUN_MAX, step)
         for number in range(rounds):
             keys = [f"{number}/{i}" for i in range(step)]
-            node.good(KvMultiSet(keys=keys, values=[b""] * step), Done)
+            node.good(msg.KvMultiSet(keys=keys, values=[b""] * step), msg.Done)
         keys = [f"last/{i}" for i in range(rest + 1)]
-        refused = _limit(node.ask(KvMultiSet(keys=keys, values=[b""] * len(keys))))
+        refused = _limit(node.ask(msg.KvMultiSet(keys=keys, values=[b""] * len(keys))))
         assert str(limits.KV_KEYS_PER_RUN_MAX) in refused.message
-        assert node.good(KvCount(), KvNumber).value == rounds * step, "all or nothing"
-        node.good(KvMultiSet(keys=keys[1:], values=[b""] * rest), Done)
-        _limit(node.ask(KvSet(key="one more", value=b"")))
-        node.good(KvSet(key="last/1", value=b"changed"), Done)
+        assert node.good(msg.KvCount(), msg.KvNumber).value == rounds * step, "all or nothing"
+        node.good(msg.KvMultiSet(keys=keys[1:], values=[b""] * rest), msg.Done)
+        _limit(node.ask(msg.KvSet(key="one more", value=b"")))
+        node.good(msg.KvSet(key="last/1", value=b"changed"), msg.Done)
     with Raw(server).node("other", "n") as node:
-        node.good(KvSet(key="k", value=b"a run of its own"), Done)
+        node.good(msg.KvSet(key="k", value=b"a run of its own"), msg.Done)
 
 
 def test_bytes_beyond_what_a_run_may_hold_are_refused(cluster: Cluster) -> None:
@@ -97,13 +89,13 @@ def test_bytes_beyond_what_a_run_may_hold_are_refused(cluster: Cluster) -> None:
     value = bytes(limits.VALUE_BYTES_MAX)
     with Raw(server).node("r", "n", lease_s=60) as node:
         kept = 0
-        while isinstance(reply := node.ask(KvSet(key=f"k{kept}", value=value)), Done):
+        while isinstance(reply := node.ask(msg.KvSet(key=f"k{kept}", value=value)), msg.Done):
             kept += 1
             assert kept <= limits.KV_BYTES_PER_RUN_MAX // len(value)
         refused = _limit(reply)
         assert str(limits.KV_BYTES_PER_RUN_MAX) in refused.message
         assert kept == limits.KV_BYTES_PER_RUN_MAX // len(value) - 1, "keys count too"
-        assert node.good(KvCount(), KvNumber).value == kept
+        assert node.good(msg.KvCount(), msg.KvNumber).value == kept
     assert server.inside("r").value_bytes < limits.KV_BYTES_PER_RUN_MAX
 
 
@@ -112,8 +104,8 @@ def test_barriers_and_waits_beyond_their_number_are_refused(cluster: Cluster) ->
     server = cluster.server()
     with world(server, "r", 2) as ((one, two), (told, _)):
 
-        def ask(name: str) -> Barrier:
-            return Barrier(fence=told.fence, name=name, timeout_ms=60_000)
+        def ask(name: str) -> msg.Barrier:
+            return msg.Barrier(fence=told.fence, name=name, timeout_ms=60_000)
 
         waiting = [one.post(ask(f"b{i}")) for i in range(limits.PARKED_PER_SESSION_MAX)]
         refused = _limit(one.ask(ask("one more")))
@@ -136,9 +128,9 @@ def test_runs_beyond_their_number_are_refused_and_the_others_go_on(cluster: Clus
         with Raw(server).node("one-too-many", "n") as node:
             refused = _limit(node.ask(join(1)))
             assert str(limits.RUNS_MAX) in refused.message
-            _limit(node.ask(KvSet(key="k", value=b"")))
+            _limit(node.ask(msg.KvSet(key="k", value=b"")))
         with Raw(server).node("many-0", "second") as node:
-            node.good(KvSet(key="k", value=b""), Done)
+            node.good(msg.KvSet(key="k", value=b""), msg.Done)
         assert len(server.runs()) == limits.RUNS_MAX
         assert server.run("one-too-many") is None
 
@@ -159,10 +151,10 @@ def test_frames_after_a_refused_hello_open_nothing(cluster: Cluster) -> None:
     server = cluster.server()
     with Raw(server) as raw:
         raw.hello(LONG, "n")
-        for message in (join(1), KvSet(key="k", value=b"")):
+        for message in (join(1), msg.KvSet(key="k", value=b"")):
             request_id = raw.post(message)
             frame = raw.next()
-            assert frame is None or isinstance(frame[1], Error | Goodbye), frame
+            assert frame is None or isinstance(frame[1], msg.Error | msg.Goodbye), frame
             if frame is None:
                 break
             assert frame[0] in (0, request_id)

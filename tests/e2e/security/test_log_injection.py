@@ -10,25 +10,8 @@ from typing import Any
 
 import pytest
 
+from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE
-from rdzv_proto.messages import (
-    Address,
-    Barrier,
-    CloseRun,
-    Fence,
-    HelloAdmin,
-    Join,
-    Joined,
-    KvGet,
-    KvSet,
-    KvWait,
-    Leave,
-    MasterProbe,
-    NcclFail,
-    NcclGet,
-    Policy,
-    Request,
-)
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.gauges import UNSEEN, parsed
 from tests.e2e.kit.hostile import Raw, join
@@ -61,7 +44,7 @@ EVIL = (
 EVENT = re.compile(r"[a-z][a-z0-9_]*")
 
 
-def _reply(raw: Raw, message: Request) -> None:
+def _reply(raw: Raw, message: msg.Request) -> None:
     """Send it and wait for what comes of it, whatever that is."""
     with contextlib.suppress(AssertionError, TimeoutError):
         raw.ask(message, 0.5)
@@ -72,17 +55,17 @@ def _hello(field: str) -> Callable[[Server, str], None]:
         with Raw(server) as raw:
             raw.hello("r", "n", **{field: text})  # type: ignore[arg-type]
             _reply(raw, join(1))
-            _reply(raw, Leave(kind="failed"))
+            _reply(raw, msg.Leave(kind="failed"))
 
     return send
 
 
-def _inside(make: Callable[[str, Fence], Request]) -> Callable[[Server, str], None]:
+def _inside(make: Callable[[str, msg.Fence], msg.Request]) -> Callable[[Server, str], None]:
     """Something that a member of a generation sends."""
 
     def send(server: Server, text: str) -> None:
         with Raw(server).node("inside", "n") as raw:
-            _reply(raw, make(text, raw.good(join(1), Joined).fence))
+            _reply(raw, make(text, raw.good(join(1), msg.Joined).fence))
 
     return send
 
@@ -90,8 +73,8 @@ def _inside(make: Callable[[str, Fence], Request]) -> Callable[[Server, str], No
 def _close(server: Server, text: str) -> None:
     """A member ends its run, with a reason; each time another run, since that one stays closed."""
     with Raw(server).node(f"closed-{EVIL.index(text)}", "n") as raw:
-        raw.good(join(1), Joined)
-        _reply(raw, CloseRun(run=f"closed-{EVIL.index(text)}", detail=text))
+        raw.good(join(1), msg.Joined)
+        _reply(raw, msg.CloseRun(run=f"closed-{EVIL.index(text)}", detail=text))
 
 
 def _policy(field: str) -> Callable[[Server, str], None]:
@@ -99,7 +82,7 @@ def _policy(field: str) -> Callable[[Server, str], None]:
         with Raw(server).node("none", "first") as first, Raw(server).node("none", "n") as raw:
             first.post(join(2))
             policy: dict[str, Any] = {"min_nodes": 2, "max_nodes": 3, field: text}
-            _reply(raw, Join(policy=Policy(**policy)))
+            _reply(raw, msg.Join(policy=msg.Policy(**policy)))
 
     return send
 
@@ -123,9 +106,9 @@ def _frame(text: str) -> bytes:
 def _tool(server: Server, text: str) -> None:
     with Raw(server) as raw:
         raw.send(PREAMBLE)
-        _reply(raw, HelloAdmin(client=text))
+        _reply(raw, msg.HelloAdmin(client=text))
     with Raw(server).admin() as raw:
-        _reply(raw, CloseRun(run=text, detail=text))
+        _reply(raw, msg.CloseRun(run=text, detail=text))
 
 
 def _store(server: Server, text: str) -> None:
@@ -142,23 +125,27 @@ FIELDS: dict[str, Callable[[Server, str], None]] = {
     "name": _hello("name"),
     "client software": _hello("client"),
     "tool": _tool,
-    "leave detail": _inside(lambda t, f: Leave(kind="failed", detail=t)),
+    "leave detail": _inside(lambda t, f: msg.Leave(kind="failed", detail=t)),
     "close detail": _close,
-    "close of another": _inside(lambda t, f: CloseRun(run=t, detail=t)),
-    "barrier": _inside(lambda t, f: Barrier(fence=f, name=t, timeout_ms=0)),
-    "counted barrier": _inside(lambda t, f: Barrier(name=t, of="count", count=2, timeout_ms=1)),
-    "key": _inside(lambda t, f: KvSet(fence=f, key=t, value=t.encode())),
-    "missing key": _inside(lambda t, f: KvGet(key=t)),
-    "missing keys": _inside(lambda t, f: KvWait(keys=[t], timeout_ms=1)),
-    "communicator": _inside(lambda t, f: NcclGet(fence=f, group=t, rank=0, nranks=2, timeout_ms=1)),
+    "close of another": _inside(lambda t, f: msg.CloseRun(run=t, detail=t)),
+    "barrier": _inside(lambda t, f: msg.Barrier(fence=f, name=t, timeout_ms=0)),
+    "counted barrier": _inside(lambda t, f: msg.Barrier(name=t, of="count", count=2, timeout_ms=1)),
+    "key": _inside(lambda t, f: msg.KvSet(fence=f, key=t, value=t.encode())),
+    "missing key": _inside(lambda t, f: msg.KvGet(key=t)),
+    "missing keys": _inside(lambda t, f: msg.KvWait(keys=[t], timeout_ms=1)),
+    "communicator": _inside(
+        lambda t, f: msg.NcclGet(fence=f, group=t, rank=0, nranks=2, timeout_ms=1)
+    ),
     "reason of a communicator": _inside(
-        lambda t, f: NcclFail(fence=f, group=t, attempt=0, rank=0, reason=t)
+        lambda t, f: msg.NcclFail(fence=f, group=t, attempt=0, rank=0, reason=t)
     ),
     "probe": _inside(
-        lambda t, f: MasterProbe(fence=f, master=Address(host=t, port=1), error=t, after_ms=1)
+        lambda t, f: msg.MasterProbe(
+            fence=f, master=msg.Address(host=t, port=1), error=t, after_ms=1
+        )
     ),
     "expected nodes": _inside(lambda t, f: join(1, expected_nodes=[t])),
-    "address": _inside(lambda t, f: join(1, address=Address(host=t, port=1, explicit=True))),
+    "address": _inside(lambda t, f: join(1, address=msg.Address(host=t, port=1, explicit=True))),
     "worker store": _policy("worker_store"),
     "owner": _policy("owner"),
     "operation": _bytes(_frame),
@@ -218,13 +205,13 @@ def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Clus
     server = cluster.server()
     passing = "safe\u202egnirts\u2066\u200b\ufeffx"
     with Raw(server).node(passing, passing, name=passing, client=passing) as raw:
-        where = Address(host=passing, port=1, explicit=True)
-        told = raw.good(join(1, address=where, expected_nodes=[passing]), Joined)
-        _reply(raw, KvSet(key=passing, value=passing.encode()))
-        _reply(raw, KvSet(key="a\n\x1b[31m\x9b\u2028b", value=b"a\n\x1b[31m"))
-        raw.post(Barrier(name=passing, of="count", count=2, timeout_ms=60_000))
-        raw.post(NcclGet(fence=told.fence, group=passing, rank=0, nranks=2, timeout_ms=60_000))
-        _reply(raw, MasterProbe(fence=told.fence, master=told.master, error=passing))
+        where = msg.Address(host=passing, port=1, explicit=True)
+        told = raw.good(join(1, address=where, expected_nodes=[passing]), msg.Joined)
+        _reply(raw, msg.KvSet(key=passing, value=passing.encode()))
+        _reply(raw, msg.KvSet(key="a\n\x1b[31m\x9b\u2028b", value=b"a\n\x1b[31m"))
+        raw.post(msg.Barrier(name=passing, of="count", count=2, timeout_ms=60_000))
+        raw.post(msg.NcclGet(fence=told.fence, group=passing, rank=0, nranks=2, timeout_ms=60_000))
+        _reply(raw, msg.MasterProbe(fence=told.fence, master=told.master, error=passing))
         shown = {
             "runs": rdzv(server, "status"),
             "run": rdzv(server, "status", passing),
@@ -240,7 +227,7 @@ def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Clus
             for line in lines:
                 assert not UNSEEN.search(line), f"{what}: {line!r}"
         assert any("gnirts" in line for line in shown["runs"]), "it is shown, escaped"
-        raw.ask(CloseRun(run=passing, detail=passing))
+        raw.ask(msg.CloseRun(run=passing, detail=passing))
         for line in rdzv(server, "status", passing):
             assert not UNSEEN.search(line), line
         told_json = json.loads("\n".join(rdzv(server, "status", "-o", "json")))

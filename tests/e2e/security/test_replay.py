@@ -5,72 +5,42 @@ from collections.abc import Callable
 import pytest
 
 from rdzv_proto import codec
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
-from rdzv_proto.messages import Address as Where
-from rdzv_proto.messages import (
-    Barrier,
-    CloseRun,
-    Done,
-    Fence,
-    Finished,
-    Joined,
-    KvAdd,
-    KvAppend,
-    KvCas,
-    KvDelete,
-    KvGet,
-    KvList,
-    KvMultiGet,
-    KvMultiSet,
-    KvNumber,
-    KvPage,
-    KvSet,
-    KvSwapped,
-    KvValue,
-    KvWait,
-    Leave,
-    MasterProbe,
-    NcclFail,
-    NcclGet,
-    NcclPut,
-    NcclReady,
-    Released,
-    Request,
-    Welcome,
-    WorkersStarted,
-)
 from tests.e2e.conftest import Cluster
 from tests.e2e.kit.hostile import Raw, join, world
 from tests.e2e.kit.server import Server
 
-STALE: dict[str, Callable[[Fence], Request]] = {
-    "set": lambda f: KvSet(fence=f, key="k", value=b"stale"),
-    "get": lambda f: KvGet(fence=f, key="k"),
-    "wait": lambda f: KvWait(fence=f, keys=["k"]),
-    "add": lambda f: KvAdd(fence=f, key="n", delta=1),
-    "multi_get": lambda f: KvMultiGet(fence=f, keys=["k"]),
-    "multi_set": lambda f: KvMultiSet(fence=f, keys=["k"], values=[b"stale"]),
-    "cas": lambda f: KvCas(fence=f, key="new", value=b"stale"),
-    "append": lambda f: KvAppend(fence=f, key="k", value=b"stale"),
-    "delete": lambda f: KvDelete(fence=f, keys=["k"]),
-    "list": lambda f: KvList(fence=f),
-    "barrier": lambda f: Barrier(fence=f, name="b", timeout_ms=1000),
-    "finished": lambda f: Finished(fence=f),
-    "nccl_get": lambda f: NcclGet(fence=f, group="g", rank=0, nranks=2, timeout_ms=1000),
-    "nccl_put": lambda f: NcclPut(fence=f, group="g", attempt=0, rank=0, index=0, id=b"i" * 128),
-    "nccl_ready": lambda f: NcclReady(fence=f, group="g", attempt=0, rank=0),
-    "nccl_fail": lambda f: NcclFail(fence=f, group="g", attempt=0, rank=0),
-    "master_probe": lambda f: MasterProbe(fence=f, master=Where(host="h", port=1)),
-    "workers_started": lambda f: WorkersStarted(fence=f, ranks=[0], pids=[1]),
+STALE: dict[str, Callable[[msg.Fence], msg.Request]] = {
+    "set": lambda f: msg.KvSet(fence=f, key="k", value=b"stale"),
+    "get": lambda f: msg.KvGet(fence=f, key="k"),
+    "wait": lambda f: msg.KvWait(fence=f, keys=["k"]),
+    "add": lambda f: msg.KvAdd(fence=f, key="n", delta=1),
+    "multi_get": lambda f: msg.KvMultiGet(fence=f, keys=["k"]),
+    "multi_set": lambda f: msg.KvMultiSet(fence=f, keys=["k"], values=[b"stale"]),
+    "cas": lambda f: msg.KvCas(fence=f, key="new", value=b"stale"),
+    "append": lambda f: msg.KvAppend(fence=f, key="k", value=b"stale"),
+    "delete": lambda f: msg.KvDelete(fence=f, keys=["k"]),
+    "list": lambda f: msg.KvList(fence=f),
+    "barrier": lambda f: msg.Barrier(fence=f, name="b", timeout_ms=1000),
+    "finished": lambda f: msg.Finished(fence=f),
+    "nccl_get": lambda f: msg.NcclGet(fence=f, group="g", rank=0, nranks=2, timeout_ms=1000),
+    "nccl_put": lambda f: msg.NcclPut(
+        fence=f, group="g", attempt=0, rank=0, index=0, id=b"i" * 128
+    ),
+    "nccl_ready": lambda f: msg.NcclReady(fence=f, group="g", attempt=0, rank=0),
+    "nccl_fail": lambda f: msg.NcclFail(fence=f, group="g", attempt=0, rank=0),
+    "master_probe": lambda f: msg.MasterProbe(fence=f, master=msg.Address(host="h", port=1)),
+    "workers_started": lambda f: msg.WorkersStarted(fence=f, ranks=[0], pids=[1]),
 }
 
 
-def _again(nodes: list[Raw], fence: Fence) -> Fence:
+def _again(nodes: list[Raw], fence: msg.Fence) -> msg.Fence:
     """End the generation by a rejoin of all; the fence of the next one."""
     ids = [node.post(join(len(nodes), last=fence)) for node in nodes]
     told = [node.answer(number) for node, number in zip(nodes, ids, strict=True)]
-    assert isinstance(told[0], Joined)
+    assert isinstance(told[0], msg.Joined)
     return told[0].fence
 
 
@@ -81,17 +51,17 @@ def test_requests_with_a_fence_that_is_over_or_made_up_change_nothing(cluster: C
         old = told[0].fence
         new = _again(nodes, old)
         assert new > old
-        nodes[0].good(KvSet(fence=new, key="k", value=b"good"), Done)
-        before = nodes[0].good(KvList(fence=new, values=True), KvPage)
+        nodes[0].good(msg.KvSet(fence=new, key="k", value=b"good"), msg.Done)
+        before = nodes[0].good(msg.KvList(fence=new, values=True), msg.KvPage)
         made_up = (
-            old, Fence(new.epoch, new.generation + 1), Fence(new.epoch + 1, new.generation),
-            Fence(new.epoch - 1, new.generation), Fence(0, 0), Fence(2**63 - 1, 2**63 - 1),
+            old, msg.Fence(new.epoch, new.generation + 1), msg.Fence(new.epoch + 1, new.generation),
+            msg.Fence(new.epoch - 1, new.generation), msg.Fence(0, 0), msg.Fence(2**63 - 1, 2**63 - 1),
         )  # fmt: skip
         for fence in made_up:
             for name, make in STALE.items():
                 refused = nodes[1].refused(make(fence))
                 assert refused.code == ErrorCode.STALE_GENERATION, (name, fence, refused)
-        assert nodes[0].good(KvList(fence=new, values=True), KvPage) == before
+        assert nodes[0].good(msg.KvList(fence=new, values=True), msg.KvPage) == before
         status = server.run("replay")
         assert status is not None
         assert (status.fence, status.phase, status.finished) == (new, "live", 0)
@@ -104,20 +74,20 @@ def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: C
     server = cluster.server()
     with world(server, "replay", 1) as ((node,), (told,)):
         fence = told.fence
-        requests: list[Request] = [
-            KvAdd(fence=fence, key="n", delta=5),
-            KvAppend(fence=fence, key="a", value=b"x"),
-            KvCas(fence=fence, key="c", value=b"1"),
-            KvMultiSet(fence=fence, keys=["m"], values=[b"1"]),
-            Barrier(fence=fence, name="b", timeout_ms=1000),
-            KvDelete(fence=fence, keys=["m"]),
+        requests: list[msg.Request] = [
+            msg.KvAdd(fence=fence, key="n", delta=5),
+            msg.KvAppend(fence=fence, key="a", value=b"x"),
+            msg.KvCas(fence=fence, key="c", value=b"1"),
+            msg.KvMultiSet(fence=fence, keys=["m"], values=[b"1"]),
+            msg.Barrier(fence=fence, name="b", timeout_ms=1000),
+            msg.KvDelete(fence=fence, keys=["m"]),
         ]
         sent = [(node.post(ask), ask) for ask in requests]
         first = [node.answer(number) for number, _ in sent]
         assert [type(reply) for reply in first] == [
-            KvNumber, KvNumber, KvSwapped, Done, Released, KvNumber,
+            msg.KvNumber, msg.KvNumber, msg.KvSwapped, msg.Done, msg.Released, msg.KvNumber,
         ]  # fmt: skip
-        page = node.good(KvList(fence=fence, values=True), KvPage)
+        page = node.good(msg.KvList(fence=fence, values=True), msg.KvPage)
         for _ in range(3):
             for (number, ask), reply in zip(sent, first, strict=True):
                 node.post(ask, number)
@@ -126,8 +96,8 @@ def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: C
             for (number, ask), reply in zip(sent, first, strict=True):
                 other.post(ask, number)
                 assert other.answer(number) == reply
-            assert other.good(KvList(fence=fence, values=True), KvPage) == page
-            released = other.good(Barrier(fence=fence, name="b", timeout_ms=1000), Released)
+            assert other.good(msg.KvList(fence=fence, values=True), msg.KvPage) == page
+            released = other.good(msg.Barrier(fence=fence, name="b", timeout_ms=1000), msg.Released)
             assert released.round == 2, "the replays were no arrivals"
 
 
@@ -139,7 +109,7 @@ def _resumed(server: Server, node: Raw) -> Raw:
     reply = other.hello(
         hello.run, hello.node_id, incarnation=hello.incarnation, resume=node.resume, attempt=1
     )
-    assert isinstance(reply, Welcome)
+    assert isinstance(reply, msg.Welcome)
     assert reply.resumed
     other.ids = node.ids
     return other
@@ -161,15 +131,15 @@ def test_a_recorded_connection_played_again_later_harms_nobody(cluster: Cluster,
             recording = (
                 PREAMBLE
                 + codec.encode(1, hello)
-                + codec.encode(2, KvSet(key="k", value=b"replayed"))
-                + codec.encode(3, Finished(fence=told[0].fence))
-                + codec.encode(4, Leave(kind=kind))  # type: ignore[arg-type]
-                + codec.encode(5, CloseRun(run="replay"))
+                + codec.encode(2, msg.KvSet(key="k", value=b"replayed"))
+                + codec.encode(3, msg.Finished(fence=told[0].fence))
+                + codec.encode(4, msg.Leave(kind=kind))  # type: ignore[arg-type]
+                + codec.encode(5, msg.CloseRun(run="replay"))
             )
             with Raw(server) as replayer:
                 replayer.send(recording)
                 replayer.answer(5)
             assert server.generation("replay") == generation
-            assert newer.refused(KvGet(key="k")).code == ErrorCode.WAIT_TIMEOUT
-            newer.good(KvSet(key="mine", value=b"1"), Done)
-            assert newer.good(KvGet(key="mine"), KvValue).value == b"1"
+            assert newer.refused(msg.KvGet(key="k")).code == ErrorCode.WAIT_TIMEOUT
+            newer.good(msg.KvSet(key="mine", value=b"1"), msg.Done)
+            assert newer.good(msg.KvGet(key="mine"), msg.KvValue).value == b"1"

@@ -1,10 +1,12 @@
 """Mutants of keys, and of replies that must be given again."""
 
 from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 from msgspec.structs import replace
 
+from rdzv_proto import messages
 from rdzv_proto.messages import KvCas, KvNumber, KvSwapped
 from rdzv_server.core.rules import keys, replies
 from rdzv_server.core.state.keys import KeyWait, Namespace
@@ -54,7 +56,7 @@ def change_under_an_old_revision(patch: Patch) -> None:
     def told(value: int, revision: int = 0) -> KvNumber:
         return KvNumber(value=value, revision=revision - (revision > 0 and revision % 8 == 0))
 
-    patch(keys, "KvNumber", told)
+    patch(keys, "msg", SimpleNamespace(**{**vars(messages), "KvNumber": told}))
 
 
 @mutant("S23")

@@ -8,34 +8,22 @@ from rdzv.session.events import Answered, Event, StateChanged
 from rdzv.session.session import ClientSession
 from rdzv.session.wire import Hello
 from rdzv_proto import codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Fence,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Join,
-    Joined,
-    Policy,
-    Welcome,
-)
 
 E = TypeVar("E")
 M = TypeVar("M")
 
-HELLO = HelloNode(run="llama", node_id="node-1", name="node-1", incarnation=b"i" * 16)
+HELLO = msg.HelloNode(run="llama", node_id="node-1", name="node-1", incarnation=b"i" * 16)
 TOKEN = b"t" * 16
-JOIN = Join(policy=Policy(min_nodes=2, max_nodes=4))
-FENCE = Fence(7, 1)
+JOIN = msg.Join(policy=msg.Policy(min_nodes=2, max_nodes=4))
+FENCE = msg.Fence(7, 1)
 LEASE_S = 15.0
 
 
-def joined(fence: Fence = FENCE, **more: Any) -> Joined:
+def joined(fence: msg.Fence = FENCE, **more: Any) -> msg.Joined:
     fields: dict[str, Any] = {"group_rank": 0, "world_size": 2, "digest": b"d", "reason": "all in"}
-    return Joined(fence=fence, **(fields | more))
+    return msg.Joined(fence=fence, **(fields | more))
 
 
 class Driver:
@@ -64,7 +52,7 @@ class Driver:
 
     # --- the network --------------------------------------------------------------------------
 
-    def connect(self, *, doubtful: bool = False) -> list[tuple[int, AnyRequest]]:
+    def connect(self, *, doubtful: bool = False) -> list[tuple[int, msg.AnyRequest]]:
         """A connection comes about; returns the frames behind the preamble."""
         self.session.connecting()
         self.session.connected(self.now, self.prover, doubtful=doubtful)
@@ -72,11 +60,11 @@ class Driver:
         assert data.startswith(PREAMBLE), "a connection starts with the preamble"
         return self._read(data[len(PREAMBLE) :])
 
-    def sent(self) -> list[tuple[int, AnyRequest]]:
+    def sent(self) -> list[tuple[int, msg.AnyRequest]]:
         """What the session wants sent now."""
         return self._read(self.session.data_to_send())
 
-    def say(self, request_id: int, message: AnyReply | AnyPush) -> None:
+    def say(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         """The server sends a message."""
         self.session.received(self.now, codec.encode(request_id, message))
 
@@ -95,12 +83,12 @@ class Driver:
 
     # --- courses of events --------------------------------------------------------------------
 
-    def welcome(self, **fields: Any) -> list[tuple[int, AnyRequest]]:
+    def welcome(self, **fields: Any) -> list[tuple[int, msg.AnyRequest]]:
         """Connect and be welcomed; returns what is sent after the welcome."""
         ((hello_id, _),) = self.connect()
         return self.greet(hello_id, **fields)
 
-    def greet(self, hello_id: int, **fields: Any) -> list[tuple[int, AnyRequest]]:
+    def greet(self, hello_id: int, **fields: Any) -> list[tuple[int, msg.AnyRequest]]:
         """The server accepts a hello; returns what is sent after that."""
         given: dict[str, Any] = {
             "server": "rdzv test",
@@ -110,13 +98,13 @@ class Driver:
             "token": TOKEN,
             "lease_ms": round(LEASE_S * 1000),
         }
-        self.say(hello_id, Welcome(**(given | fields)))
+        self.say(hello_id, msg.Welcome(**(given | fields)))
         return self.sent()
 
-    def ask(self, message: AnyRequest = JOIN) -> int:
+    def ask(self, message: msg.AnyRequest = JOIN) -> int:
         return self.session.request(message)
 
-    def in_generation(self, fence: Fence = FENCE) -> None:
+    def in_generation(self, fence: msg.Fence = FENCE) -> None:
         """Welcomed and in a generation, with nothing left to read."""
         self.welcome()
         self.say(self.ask(), joined(fence))
@@ -132,17 +120,17 @@ class Driver:
     def events(self) -> list[Event]:
         return self.session.events()
 
-    def answers(self) -> dict[int, AnyReply]:
+    def answers(self) -> dict[int, msg.AnyReply]:
         """Replies since the last look, by request id; other events are dropped."""
         return {e.request_id: e.reply for e in self.events() if isinstance(e, Answered)}
 
-    def _read(self, data: bytes) -> list[tuple[int, AnyRequest]]:
+    def _read(self, data: bytes) -> list[tuple[int, msg.AnyRequest]]:
         frames = FrameBuffer(limits.FRAME_BYTES_MAX)
         frames.feed(data)
         got = []
         while (body := frames.pop()) is not None:
             got.append(codec.decode_request(body))
-            if isinstance(got[-1][1], HelloNode | HelloWorker | HelloAdmin):
+            if isinstance(got[-1][1], msg.HelloNode | msg.HelloWorker | msg.HelloAdmin):
                 self.hello_body = body
         assert len(frames) == 0, "half a frame was sent"
         return got

@@ -19,68 +19,16 @@ from typing import Any, TypeVar, cast
 from msgspec.structs import replace
 
 from rdzv_proto import codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
-from rdzv_proto.messages import (
-    Alive,
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Authenticate,
-    Barrier,
-    CloseRun,
-    Done,
-    Error,
-    Fence,
-    Finished,
-    GenerationStatus,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Join,
-    Joined,
-    KvAdd,
-    KvAppend,
-    KvCas,
-    KvCheck,
-    KvCount,
-    KvDelete,
-    KvEntry,
-    KvGet,
-    KvList,
-    KvMissing,
-    KvMultiGet,
-    KvMultiSet,
-    KvNumber,
-    KvPage,
-    KvSet,
-    KvSwapped,
-    KvValue,
-    KvValues,
-    KvWait,
-    Leave,
-    ListRuns,
-    MasterProbe,
-    MemberPage,
-    Members,
-    MemberStatus,
-    Released,
-    Runs,
-    RunStatus,
-    ServerStatus,
-    ShowGeneration,
-    Status,
-    Welcome,
-    WorkersStarted,
-)
 from tests.e2e.kit.wait import until
 
-R = TypeVar("R", bound=AnyRequest)
-Answer = Callable[[Any], AnyReply | None]
+R = TypeVar("R", bound=msg.AnyRequest)
+Answer = Callable[[Any], msg.AnyReply | None]
 
-FENCE = Fence(7, 1)
+FENCE = msg.Fence(7, 1)
 PATIENCE_S = 10.0
 """Deadline of conditions; far more than anything here takes."""
 
@@ -94,13 +42,13 @@ class Peer:
         """The other side ended the connection."""
         self.local_port = sock.getpeername()[1]
         self._thread = threading.Thread(target=self._serve, name="fake-peer", daemon=True)
-        self.asked: tuple[bytes, AnyRequest, bytes] | None = None
+        self.asked: tuple[bytes, msg.AnyRequest, bytes] | None = None
         """Frame and content of a hello that was challenged, and the challenge."""
 
     def start(self) -> None:
         self._thread.start()
 
-    def send(self, request_id: int, message: AnyReply | AnyPush) -> None:
+    def send(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         with contextlib.suppress(OSError):
             self.sock.sendall(codec.encode(request_id, message))
 
@@ -147,7 +95,7 @@ class Peer:
         try:
             request = codec.decode_request(body)
         except codec.MalformedError as error:
-            self.send(error.request_id, Error(code=ErrorCode.MALFORMED, message=str(error)))
+            self.send(error.request_id, msg.Error(code=ErrorCode.MALFORMED, message=str(error)))
         else:
             self.server.take(self, *request, body)
 
@@ -180,50 +128,50 @@ class FakeServer:
         self.token, self.tls, self.certificate = token, tls, certificate
         self.prove: Callable[[Transcript, bytes], bytes | None] = Transcript.server_proof
         """What it answers to a right proof."""
-        self.got: list[tuple[int, AnyRequest]] = []
+        self.got: list[tuple[int, msg.AnyRequest]] = []
         self.peers: list[Peer] = []
         self.values: dict[str, bytes] = {}
         self.revisions: dict[str, int] = {}
         self.revision = 0
-        self.status = ServerStatus(
+        self.status = msg.ServerStatus(
             server="fake 1", protocol=1, instance="fake", epoch=7, state="memory"
         )
-        self.runs: dict[str, RunStatus] = {}
-        self.members: list[MemberStatus] = []
+        self.runs: dict[str, msg.RunStatus] = {}
+        self.members: list[msg.MemberStatus] = []
         self.page_rows = 100
-        self.inside = GenerationStatus()
+        self.inside = msg.GenerationStatus()
         self._answers: dict[type[Any], Answer | None] = {
-            HelloNode: self.welcome,
-            HelloWorker: self.welcome,
-            HelloAdmin: self.welcome,
-            Heartbeat: lambda m: Alive(),
-            Join: lambda m: joined(),
-            Finished: lambda m: Done(),
-            Leave: lambda m: Done(),
-            MasterProbe: lambda m: Done(),
-            WorkersStarted: lambda m: Done(),
-            CloseRun: lambda m: Done(),
-            KvSet: lambda m: self._set([m.key], [m.value]),
-            KvMultiSet: lambda m: self._set(m.keys, m.values),
-            KvGet: lambda m: KvValue(
+            msg.HelloNode: self.welcome,
+            msg.HelloWorker: self.welcome,
+            msg.HelloAdmin: self.welcome,
+            msg.Heartbeat: lambda m: msg.Alive(),
+            msg.Join: lambda m: joined(),
+            msg.Finished: lambda m: msg.Done(),
+            msg.Leave: lambda m: msg.Done(),
+            msg.MasterProbe: lambda m: msg.Done(),
+            msg.WorkersStarted: lambda m: msg.Done(),
+            msg.CloseRun: lambda m: msg.Done(),
+            msg.KvSet: lambda m: self._set([m.key], [m.value]),
+            msg.KvMultiSet: lambda m: self._set(m.keys, m.values),
+            msg.KvGet: lambda m: msg.KvValue(
                 value=self.values[m.key], revision=self.revisions.get(m.key, 0)
             ),
-            KvMultiGet: lambda m: KvValues(values=[self.values[key] for key in m.keys]),
-            KvWait: lambda m: Done(),
-            KvAdd: self._add,
-            KvAppend: self._append,
-            KvCas: self._cas,
-            KvCheck: lambda m: KvMissing(keys=[k for k in m.keys if k not in self.values]),
-            KvCount: lambda m: KvNumber(value=len(self._named(m.prefix, ""))),
-            KvDelete: lambda m: KvNumber(
+            msg.KvMultiGet: lambda m: msg.KvValues(values=[self.values[key] for key in m.keys]),
+            msg.KvWait: lambda m: msg.Done(),
+            msg.KvAdd: self._add,
+            msg.KvAppend: self._append,
+            msg.KvCas: self._cas,
+            msg.KvCheck: lambda m: msg.KvMissing(keys=[k for k in m.keys if k not in self.values]),
+            msg.KvCount: lambda m: msg.KvNumber(value=len(self._named(m.prefix, ""))),
+            msg.KvDelete: lambda m: msg.KvNumber(
                 value=sum(self.values.pop(key, None) is not None for key in m.keys)
             ),
-            KvList: self._list_keys,
-            Barrier: lambda m: Released(round=1),
-            Status: lambda m: self.status,
-            ListRuns: self._list_runs,
-            Members: self._list_members,
-            ShowGeneration: lambda m: self.inside,
+            msg.KvList: self._list_keys,
+            msg.Barrier: lambda m: msg.Released(round=1),
+            msg.Status: lambda m: self.status,
+            msg.ListRuns: self._list_runs,
+            msg.Members: self._list_members,
+            msg.ShowGeneration: lambda m: self.inside,
         }
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=50)
         self.port: int = self._listener.getsockname()[1]
@@ -244,11 +192,11 @@ class FakeServer:
 
     # --- what a test arranges -----------------------------------------------------------------
 
-    def on(self, kind: type[R], answer: Callable[[R], AnyReply | None] | None) -> None:
+    def on(self, kind: type[R], answer: Callable[[R], msg.AnyReply | None] | None) -> None:
         """Answer requests of a kind like this; None: do not answer them."""
         self._answers[kind] = cast("Answer | None", answer)
 
-    def push(self, message: AnyPush) -> None:
+    def push(self, message: msg.AnyPush) -> None:
         """To the newest connection."""
         self.peers[-1].send(0, message)
 
@@ -264,7 +212,7 @@ class FakeServer:
     def all(self, kind: type[R]) -> list[R]:
         return [m for _, m in list(self.got) if isinstance(m, kind)]
 
-    def ids(self, kind: type[AnyRequest]) -> list[int]:
+    def ids(self, kind: type[msg.AnyRequest]) -> list[int]:
         return [i for i, m in list(self.got) if isinstance(m, kind)]
 
     def wait_for(self, kind: type[R], count: int = 1) -> R:
@@ -274,16 +222,20 @@ class FakeServer:
 
     # --- inside -------------------------------------------------------------------------------
 
-    def take(self, peer: Peer, request_id: int, message: AnyRequest, body: bytes) -> None:
+    def take(self, peer: Peer, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         """A request arrived."""
         self.got.append((request_id, message))
-        if isinstance(message, Authenticate):
+        if isinstance(message, msg.Authenticate):
             peer.send(request_id, self._authenticated(peer, message))
             return
-        if self.token is not None and isinstance(message, HelloNode | HelloWorker | HelloAdmin):
+        if self.token is not None and isinstance(
+            message, msg.HelloNode | msg.HelloWorker | msg.HelloAdmin
+        ):
             peer.asked = (body, message, os.urandom(32))
             challenge = peer.asked[2]
-            peer.send(request_id, Welcome(server="rdzv", instance="", epoch=0, challenge=challenge))
+            peer.send(
+                request_id, msg.Welcome(server="rdzv", instance="", epoch=0, challenge=challenge)
+            )
             return
         answer = self._answers[type(message)]
         reply = None if answer is None else answer(message)
@@ -297,7 +249,7 @@ class FakeServer:
                 self.peers.append(Peer(self, sock))
                 self.peers[-1].start()
 
-    def _authenticated(self, peer: Peer, answer: Authenticate) -> AnyReply:
+    def _authenticated(self, peer: Peer, answer: msg.Authenticate) -> msg.AnyReply:
         assert peer.asked is not None, "nobody asked"
         assert self.token is not None
         body, hello, challenge = peer.asked
@@ -306,18 +258,18 @@ class FakeServer:
         secret = self.token.derive(grant).secret
         good = answer.key.hex() == self.token.key
         if not good or answer.proof != transcript.client_proof(secret):
-            return Error(code=ErrorCode.UNAUTHENTICATED, message="the proof is wrong")
+            return msg.Error(code=ErrorCode.UNAUTHENTICATED, message="the proof is wrong")
         welcome = self._answers[type(hello)]
         assert welcome is not None
         reply = welcome(hello)
-        assert isinstance(reply, Welcome)
+        assert isinstance(reply, msg.Welcome)
         return replace(reply, proof=self.prove(transcript, secret))
 
-    def welcome(self, hello: HelloNode | HelloWorker | HelloAdmin) -> Welcome:
+    def welcome(self, hello: msg.HelloNode | msg.HelloWorker | msg.HelloAdmin) -> msg.Welcome:
         """What it answers to a hello, as long as the test does not say otherwise."""
-        if isinstance(hello, HelloAdmin):
-            return Welcome(server="fake 1", instance="fake", epoch=7)
-        return Welcome(
+        if isinstance(hello, msg.HelloAdmin):
+            return msg.Welcome(server="fake 1", instance="fake", epoch=7)
+        return msg.Welcome(
             server="fake 1",
             instance="fake",
             epoch=7,
@@ -328,37 +280,37 @@ class FakeServer:
             observed_host="127.0.0.1",
         )
 
-    def _set(self, keys: list[str], values: list[bytes]) -> Done:
+    def _set(self, keys: list[str], values: list[bytes]) -> msg.Done:
         self.revision += 1
         for key, value in zip(keys, values, strict=True):
             self.values[key], self.revisions[key] = value, self.revision
-        return Done(revision=self.revision)
+        return msg.Done(revision=self.revision)
 
-    def _add(self, ask: KvAdd) -> KvNumber:
+    def _add(self, ask: msg.KvAdd) -> msg.KvNumber:
         total = int(self.values.get(ask.key, b"0")) + ask.delta
         self._set([ask.key], [b"%d" % total])
-        return KvNumber(value=total)
+        return msg.KvNumber(value=total)
 
-    def _append(self, ask: KvAppend) -> KvNumber:
+    def _append(self, ask: msg.KvAppend) -> msg.KvNumber:
         value = self.values.get(ask.key, b"") + ask.value
         self._set([ask.key], [value])
-        return KvNumber(value=len(value))
+        return msg.KvNumber(value=len(value))
 
-    def _cas(self, ask: KvCas) -> KvSwapped:
+    def _cas(self, ask: msg.KvCas) -> msg.KvSwapped:
         value = self.values.get(ask.key)
         revision = 0 if value is None else self.revisions[ask.key]
         if ask.expected != value if ask.revision is None else ask.revision != revision:
-            return KvSwapped(value=value, revision=revision)
+            return msg.KvSwapped(value=value, revision=revision)
         self._set([ask.key], [ask.value])
-        return KvSwapped(swapped=True, value=ask.value, revision=self.revision)
+        return msg.KvSwapped(swapped=True, value=ask.value, revision=self.revision)
 
     def _named(self, prefix: str, after: str) -> list[str]:
         return [key for key in sorted(self.values) if key.startswith(prefix) and key > after]
 
-    def _list_keys(self, ask: KvList) -> KvPage:
+    def _list_keys(self, ask: msg.KvList) -> msg.KvPage:
         names = self._named(ask.prefix, ask.after)
         entries = [
-            KvEntry(
+            msg.KvEntry(
                 key=key,
                 revision=self.revisions[key],
                 value_bytes=len(self.values[key]),
@@ -366,20 +318,20 @@ class FakeServer:
             )
             for key in names[: self.page_rows]
         ]
-        return KvPage(entries=entries, more=len(names) > len(entries), revision=self.revision)
+        return msg.KvPage(entries=entries, more=len(names) > len(entries), revision=self.revision)
 
-    def _list_runs(self, ask: ListRuns) -> Runs:
+    def _list_runs(self, ask: msg.ListRuns) -> msg.Runs:
         names = [n for n in sorted(self.runs) if n > ask.after and ask.only in ("", n)]
         page = names[: self.page_rows]
-        return Runs(runs=[self.runs[n] for n in page], more=len(names) > len(page))
+        return msg.Runs(runs=[self.runs[n] for n in page], more=len(names) > len(page))
 
-    def _list_members(self, ask: Members) -> MemberPage:
+    def _list_members(self, ask: msg.Members) -> msg.MemberPage:
         page = self.members[ask.offset : ask.offset + self.page_rows]
-        return MemberPage(members=page, total=len(self.members))
+        return msg.MemberPage(members=page, total=len(self.members))
 
 
-def joined(fence: Fence = FENCE, rank: int = 0, world_size: int = 2) -> Joined:
-    return Joined(
+def joined(fence: msg.Fence = FENCE, rank: int = 0, world_size: int = 2) -> msg.Joined:
+    return msg.Joined(
         fence=fence,
         group_rank=rank,
         world_size=world_size,

@@ -5,34 +5,14 @@ from typing import Any
 
 import pytest
 
+from rdzv import errors
 from rdzv.aio import AsyncClient
-from rdzv.errors import (
-    ConnectionLost,
-    GenerationEnded,
-    JoinTimeout,
-    RequestTimeout,
-)
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Address,
-    CloseRun,
-    Ended,
-    Error,
-    Fence,
-    Finished,
-    Heartbeat,
-    Join,
-    KvGet,
-    KvWait,
-    Leave,
-    MemberStatus,
-    View,
-    ViewChanged,
-)
 from tests.e2e.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
 
-LOST = View(fence=FENCE, waiting=1, ended=Ended(kind="lost", reason="node b was lost"))
+LOST = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="node b was lost"))
 
 
 def client_of(server: FakeServer, **options: Any) -> AsyncClient:
@@ -41,15 +21,15 @@ def client_of(server: FakeServer, **options: Any) -> AsyncClient:
 
 async def test_a_join_returns_the_generation(server: FakeServer) -> None:
     async with client_of(server, min_nodes=2) as client:
-        g = await client.join(timeout=5, address=Address(host="10.0.0.1", port=7))
+        g = await client.join(timeout=5, address=msg.Address(host="10.0.0.1", port=7))
         assert client.generation is g
         assert (g.rank, g.world_size, g.number, g.fence) == (0, 2, 1, FENCE)
-        server.on(Join, lambda m: joined(Fence(7, 2)))
+        server.on(msg.Join, lambda m: joined(msg.Fence(7, 2)))
         assert (await client.join()).number == 2
-    first, second = server.all(Join)
+    first, second = server.all(msg.Join)
     assert (first.last, second.last) == (None, FENCE)
     assert (first.policy.min_nodes, first.timeout_ms) == (2, 5000)
-    assert first.address == Address(host="10.0.0.1", port=7)
+    assert first.address == msg.Address(host="10.0.0.1", port=7)
     assert g.ended.kind == "superseded"
 
 
@@ -61,7 +41,7 @@ async def test_keys_of_the_generation(server: FakeServer) -> None:
         assert await kv.get("a") == b"text"
         assert await kv.multi_get(["c", "b"]) == [b"2", b"1"]
         await kv.wait(["a", "b"], timeout=2)
-        assert server.wait_for(KvWait).timeout_ms == 2000
+        assert server.wait_for(msg.KvWait).timeout_ms == 2000
         assert [await kv.add("n"), await kv.add("n", 5)] == [1, 6]
 
 
@@ -75,8 +55,8 @@ async def test_many_calls_at_a_time_each_get_their_own_answer(server: FakeServer
 
 async def test_a_refusal_is_raised_with_the_server_that_refused(server: FakeServer) -> None:
     async with client_of(server) as client:
-        server.on(Join, lambda m: Error(code=ErrorCode.JOIN_TIMEOUT, message="1 of min 2"))
-        with pytest.raises(JoinTimeout) as caught:
+        server.on(msg.Join, lambda m: msg.Error(code=ErrorCode.JOIN_TIMEOUT, message="1 of min 2"))
+        with pytest.raises(errors.JoinTimeout) as caught:
             await client.join()
         assert caught.value.message == f"1 of min 2 (server {server.address}, instance fake)"
 
@@ -84,17 +64,19 @@ async def test_a_refusal_is_raised_with_the_server_that_refused(server: FakeServ
 async def test_a_key_of_a_generation_that_ended_says_so(server: FakeServer) -> None:
     async with client_of(server) as client:
         g = await client.join()
-        server.on(KvGet, lambda m: Error(code=ErrorCode.STALE_GENERATION, message="b was lost"))
-        with pytest.raises(GenerationEnded, match="b was lost"):
+        server.on(
+            msg.KvGet, lambda m: msg.Error(code=ErrorCode.STALE_GENERATION, message="b was lost")
+        )
+        with pytest.raises(errors.GenerationEnded, match="b was lost"):
             await g.kv.get("k")
 
 
 async def test_no_answer_in_time_is_a_request_timeout(server: FakeServer) -> None:
-    server.on(Leave, None)
+    server.on(msg.Leave, None)
     client = client_of(server)
     try:
         await client.join()
-        with pytest.raises(RequestTimeout) as caught:
+        with pytest.raises(errors.RequestTimeout) as caught:
             await client.leave(timeout=0.05)
         assert caught.value.message == f"leave: no answer from {server.address} for 0.05 s"
     finally:
@@ -105,7 +87,7 @@ async def test_waiting_for_the_end_gives_the_reason(server: FakeServer) -> None:
     async with client_of(server) as client:
         g = await client.join()
         waiting = asyncio.create_task(g.wait_ended())
-        server.push(ViewChanged(view=LOST))
+        server.push(msg.ViewChanged(view=LOST))
         assert await asyncio.wait_for(waiting, PATIENCE_S) == "node b was lost"
         assert await g.wait_ended() == "node b was lost", "at once, when it has ended"
         assert (g.ended.kind, g.waiting) == ("lost", 1)
@@ -113,7 +95,7 @@ async def test_waiting_for_the_end_gives_the_reason(server: FakeServer) -> None:
 
 async def test_members_are_asked_for_page_by_page(server: FakeServer) -> None:
     server.members = [
-        MemberStatus(node_id=f"n{i}-1", name=f"n{i}", state="participant", group_rank=i)
+        msg.MemberStatus(node_id=f"n{i}-1", name=f"n{i}", state="participant", group_rank=i)
         for i in range(5)
     ]
     server.page_rows = 2
@@ -127,21 +109,21 @@ async def test_a_blocked_event_loop_keeps_its_lease() -> None:
         async with client_of(server) as client:
             await client.join()
             # On purpose a blocking wait: nothing else runs on this loop meanwhile.
-            until(lambda: len(server.all(Heartbeat)) >= 4, PATIENCE_S, "heartbeats")
+            until(lambda: len(server.all(msg.Heartbeat)) >= 4, PATIENCE_S, "heartbeats")
         assert len(server.peers) == 1
 
 
 async def test_a_cancelled_join_withdraws_the_node(server: FakeServer) -> None:
-    server.on(Join, None)
+    server.on(msg.Join, None)
     client = client_of(server)
     try:
         joining = asyncio.create_task(client.join())
-        await asyncio.to_thread(server.wait_for, Join)
+        await asyncio.to_thread(server.wait_for, msg.Join)
         joining.cancel()
         with pytest.raises(asyncio.CancelledError):
             await joining
-        leave = await asyncio.to_thread(server.wait_for, Leave)
-        assert leave == Leave(kind="drained", detail="cancelled")
+        leave = await asyncio.to_thread(server.wait_for, msg.Leave)
+        assert leave == msg.Leave(kind="drained", detail="cancelled")
         assert client.generation is None
     finally:
         await client.close()
@@ -151,9 +133,9 @@ async def test_a_cancelled_call_does_not_disturb_the_next(server: FakeServer) ->
     server.values["k"] = b"v"
     async with client_of(server) as client:
         g = await client.join()
-        server.on(KvGet, None)
+        server.on(msg.KvGet, None)
         call = asyncio.create_task(g.kv.get("k"))
-        await asyncio.to_thread(server.wait_for, KvGet)
+        await asyncio.to_thread(server.wait_for, msg.KvGet)
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
@@ -164,14 +146,16 @@ async def test_finished_leave_and_close_run_are_told_to_the_server(server: FakeS
     client = client_of(server)
     try:
         await client.finished()
-        assert server.all(Finished) == []
+        assert server.all(msg.Finished) == []
         await client.join()
         await client.finished()
-        assert server.wait_for(Finished) == Finished(fence=FENCE)
+        assert server.wait_for(msg.Finished) == msg.Finished(fence=FENCE)
         await client.leave("failed", "worker 3", exit_code=7)
-        assert server.wait_for(Leave) == Leave(kind="failed", detail="worker 3", exit_code=7)
+        assert server.wait_for(msg.Leave) == msg.Leave(
+            kind="failed", detail="worker 3", exit_code=7
+        )
         await client.close_run("enough")
-        assert server.wait_for(CloseRun) == CloseRun(run="llama", detail="enough")
+        assert server.wait_for(msg.CloseRun) == msg.CloseRun(run="llama", detail="enough")
     finally:
         await client.close()
 
@@ -198,7 +182,7 @@ async def test_leaving_the_block_says_why(
     else:
         with pytest.raises(type(raised)):
             await use()
-    assert server.wait_for(Leave) == Leave(kind=kind, detail=detail)
+    assert server.wait_for(msg.Leave) == msg.Leave(kind=kind, detail=detail)
     assert server.peers[-1].gone.wait(PATIENCE_S)
 
 
@@ -214,17 +198,17 @@ async def test_a_server_that_is_gone_hides_no_error_but_is_one(
             if error is not None:
                 raise error
 
-    with pytest.raises(error or ConnectionLost):
+    with pytest.raises(error or errors.ConnectionLost):
         await use()
 
 
 async def test_a_reply_that_comes_when_the_loop_is_closed_harms_nobody(server: FakeServer) -> None:
     """A client that was made on one loop and outlived it."""
-    server.on(Join, None)
+    server.on(msg.Join, None)
     other = asyncio.new_event_loop()
     client = client_of(server)
     joining = other.create_task(client.join())
-    await asyncio.to_thread(other.run_until_complete, asyncio.to_thread(server.wait_for, Join))
+    await asyncio.to_thread(other.run_until_complete, asyncio.to_thread(server.wait_for, msg.Join))
     joining.cancel()
     await asyncio.to_thread(
         other.run_until_complete, asyncio.gather(joining, return_exceptions=True)

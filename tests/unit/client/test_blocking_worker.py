@@ -10,16 +10,8 @@ from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
 from rdzv.errors import GenerationEnded
 from rdzv.worker import WorkerEnvironment
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Ended,
-    Error,
-    HelloWorker,
-    KvNumber,
-    Leave,
-    View,
-    ViewChanged,
-)
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 
 
@@ -41,12 +33,12 @@ def test_a_worker_attaches_to_its_agents_generation(server: FakeServer) -> None:
         g = worker.generation
         assert (g.run, g.rank, g.world_size, g.fence) == ("llama", 5, 8, FENCE)
         g.kv.set("k", "v")
-        ended = View(fence=FENCE, waiting=1, ended=Ended(kind="lost", reason="b"))
-        server.push(ViewChanged(view=ended))
+        ended = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="b"))
+        server.push(msg.ViewChanged(view=ended))
         assert g.ended.wait(PATIENCE_S)
-    hello = server.wait_for(HelloWorker)
+    hello = server.wait_for(msg.HelloWorker)
     assert (hello.rank, hello.worker_token) == (5, b"w" * 32)
-    assert server.all(Leave) == [], "a worker's end changes nothing for the run"
+    assert server.all(msg.Leave) == [], "a worker's end changes nothing for the run"
     assert server.peers[-1].gone.wait(PATIENCE_S)
 
 
@@ -59,11 +51,11 @@ def test_a_first_welcome_may_come_before_the_worker_has_gone_on(
     def start_and_hear(engine: Engine) -> None:
         start(engine)
         ask = operations.kv_count(None, "")  # answered after the view
-        Calls(engine).ask(ask, KvNumber, PATIENCE_S)
+        Calls(engine).ask(ask, msg.KvNumber, PATIENCE_S)
 
     monkeypatch.setattr(Engine, "start", start_and_hear)
-    over = View(fence=FENCE, waiting=1, ended=Ended(kind="lost", reason="node-2 is lost"))
-    server.on(HelloWorker, lambda m: replace(server.welcome(m), view=over))
+    over = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="node-2 is lost"))
+    server.on(msg.HelloWorker, lambda m: replace(server.welcome(m), view=over))
     with Worker(environment(server)) as worker:
         assert worker.generation.ended.is_set()
         assert worker.generation.ended.reason == "node-2 is lost"
@@ -72,7 +64,9 @@ def test_a_first_welcome_may_come_before_the_worker_has_gone_on(
 def test_a_worker_of_a_dead_generation_is_refused_and_leaves_nothing_behind(
     server: FakeServer,
 ) -> None:
-    server.on(HelloWorker, lambda m: Error(code=ErrorCode.STALE_GENERATION, message="7.1 is over"))
+    server.on(
+        msg.HelloWorker, lambda m: msg.Error(code=ErrorCode.STALE_GENERATION, message="7.1 is over")
+    )
     with pytest.raises(GenerationEnded, match=r"7\.1 is over"):
         Worker(environment(server))
     assert server.peers[-1].gone.wait(PATIENCE_S)

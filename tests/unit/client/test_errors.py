@@ -6,28 +6,14 @@ import pickle
 import pytest
 
 from rdzv import errors
-from rdzv.errors import (
-    ConnectionLost,
-    Fenced,
-    Final,
-    GenerationEnded,
-    InternalServerError,
-    JoinTimeout,
-    RdzvError,
-    SessionLost,
-    Timeout,
-    UnknownEpoch,
-    Unreachable,
-    from_reply,
-)
 from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.messages import Error
 
 EACH = pytest.mark.parametrize("code", ErrorCode, ids=[code.name for code in ErrorCode])
 
 
-def raised(code: int, message: str = "node b is missing", action: str = "") -> RdzvError:
-    return from_reply(Error(code=code, message=message, action=action))
+def raised(code: int, message: str = "node b is missing", action: str = "") -> errors.RdzvError:
+    return errors.from_reply(Error(code=code, message=message, action=action))
 
 
 @EACH
@@ -46,7 +32,7 @@ def test_without_an_action_the_tables_own_is_used(code: ErrorCode) -> None:
 
 
 def test_a_message_that_is_a_sentence_already_gets_no_second_full_stop() -> None:
-    error = Fenced("a newer process came.", "Stop this one.")
+    error = errors.Fenced("a newer process came.", "Stop this one.")
     assert str(error) == "a newer process came. Stop this one. [RDZV-E006]"
 
 
@@ -67,15 +53,17 @@ def test_each_code_has_an_exception_of_its_own(code: ErrorCode) -> None:
 @pytest.mark.parametrize("code", [0, 777, -3])
 def test_a_code_of_a_newer_server_reads_as_a_fault_of_the_server(code: int) -> None:
     error = raised(code)
-    assert type(error) is InternalServerError
+    assert type(error) is errors.InternalServerError
     assert error.message == "node b is missing"
 
 
 def test_a_generation_that_ended_is_caught_however_it_ended() -> None:
-    assert {type(raised(c)) for c in ErrorCode if isinstance(raised(c), GenerationEnded)} == {
-        GenerationEnded,
-        SessionLost,
-        UnknownEpoch,
+    assert {
+        type(raised(c)) for c in ErrorCode if isinstance(raised(c), errors.GenerationEnded)
+    } == {
+        errors.GenerationEnded,
+        errors.SessionLost,
+        errors.UnknownEpoch,
     }
 
 
@@ -95,32 +83,36 @@ def test_timeouts_and_lost_connections_are_those_of_python_too(
 ) -> None:
     error = raised(code)
     assert isinstance(error, builtin)
-    assert isinstance(error, Timeout if builtin is TimeoutError else Unreachable)
+    assert isinstance(error, errors.Timeout if builtin is TimeoutError else errors.Unreachable)
 
 
 def test_kinds_do_not_overlap() -> None:
-    kinds = (Final, GenerationEnded, Timeout, Unreachable)
+    kinds = (errors.Final, errors.GenerationEnded, errors.Timeout, errors.Unreachable)
     for code in ErrorCode:
         assert sum(isinstance(raised(code), kind) for kind in kinds) <= 1
 
 
 def test_the_docstring_names_every_class() -> None:
     for kind in vars(errors).values():
-        if isinstance(kind, type) and issubclass(kind, RdzvError):
+        if isinstance(kind, type) and issubclass(kind, errors.RdzvError):
             assert kind.__name__ in (errors.__doc__ or "")
 
 
 def test_an_error_raised_by_hand_reads_like_one_of_the_server() -> None:
-    assert str(JoinTimeout("only 1 of 2 came")).startswith("only 1 of 2 came. Start the missing")
-    assert "[RDZV-E101]" in str(ConnectionLost("gone"))
+    assert str(errors.JoinTimeout("only 1 of 2 came")).startswith(
+        "only 1 of 2 came. Start the missing"
+    )
+    assert "[RDZV-E101]" in str(errors.ConnectionLost("gone"))
 
 
 def test_what_a_server_says_is_escaped() -> None:
-    error = from_reply(Error(code=ErrorCode.INTERNAL, message="a\u202eb", action="do\u2066it"))
+    error = errors.from_reply(
+        Error(code=ErrorCode.INTERNAL, message="a\u202eb", action="do\u2066it")
+    )
     assert error.message == "a\\u202eb"
     assert str(error).startswith("a\\u202eb. do\\u2066it [")
 
 
 def test_a_question_needs_no_full_stop() -> None:
-    error = from_reply(Error(code=ErrorCode.INTERNAL, message="is it on?", action="look"))
+    error = errors.from_reply(Error(code=ErrorCode.INTERNAL, message="is it on?", action="look"))
     assert str(error).startswith("is it on? look [")

@@ -12,21 +12,8 @@ from rdzv.blocking import Client
 from rdzv.errors import GenerationEnded, InternalServerError, NotANumber, WaitTimeout
 from rdzv.kv import AsyncKv, Kv
 from rdzv.operations import KeyEntry, Swapped
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Done,
-    Error,
-    Heartbeat,
-    KvAdd,
-    KvCas,
-    KvCheck,
-    KvDelete,
-    KvGet,
-    KvList,
-    KvMultiGet,
-    KvSet,
-    KvWait,
-)
 from tests.unit.client.fake_server import FENCE, FakeServer
 
 Call = Callable[..., Any]
@@ -106,12 +93,12 @@ def test_keys_of_a_generation_carry_its_fence_and_those_of_the_run_none(
 ) -> None:
     client.kv.set("a", "1")
     client.run_kv.set("a", "1")
-    assert [ask.fence for ask in server.all(KvSet)] == [FENCE, None]
+    assert [ask.fence for ask in server.all(msg.KvSet)] == [FENCE, None]
     client.run_kv.check(["a"])
     client.run_kv.add("n")
     client.run_kv.cas("a", None, "x")
     client.run_kv.delete("a")
-    kinds = (KvCheck, KvAdd, KvCas, KvDelete)
+    kinds = (msg.KvCheck, msg.KvAdd, msg.KvCas, msg.KvDelete)
     asks = [m for _, m in server.got if isinstance(m, kinds)]
     assert [ask.fence for ask in asks] == [None] * 4
 
@@ -136,9 +123,9 @@ def test_the_server_is_told_how_long_to_wait(server: FakeServer, client: Side) -
     client.kv.wait(iter(["a", "b"]), timeout=2)
     client.kv.multi_get(["a"], timeout=3)
     client.kv.get("a")
-    assert [ask.timeout_ms for ask in server.all(KvGet)] == [1500, 0, 300_000]
-    assert server.all(KvWait) == [KvWait(fence=FENCE, keys=["a", "b"], timeout_ms=2000)]
-    assert [ask.timeout_ms for ask in server.all(KvMultiGet)] == [3000]
+    assert [ask.timeout_ms for ask in server.all(msg.KvGet)] == [1500, 0, 300_000]
+    assert server.all(msg.KvWait) == [msg.KvWait(fence=FENCE, keys=["a", "b"], timeout_ms=2000)]
+    assert [ask.timeout_ms for ask in server.all(msg.KvMultiGet)] == [3000]
 
 
 def test_check_is_true_if_all_are_there(server: FakeServer, client: Side) -> None:
@@ -153,7 +140,7 @@ def test_nothing_is_asked_of_the_server_for_no_keys(server: FakeServer, client: 
     client.kv.wait([])
     assert client.kv.multi_get([]) == []
     assert client.kv.delete() == 0
-    assert [type(m) for _, m in server.got[before:] if not isinstance(m, Heartbeat)] == []
+    assert [type(m) for _, m in server.got[before:] if not isinstance(m, msg.Heartbeat)] == []
 
 
 @pytest.mark.parametrize(
@@ -183,7 +170,7 @@ def test_a_wrong_argument_is_named_and_never_reaches_the_server(
     before = len(server.got)
     with pytest.raises(ValueError, match=says):
         call(client.kv)
-    assert [type(m) for _, m in server.got[before:] if not isinstance(m, Heartbeat)] == []
+    assert [type(m) for _, m in server.got[before:] if not isinstance(m, msg.Heartbeat)] == []
     client.kv.set("k", b"it goes on")
 
 
@@ -192,7 +179,7 @@ def test_whatever_patience_is_given_can_be_sent(server: FakeServer, client: Side
     for timeout in (float("inf"), 1e12, -1.0, 0.0004):
         client.kv.get("k", timeout)
     ten_years_ms = 10 * 365 * 24 * 3600 * 1000
-    assert [ask.timeout_ms for ask in server.all(KvGet)] == [ten_years_ms, ten_years_ms, 0, 0]
+    assert [ask.timeout_ms for ask in server.all(msg.KvGet)] == [ten_years_ms, ten_years_ms, 0, 0]
 
 
 def test_add_counts_by_one_or_as_told(client: Side) -> None:
@@ -215,7 +202,7 @@ def test_compare_and_set_by_value(server: FakeServer, client: Side) -> None:
     assert client.kv.cas("k", None, "2") == Swapped(False, b"1", 1)
     assert client.kv.cas("k", b"1", "2") == Swapped(True, b"2", 2)
     assert client.kv.cas("k", "1", "3") == Swapped(False, b"2", 2)
-    asks = server.all(KvCas)
+    asks = server.all(msg.KvCas)
     assert [ask.expected for ask in asks] == [None, None, b"1", b"1"]
     assert {ask.revision for ask in asks} == {None}
 
@@ -224,7 +211,7 @@ def test_compare_and_set_by_revision(server: FakeServer, client: Side) -> None:
     assert client.kv.cas("k", None, "1", revision=0) == Swapped(True, b"1", 1)
     assert client.kv.cas("k", None, "2", revision=7) == Swapped(False, b"1", 1)
     assert client.kv.cas("k", None, "2", revision=1) == Swapped(True, b"2", 2)
-    assert [ask.revision for ask in server.all(KvCas)] == [0, 7, 1]
+    assert [ask.revision for ask in server.all(msg.KvCas)] == [0, 7, 1]
 
 
 def test_what_a_failed_swap_says_of_a_missing_key_is_none(client: Side) -> None:
@@ -243,8 +230,8 @@ def test_a_list_is_fetched_page_by_page(server: FakeServer, client: Side) -> Non
     client.kv.multi_set([*names, "other"], [*names, "x"])
     rows = client.kv.list("k", values=True)
     assert rows == [KeyEntry(name, 1, 2, name.encode()) for name in names]
-    assert [ask.after for ask in server.all(KvList)] == ["", "k2", "k5"]
-    assert {ask.values for ask in server.all(KvList)} == {True}
+    assert [ask.after for ask in server.all(msg.KvList)] == ["", "k2", "k5"]
+    assert {ask.values for ask in server.all(msg.KvList)} == {True}
 
 
 def test_a_list_without_values_has_sizes_only(client: Side) -> None:
@@ -269,8 +256,8 @@ def test_count_takes_a_prefix(client: Side) -> None:
 def test_a_refusal_is_raised(
     server: FakeServer, client: Side, code: ErrorCode, raised: type[Exception]
 ) -> None:
-    for kind in (KvGet, KvWait, KvMultiGet, KvAdd):
-        server.on(kind, lambda m: Error(code=code, message="nobody set 'k'"))
+    for kind in (msg.KvGet, msg.KvWait, msg.KvMultiGet, msg.KvAdd):
+        server.on(kind, lambda m: msg.Error(code=code, message="nobody set 'k'"))
     calls: list[Callable[[], object]] = [
         lambda: client.kv.get("k", 0),
         lambda: client.kv.wait(["k"], 0),
@@ -285,6 +272,6 @@ def test_a_refusal_is_raised(
 def test_an_answer_of_another_kind_is_a_fault_of_the_server(
     server: FakeServer, client: Side
 ) -> None:
-    server.on(KvCheck, lambda m: Done())
+    server.on(msg.KvCheck, lambda m: msg.Done())
     with pytest.raises(InternalServerError, match="answered with done instead of kv_missing"):
         client.kv.check(["k"])

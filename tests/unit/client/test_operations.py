@@ -11,38 +11,26 @@ from rdzv.errors import Fenced, InternalServerError, RunClosed
 from rdzv.operations import Data, expect
 from rdzv.session.session import ClientSession
 from rdzv_proto import codec
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Done,
-    Error,
-    Fence,
-    HelloAdmin,
-    KvAdd,
-    KvGet,
-    KvMultiGet,
-    KvMultiSet,
-    KvSet,
-    KvValue,
-    KvWait,
-)
 from tests.unit.client.driver import Driver
 from tests.unit.proto.strategies import often
 
-FENCE = Fence(7, 1)
+FENCE = msg.Fence(7, 1)
 
 
 def test_the_reply_that_was_expected_is_returned() -> None:
-    assert expect(KvValue(value=b"v"), KvValue) == KvValue(value=b"v")
+    assert expect(msg.KvValue(value=b"v"), msg.KvValue) == msg.KvValue(value=b"v")
 
 
 def test_an_error_reply_is_raised() -> None:
     with pytest.raises(Fenced, match="a newer process"):
-        expect(Error(code=ErrorCode.FENCED, message="a newer process"), Done)
+        expect(msg.Error(code=ErrorCode.FENCED, message="a newer process"), msg.Done)
 
 
 def test_a_reply_of_another_kind_is_a_fault_of_the_server() -> None:
     with pytest.raises(InternalServerError, match="answered with done instead of kv_value"):
-        expect(Done(), KvValue)
+        expect(msg.Done(), msg.KvValue)
 
 
 def test_an_error_can_say_which_server_told_it() -> None:
@@ -55,7 +43,7 @@ def test_an_error_can_say_which_server_told_it() -> None:
 
 
 def test_before_any_contact_only_the_address_is_known() -> None:
-    session = ClientSession(HelloAdmin(), random.Random(1), 0.0, where="host:1")
+    session = ClientSession(msg.HelloAdmin(), random.Random(1), 0.0, where="host:1")
     assert operations.located(RunClosed("x"), session).message == "x (server host:1)"
 
 
@@ -68,16 +56,18 @@ def test_text_is_stored_as_utf8_and_bytes_as_they_are(value: Data, stored: bytes
 
 
 def test_requests_carry_the_fence_and_milliseconds() -> None:
-    assert operations.kv_set(FENCE, "k", "v") == KvSet(fence=FENCE, key="k", value=b"v")
-    assert operations.kv_get(FENCE, "k", 1.5) == KvGet(fence=FENCE, key="k", timeout_ms=1500)
-    assert operations.kv_add(FENCE, "k", -2) == KvAdd(fence=FENCE, key="k", delta=-2)
+    assert operations.kv_set(FENCE, "k", "v") == msg.KvSet(fence=FENCE, key="k", value=b"v")
+    assert operations.kv_get(FENCE, "k", 1.5) == msg.KvGet(fence=FENCE, key="k", timeout_ms=1500)
+    assert operations.kv_add(FENCE, "k", -2) == msg.KvAdd(fence=FENCE, key="k", delta=-2)
     keys = iter(["a", "b"])
-    assert operations.kv_wait(FENCE, keys, 2) == KvWait(
+    assert operations.kv_wait(FENCE, keys, 2) == msg.KvWait(
         fence=FENCE, keys=["a", "b"], timeout_ms=2000
     )
-    assert operations.kv_multi_get(FENCE, ("a", "b"), 0) == KvMultiGet(fence=FENCE, keys=["a", "b"])
+    assert operations.kv_multi_get(FENCE, ("a", "b"), 0) == msg.KvMultiGet(
+        fence=FENCE, keys=["a", "b"]
+    )
     values = ("x", b"y")
-    assert operations.kv_multi_set(FENCE, ["a", "b"], values) == KvMultiSet(
+    assert operations.kv_multi_set(FENCE, ["a", "b"], values) == msg.KvMultiSet(
         fence=FENCE, keys=["a", "b"], values=[b"x", b"y"]
     )
 

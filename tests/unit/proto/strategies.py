@@ -8,19 +8,11 @@ from hypothesis import strategies as st
 from msgspec import inspect
 
 from rdzv_proto import codec
-from rdzv_proto.messages import (
-    PUSHES,
-    REPLIES,
-    REQUESTS,
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Message,
-)
+from rdzv_proto import messages as msg
 
 S = TypeVar("S", bound=msgspec.Struct)
 
-ALL: dict[str, type[Message]] = {**REQUESTS, **REPLIES, **PUSHES}
+ALL: dict[str, type[msg.Message]] = {**msg.REQUESTS, **msg.REPLIES, **msg.PUSHES}
 
 INT64 = (-(1 << 63), (1 << 63) - 1)
 """What a field without bounds is tried with."""
@@ -42,16 +34,18 @@ def structs(kind: type[S]) -> st.SearchStrategy[S]:
     ).map(lambda fields: kind(**fields))
 
 
-def request_ids(kind: type[Message]) -> st.SearchStrategy[int]:
+def request_ids(kind: type[msg.Message]) -> st.SearchStrategy[int]:
     """Ids that a message of this kind may carry."""
-    if kind.op in PUSHES:
+    if kind.op in msg.PUSHES:
         return st.just(0)
     return st.integers(1, (1 << 63) - 1)
 
 
-def decode(kind: type[Message], body: bytes) -> tuple[int, AnyRequest | AnyReply | AnyPush]:
+def decode(
+    kind: type[msg.Message], body: bytes
+) -> tuple[int, msg.AnyRequest | msg.AnyReply | msg.AnyPush]:
     """Decode a body on the side that gets messages of this kind."""
-    if kind.op in REQUESTS:
+    if kind.op in msg.REQUESTS:
         return codec.decode_request(body)
     return codec.decode_answer(body)
 

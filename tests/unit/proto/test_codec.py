@@ -9,20 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rdzv_proto import PROTOCOL_VERSION, codec
+from rdzv_proto import messages as msg
 from rdzv_proto.codec import MalformedError
-from rdzv_proto.messages import (
-    Alive,
-    Fence,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    KvAdd,
-    KvSet,
-    KvValue,
-    Message,
-    Notice,
-    Status,
-)
 from tests.unit.proto.strategies import (
     ALL,
     agrees,
@@ -57,7 +45,9 @@ def unpack(body: bytes) -> list[Any]:
 @KINDS
 @settings(often, max_examples=100)  # of each of the 32 kinds
 @given(data=st.data())
-def test_every_message_survives_the_round_trip(kind: type[Message], data: st.DataObject) -> None:
+def test_every_message_survives_the_round_trip(
+    kind: type[msg.Message], data: st.DataObject
+) -> None:
     message, request_id = data.draw(structs(kind)), data.draw(request_ids(kind))
     body = body_of(codec.encode(request_id, message))
     assert decode(kind, body) == (request_id, message)
@@ -72,7 +62,7 @@ def test_every_message_survives_the_round_trip(kind: type[Message], data: st.Dat
 @KINDS
 @settings(often, max_examples=20)
 @given(data=st.data())
-def test_one_tail_serves_many_request_ids(kind: type[Message], data: st.DataObject) -> None:
+def test_one_tail_serves_many_request_ids(kind: type[msg.Message], data: st.DataObject) -> None:
     message = data.draw(structs(kind))
     tail = codec.encode_tail(message)
     drawn = data.draw(st.integers(0, (1 << 64) - 1))
@@ -83,20 +73,23 @@ def test_one_tail_serves_many_request_ids(kind: type[Message], data: st.DataObje
 @pytest.mark.parametrize(
     ("message", "payload"),
     [
-        (Status(), {}),
-        (Heartbeat(acknowledged=300), {"acknowledged": 300}),
-        (HelloAdmin(client="rdzv"), {"client": "rdzv"}),
+        (msg.Status(), {}),
+        (msg.Heartbeat(acknowledged=300), {"acknowledged": 300}),
+        (msg.HelloAdmin(client="rdzv"), {"client": "rdzv"}),
         (
-            KvSet(fence=Fence(7, 3), key="k\n\u00e4", value=b"\0\xff"),
+            msg.KvSet(fence=msg.Fence(7, 3), key="k\n\u00e4", value=b"\0\xff"),
             {"fence": [7, 3], "key": "k\n\u00e4", "value": b"\0\xff"},
         ),
-        (KvAdd(fence=Fence(1, 1), key="n", delta=-5), {"fence": [1, 1], "key": "n", "delta": -5}),
-        (KvValue(value=b""), {"value": b""}),
-        (Notice(message="hear"), {"message": "hear"}),
+        (
+            msg.KvAdd(fence=msg.Fence(1, 1), key="n", delta=-5),
+            {"fence": [1, 1], "key": "n", "delta": -5},
+        ),
+        (msg.KvValue(value=b""), {"value": b""}),
+        (msg.Notice(message="hear"), {"message": "hear"}),
     ],
 )
-def test_frames_are_what_msgpack_expects(message: Message, payload: dict[str, object]) -> None:
-    request_id = 0 if isinstance(message, Notice) else 9
+def test_frames_are_what_msgpack_expects(message: msg.Message, payload: dict[str, object]) -> None:
+    request_id = 0 if isinstance(message, msg.Notice) else 9
     body = body_of(codec.encode(request_id, message))
     assert unpack(body) == [PROTOCOL_VERSION, request_id, message.op, payload]
     assert decode(type(message), pack(request_id, message.op, payload)) == (request_id, message)
@@ -105,7 +98,7 @@ def test_frames_are_what_msgpack_expects(message: Message, payload: dict[str, ob
 def test_a_body_of_any_length_has_it_before_it() -> None:
     lengths = set()
     for size in (*range(600), *range(65_200, 65_600)):
-        message = KvValue(value=b"v" * size)
+        message = msg.KvValue(value=b"v" * size)
         body = body_of(codec.encode(7, message))
         assert codec.decode_answer(body) == (7, message)
         lengths.add(len(body))
@@ -113,23 +106,23 @@ def test_a_body_of_any_length_has_it_before_it() -> None:
 
 
 def test_fields_that_were_not_given_are_not_sent() -> None:
-    hello = HelloNode(run="llama", node_id="a", name="a", incarnation=bytes(16))
+    hello = msg.HelloNode(run="llama", node_id="a", name="a", incarnation=bytes(16))
     sent = unpack(body_of(codec.encode(1, hello)))[3]
     assert set(sent) == {"run", "node_id", "name", "incarnation"}
 
 
 def test_fields_of_a_newer_version_are_ignored() -> None:
     new = {"acknowledged": 3, "mood": {"deep": [1, 2.5, None, b"x"]}, "": 1}
-    assert codec.decode_request(pack(5, "heartbeat", new)) == (5, Heartbeat(acknowledged=3))
-    assert codec.decode_answer(pack(5, "alive", new)) == (5, Alive())
+    assert codec.decode_request(pack(5, "heartbeat", new)) == (5, msg.Heartbeat(acknowledged=3))
+    assert codec.decode_answer(pack(5, "alive", new)) == (5, msg.Alive())
 
 
 def test_elements_behind_the_envelope_and_in_arrays_are_ignored() -> None:
-    assert codec.decode_request(pack(5, "status", {}, "signature", 2)) == (5, Status())
+    assert codec.decode_request(pack(5, "status", {}, "signature", 2)) == (5, msg.Status())
     longer = {"fence": [1, 2, "more"], "key": "k", "delta": 1}
     assert codec.decode_request(pack(5, "kv_add", longer)) == (
         5,
-        KvAdd(fence=Fence(1, 2), key="k", delta=1),
+        msg.KvAdd(fence=msg.Fence(1, 2), key="k", delta=1),
     )
 
 
@@ -138,8 +131,8 @@ OTHER_VERSIONS = [0, 2, 250, -1, 1 << 40]
 
 @pytest.mark.parametrize("version", OTHER_VERSIONS)
 def test_the_version_in_a_frame_does_not_matter_before_one_is_agreed_on(version: int) -> None:
-    assert codec.decode_request(msgpack.packb([version, 5, "status", {}])) == (5, Status())
-    assert codec.decode_answer(msgpack.packb([version, 5, "alive", {}])) == (5, Alive())
+    assert codec.decode_request(msgpack.packb([version, 5, "status", {}])) == (5, msg.Status())
+    assert codec.decode_answer(msgpack.packb([version, 5, "alive", {}])) == (5, msg.Alive())
 
 
 @pytest.mark.parametrize("version", OTHER_VERSIONS)
@@ -159,7 +152,7 @@ def test_t21_a_frame_of_another_version_than_the_agreed_one_is_refused_whatever_
 @pytest.mark.parametrize("number", [b"\x01", b"\xcc\x01", b"\xd3" + bytes(7) + b"\x01"])
 def test_the_agreed_version_may_be_written_as_msgpack_allows(number: bytes) -> None:
     rest = msgpack.packb([5, "heartbeat", {}])[1:]
-    assert codec.decode_request(b"\x94" + number + rest, agreed=True) == (5, Heartbeat())
+    assert codec.decode_request(b"\x94" + number + rest, agreed=True) == (5, msg.Heartbeat())
 
 
 def test_an_unknown_operation_keeps_its_request_id() -> None:
@@ -279,5 +272,5 @@ def test_names_may_hold_every_other_character_up_to_their_limit() -> None:
     assert len(name) == 128
     fields = {"run": name, "node_id": name, "name": name, "incarnation": bytes(16)}
     _, hello = codec.decode_request(pack(3, "hello_node", fields))
-    assert isinstance(hello, HelloNode)
+    assert isinstance(hello, msg.HelloNode)
     assert hello.name == name

@@ -5,49 +5,33 @@ import itertools
 import pytest
 from msgspec import inspect
 
-from rdzv_proto.messages import (
-    PUSHES,
-    REPLIES,
-    REQUESTS,
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Authenticate,
-    Fence,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Message,
-    Push,
-    Reply,
-    Request,
-)
+from rdzv_proto import messages as msg
 from tests.unit.proto.strategies import ALL
 
 
-def all_subclasses(of: type[Message]) -> set[type[Message]]:
+def all_subclasses(of: type[msg.Message]) -> set[type[msg.Message]]:
     return set(of.__subclasses__())
 
 
 def test_every_message_class_is_in_its_table_under_its_op() -> None:
-    assert all_subclasses(Request) == set(AnyRequest.__args__) == set(REQUESTS.values())
-    assert all_subclasses(Reply) == set(AnyReply.__args__) == set(REPLIES.values())
-    assert all_subclasses(Push) == set(AnyPush.__args__) == set(PUSHES.values())
+    assert all_subclasses(msg.Request) == set(msg.AnyRequest.__args__) == set(msg.REQUESTS.values())
+    assert all_subclasses(msg.Reply) == set(msg.AnyReply.__args__) == set(msg.REPLIES.values())
+    assert all_subclasses(msg.Push) == set(msg.AnyPush.__args__) == set(msg.PUSHES.values())
     assert all(kind.op == op for op, kind in ALL.items())
 
 
 def test_no_two_messages_share_an_op() -> None:
-    assert len(ALL) == len(REQUESTS) + len(REPLIES) + len(PUSHES)
+    assert len(ALL) == len(msg.REQUESTS) + len(msg.REPLIES) + len(msg.PUSHES)
 
 
-@pytest.mark.parametrize("kind", REQUESTS.values(), ids=REQUESTS)
-def test_every_request_is_answered_by_a_reply_of_the_table(kind: type[Request]) -> None:
-    assert kind.answer in REPLIES
+@pytest.mark.parametrize("kind", msg.REQUESTS.values(), ids=msg.REQUESTS)
+def test_every_request_is_answered_by_a_reply_of_the_table(kind: type[msg.Request]) -> None:
+    assert kind.answer in msg.REPLIES
     assert kind.answer != "error"
 
 
 def test_exactly_the_requests_that_change_something_are_recorded() -> None:
-    recorded = {op for op, kind in REQUESTS.items() if kind.recorded}
+    recorded = {op for op, kind in msg.REQUESTS.items() if kind.recorded}
     assert recorded == {
         "join", "finished", "leave", "close_run", "kv_set", "kv_add", "kv_multi_set",
         "kv_cas", "kv_append", "kv_delete", "barrier", "nccl_put", "nccl_ready", "nccl_fail",
@@ -66,15 +50,15 @@ def test_every_message_is_documented() -> None:
     assert all((kind.__doc__ or "").strip().endswith(".") for kind in ALL.values())
 
 
-@pytest.mark.parametrize("kind", REQUESTS.values(), ids=REQUESTS)
-def test_everything_of_variable_length_in_a_request_is_bounded(kind: type[Request]) -> None:
+@pytest.mark.parametrize("kind", msg.REQUESTS.values(), ids=msg.REQUESTS)
+def test_everything_of_variable_length_in_a_request_is_bounded(kind: type[msg.Request]) -> None:
     """A server must be able to say what the largest request of each kind is."""
     unbounded = [path for path, of in walk(inspect.type_info(kind), kind.op) if not bounded(of)]
     assert not unbounded
 
 
 @pytest.mark.parametrize("kind", ALL.values(), ids=ALL)
-def test_no_message_holds_a_float_or_a_free_form(kind: type[Message]) -> None:
+def test_no_message_holds_a_float_or_a_free_form(kind: type[msg.Message]) -> None:
     simple = (inspect.IntType, inspect.StrType, inspect.BytesType, inspect.BoolType,
               inspect.NoneType, inspect.ListType, inspect.LiteralType)  # fmt: skip
     for path, of in walk(inspect.type_info(kind), kind.op):
@@ -107,16 +91,16 @@ def bounded(of: inspect.Type) -> bool:
 
 
 def test_later_fences_compare_greater() -> None:
-    fences = [Fence(1, 1), Fence(1, 2), Fence(1, 10), Fence(2, 1), Fence(10, 0)]
+    fences = [msg.Fence(1, 1), msg.Fence(1, 2), msg.Fence(1, 10), msg.Fence(2, 1), msg.Fence(10, 0)]
     assert all(a < b for a, b in itertools.pairwise(fences))
-    assert Fence(1, 2) == Fence(1, 2) != Fence(2, 1)
-    assert len({Fence(1, 2), Fence(1, 2)}) == 1
+    assert msg.Fence(1, 2) == msg.Fence(1, 2) != msg.Fence(2, 1)
+    assert len({msg.Fence(1, 2), msg.Fence(1, 2)}) == 1
 
 
 def test_a_fence_is_shown_as_epoch_and_generation() -> None:
-    assert str(Fence(1000, 3)) == "1000.3"
+    assert str(msg.Fence(1000, 3)) == "1000.3"
 
 
 def test_hellos_and_their_proof_are_the_only_requests_that_open_a_session() -> None:
-    welcomed = {kind for kind in REQUESTS.values() if kind.answer == "welcome"}
-    assert welcomed == {HelloNode, HelloWorker, HelloAdmin, Authenticate}
+    welcomed = {kind for kind in msg.REQUESTS.values() if kind.answer == "welcome"}
+    assert welcomed == {msg.HelloNode, msg.HelloWorker, msg.HelloAdmin, msg.Authenticate}

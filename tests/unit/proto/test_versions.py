@@ -8,20 +8,8 @@ import msgpack
 import pytest
 
 from rdzv_proto import PROTOCOL_VERSION, codec
+from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec, MalformedError
-from rdzv_proto.messages import (
-    PUSHES,
-    REPLIES,
-    REQUESTS,
-    Barrier,
-    Done,
-    Heartbeat,
-    KvSet,
-    Message,
-    Progress,
-    Released,
-    Welcome,
-)
 from rdzv_proto.versions import NEWEST, OPENING, V1, Form, Version
 from tests.nextversion import CODEC_2, V2, WITHIN_MS, Barrier2, Nudge, Ping, Pong
 from tests.unit.proto import golden
@@ -41,7 +29,7 @@ def body(version: int, op: str, fields: dict[str, Any], request_id: int = 5) -> 
 
 def test_the_newest_version_is_the_table_of_messages_as_it_is() -> None:
     assert NEWEST.number == PROTOCOL_VERSION == codec.CURRENT.version
-    assert NEWEST.messages == {**REQUESTS, **REPLIES, **PUSHES}
+    assert NEWEST.messages == {**msg.REQUESTS, **msg.REPLIES, **msg.PUSHES}
     assert not NEWEST.forms
     assert all(NEWEST.wire(kind) is kind for kind in NEWEST.messages.values())
 
@@ -50,7 +38,7 @@ def test_the_newest_version_is_the_table_of_messages_as_it_is() -> None:
 
 
 @pytest.mark.parametrize("message", [Ping(text="x"), Pong(text="x"), Nudge(by="a")])
-def test_a_message_that_only_one_version_has_is_unknown_in_the_other(message: Message) -> None:
+def test_a_message_that_only_one_version_has_is_unknown_in_the_other(message: msg.Message) -> None:
     request = isinstance(message, Ping)
     frame = CODEC_2.encode(0 if isinstance(message, Nudge) else 5, message)
     back = CODEC_2.decode_request(frame[4:]) if request else CODEC_2.decode_answer(frame[4:])
@@ -66,7 +54,7 @@ def test_a_message_that_only_one_version_has_is_unknown_in_the_other(message: Me
 
 
 def test_a_field_that_is_gone_is_not_sent_and_its_successor_is_read() -> None:
-    barrier = Barrier(name="b", timeout_ms=7_000, payload=b"p")
+    barrier = msg.Barrier(name="b", timeout_ms=7_000, payload=b"p")
     assert payload(CODEC_2.encode(5, barrier)) == {
         "name": "b", "payload": b"p", "within_ms": 7_000,
     }  # fmt: skip
@@ -77,23 +65,23 @@ def test_a_field_that_is_gone_is_not_sent_and_its_successor_is_read() -> None:
 
 
 def test_a_field_with_a_default_may_be_left_out_and_one_of_another_version_is_ignored() -> None:
-    left_out = Barrier(name="b", timeout_ms=WITHIN_MS)
+    left_out = msg.Barrier(name="b", timeout_ms=WITHIN_MS)
     assert CODEC_2.decode_request(body(2, "barrier", {"name": "b"})) == (5, left_out)
     with pytest.raises(MalformedError, match="bad barrier"):
         codec.decode_request(body(1, "barrier", {"name": "b"}))
     ignored = {"name": "b", "timeout_ms": 1}
     assert CODEC_2.decode_request(body(2, "barrier", ignored)) == (5, left_out)
     noted = {"key": "k", "value": b"v", "note": "why"}
-    assert CODEC_2.decode_request(body(2, "kv_set", noted)) == (5, KvSet(key="k", value=b"v"))
+    assert CODEC_2.decode_request(body(2, "kv_set", noted)) == (5, msg.KvSet(key="k", value=b"v"))
 
 
 def test_a_reply_loses_what_its_version_does_not_have_in_a_frame_and_in_a_tail() -> None:
-    released = Released(round=3, committed=False, against=[1])
+    released = msg.Released(round=3, committed=False, against=[1])
     less: dict[str, Any] = {"round": 3, "committed": False}
     assert payload(CODEC_2.encode(5, released)) == less
     tail = CODEC_2.encode_tail(released)
     assert CODEC_2.frame(5, tail) == CODEC_2.encode(5, released)
-    assert CODEC_2.decode_tail(tail) == Released(**less)
+    assert CODEC_2.decode_tail(tail) == msg.Released(**less)
     assert payload(codec.encode(5, released)) == {**less, "against": [1]}
 
 
@@ -128,13 +116,13 @@ def test_only_a_frame_says_a_version(rubbish: bytes) -> None:
 
 
 def without(
-    messages: Mapping[str, type[Message]], *kinds: type[Message]
-) -> dict[str, type[Message]]:
+    messages: Mapping[str, type[msg.Message]], *kinds: type[msg.Message]
+) -> dict[str, type[msg.Message]]:
     return {op: kind for op, kind in messages.items() if kind not in kinds}
 
 
 @pytest.mark.parametrize("kind", OPENING, ids=[kind.op for kind in OPENING])
-def test_what_opens_a_connection_is_the_same_in_every_version(kind: type[Message]) -> None:
+def test_what_opens_a_connection_is_the_same_in_every_version(kind: type[msg.Message]) -> None:
     with pytest.raises(ValueError, match=f"version 9: {kind.op} must be as in all versions"):
         Version(9, without(V1.requests, kind), without(V1.replies, kind), without(V1.pushes, kind))
     other = Form(Barrier2, up=lambda m: m, down=lambda m: m)
@@ -144,24 +132,24 @@ def test_what_opens_a_connection_is_the_same_in_every_version(kind: type[Message
 
 def test_a_request_comes_with_its_answer() -> None:
     with pytest.raises(ValueError, match="version 9 has finished and not its answer done"):
-        Version(9, V1.requests, without(V1.replies, Done), V1.pushes)
-    nothing_to_ask = without(V1.requests, *(k for k in REQUESTS.values() if k.answer == "done"))
-    smaller = Version(9, nothing_to_ask, without(V1.replies, Done), V1.pushes)
-    assert not Codec(smaller).has(Done)
+        Version(9, V1.requests, without(V1.replies, msg.Done), V1.pushes)
+    nothing_to_ask = without(V1.requests, *(k for k in msg.REQUESTS.values() if k.answer == "done"))
+    smaller = Version(9, nothing_to_ask, without(V1.replies, msg.Done), V1.pushes)
+    assert not Codec(smaller).has(msg.Done)
 
 
 def test_a_form_is_one_of_a_message_that_is_there_under_the_same_operation() -> None:
     form = Form(Barrier2, up=lambda m: m, down=lambda m: m)
     with pytest.raises(ValueError, match="heartbeat has a form and is not there"):
-        dataclasses.replace(V1, number=9, forms={Heartbeat: form})
-    fewer = without(V1.pushes, Progress)
+        dataclasses.replace(V1, number=9, forms={msg.Heartbeat: form})
+    fewer = without(V1.pushes, msg.Progress)
     with pytest.raises(ValueError, match="progress has a form and is not there"):
-        Version(9, V1.requests, V1.replies, fewer, forms={Progress: form})
+        Version(9, V1.requests, V1.replies, fewer, forms={msg.Progress: form})
 
 
 def test_the_opening_is_what_either_side_says_before_the_welcome_is_read() -> None:
-    asked = {kind for kind in REQUESTS.values() if kind.answer == Welcome.op}
-    assert {kind for kind in OPENING if kind.op in REQUESTS} == asked
-    assert {kind.op for kind in OPENING if kind.op not in REQUESTS} == {
+    asked = {kind for kind in msg.REQUESTS.values() if kind.answer == msg.Welcome.op}
+    assert {kind for kind in OPENING if kind.op in msg.REQUESTS} == asked
+    assert {kind.op for kind in OPENING if kind.op not in msg.REQUESTS} == {
         "welcome", "error", "goodbye",
     }  # fmt: skip

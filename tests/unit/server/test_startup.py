@@ -12,27 +12,9 @@ from pathlib import Path
 import pytest
 
 from rdzv_proto import codec
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import Retry, info
 from rdzv_proto.framing import PREAMBLE
-from rdzv_proto.messages import (
-    Alive,
-    Done,
-    Error,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    Join,
-    Joined,
-    KvAdd,
-    KvNumber,
-    KvSet,
-    Resume,
-    ServerStatus,
-    Status,
-    ViewChanged,
-    Welcome,
-)
 from rdzv_server import log, startup
 from rdzv_server.config import DATABASE, Config
 from rdzv_server.core.durable.restoring import UnreadableError
@@ -270,7 +252,7 @@ def test_a_repair_needs_a_place() -> None:
 def test_a_repair_begins_a_new_epoch_and_keeps_keys_of_runs(tmp_path: Path) -> None:
     lab = Lab()
     (a,) = lab.world("a", rules=policy(1))
-    a.ask(KvSet(key="k", value=b"v"))
+    a.ask(msg.KvSet(key="k", value=b"v"))
     fill(tmp_path / DATABASE, lab.stored)
     config = Config(data_dir=str(tmp_path))
     text = mend(config)
@@ -370,15 +352,15 @@ async def starts() -> AsyncIterator[Starts]:
     await made.stop()
 
 
-async def resumed(shell: Shell, name: str, welcome: Welcome) -> tuple[Peer, Welcome]:
+async def resumed(shell: Shell, name: str, welcome: msg.Welcome) -> tuple[Peer, msg.Welcome]:
     peer = await shell.connect()
     peer.writer.write(PREAMBLE)
-    proof = Resume(welcome.epoch, welcome.session, welcome.token)
+    proof = msg.Resume(welcome.epoch, welcome.session, welcome.token)
     incarnation = name.encode().ljust(16, b".")
-    hello = HelloNode(run="r", node_id=name, name=name, incarnation=incarnation, resume=proof)
+    hello = msg.HelloNode(run="r", node_id=name, name=name, incarnation=incarnation, resume=proof)
     peer.writer.write(codec.encode(9_000, hello))
-    reply = await peer.until(Welcome)
-    assert isinstance(reply, Welcome)
+    reply = await peer.until(msg.Welcome)
+    assert isinstance(reply, msg.Welcome)
     return peer, reply
 
 
@@ -386,15 +368,15 @@ async def test_a_session_goes_on_in_the_next_server_process(starts: Starts) -> N
     shell = await starts.start()
     peer = await shell.connect()
     welcome = await peer.hello("a")
-    request = peer.send(KvAdd(key="n", delta=5))
-    first = await peer.until(KvNumber)
+    request = peer.send(msg.KvAdd(key="n", delta=5))
+    first = await peer.until(msg.KvNumber)
     shell = await starts.start()
     peer, again = await resumed(shell, "a", welcome)
     assert again.resumed
     assert (again.session, again.token) == (welcome.session, welcome.token)
     assert again.instance != welcome.instance
-    peer.writer.write(codec.encode(request, KvAdd(key="n", delta=5)))
-    assert await peer.until(KvNumber) == first
+    peer.writer.write(codec.encode(request, msg.KvAdd(key="n", delta=5)))
+    assert await peer.until(msg.KvNumber) == first
 
 
 async def test_a_server_that_resumes_overwrites_nothing_of_what_it_resumes(
@@ -434,14 +416,14 @@ async def test_nothing_is_told_while_it_cannot_be_stored_and_heartbeats_are_answ
     shell = await starts.start()
     peer = await shell.node("a")
     starts.kept.error = StorageError("no space left", "full")
-    peer.send(KvSet(key="k", value=b"v"))
+    peer.send(msg.KvSet(key="k", value=b"v"))
     await until(lambda: bool(shell.server.tables.read_only))
     for _ in range(3):
-        peer.send(Heartbeat())
-        assert isinstance(await peer.next(), Alive)
+        peer.send(msg.Heartbeat())
+        assert isinstance(await peer.next(), msg.Alive)
     assert shell.server.commits.failures == 1
     starts.kept.error = None
-    assert isinstance(await peer.next(), Done)
+    assert isinstance(await peer.next(), msg.Done)
     assert shell.server.tables.read_only == ""
     assert key_bytes(("key", "r", 0, "k")) in starts.kept.records
 
@@ -456,17 +438,17 @@ async def test_a_tool_that_asked_before_the_trouble_was_known_is_told_of_it(
     monkeypatch.setattr(starts.kept, "commit", lambda changes: disk_works.wait(60))
     try:
         requests = shell.server.requests
-        node.send(KvSet(key="k", value=b"v"))
+        node.send(msg.KvSet(key="k", value=b"v"))
         await until(lambda: shell.server.requests > requests)
-        tool.send(HelloAdmin())
-        await tool.until(Welcome)
-        tool.send(Status())
-        status = await tool.until(ServerStatus)
-        assert isinstance(status, ServerStatus)
+        tool.send(msg.HelloAdmin())
+        await tool.until(msg.Welcome)
+        tool.send(msg.Status())
+        status = await tool.until(msg.ServerStatus)
+        assert isinstance(status, msg.ServerStatus)
         assert "hanging" in status.read_only
     finally:
         disk_works.set()
-    await node.until(Done)
+    await node.until(msg.Done)
 
 
 async def test_heartbeats_are_answered_after_a_request_that_was_refused_meanwhile(
@@ -476,17 +458,17 @@ async def test_heartbeats_are_answered_after_a_request_that_was_refused_meanwhil
     monkeypatch.setattr(group_commit, "RETRY_S", 0.05)
     shell = await starts.start()
     peer = await shell.node("a")
-    peer.send(KvSet(key="k", value=b"no number"))
-    assert isinstance(await peer.next(), Done)
+    peer.send(msg.KvSet(key="k", value=b"no number"))
+    assert isinstance(await peer.next(), msg.Done)
     starts.kept.error = StorageError("no space left", "full")
-    peer.send(KvAdd(key="k", delta=1))
-    peer.send(Heartbeat())
+    peer.send(msg.KvAdd(key="k", delta=1))
+    peer.send(msg.Heartbeat())
     told: list[object] = []
     with contextlib.suppress(asyncio.TimeoutError):
-        while not any(isinstance(message, Alive) for message in told):
+        while not any(isinstance(message, msg.Alive) for message in told):
             told.append(await asyncio.wait_for(peer.next(), 1))
     starts.kept.error = None
-    assert any(isinstance(message, Alive) for message in told)
+    assert any(isinstance(message, msg.Alive) for message in told)
 
 
 async def test_a_server_that_ends_does_not_record_that_it_refused_because_of_it(
@@ -497,16 +479,16 @@ async def test_a_server_that_ends_does_not_record_that_it_refused_because_of_it(
     peer = await shell.connect()
     welcome = await peer.hello("a")
     ending = asyncio.ensure_future(starts.stop())
-    await peer.until(Goodbye)
-    request = peer.send(KvAdd(key="n", delta=1))
+    await peer.until(msg.Goodbye)
+    request = peer.send(msg.KvAdd(key="n", delta=1))
     with contextlib.suppress(ConnectionError):
         await peer.rest()
     await ending
     shell = await starts.start()
     peer, _ = await resumed(shell, "a", welcome)
-    peer.writer.write(codec.encode(request, KvAdd(key="n", delta=1)))
+    peer.writer.write(codec.encode(request, msg.KvAdd(key="n", delta=1)))
     reply = await peer.next()
-    assert isinstance(reply, KvNumber), reply
+    assert isinstance(reply, msg.KvNumber), reply
     assert reply.value == 1
 
 
@@ -518,12 +500,12 @@ async def test_what_still_comes_while_a_server_ends_raises_nothing(
     shell = await starts.start()
     peer = await shell.node("a", lease_s=0.3)
     other = await shell.node("b", lease_s=0.3)
-    peer.send(KvSet(key="k", value=b"v"))
-    await peer.until(Done)
+    peer.send(msg.KvSet(key="k", value=b"v"))
+    await peer.until(msg.Done)
     ending = asyncio.ensure_future(starts.stop())
-    await peer.until(Goodbye)
-    peer.send(KvAdd(key="n", delta=1))
-    other.send(KvAdd(key="n", delta=1))
+    await peer.until(msg.Goodbye)
+    peer.send(msg.KvAdd(key="n", delta=1))
+    other.send(msg.KvAdd(key="n", delta=1))
     await ending
     await pause(0.05)
     assert told == []
@@ -558,7 +540,7 @@ def test_what_a_server_that_ends_does_not_answer_is_done_by_the_next_one() -> No
     assert a.add("n", request_id=50) is None, "it stays in flight"
     lab.restart()
     a.resume()
-    assert a.add("n", request_id=50) == KvNumber(value=1, revision=1)
+    assert a.add("n", request_id=50) == msg.KvNumber(value=1, revision=1)
 
 
 def test_an_unreadable_store_is_said_to_be_of_another_version(tmp_path: Path) -> None:
@@ -574,24 +556,24 @@ async def test_a_session_resumes_on_a_hanging_disk_and_hears_nothing_that_is_not
     shell = await starts.start()
     peer = await shell.connect()
     welcome = await peer.hello("a")
-    peer.send(Join(policy=policy(1)))
-    joined = await peer.until(Joined)
-    assert isinstance(joined, Joined)
+    peer.send(msg.Join(policy=policy(1)))
+    joined = await peer.until(msg.Joined)
+    assert isinstance(joined, msg.Joined)
     disk_works = threading.Event()
     monkeypatch.setattr(starts.kept, "commit", lambda changes: disk_works.wait(60))
     try:
-        peer.send(Join(policy=policy(1), last=joined.fence))
+        peer.send(msg.Join(policy=policy(1), last=joined.fence))
         await until(lambda: shell.server.tables.runs["r"].fence != joined.fence)
         if trouble_known:
             await until(lambda: bool(shell.server.tables.read_only))
         peer, again = await resumed(shell, "a", welcome)
         assert (again.resumed, again.view) == (True, None)
-        peer.send(Heartbeat())
-        assert isinstance(await peer.next(), Alive)
+        peer.send(msg.Heartbeat())
+        assert isinstance(await peer.next(), msg.Alive)
     finally:
         disk_works.set()
     push = await peer.next()
-    assert isinstance(push, ViewChanged)
+    assert isinstance(push, msg.ViewChanged)
     assert push.view.fence == shell.server.tables.runs["r"].fence
 
 
@@ -600,13 +582,13 @@ async def test_a_new_client_is_told_why_nothing_can_be_stored(starts: Starts, lo
     shell = await starts.start()
     node, new = await shell.node("a"), await shell.connect()
     starts.kept.error = StorageError("no space left", "full")
-    node.send(KvSet(key="k", value=b"v"))
+    node.send(msg.KvSet(key="k", value=b"v"))
     await until(lambda: bool(shell.server.tables.read_only))
     new.writer.write(PREAMBLE)
-    resume = Resume(shell.server.tables.identity.epoch, 999, bytes(16)) if lost else None
-    new.send(HelloNode(run="r", node_id="b", name="b", incarnation=bytes(16), resume=resume))
+    resume = msg.Resume(shell.server.tables.identity.epoch, 999, bytes(16)) if lost else None
+    new.send(msg.HelloNode(run="r", node_id="b", name="b", incarnation=bytes(16), resume=resume))
     refusal = await new.next()
     starts.kept.error = None
-    assert isinstance(refusal, Error)
+    assert isinstance(refusal, msg.Error)
     assert "no space left" in refusal.message
     assert info(refusal.code).retry is Retry.LATER

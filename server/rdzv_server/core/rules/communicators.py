@@ -7,16 +7,8 @@ that nobody can reach) is refused here, to the one who is wrong, before anybody 
 import ipaddress
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyReply,
-    Done,
-    NcclFail,
-    NcclGet,
-    NcclIds,
-    NcclPut,
-    NcclReady,
-)
 from rdzv_server.core.rules import communicator_ends, waits, words
 from rdzv_server.core.state import communicators
 from rdzv_server.core.state.communicators import AttemptState, IdWait, Rank, Record, Shape
@@ -27,10 +19,10 @@ from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
 
-Requests = NcclGet | NcclPut | NcclReady | NcclFail
+Requests = msg.NcclGet | msg.NcclPut | msg.NcclReady | msg.NcclFail
 
 
-def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> AnyReply | None:
+def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> msg.AnyReply | None:
     """Do a request; None if it waits.
 
     Raises:
@@ -43,13 +35,13 @@ def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> 
         if _needs_room(generation, ask):
             generation.ids.reserve(ask.group)
         match ask:
-            case NcclGet():
+            case msg.NcclGet():
                 return _get(tables, run, generation, session, request_id, ask)
-            case NcclPut():
+            case msg.NcclPut():
                 return _put(tables, run, generation, session, ask)
-            case NcclReady():
+            case msg.NcclReady():
                 return _ready(tables, run, generation, session, ask)
-            case NcclFail():
+            case msg.NcclFail():
                 return _fail_by_rank(tables, run, generation, session, ask)
     finally:  # a refusal may be what tells a rank that it is done with an attempt
         for group in (ask.group, *generation.ids.dropped):
@@ -59,7 +51,7 @@ def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> 
 
 def _needs_room(generation: Generation, ask: Requests) -> bool:
     """A rank that is in an attempt can always bring it to an end, which frees room."""
-    if isinstance(ask, NcclGet):
+    if isinstance(ask, msg.NcclGet):
         return True
     record = generation.ids.find(ask.group, ask.attempt)
     return record is not None and ask.rank not in record.ranks
@@ -71,8 +63,8 @@ def _get(
     generation: Generation,
     session: Session,
     request_id: int,
-    ask: NcclGet,
-) -> AnyReply | None:
+    ask: msg.NcclGet,
+) -> msg.AnyReply | None:
     """Raises ID_MISMATCH, NCCL_VERSION_MISMATCH, DUPLICATE_RANK, ALREADY_USED, ID_TIMEOUT,
     LIMIT_EXCEEDED, and with what an attempt failed."""
     ids = generation.ids
@@ -119,7 +111,7 @@ def _get(
             rank.told_at = tables.t
         if record.state is AttemptState.OPEN:
             record.state, record.since = AttemptState.MINTING, tables.t
-        return NcclIds(attempt=attempt, mint=mint, version=record.version)
+        return msg.NcclIds(attempt=attempt, mint=mint, version=record.version)
     if rank.ready:
         raise Refused(
             ErrorCode.ALREADY_USED,
@@ -141,20 +133,20 @@ def _park(
     session: Session,
     record: Record,
     waiter: Waiter,
-    ask: NcclGet,
+    ask: msg.NcclGet,
 ) -> None:
     request_id = waiter[1]
     if ask.timeout_ms == 0:
         wait = IdWait(waiter, ask.rank, 0.0)
         raise communicator_ends.no_id(tables, run, generation, record, wait)
-    waits.park(session, request_id, NcclGet)
+    waits.park(session, request_id, msg.NcclGet)
     generation.ids.wait(record, IdWait(waiter, ask.rank, ask.timeout_ms / 1000))
     tables.deadlines.set(("wait", *waiter), tables.t + ask.timeout_ms / 1000)
 
 
 def _put(
-    tables: Tables, run: Run, generation: Generation, session: Session, ask: NcclPut
-) -> AnyReply:
+    tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclPut
+) -> msg.AnyReply:
     """Raises MALFORMED, UNROUTABLE_ROOT, DUPLICATE_ID, ID_MISMATCH, ALREADY_USED, and with what the
     attempt failed."""
     record = _record(generation, ask.group, ask.attempt)
@@ -166,7 +158,7 @@ def _put(
     communicators.check(ask.id)
     digest = communicators.digest(ask.id)
     if record.digests[ask.index] == digest:
-        return Done()
+        return msg.Done()
     leader = record.shape.leader(ask.index)
     if record.digests[ask.index]:
         raise Refused(
@@ -202,19 +194,19 @@ def _put(
     if generation.ids.put(record, ask.index, ask.id, tables.t):
         _check_reachable(tables, run, generation, record)
         _published(tables, run, generation, record)
-    return Done()
+    return msg.Done()
 
 
 def _ready(
-    tables: Tables, run: Run, generation: Generation, session: Session, ask: NcclReady
-) -> AnyReply:
+    tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclReady
+) -> msg.AnyReply:
     """Raises MALFORMED, DUPLICATE_RANK, and with what the attempt failed."""
     record = _record(generation, ask.group, ask.attempt)
     if record.state is AttemptState.FAILED:
         raise communicator_ends.over(tables, generation, record, ask.rank, session)
     rank = _own_rank(record, session, ask.rank)
     if record.state is AttemptState.SPENT:
-        return Done()
+        return msg.Done()
     if not rank.fetched:
         raise Refused(
             ErrorCode.MALFORMED,
@@ -228,16 +220,16 @@ def _ready(
             "nccl_ready", run=run.id, fence=generation.fence, group=record.group,
             attempt=record.attempt, ranks=record.shape.nranks, took_s=took_s,
         )  # fmt: skip
-    return Done()
+    return msg.Done()
 
 
 def _fail_by_rank(
-    tables: Tables, run: Run, generation: Generation, session: Session, ask: NcclFail
-) -> AnyReply:
+    tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclFail
+) -> msg.AnyReply:
     record = _record(generation, ask.group, ask.attempt)
     record.revoked.discard(session.id)
     if record.state.over:
-        return Done()
+        return msg.Done()
     rank = _own_rank(record, session, ask.rank)
     generation.ids.finish(record, ask.rank)
     reason = ask.reason or "no reason given"
@@ -252,7 +244,7 @@ def _fail_by_rank(
     communicator_ends.fail(
         tables, run, generation, record, code, text, but=session.id if alone else 0
     )
-    return Done()
+    return msg.Done()
 
 
 def host_of(session: Session) -> str:
@@ -265,7 +257,7 @@ def host_of(session: Session) -> str:
     return "" if beside or peer == session.local_host else peer
 
 
-def _check_agreement(record: Record, shape: Shape, ask: NcclGet, who: str) -> None:
+def _check_agreement(record: Record, shape: Shape, ask: msg.NcclGet, who: str) -> None:
     """NCCL itself would hang where these differ. Only the one who disagrees is told."""
     if shape != record.shape:
         raise Refused(
@@ -315,7 +307,7 @@ def _check_reachable(tables: Tables, run: Run, generation: Generation, record: R
         raise
 
 
-def _attempt(generation: Generation, ask: NcclGet) -> int:
+def _attempt(generation: Generation, ask: msg.NcclGet) -> int:
     ids = generation.ids
     attempt = ids.attempt_of(ask.group, ask.rank) if ask.attempt is None else ask.attempt
     if attempt >= limits.GENERATION_MAX:  # the number of the next one would not fit a message

@@ -11,31 +11,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyReply,
-    Done,
-    Fence,
-    KvAdd,
-    KvAppend,
-    KvCas,
-    KvCheck,
-    KvCount,
-    KvDelete,
-    KvEntry,
-    KvGet,
-    KvList,
-    KvMissing,
-    KvMultiGet,
-    KvMultiSet,
-    KvNumber,
-    KvPage,
-    KvSet,
-    KvSwapped,
-    KvValue,
-    KvValues,
-    KvWait,
-)
 from rdzv_server.core.rules import waits, words
 from rdzv_server.core.rules.waits import generation_of
 from rdzv_server.core.state.keys import Entry, KeyWait, Namespace, Reading, keys_of
@@ -45,16 +22,16 @@ from rdzv_server.core.state.runs import Run, keys_of_space
 from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
 
-Several = KvWait | KvMultiGet
+Several = msg.KvWait | msg.KvMultiGet
 """Requests for several keys that may wait for them."""
 
-Looking = KvCheck | KvCount | KvList
+Looking = msg.KvCheck | msg.KvCount | msg.KvList
 """Requests that are answered at once and change nothing."""
 
 _REPLY_BYTES_MAX = limits.FRAME_BYTES_MAX_CLIENT - limits.FRAME_BYTES_MAX_CONTROL
 
 
-def get(tables: Tables, session: Session, request_id: int, ask: KvGet) -> KvValue | None:
+def get(tables: Tables, session: Session, request_id: int, ask: msg.KvGet) -> msg.KvValue | None:
     """Answer with a value, or wait for it (None).
 
     Raises:
@@ -63,12 +40,12 @@ def get(tables: Tables, session: Session, request_id: int, ask: KvGet) -> KvValu
     run, space = _space_to_read(tables, session, ask.fence, make=ask.timeout_ms > 0)
     entry = space.find(ask.key)
     if entry is not None:
-        return KvValue(value=entry.value, revision=entry.revision)
+        return msg.KvValue(value=entry.value, revision=entry.revision)
     _wait(tables, session, request_id, ask, run, space)
     return None
 
 
-def read(tables: Tables, session: Session, request_id: int, ask: Several) -> AnyReply | None:
+def read(tables: Tables, session: Session, request_id: int, ask: Several) -> msg.AnyReply | None:
     """Answer when all keys are there, at once or later (None).
 
     Raises:
@@ -82,7 +59,7 @@ def read(tables: Tables, session: Session, request_id: int, ask: Several) -> Any
     return None
 
 
-def look(tables: Tables, session: Session, _request_id: int, ask: Looking) -> AnyReply:
+def look(tables: Tables, session: Session, _request_id: int, ask: Looking) -> msg.AnyReply:
     """Say what is there.
 
     Raises:
@@ -93,11 +70,11 @@ def look(tables: Tables, session: Session, _request_id: int, ask: Looking) -> An
     else:
         _, space = _space_to_read(tables, session, ask.fence, make=False)
     match ask:
-        case KvCheck():
-            return KvMissing(keys=space.missing(ask.keys))
-        case KvCount():
-            return KvNumber(value=space.count(ask.prefix))
-        case KvList():
+        case msg.KvCheck():
+            return msg.KvMissing(keys=space.missing(ask.keys))
+        case msg.KvCount():
+            return msg.KvNumber(value=space.count(ask.prefix))
+        case msg.KvList():
             return _page(space, ask)
 
 
@@ -131,7 +108,7 @@ def wait_over(tables: Tables, session: Session, request_id: int) -> None:
     if run is None:
         return
     generation = run.generation
-    spaces: list[tuple[Namespace, Fence | None]] = [(run.kv, None)]
+    spaces: list[tuple[Namespace, msg.Fence | None]] = [(run.kv, None)]
     if generation is not None:
         spaces.append((generation.kv, generation.fence))
     for space, fence in spaces:
@@ -143,7 +120,7 @@ def wait_over(tables: Tables, session: Session, request_id: int) -> None:
 
 
 def _space_to_read(
-    tables: Tables, session: Session, fence: Fence | None, *, make: bool
+    tables: Tables, session: Session, fence: msg.Fence | None, *, make: bool
 ) -> tuple[Run, Namespace]:
     """The key space that a request means: of a generation it is in, or of its run. A run that is not
     there is made only by those who wait (or write: `key_writes`), so that a wrong name is noticed."""
@@ -176,9 +153,9 @@ def _wait(
     tables.deadlines.set(("wait", *waiter), tables.t + ask.timeout_ms / 1000)
 
 
-def _page(space: Namespace, ask: KvList) -> KvPage:
+def _page(space: Namespace, ask: msg.KvList) -> msg.KvPage:
     found = space.page(ask.prefix, ask.after, limits.KEYS_PER_PAGE_MAX + 1)
-    entries: list[KvEntry] = []
+    entries: list[msg.KvEntry] = []
     room = limits.PAGE_BYTES_MAX
     for key, entry in found[: limits.KEYS_PER_PAGE_MAX]:
         if ask.values:
@@ -186,14 +163,14 @@ def _page(space: Namespace, ask: KvList) -> KvPage:
             if room < 0 and entries:
                 break
         entries.append(
-            KvEntry(
+            msg.KvEntry(
                 key=key,
                 revision=entry.revision,
                 value_bytes=len(entry.value),
                 value=entry.value if ask.values else None,
             )
         )
-    return KvPage(entries=entries, more=len(entries) < len(found), revision=space.revision)
+    return msg.KvPage(entries=entries, more=len(entries) < len(found), revision=space.revision)
 
 
 def answer_woken(tables: Tables, space: Namespace, woken: Iterable[KeyWait]) -> None:
@@ -205,7 +182,7 @@ def answer_woken(tables: Tables, space: Namespace, woken: Iterable[KeyWait]) -> 
         if session is not None and entries is not None:
             try:
                 reply = _found(wait.ask, entries)
-                if not isinstance(wait.ask, KvWait):
+                if not isinstance(wait.ask, msg.KvWait):
                     sent[session.id] += sum(len(entry.value) for entry in entries)
                     _check_sent(session, sent[session.id])
             except Refused as refused:
@@ -224,60 +201,64 @@ def _check_sent(session: Session, value_bytes: int) -> None:
         )
 
 
-def _found(ask: Reading, entries: list[Entry]) -> AnyReply:
+def _found(ask: Reading, entries: list[Entry]) -> msg.AnyReply:
     match ask:
-        case KvGet():
-            return KvValue(value=entries[0].value, revision=entries[0].revision)
-        case KvWait():
-            return Done()
-        case KvMultiGet():
+        case msg.KvGet():
+            return msg.KvValue(value=entries[0].value, revision=entries[0].revision)
+        case msg.KvWait():
+            return msg.Done()
+        case msg.KvMultiGet():
             values = [entry.value for entry in entries]
             if sum(map(len, values)) > _REPLY_BYTES_MAX:
                 raise Refused(
                     ErrorCode.LIMIT_EXCEEDED,
                     f"the {len(values)} values together exceed {_REPLY_BYTES_MAX} bytes",
                 )
-            return KvValues(values=values)
+            return msg.KvValues(values=values)
 
 
-def _timeout(run: Run, fence: Fence | None, missing: Iterable[str], waited_s: float) -> Refused:
+def _timeout(run: Run, fence: msg.Fence | None, missing: Iterable[str], waited_s: float) -> Refused:
     shown = words.names([repr(key[:64]) for key in dict.fromkeys(missing)])
     where = words.place(run.id, fence)
     text = f"{where}: nobody set {shown} within {words.seconds(waited_s)}"
     return Refused(ErrorCode.WAIT_TIMEOUT, text if waited_s else f"{where} has no key {shown}")
 
 
-def put(tables: Tables, session: Session, _request_id: int, ask: KvSet) -> Done:
+def put(tables: Tables, session: Session, _request_id: int, ask: msg.KvSet) -> msg.Done:
     """Set a key."""
     fence = ask.fence
     space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
     woken = space.put(ask.key, ask.value)
     if woken or tables.saves is not None:
         _written(tables, session, fence, space, (ask.key,), woken)
-    return Done(revision=space.revision)
+    return msg.Done(revision=space.revision)
 
 
-def add(tables: Tables, session: Session, _request_id: int, ask: KvAdd) -> KvNumber:
+def add(tables: Tables, session: Session, _request_id: int, ask: msg.KvAdd) -> msg.KvNumber:
     """Add to a counter; NOT_A_NUMBER if it is none."""
     fence = ask.fence
     space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
     total, woken = space.add(ask.key, ask.delta)
     if woken or tables.saves is not None:
         _written(tables, session, fence, space, (ask.key,), woken)
-    return KvNumber(value=total, revision=space.revision)
+    return msg.KvNumber(value=total, revision=space.revision)
 
 
-def put_several(tables: Tables, session: Session, _request_id: int, ask: KvMultiSet) -> Done:
+def put_several(
+    tables: Tables, session: Session, _request_id: int, ask: msg.KvMultiSet
+) -> msg.Done:
     """Set several keys in one change; MALFORMED if a value is missing."""
     space = _space_to_write(tables, session, ask.fence)
     if len(ask.keys) != len(ask.values):
         raise Refused(ErrorCode.MALFORMED, f"{len(ask.keys)} keys and {len(ask.values)} values")
     woken = space.set(ask.keys, ask.values)
     _written(tables, session, ask.fence, space, ask.keys, woken)
-    return Done(revision=space.revision)
+    return msg.Done(revision=space.revision)
 
 
-def compare_and_set(tables: Tables, session: Session, _request_id: int, ask: KvCas) -> KvSwapped:
+def compare_and_set(
+    tables: Tables, session: Session, _request_id: int, ask: msg.KvCas
+) -> msg.KvSwapped:
     """Set a key if it is as the client thinks; otherwise say what it is."""
     session.account.check_room_for_reply(session.run_id)
     space = _space_to_write(tables, session, ask.fence)
@@ -286,24 +267,24 @@ def compare_and_set(tables: Tables, session: Session, _request_id: int, ask: KvC
     return reply
 
 
-def append(tables: Tables, session: Session, _request_id: int, ask: KvAppend) -> KvNumber:
+def append(tables: Tables, session: Session, _request_id: int, ask: msg.KvAppend) -> msg.KvNumber:
     """Append to a value."""
     space = _space_to_write(tables, session, ask.fence)
     length, woken = space.append(ask.key, ask.value)
     _written(tables, session, ask.fence, space, (ask.key,), woken)
-    return KvNumber(value=length, revision=space.revision)
+    return msg.KvNumber(value=length, revision=space.revision)
 
 
-def delete(tables: Tables, session: Session, _request_id: int, ask: KvDelete) -> KvNumber:
+def delete(tables: Tables, session: Session, _request_id: int, ask: msg.KvDelete) -> msg.KvNumber:
     """Delete keys; says how many there were."""
     space = _space_to_write(tables, session, ask.fence)
     there = [key for key in ask.keys if space.find(key) is not None]
     found = space.delete(there)
     _written(tables, session, ask.fence, space, there, ())
-    return KvNumber(value=found, revision=space.revision)
+    return msg.KvNumber(value=found, revision=space.revision)
 
 
-def _space_to_write(tables: Tables, session: Session, fence: Fence | None) -> Namespace:
+def _space_to_write(tables: Tables, session: Session, fence: msg.Fence | None) -> Namespace:
     """The key space that a write means. `put` and `add`, which are most of all writes, have this line themselves."""
     return _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
 
@@ -317,7 +298,7 @@ def _own(tables: Tables, session: Session) -> Namespace:
     return run.kv
 
 
-def _compare_and_set(space: Namespace, ask: KvCas) -> tuple[KvSwapped, Sequence[KeyWait]]:
+def _compare_and_set(space: Namespace, ask: msg.KvCas) -> tuple[msg.KvSwapped, Sequence[KeyWait]]:
     entry = space.find(ask.key)
     if ask.revision is not None:
         good = ask.revision == (0 if entry is None else entry.revision)
@@ -325,16 +306,16 @@ def _compare_and_set(space: Namespace, ask: KvCas) -> tuple[KvSwapped, Sequence[
         good = ask.expected == (None if entry is None else entry.value)
     if good:
         woken = space.put(ask.key, ask.value)
-        return KvSwapped(swapped=True, value=ask.value, revision=space.revision), woken
+        return msg.KvSwapped(swapped=True, value=ask.value, revision=space.revision), woken
     if entry is None:
-        return KvSwapped(), ()
-    return KvSwapped(value=entry.value, revision=entry.revision), ()
+        return msg.KvSwapped(), ()
+    return msg.KvSwapped(value=entry.value, revision=entry.revision), ()
 
 
 def _written(
     tables: Tables,
     session: Session,
-    fence: Fence | None,
+    fence: msg.Fence | None,
     space: Namespace,
     changed: Sequence[str],
     woken: Sequence[KeyWait],

@@ -7,20 +7,9 @@ when a generation forms.
 from msgspec.structs import replace
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    CloseRun,
-    Done,
-    Ended,
-    Fence,
-    Finished,
-    Join,
-    Joined,
-    Leave,
-    Notice,
-    Policy,
-)
 from rdzv_server.core.rules import generations, keys, launches, rights, roster, tcpstore, words
 from rdzv_server.core.rules.phases import Cause, move
 from rdzv_server.core.rules.quorum import seats
@@ -35,7 +24,7 @@ DEFAULT_RUN_ID = "none"
 _MAY_DIFFER = ("join_timeout_ms", "last_call_timeout_ms", "below_min")
 
 
-def join(tables: Tables, session: Session, request_id: int, ask: Join) -> Joined | None:
+def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> msg.Joined | None:
     """Take part in the run's next generation.
 
     Returns:
@@ -79,7 +68,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: Join) -> Joined
     return None
 
 
-def finished(tables: Tables, session: Session, ask: Finished) -> Done:
+def finished(tables: Tables, session: Session, ask: msg.Finished) -> msg.Done:
     """The node's work in this generation is done; also accepted just after its end.
 
     Raises:
@@ -98,15 +87,15 @@ def finished(tables: Tables, session: Session, ask: Finished) -> Done:
         )
     generations.finish(tables, run, member)
     _admit_successors(tables, run)
-    return Done()
+    return msg.Done()
 
 
-def leave(tables: Tables, session: Session, ask: Leave) -> Done:
+def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
     """Leave in an orderly way. Leaving twice is fine."""
     run, member = tables.runs.get(session.run_id), session.member
     if run is None or member is None:
         generations.end_waits(tables, run, session, "it left")
-        return Done()
+        return msg.Done()
     generation = run.generation
     in_world = generation is not None and session.id in generation.rank_of
     if ask.kind == "finished" and in_world:
@@ -121,7 +110,7 @@ def leave(tables: Tables, session: Session, ask: Leave) -> Done:
     tables.report(
         "node_left", run=run.id, node=member.node_id, fence=run.fence, kind=ask.kind, reason=text
     )
-    ended = Ended(
+    ended = msg.Ended(
         kind=ask.kind,
         reason=text,
         node_id=member.node_id,
@@ -129,10 +118,10 @@ def leave(tables: Tables, session: Session, ask: Leave) -> Done:
     )
     generations.depart(tables, run, member, ended)
     _admit_successors(tables, run)
-    return Done()
+    return msg.Done()
 
 
-def close_run(tables: Tables, grant: Grant, run_id: str, who: str, ask: CloseRun) -> Done:
+def close_run(tables: Tables, grant: Grant, run_id: str, who: str, ask: msg.CloseRun) -> msg.Done:
     """End the run for everybody; it refuses joins for its keep time.
 
     Raises:
@@ -140,18 +129,18 @@ def close_run(tables: Tables, grant: Grant, run_id: str, who: str, ask: CloseRun
     """
     run = rights.run_seen(tables, grant, run_id)
     if run.phase is Phase.CLOSED:
-        return Done()
+        return msg.Done()
     reason = f"run {run.id!r} was closed by {who}" + (f": {ask.detail}" if ask.detail else "")
-    generations.end(tables, run, Ended(kind="closed", reason=reason))
+    generations.end(tables, run, msg.Ended(kind="closed", reason=reason))
     move(tables, run, Cause.CLOSED)
     run.reason = reason
     generations.refuse_joins(tables, run, ErrorCode.RUN_CLOSED, reason)
     tables.report("run_closed", level="warning", run=run.id, fence=run.fence, reason=reason)
     tables.touch(run)
-    return Done()
+    return msg.Done()
 
 
-def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: Join) -> None:
+def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
     """Where only spares wait, a new node starts its job as if it had come first."""
     if ask.launch is None or ask.launch.spare or ask.last is not None or session.member is not None:
         return
@@ -167,18 +156,25 @@ def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: Join
     tables.touch(run)
 
 
-def _defer(tables: Tables, run: Run, session: Session, request_id: int, ask: Join) -> None:
+def _defer(tables: Tables, run: Run, session: Session, request_id: int, ask: msg.Join) -> None:
     """Let a successor wait. Its policy, launch and rank hint have nothing to do with the present job."""
     member = session.member or _enter(tables, run, session)
     member.successor = True
-    _park(tables, run, member, request_id, Join(policy=ask.policy, timeout_ms=ask.timeout_ms), None)
+    _park(
+        tables,
+        run,
+        member,
+        request_id,
+        msg.Join(policy=ask.policy, timeout_ms=ask.timeout_ms),
+        None,
+    )
     assert member.join is not None, "a parked join is missing"
     member.join.deferred = ask
     text = (
         f"an earlier job of run {run.id!r} has finished on {session.name}, but not on all nodes; "
         "this node waits for them and then starts the next job"
     )
-    tables.push(session, Notice(message=text))
+    tables.push(session, msg.Notice(message=text))
 
 
 def _admit_successors(tables: Tables, run: Run) -> None:
@@ -213,7 +209,7 @@ def _check_open(tables: Tables, run: Run) -> None:
         )
 
 
-def _check_policy(tables: Tables, run: Run, session: Session, policy: Policy) -> None:
+def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:
     """The first join of a run's life fixes the policy; later ones must agree."""
     if run.phase in (Phase.ENDED, Phase.CLOSED) or run.policy is None:
         _begin_life(tables, run, session, policy)
@@ -239,7 +235,7 @@ def _check_policy(tables: Tables, run: Run, session: Session, policy: Policy) ->
     if differs and (session.member is None or session.member.join is None):
         tables.push(
             session,
-            Notice(
+            msg.Notice(
                 message="; ".join(
                     f"{name.removesuffix('_ms')}: the run keeps {getattr(fixed, name)!r} from its "
                     f"first node, {getattr(policy, name)!r} is not used"
@@ -249,7 +245,7 @@ def _check_policy(tables: Tables, run: Run, session: Session, policy: Policy) ->
         )
 
 
-def _check_possible(policy: Policy) -> None:
+def _check_possible(policy: msg.Policy) -> None:
     if policy.worker_store not in tcpstore.WORKER_STORES:
         raise Refused(
             ErrorCode.MALFORMED,
@@ -266,7 +262,7 @@ def _check_possible(policy: Policy) -> None:
         )
 
 
-def _begin_life(tables: Tables, run: Run, session: Session, policy: Policy) -> None:
+def _begin_life(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:
     run.policy, run.policy_from = policy, words.node(session)
     keys.claim(tables, run, session)
     run.formed = run.renewals = run.announced = 0
@@ -297,7 +293,7 @@ def _begin_life(tables: Tables, run: Run, session: Session, policy: Policy) -> N
         tables.report(
             "default_run_id", level="warning", run=run.id, node=session.node_id, text=text
         )
-        tables.push(session, Notice(message=text))
+        tables.push(session, msg.Notice(message=text))
 
 
 def _enter(tables: Tables, run: Run, session: Session) -> Member:
@@ -338,7 +334,7 @@ def _end_without_store(tables: Tables, run: Run, generation: Generation) -> None
     text = (
         f"the workers' store of generation {generation.fence} ended with the server that served it"
     )
-    generations.end(tables, run, Ended(kind="server_restarted", reason=text))
+    generations.end(tables, run, msg.Ended(kind="server_restarted", reason=text))
 
 
 def duplicate_rank(run: Run, member: Member, holder: Member, hint: int | None) -> Refused:
@@ -350,19 +346,19 @@ def duplicate_rank(run: Run, member: Member, holder: Member, hint: int | None) -
     )
 
 
-def _ahead_of_copy(tables: Tables, live: Fence, last: Fence | None) -> bool:
+def _ahead_of_copy(tables: Tables, live: msg.Fence, last: msg.Fence | None) -> bool:
     """Whether a node knows a later generation from before this start. Then the state was put back from a copy, and
     the run has to form again, in the epoch of this start."""
     return last is not None and last > live and last.epoch < tables.identity.fresh_epoch
 
 
-def _rejoined(tables: Tables, run: Run, member: Member) -> Ended:
+def _rejoined(tables: Tables, run: Run, member: Member) -> msg.Ended:
     who = words.node(member, member.seat)
     if run.announced and run.live is not None:
         new = [words.node(m) for m in run.joins.values() if m.ready]
         count = len(run.live.participants)
         text = f"{words.names(new)} came: scale-up from {count} to {count + run.announced} nodes"
-        return Ended(kind="scale_up", reason=text, node_id=member.node_id)
+        return msg.Ended(kind="scale_up", reason=text, node_id=member.node_id)
     text = f"{who} rejoined: it restarts its workers"
     # Workers often die of a broken collective before anybody knows for sure which node is gone.
     gone = [m for m in run.members.values() if m.seat is not None and m.session.suspect]
@@ -370,11 +366,11 @@ def _rejoined(tables: Tables, run: Run, member: Member) -> Ended:
         since_s = tables.t - min(m.session.dropped_at or tables.t for m in gone)
         names = words.names([words.node(m, m.seat) for m in gone])
         text += f"; the connection of {names} closed {words.seconds(since_s)} ago"
-    return Ended(kind="rejoined", reason=text, node_id=member.node_id)
+    return msg.Ended(kind="rejoined", reason=text, node_id=member.node_id)
 
 
 def _park(
-    tables: Tables, run: Run, member: Member, request_id: int, ask: Join, rival: Member | None
+    tables: Tables, run: Run, member: Member, request_id: int, ask: msg.Join, rival: Member | None
 ) -> None:
     session = member.session
     since = tables.t
@@ -397,7 +393,7 @@ def _park(
     if roster.is_unused_spare(member):
         run.spares[member.node_id] = member
     _remember(run, member.node_id, ask.expected_nodes)
-    session.parked[request_id] = Join
+    session.parked[request_id] = msg.Join
     roster.recount(run, member)
     tables.touch(run)
     tables.report(

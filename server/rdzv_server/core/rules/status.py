@@ -14,24 +14,9 @@ from collections.abc import Iterable
 import msgspec
 
 from rdzv_proto import codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Address,
-    BarrierStatus,
-    CommunicatorStatus,
-    Fence,
-    GenerationStatus,
-    ListRuns,
-    MemberPage,
-    Members,
-    MemberStatus,
-    Runs,
-    RunStatus,
-    ServerStatus,
-    ShowGeneration,
-    StoreStatus,
-)
 from rdzv_server.core.rules import (
     barriers,
     communicator_ends,
@@ -50,11 +35,11 @@ from rdzv_server.core.state.tables import Tables
 from rdzv_server.core.state.tcpstore import Exchange, StoreClient
 
 
-def server_status(tables: Tables, grant: Grant) -> ServerStatus:
+def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
     """How the server is."""
     started = tables.t if tables.started_at is None else tables.started_at
     spoken = codec.SPOKEN
-    return ServerStatus(
+    return msg.ServerStatus(
         server=tables.identity.version,
         protocol=spoken.newest.version,
         protocol_min=spoken.oldest.version if spoken.protocol_max else 0,
@@ -76,23 +61,23 @@ def server_status(tables: Tables, grant: Grant) -> ServerStatus:
     )
 
 
-def list_runs(tables: Tables, grant: Grant, ask: ListRuns) -> Runs:
+def list_runs(tables: Tables, grant: Grant, ask: msg.ListRuns) -> msg.Runs:
     """One page of the runs that somebody may see.
 
     Raises:
         Refused: UNKNOWN_RUN if one run was asked for that is not there.
     """
     if ask.only:
-        return Runs(runs=[_run_status(tables, rights.run_seen(tables, grant, ask.only))])
+        return msg.Runs(runs=[_run_status(tables, rights.run_seen(tables, grant, ask.only))])
     names = sorted(name for name in tables.runs if name > ask.after and grant.covers(name))
     page = names[: limits.RUNS_PER_PAGE_MAX]
-    return Runs(
+    return msg.Runs(
         runs=[_run_status(tables, tables.runs[name]) for name in page],
         more=len(names) > len(page),
     )
 
 
-def members(tables: Tables, grant: Grant, ask: Members) -> MemberPage:
+def members(tables: Tables, grant: Grant, ask: msg.Members) -> msg.MemberPage:
     """One page of the members: participants of the live generation by rank, then by arrival.
 
     Raises:
@@ -108,32 +93,32 @@ def members(tables: Tables, grant: Grant, ask: Members) -> MemberPage:
         key=lambda m: (rank_of.get(m.session.id, limits.MEMBERS_PER_RUN_MAX), m.order),
     )
     page = rows[ask.offset : ask.offset + limits.MEMBERS_PER_PAGE_MAX]
-    return MemberPage(
+    return msg.MemberPage(
         fence=run.fence,
         members=[_member_status(tables, live, m) for m in page],
         total=len(rows),
     )
 
 
-def _participants(run: Run, fence: Fence, offset: int) -> MemberPage:
+def _participants(run: Run, fence: msg.Fence, offset: int) -> msg.MemberPage:
     generation = run.generation
     if generation is None or generation.fence != fence:
         raise Refused(ErrorCode.STALE_GENERATION, waits.stale_text(run, fence))
     page = generation.participants[offset : offset + limits.MEMBERS_PER_PAGE_MAX]
     rows = [
-        MemberStatus(
+        msg.MemberStatus(
             node_id=p.node_id, name=p.name, state="participant", group_rank=rank, address=p.address
         )
         for rank, p in enumerate(page, offset)
     ]
-    return MemberPage(fence=fence, members=rows, total=len(generation.participants))
+    return msg.MemberPage(fence=fence, members=rows, total=len(generation.participants))
 
 
-def _run_status(tables: Tables, run: Run) -> RunStatus:
+def _run_status(tables: Tables, run: Run) -> msg.RunStatus:
     live = run.live
     participants = 0 if live is None else len(live.participants)
     mixture = "" if live is None else launches.mixture(live)
-    return RunStatus(
+    return msg.RunStatus(
         run=run.id,
         phase="idle" if run.policy is None else run.phase.value,
         phase_age_ms=_ms(tables.t - run.phase_at),
@@ -149,13 +134,13 @@ def _run_status(tables: Tables, run: Run) -> RunStatus:
     )
 
 
-def _member_status(tables: Tables, live: Generation | None, member: Member) -> MemberStatus:
+def _member_status(tables: Tables, live: Generation | None, member: Member) -> msg.MemberStatus:
     session = member.session
     rank = None if live is None else live.rank_of.get(session.id)
-    address = Address() if member.join is None else member.join.address
+    address = msg.Address() if member.join is None else member.join.address
     if live is not None and rank is not None:
         address = live.participants[rank].address
-    return MemberStatus(
+    return msg.MemberStatus(
         node_id=session.node_id,
         name=session.name,
         state=_state(live, member, rank),
@@ -187,7 +172,7 @@ BARRIERS_SHOWN_MAX = 64
 """Open rounds in one answer, those that have waited longest first."""
 
 
-def show_generation(tables: Tables, grant: Grant, ask: ShowGeneration) -> GenerationStatus:
+def show_generation(tables: Tables, grant: Grant, ask: msg.ShowGeneration) -> msg.GenerationStatus:
     """What goes on inside the run's generation (the live one, or the last one).
 
     Raises:
@@ -195,14 +180,14 @@ def show_generation(tables: Tables, grant: Grant, ask: ShowGeneration) -> Genera
     """
     run = rights.run_seen(tables, grant, ask.run)
     generation = run.generation
-    reply = GenerationStatus(
+    reply = msg.GenerationStatus(
         barriers=_barriers(tables, run),
         run_keys=len(run.kv),
         value_bytes=run.quota.bytes_used + (run.store_quota.bytes_used if run.store_quota else 0),
     )
     if generation is None:
         return reply
-    return GenerationStatus(
+    return msg.GenerationStatus(
         fence=generation.fence,
         master=generation.master,
         master_reason=generation.master_reason,
@@ -217,7 +202,7 @@ def show_generation(tables: Tables, grant: Grant, ask: ShowGeneration) -> Genera
     )
 
 
-def _barriers(tables: Tables, run: Run) -> list[BarrierStatus]:
+def _barriers(tables: Tables, run: Run) -> list[msg.BarrierStatus]:
     generation = run.generation
     rows: list[tuple[BarrierRounds, Generation | None]] = [
         (b, None) for b in run.barriers.waiting()
@@ -230,11 +215,11 @@ def _barriers(tables: Tables, run: Run) -> list[BarrierStatus]:
 
 def _barrier(
     tables: Tables, run: Run, generation: Generation | None, barrier: BarrierRounds
-) -> BarrierStatus:
+) -> msg.BarrierStatus:
     terms = barrier.terms
     assert terms is not None, "a barrier that somebody waits at has terms"
     waited_s = tables.t - barrier.began_at
-    return BarrierStatus(
+    return msg.BarrierStatus(
         name=barrier.name,
         of=terms.of,
         round=barrier.round,
@@ -255,7 +240,7 @@ ASSIGNED_RANKS = "torchelastic/assigned_ranks/{}"
 _ASSIGNED = msgspec.json.Decoder(list[int])
 
 
-def show_store(tables: Tables, run: Run) -> StoreStatus | None:
+def show_store(tables: Tables, run: Run) -> msg.StoreStatus | None:
     """The store of the run's live generation; None if the server serves none."""
     generation = run.live
     store = None if generation is None else generation.store
@@ -268,7 +253,7 @@ def show_store(tables: Tables, run: Run) -> StoreStatus | None:
     missing = []
     if None not in ranks:  # one that is not known may be any of the others
         missing = [who.shown(rank) for rank in _absent(world, set(known))]
-    return StoreStatus(
+    return msg.StoreStatus(
         port=store.port,
         clients=len(store.clients),
         world_size=world,
@@ -279,7 +264,7 @@ def show_store(tables: Tables, run: Run) -> StoreStatus | None:
     )
 
 
-def communicators(tables: Tables, run: Run) -> list[CommunicatorStatus]:
+def communicators(tables: Tables, run: Run) -> list[msg.CommunicatorStatus]:
     """Unique ids that passed through the store of the live generation, unfinished ones first."""
     generation = run.live
     store = None if generation is None else generation.store
@@ -293,7 +278,7 @@ def communicators(tables: Tables, run: Run) -> list[CommunicatorStatus]:
 
 def _communicator(
     tables: Tables, who: "_Who", exchange: Exchange[StoreClient]
-) -> CommunicatorStatus:
+) -> msg.CommunicatorStatus:
     needed = 2 if exchange.pair is not None else who.world_size if exchange.of_all else 0
     have = [exchange.minter, *exchange.fetched]
     ranks = {who.rank(client) for client in have}
@@ -301,7 +286,7 @@ def _communicator(
     if exchange.of_all and None not in ranks:
         missing = [who.shown(rank) for rank in _absent(needed, {r for r in ranks if r is not None})]
     fetched = len({who.process(client) for client in exchange.fetched})
-    return CommunicatorStatus(
+    return msg.CommunicatorStatus(
         name=_text(exchange.key),
         via="store",
         state="spent" if needed and fetched + 1 >= needed else "published",

@@ -22,17 +22,7 @@ from rdzv_proto.tcpstore import (
     Ping,
     Set,
 )
-from rdzv_server.core.events import (
-    CloseListener,
-    ListenerFailed,
-    ListenerOpened,
-    OpenListener,
-    StoreClose,
-    StoreLost,
-    StoreOpened,
-    StoreReceived,
-    StoreSend,
-)
+from rdzv_server.core import events
 from rdzv_server.core.rules import sessions
 from rdzv_server.core.state.quotas import Quota
 from rdzv_server.core.state.runs import Generation, Run
@@ -68,10 +58,10 @@ def obstacle(tables: Tables, run: Run) -> str:
         quota = run.store_quota = run.store_quota or new_quota(tables)
         store = Store(tables.listener_last, run.id, KeySpace(quota), quota)
         run.store = tables.stores[store.listener] = store
-        tables.effects.append(OpenListener(store.listener))
+        tables.effects.append(events.OpenListener(store.listener))
     elif store.stage is StoreStage.FAILED and tables.t >= store.retry_at:
         store.stage = StoreStage.OPENING
-        tables.effects.append(OpenListener(store.listener))
+        tables.effects.append(events.OpenListener(store.listener))
     if store.stage is StoreStage.OPEN:
         return ""
     if store.stage is StoreStage.OPENING:
@@ -93,17 +83,17 @@ def being_opened(run: Run) -> bool:
     return run.store is not None and run.store.stage is StoreStage.OPENING
 
 
-def listener_opened(tables: Tables, event: ListenerOpened) -> None:
+def listener_opened(tables: Tables, event: events.ListenerOpened) -> None:
     """The port is there."""
     store = tables.stores.get(event.listener)
     if store is None:
-        tables.effects.append(CloseListener(event.listener))  # given back meanwhile
+        tables.effects.append(events.CloseListener(event.listener))  # given back meanwhile
         return
     store.stage, store.port, store.reason = StoreStage.OPEN, event.port, ""
     _touch(tables, store)
 
 
-def listener_failed(tables: Tables, event: ListenerFailed) -> None:
+def listener_failed(tables: Tables, event: events.ListenerFailed) -> None:
     """There is no port. One line in the log for each new reason, not for each attempt."""
     store = tables.stores.get(event.listener)
     if store is None:
@@ -132,7 +122,7 @@ def retire(tables: Tables, generation: Generation) -> None:
     if store is None or store.stage is not StoreStage.OPEN:
         return
     store.stage = StoreStage.CLOSING
-    tables.effects.append(CloseListener(store.listener))
+    tables.effects.append(events.CloseListener(store.listener))
     tables.report(
         "store_closing", run=store.run_id, fence=store.fence, port=store.port,
         clients=len(store.clients), accepted=store.accepted, keys=len(store.keys),
@@ -149,7 +139,7 @@ def give_back(tables: Tables, run: Run) -> None:
     if store is None:
         return
     if store.stage is not StoreStage.FAILED:
-        tables.effects.append(CloseListener(store.listener))
+        tables.effects.append(events.CloseListener(store.listener))
     discard(tables, store)
 
 
@@ -181,30 +171,30 @@ def new_quota(tables: Tables) -> Quota:
     return Quota(mib << 20, mib * KEYS_PER_MIB)
 
 
-def opened(tables: Tables, event: StoreOpened) -> None:
+def opened(tables: Tables, event: events.StoreOpened) -> None:
     """A client connected to a store's port, or said a TCPStore hello at the main port."""
     store = tables.stores.get(event.listener)
     if store is None and event.listener == SHARED:
         store = _open_shared(tables)
     if store is None or store.stage is not StoreStage.OPEN:
-        tables.effects.append(StoreClose(event.conn))  # came just before the listener closed
+        tables.effects.append(events.StoreClose(event.conn))  # came just before the listener closed
         return
     client = StoreClient(event.conn, event.peer_host, store)
     if tables.settings.guarded and not _of_a_node(tables, store, event.peer_host):
         tables.denied += 1
         _report_refusal(tables, client, "its address is none of this generation's nodes")
-        tables.effects.append(StoreClose(event.conn))
+        tables.effects.append(events.StoreClose(event.conn))
         return
     if why := sessions.shortage(tables, store.run_id):
         _report_refusal(tables, client, why)
-        tables.effects.append(StoreClose(event.conn))
+        tables.effects.append(events.StoreClose(event.conn))
         return
     store.clients[event.conn] = tables.store_clients[event.conn] = client
     store.accepted += 1
     tables.deadlines.set(("greet", event.conn, 0), tables.t + tables.settings.hello_timeout_s)
 
 
-def received(tables: Tables, event: StoreReceived) -> None:
+def received(tables: Tables, event: events.StoreReceived) -> None:
     """Bytes came: do every request that is complete, and answer them all at once."""
     client = tables.store_clients.get(event.conn)
     if client is None:
@@ -216,14 +206,14 @@ def received(tables: Tables, event: StoreReceived) -> None:
     answers: list[bytes] = []
     wrong = _do_all(tables, client, answers)
     if answers:
-        tables.effects.append(StoreSend(client.conn, b"".join(answers)))
+        tables.effects.append(events.StoreSend(client.conn, b"".join(answers)))
     if wrong:
         _refuse(tables, client, wrong)
     elif client.parser.greeted and not greeted:
         tables.deadlines.cancel(("greet", client.conn, 0))
 
 
-def lost(tables: Tables, event: StoreLost) -> None:
+def lost(tables: Tables, event: events.StoreLost) -> None:
     """A client is gone."""
     client = tables.store_clients.get(event.conn)
     if client is not None:
@@ -239,7 +229,7 @@ def not_greeted(tables: Tables, conn: int) -> None:
 def discard(tables: Tables, store: Store) -> None:
     """The store is over: its clients are cut, its keys are gone."""
     for client in list(store.clients.values()):
-        tables.effects.append(StoreClose(client.conn))
+        tables.effects.append(events.StoreClose(client.conn))
         _drop(tables, client)
     store.keys.clear()
     store.exchanges.clear()
@@ -269,7 +259,7 @@ def _do_all(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
                 if other is client:  # it woke itself: torch's server tells that first
                     answers.append(tcpstore.YES)
                 else:
-                    tables.effects.append(StoreSend(other.conn, tcpstore.YES))
+                    tables.effects.append(events.StoreSend(other.conn, tcpstore.YES))
             if answer:
                 answers.append(answer)
                 size += len(answer)
@@ -347,7 +337,7 @@ def _of_a_node(tables: Tables, store: Store, host: str) -> bool:
 
 def _refuse(tables: Tables, client: StoreClient, reason: str) -> None:
     _report_refusal(tables, client, reason)
-    tables.effects.append(StoreClose(client.conn))
+    tables.effects.append(events.StoreClose(client.conn))
     _forget(tables, client)
 
 

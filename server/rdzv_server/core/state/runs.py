@@ -21,14 +21,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from rdzv_proto import limits
-from rdzv_proto.messages import (
-    Address,
-    Ended,
-    Fence,
-    Launch,
-    MasterProbe,
-    Policy,
-)
+from rdzv_proto import messages as msg
 from rdzv_server.core.state.barriers import Barriers
 from rdzv_server.core.state.communicators import Ids
 from rdzv_server.core.state.keys import Namespace
@@ -214,21 +207,21 @@ class Participant(Struct, frozen=True, gc=False):
     name: str
     session_id: int
     incarnation: bytes
-    address: Address
+    address: msg.Address
 
 
 @dataclass(slots=True)
 class Generation:
     """One agreed membership."""
 
-    fence: Fence
+    fence: msg.Fence
     participants: tuple[Participant, ...]
     """By group rank."""
     rank_of: dict[int, int]
     """Session id to group rank."""
     digest: bytes
     reason: str
-    master: Address
+    master: msg.Address
     master_reason: str
     formed_at: float
     kv: Namespace
@@ -239,11 +232,11 @@ class Generation:
     """The workers' store, if the server serves it."""
     served: bool = False
     """It had one when it formed; the store itself ends with the server."""
-    launches: tuple[Launch, ...] = ()
+    launches: tuple[msg.Launch, ...] = ()
     """The different launches of the participants."""
     finished: set[int] = field(default_factory=set)
     """Session ids of participants whose work is done."""
-    probes: dict[int, MasterProbe] = field(default_factory=dict)
+    probes: dict[int, msg.MasterProbe] = field(default_factory=dict)
     """By session id: the last word of each node on MASTER_ADDR and MASTER_PORT."""
     worker_pids: dict[int, dict[int, int]] = field(default_factory=dict)
     """By session id: process id to global rank of the node's workers."""
@@ -251,7 +244,7 @@ class Generation:
     """Entries of all nodes in `worker_pids`."""
     worker_world: int = 0
     """Number of workers of all nodes together; 0: no node has told."""
-    ended: Ended | None = None
+    ended: msg.Ended | None = None
     ids: Ids = field(default_factory=Ids)
     """Unique ids of its communicators."""
 
@@ -285,12 +278,12 @@ class Run:
     """Generation number used last; carried over from earlier lives of the same id."""
     phase: Phase = Phase.ENDED
     phase_at: float = 0.0
-    policy: Policy | None = None
+    policy: msg.Policy | None = None
     policy_from: str = ""
     """Who fixed the policy: node id, for the text of a refusal."""
     members: dict[str, Member] = field(default_factory=dict)
     workers: dict[int, Session] = field(default_factory=dict)
-    workers_by_rank: dict[tuple[Fence | None, int], dict[int, Session]] = field(
+    workers_by_rank: dict[tuple[msg.Fence | None, int], dict[int, Session]] = field(
         default_factory=dict
     )
     """The same sessions by generation and rank, oldest first. Timeouts look ranks up to name them."""
@@ -312,7 +305,7 @@ class Run:
     """The live generation, or the last one."""
     store: Store | None = None
     """The workers' store of the generation that forms next."""
-    last_ended: Ended | None = None
+    last_ended: msg.Ended | None = None
     """How the last generation ended; stays while the next one lives."""
     formed: int = 0
     """Generations of this life of the run."""
@@ -370,7 +363,7 @@ class Run:
         """For the quorum decision."""
         return Tally(*self.tally[: Kind.ASIDE])
 
-    def worker(self, rank: int, fence: Fence | None) -> Session | None:
+    def worker(self, rank: int, fence: msg.Fence | None) -> Session | None:
         """The training process with a global rank of a generation, if it ever attached."""
         return next(iter(self.workers_by_rank.get((fence, rank), {}).values()), None)
 
@@ -408,7 +401,7 @@ class Run:
         return generation if generation is not None and generation.ended is None else None
 
     @property
-    def fence(self) -> Fence | None:
+    def fence(self) -> msg.Fence | None:
         """Of the live generation, or of the last one."""
         return None if self.generation is None else self.generation.fence
 

@@ -9,16 +9,8 @@ import enum
 from dataclasses import dataclass, field
 
 from rdzv_proto import PROTOCOL_VERSION
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant
-from rdzv_proto.messages import (
-    Address,
-    AnyReply,
-    AnyRequest,
-    Fence,
-    Join,
-    Joined,
-    Launch,
-)
 from rdzv_server.core.state.quotas import Account, Large, has_content
 
 
@@ -87,7 +79,7 @@ class Session:
     """Of the secret that proves this session; the secret itself is nowhere."""
     worker_hashes: tuple[tuple[int, bytes], ...] = ()
     """Numbers of this node's last generations, and hashes of the tokens with which its workers attach to them."""
-    replies: dict[int, AnyReply] = field(default_factory=dict)
+    replies: dict[int, msg.AnyReply] = field(default_factory=dict)
     """Recorded replies by request id, until acknowledged (S23)."""
     transient: set[int] = field(default_factory=set)
     """Of these, the ones that are not stored: assignments, which are made anew, and decisions of barriers, which are
@@ -97,10 +89,10 @@ class Session:
     account: Account = field(init=False)
     """Shared by all sessions of the run; set by `Tables.add_session`."""
     acknowledged: int = 0
-    parked: dict[int, type[AnyRequest]] = field(default_factory=dict)
+    parked: dict[int, type[msg.AnyRequest]] = field(default_factory=dict)
     """Ids of requests that wait for their answer, and what they are."""
     member: "Member | None" = None
-    fence: Fence | None = None
+    fence: msg.Fence | None = None
     """The generation a worker is attached to."""
     rank: int = 0
     """Global rank of a worker."""
@@ -110,10 +102,10 @@ class Session:
         """Without a connection right now."""
         return self.dropped_at is not None
 
-    def record(self, request_id: int, reply: AnyReply, *, apart: bool = False) -> None:
+    def record(self, request_id: int, reply: msg.AnyReply, *, apart: bool = False) -> None:
         """Keep a reply for a retry; with `apart` it is stored somewhere else, if at all."""
         self.replies[request_id] = reply
-        if apart or type(reply) is Joined:
+        if apart or type(reply) is msg.Joined:
             self.transient.add(request_id)
         if request_id in self.large:
             self.account.release(self.large.pop(request_id))
@@ -147,15 +139,15 @@ class PendingJoin:
 
     request_id: int
     since: float
-    address: Address
-    last: Fence | None = None
+    address: msg.Address
+    last: msg.Fence | None = None
     """The last generation that the node says it was in."""
-    launch: Launch | None = None
+    launch: msg.Launch | None = None
     timeout_s: float | None = None
     """The caller's own timeout, which replaces the run's."""
     hurried: bool = False
     """That timeout has ended the last call."""
-    deferred: Join | None = None
+    deferred: msg.Join | None = None
     """The request of a successor. It is judged when the live generation has finished."""
 
 

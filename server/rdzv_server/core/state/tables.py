@@ -14,29 +14,14 @@ from dataclasses import dataclass, field
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyPush, AnyReply, Fence, Goodbye
+from rdzv_server.core import events
 from rdzv_server.core.durable.saving import Saves
-from rdzv_server.core.events import (
-    Broadcast,
-    Close,
-    Condition,
-    Effect,
-    Level,
-    Release,
-    Report,
-    Send,
-)
 from rdzv_server.core.settings import Identity, Settings
+from rdzv_server.core.state import records
 from rdzv_server.core.state.barriers import BarrierRounds
 from rdzv_server.core.state.clock import Deadlines, RunClock
 from rdzv_server.core.state.communicators import SeenIds
 from rdzv_server.core.state.quotas import Account, Remembered
-from rdzv_server.core.state.records import (
-    SESSIONS_RESERVED,
-    Key,
-    StoredFenced,
-    StoredLost,
-    StoredSeen,
-)
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
@@ -69,7 +54,7 @@ DeadlineKey = tuple[str, str | int, int]
 class Tables:
     """State and outbox of one server."""
 
-    condition = Condition()
+    condition = events.Condition()
     """What the shell last said about the process."""
 
     def __init__(self, settings: Settings, identity: Identity) -> None:
@@ -89,9 +74,9 @@ class Tables:
         self.nodes: dict[tuple[str, str], Session] = {}
         """The one live session of each (run, node) (S5)."""
         self.workers: dict[tuple[str, str, bytes], Session] = {}
-        self.fenced: Remembered[int, StoredFenced] = Remembered()
+        self.fenced: Remembered[int, records.StoredFenced] = Remembered()
         """Superseded sessions by their id."""
-        self.lost: Remembered[tuple[str, str], StoredLost] = Remembered()
+        self.lost: Remembered[tuple[str, str], records.StoredLost] = Remembered()
         """The last process of a node, if its session is over (it was lost, or had left) and nobody has come since."""
         self.superseded: OrderedDict[tuple[str, str, bytes], None] = OrderedDict()
         """(run, node, incarnation) that may never come back."""
@@ -110,7 +95,7 @@ class Tables:
         self.rounds: dict[int, tuple[Run, Generation | None, BarrierRounds]] = {}
         """Open barrier rounds by serial number."""
         self.dirty: dict[str, None] = {}
-        self.effects: list[Effect] = []
+        self.effects: list[events.Effect] = []
         self.shutting_down = False
         self.saves: Saves | None = None
         """What must be written; None: nothing survives a restart."""
@@ -136,12 +121,12 @@ class Tables:
         if self.saves is not None:
             self.saves.marked[key] = None
 
-    def save_all(self, keys: Iterable[Key]) -> None:
+    def save_all(self, keys: Iterable[records.Key]) -> None:
         """So may these."""
         if self.saves is not None:
             self.saves.marked.update(dict.fromkeys(keys))
 
-    def save_later(self, keys: Iterable[Key]) -> None:
+    def save_later(self, keys: Iterable[records.Key]) -> None:
         """So may these, and they can wait for something else to be written."""
         if self.saves is not None:
             self.saves.later.update(dict.fromkeys(keys))
@@ -157,7 +142,7 @@ class Tables:
         """An id that no session of this epoch ever had, also across restarts."""
         self.session_last += 1
         if self.session_last > self.sessions_reserved:
-            self.sessions_reserved = self.session_last + SESSIONS_RESERVED
+            self.sessions_reserved = self.session_last + records.SESSIONS_RESERVED
             self.save("meta")
         return self.session_last
 
@@ -181,19 +166,19 @@ class Tables:
     def push(self, session: Session, message: AnyPush) -> None:
         """Send a push if the session has a connection; pushes are never kept."""
         if session.connection is not None:
-            self.effects.append(Send(session.connection.id, 0, message))
+            self.effects.append(events.Send(session.connection.id, 0, message))
 
     def broadcast(self, sessions: list[Session], message: AnyPush) -> None:
         """Send one push to several sessions."""
         conns = tuple(s.connection.id for s in sessions if s.connection is not None)
         if conns:
-            self.effects.append(Broadcast(conns, message))
+            self.effects.append(events.Broadcast(conns, message))
 
     def answer(self, session: Session, request_id: int, message: AnyReply, *, keep: bool) -> None:
         """Answer a request, parked or not; with `keep` the reply is recorded for a retry."""
         self.settle(session, request_id, message, keep=keep)
         if session.connection is not None:
-            self.effects.append(Send(session.connection.id, request_id, message))
+            self.effects.append(events.Send(session.connection.id, request_id, message))
 
     def settle(self, session: Session, request_id: int, message: AnyReply, *, keep: bool) -> None:
         """The request does not wait any more; with `keep` its reply is recorded for a retry, and stored."""
@@ -219,14 +204,14 @@ class Tables:
             if session.connection is not None:
                 to.append((session.connection.id, request_id))
         if to:
-            self.effects.append(Release(tuple(to), message))
+            self.effects.append(events.Release(tuple(to), message))
 
     def close(
         self, connection: ConnectionState, code: ErrorCode | None = None, text: str = ""
     ) -> None:
         """Cut a connection and forget it; with a code, say why first."""
         goodbye = Goodbye(code=code, message=text) if code is not None else None
-        self.effects.append(Close(connection.id, goodbye))
+        self.effects.append(events.Close(connection.id, goodbye))
         self.forget_connection(connection)
 
     def forget_connection(self, connection: ConnectionState) -> None:
@@ -245,7 +230,7 @@ class Tables:
         self,
         event: str,
         *,
-        level: Level = "info",
+        level: events.Level = "info",
         run: str = "-",
         node: str = "-",
         fence: Fence | None = None,
@@ -253,7 +238,7 @@ class Tables:
     ) -> None:
         """One line for the log, and for the run's story."""
         self.effects.append(
-            Report(event, level, run, node, "-" if fence is None else str(fence), fields)
+            events.Report(event, level, run, node, "-" if fence is None else str(fence), fields)
         )
         known = self.runs.get(run)
         if known is not None:
@@ -371,13 +356,13 @@ class Tables:
 
     def remember_fenced(self, session: Session) -> None:
         """A superseded process may never act again, nor come back under its old incarnation."""
-        lost = StoredLost(session.id, session.incarnation, session.token_hash)
+        lost = records.StoredLost(session.id, session.incarnation, session.token_hash)
         self._fence(session.run_id, session.node_id, lost)
 
     def remember_lost(self, session: Session) -> None:
         """A node's session is over; if another process comes before this one is back, that one is the node's."""
         key = (session.run_id, session.node_id)
-        lost = StoredLost(session.id, session.incarnation, session.token_hash)
+        lost = records.StoredLost(session.id, session.incarnation, session.token_hash)
         self.lost.add(session.run_id, key, lost)
         self.save("lost", *key)
         for oldest, _ in self.lost.trim(session.run_id, FENCED_KEPT_MAX):
@@ -391,8 +376,8 @@ class Tables:
             if lost.incarnation != incarnation:
                 self._fence(run_id, node_id, lost)
 
-    def _fence(self, run_id: str, node_id: str, old: StoredLost) -> None:
-        fenced = StoredFenced(run_id, node_id, old.incarnation, old.token_hash)
+    def _fence(self, run_id: str, node_id: str, old: records.StoredLost) -> None:
+        fenced = records.StoredFenced(run_id, node_id, old.incarnation, old.token_hash)
         self.fenced.add(run_id, old.session, fenced)
         self.superseded[(run_id, node_id, old.incarnation)] = None
         self.save("fenced", old.session)
@@ -400,7 +385,7 @@ class Tables:
             self.superseded.pop((first.run, first.node_id, first.incarnation), None)
             self.save("fenced", number)
 
-    def remember_id(self, seen: StoredSeen) -> None:
+    def remember_id(self, seen: records.StoredSeen) -> None:
         """A unique id is taken, and never again."""
         self.save_all(("seen", number) for number in self.ids_seen.add(seen))
 

@@ -11,27 +11,16 @@ from click.testing import CliRunner, Result
 
 from rdzv.cli import commands
 from rdzv_proto import __version__
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    BarrierStatus,
-    CloseRun,
-    Error,
-    Fence,
-    GenerationStatus,
-    ListRuns,
-    MemberStatus,
-    Policy,
-    RunStatus,
-    ShowGeneration,
-)
 from tests.ports import free_port
 from tests.unit.client.fake_server import FakeServer
 
-LLAMA = RunStatus(
-    run="llama", phase="live", fence=Fence(7, 3), policy=Policy(min_nodes=2, max_nodes=2),
+LLAMA = msg.RunStatus(
+    run="llama", phase="live", fence=msg.Fence(7, 3), policy=msg.Policy(min_nodes=2, max_nodes=2),
     members=2, participants=2, reason="2 of 2 joined",
 )  # fmt: skip
-BERT = RunStatus(run="bert", phase="forming", members=1, reason="1 of min 2")
+BERT = msg.RunStatus(run="bert", phase="forming", members=1, reason="1 of min 2")
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +32,7 @@ def _no_endpoint(monkeypatch: pytest.MonkeyPatch) -> None:
 def server() -> Iterator[FakeServer]:
     with FakeServer() as running:
         running.members = [
-            MemberStatus(node_id=f"n{i}-1", name=f"n{i}", state="participant", group_rank=i)
+            msg.MemberStatus(node_id=f"n{i}-1", name=f"n{i}", state="participant", group_rank=i)
             for i in range(2)
         ]
         yield running
@@ -150,7 +139,9 @@ def test_one_run_is_shown_with_its_members(server: FakeServer, arguments: tuple[
 
 
 def test_an_unknown_run_is_one_line_and_exits_with_1(server: FakeServer) -> None:
-    server.on(ListRuns, lambda m: Error(code=ErrorCode.UNKNOWN_RUN, message="there is no run 'x'"))
+    server.on(
+        msg.ListRuns, lambda m: msg.Error(code=ErrorCode.UNKNOWN_RUN, message="there is no run 'x'")
+    )
     result = at(server, "status", "x")
     assert result.exit_code == 1
     assert error_line(result).startswith("rdzv: there is no run 'x'. ")
@@ -179,7 +170,7 @@ def test_close_says_what_it_did(server: FakeServer) -> None:
     result = at(server, "close", "llama", "--yes", "--reason", "maintenance")
     assert result.exit_code == 0
     assert result.output == "run llama is closed\n"
-    assert server.all(CloseRun) == [CloseRun(run="llama", detail="maintenance")]
+    assert server.all(msg.CloseRun) == [msg.CloseRun(run="llama", detail="maintenance")]
 
 
 def test_close_without_a_terminal_needs_yes(server: FakeServer) -> None:
@@ -197,12 +188,14 @@ def test_close_asks_on_a_terminal(
     monkeypatch.setattr(commands, "sys", terminal)
     result = at(server, "close", "llama", text=f"{answer}\n")
     assert "End run 'llama' for all its nodes?" in result.output
-    assert len(server.all(CloseRun)) == closed
+    assert len(server.all(msg.CloseRun)) == closed
     assert result.exit_code == (0 if closed else 1)
 
 
 def test_close_of_an_unknown_run_exits_with_1(server: FakeServer) -> None:
-    server.on(CloseRun, lambda m: Error(code=ErrorCode.UNKNOWN_RUN, message="there is no run"))
+    server.on(
+        msg.CloseRun, lambda m: msg.Error(code=ErrorCode.UNKNOWN_RUN, message="there is no run")
+    )
     result = at(server, "close", "x", "--yes")
     assert result.exit_code == 1
     assert "there is no run" in error_line(result)
@@ -231,8 +224,8 @@ def test_wrong_use_of_barriers_and_keys_exits_with_2(arguments: tuple[str, ...])
 
 def test_a_run_is_shown_with_what_goes_on_inside_it(server: FakeServer) -> None:
     server.runs = {"llama": LLAMA}
-    row = BarrierStatus(name="ckpt", of="nodes", round=1, arrived=1, needed=2)
-    server.inside = GenerationStatus(barriers=[row])
+    row = msg.BarrierStatus(name="ckpt", of="nodes", round=1, arrived=1, needed=2)
+    server.inside = msg.GenerationStatus(barriers=[row])
     assert "barrier ckpt (round 1): 1 of 2 nodes" in at(server, "status").output
 
 
@@ -240,7 +233,9 @@ def test_an_older_server_that_does_not_know_the_question_is_shown_without(
     server: FakeServer,
 ) -> None:
     server.runs = {"llama": LLAMA}
-    server.on(ShowGeneration, lambda m: Error(code=ErrorCode.UNSUPPORTED, message="unknown"))
+    server.on(
+        msg.ShowGeneration, lambda m: msg.Error(code=ErrorCode.UNSUPPORTED, message="unknown")
+    )
     result = at(server, "status", "llama")
     assert result.exit_code == 0
     assert "run llama" in result.output

@@ -9,16 +9,8 @@ from click.testing import CliRunner, Result
 
 from rdzv.cli import commands
 from rdzv.cli.commands import say
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
-from rdzv_proto.messages import (
-    Authenticate,
-    CloseRun,
-    HelloAdmin,
-    HelloNode,
-    KvSet,
-    MemberStatus,
-    RunStatus,
-)
 from tests.unit.client.certificates import NAMES, Authority, digest, server_context
 from tests.unit.client.fake_server import FakeServer
 
@@ -34,7 +26,7 @@ def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def server() -> Iterator[FakeServer]:
     with FakeServer(token=MASTER) as running:
-        running.runs = {"llama": RunStatus(run="llama", phase="live", reason="2 of 2 joined")}
+        running.runs = {"llama": msg.RunStatus(run="llama", phase="live", reason="2 of 2 joined")}
         yield running
 
 
@@ -100,7 +92,7 @@ def test_closing_needs_more_than_looking(server: FakeServer, token_file: Path) -
     assert "no token in it allows admin for run llama" in refused.output
     only(token_file, Scope.ADMIN, "llama")
     assert at(server, "--token-file", str(token_file), "close", "llama", "--yes").exit_code == 0
-    assert [ask.run for ask in server.all(CloseRun)] == ["llama"]
+    assert [ask.run for ask in server.all(msg.CloseRun)] == ["llama"]
 
 
 def test_keys_need_a_token_that_may_join(server: FakeServer, token_file: Path) -> None:
@@ -109,8 +101,8 @@ def test_keys_need_a_token_that_may_join(server: FakeServer, token_file: Path) -
     assert at(server, *words).exit_code == 2
     only(token_file, Scope.JOIN, "llama")
     assert at(server, *words).exit_code == 0
-    assert server.all(KvSet)
-    assert [answer.scope for answer in server.all(Authenticate)] == ["join"]
+    assert server.all(msg.KvSet)
+    assert [answer.scope for answer in server.all(msg.Authenticate)] == ["join"]
 
 
 def test_a_wrong_file_is_one_line_and_wrong_usage(server: FakeServer, token_file: Path) -> None:
@@ -119,7 +111,7 @@ def test_a_wrong_file_is_one_line_and_wrong_usage(server: FakeServer, token_file
     assert result.exit_code == 2
     assert result.output.startswith("rdzv: token file")
     assert f"chmod 600 {token_file}" in result.output
-    assert server.all(HelloAdmin) == []
+    assert server.all(msg.HelloAdmin) == []
 
 
 def test_all_of_tls_can_be_said_on_the_command_line(tmp_path: Path, token_file: Path) -> None:
@@ -135,7 +127,7 @@ def test_all_of_tls_can_be_said_on_the_command_line(tmp_path: Path, token_file: 
         assert at(server, "barrier", "llama", "b", "--count", "1", **own.environment() | {
             "RDZV_TOKEN_FILE": str(token_file), "RDZV_TLS_SERVER_NAME": "rdzv.example",
         }).exit_code == 0  # fmt: skip
-        assert len(server.all(HelloNode)) == 1
+        assert len(server.all(msg.HelloNode)) == 1
 
 
 def test_a_certificate_that_is_refused_is_one_line(tmp_path: Path) -> None:
@@ -160,8 +152,8 @@ def test_lines_stay_lines_and_hide_nothing(capsys: pytest.CaptureFixture[str]) -
 def test_names_and_reasons_are_escaped_on_the_terminal_and_whole_in_json(
     server: FakeServer, token_file: Path
 ) -> None:
-    server.runs = {"r\u202en": RunStatus(run="r\u202en", phase="live", reason="be\u2066cause")}
-    server.members = [MemberStatus(node_id="n\u200e1", name="n\u202e", state="participant")]
+    server.runs = {"r\u202en": msg.RunStatus(run="r\u202en", phase="live", reason="be\u2066cause")}
+    server.members = [msg.MemberStatus(node_id="n\u200e1", name="n\u202e", state="participant")]
     shown = at(server, "--token-file", str(token_file), "status").output
     assert "r\\u202en" in shown
     assert "be\\u2066cause" in shown

@@ -8,32 +8,23 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.cli import show
-from rdzv_proto.messages import (
-    Address,
-    Ended,
-    Fence,
-    GenerationStatus,
-    MemberStatus,
-    Policy,
-    RunStatus,
-    ServerStatus,
-)
+from rdzv_proto import messages as msg
 
-SERVER = ServerStatus(
+SERVER = msg.ServerStatus(
     server="rdzv 1", protocol=1, instance="i1", epoch=7, state="memory", uptime_ms=3_723_000,
     stalls=2, stalled_ms=850, connections=5, sessions=4, runs=3,
 )  # fmt: skip
-POLICY = Policy(min_nodes=2, max_nodes=4)
+POLICY = msg.Policy(min_nodes=2, max_nodes=4)
 
 
-def run(**more: Any) -> RunStatus:
-    fields: dict[str, Any] = {"run": "llama", "phase": "live", "fence": Fence(7, 3)}
-    return RunStatus(**(fields | {"policy": POLICY, "reason": "3 of 4 joined"} | more))
+def run(**more: Any) -> msg.RunStatus:
+    fields: dict[str, Any] = {"run": "llama", "phase": "live", "fence": msg.Fence(7, 3)}
+    return msg.RunStatus(**(fields | {"policy": POLICY, "reason": "3 of 4 joined"} | more))
 
 
-def member(name: str, rank: int | None = None, **more: Any) -> MemberStatus:
+def member(name: str, rank: int | None = None, **more: Any) -> msg.MemberStatus:
     fields: dict[str, Any] = {"node_id": f"{name}-1", "name": name, "group_rank": rank}
-    return MemberStatus(**({"state": "participant"} | fields | more))
+    return msg.MemberStatus(**({"state": "participant"} | fields | more))
 
 
 def cells(row: str) -> list[str]:
@@ -116,11 +107,11 @@ def test_s34_nodes_are_told_apart_by_their_versions_only_where_those_differ() ->
         (run(participants=2, members=2, finished=1), "2 of 2:4, 1 finished"),
         (run(phase="forming", participants=2, members=1), "1 of 2:4"),
         (run(phase="ended", participants=2, members=3, finished=2), "1 of 2:4, 2 finished"),
-        (run(participants=2, policy=Policy(min_nodes=2, max_nodes=2)), "2 of 2"),
+        (run(participants=2, policy=msg.Policy(min_nodes=2, max_nodes=2)), "2 of 2"),
         (run(phase="forming", policy=None, members=1), "1"),
     ],
 )
-def test_nodes_are_counted_against_what_the_run_wants(status: RunStatus, text: str) -> None:
+def test_nodes_are_counted_against_what_the_run_wants(status: msg.RunStatus, text: str) -> None:
     assert show.nodes(status) == text
 
 
@@ -143,12 +134,12 @@ def test_runs_are_one_row_each() -> None:
 
 
 def test_one_run_is_told_with_its_members_in_the_order_given() -> None:
-    ended = Ended(kind="lost", reason="node b was lost")
+    ended = msg.Ended(kind="lost", reason="node b was lost")
     members = [
         member("a", 0, incarnation_age_ms=60_000, heard_ms_ago=200, peer="10.0.0.9:5"),
-        member("b", 1, address=Address(host="10.0.0.2", port=4321)),
-        member("c", state="standby", address=Address(host="fe80::1", port=1)),
-        member("d", state="idle", address=Address(host="fe80::2")),
+        member("b", 1, address=msg.Address(host="10.0.0.2", port=4321)),
+        member("c", state="standby", address=msg.Address(host="fe80::1", port=1)),
+        member("d", state="idle", address=msg.Address(host="fe80::2")),
         member("e", state="idle"),
     ]
     text = show.run_lines(run(participants=2, phase_age_ms=5_000, ended=ended), members)
@@ -175,9 +166,9 @@ def test_a_run_without_members_says_so() -> None:
 
 
 def test_the_document_has_every_key_even_where_nothing_is_known() -> None:
-    bare = RunStatus(run="llama", phase="forming")
-    nobody = MemberStatus(node_id="a-1", name="a", state="idle")
-    empty = ServerStatus(server="", protocol=1, instance="", epoch=1, state="memory")
+    bare = msg.RunStatus(run="llama", phase="forming")
+    nobody = msg.MemberStatus(node_id="a-1", name="a", state="idle")
+    empty = msg.ServerStatus(server="", protocol=1, instance="", epoch=1, state="memory")
     data = json.loads(show.document("host:29500", empty, 0.0, 1, [(bare, [nobody], None)]))
     assert set(data) == {"server", "runs"}
     assert set(data["server"]) == {
@@ -196,8 +187,10 @@ def test_the_document_has_every_key_even_where_nothing_is_known() -> None:
 
 
 def test_the_document_holds_the_values_as_they_are() -> None:
-    ended = Ended(kind="lost", reason="b \u00e4", node_id="b-1", exit_code=7)
-    rows = [(run(members=2, ended=ended), [member("a", 0), member("b")], GenerationStatus(keys=3))]
+    ended = msg.Ended(kind="lost", reason="b \u00e4", node_id="b-1", exit_code=7)
+    rows = [
+        (run(members=2, ended=ended), [member("a", 0), member("b")], msg.GenerationStatus(keys=3))
+    ]
     data = json.loads(show.document("host:29500", SERVER, 0.0012345, 1, rows))
     assert data["server"]["address"] == "host:29500"
     assert data["server"]["round_trip_ms"] == pytest.approx(1.2345, abs=0.001)
@@ -209,7 +202,7 @@ def test_the_document_holds_the_values_as_they_are() -> None:
     assert llama["ended"]["reason"] == "b \u00e4"
     assert llama["ended"]["exit_code"] == 7
     assert llama["inside"]["keys"] == 3
-    assert set(llama["inside"]) == set(GenerationStatus().__struct_fields__)
+    assert set(llama["inside"]) == set(msg.GenerationStatus().__struct_fields__)
 
 
 def test_the_document_of_an_idle_server_is_a_document_too() -> None:

@@ -7,27 +7,14 @@ from collections.abc import Callable
 import pytest
 
 from rdzv.engine.engine import Engine
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyReply,
-    Done,
-    Ended,
-    Error,
-    HelloNode,
-    Join,
-    Joined,
-    KvGet,
-    KvSet,
-    KvValue,
-    View,
-    ViewChanged,
-)
 from tests.e2e.kit.wait import until
 from tests.unit.client.driver import JOIN
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.inbox import Inbox, engine_to, new_engine
 
-GET = KvGet(fence=FENCE, key="k")
+GET = msg.KvGet(fence=FENCE, key="k")
 
 
 @pytest.mark.parametrize(
@@ -48,7 +35,7 @@ def test_it_connects_when_it_is_first_asked_for_something_and_once(
         assert not made.running, "no thread yet that could look up a name"
         together(lambda: ask(made), 5)
         assert made.wait_connected(PATIENCE_S)
-        server.wait_for(HelloNode)
+        server.wait_for(msg.HelloNode)
         assert len(server.peers) == 1
     finally:
         made.stop()
@@ -97,7 +84,7 @@ def test_one_that_was_never_asked_ends_without_a_thread_and_fails_what_comes_lat
     inbox = Inbox()
     made.submit(GET, inbox)
     reply = inbox.wait()
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert (reply.code, reply.message) == (ErrorCode.CONNECTION_LOST, "enough")
     assert made.wait_connected(0)
     assert not made.running
@@ -111,8 +98,8 @@ def test_a_reply_goes_to_its_callback_once(server: FakeServer) -> None:
         first, second = Inbox(), Inbox()
         made.submit(GET, first)
         made.submit(JOIN, second)
-        assert first.wait() == KvValue(value=b"v")
-        assert isinstance(second.wait(), Joined)
+        assert first.wait() == msg.KvValue(value=b"v")
+        assert isinstance(second.wait(), msg.Joined)
     assert len(first.replies) == len(second.replies) == 1
 
 
@@ -123,31 +110,31 @@ def test_what_is_submitted_before_there_is_a_connection_is_sent_when_there_is(
     server.values["k"] = b"v"
     welcome = server.welcome
 
-    def wait_then_welcome(hello: HelloNode) -> AnyReply:
+    def wait_then_welcome(hello: msg.HelloNode) -> msg.AnyReply:
         gate.wait(PATIENCE_S)
         return welcome(hello)
 
-    server.on(HelloNode, wait_then_welcome)
+    server.on(msg.HelloNode, wait_then_welcome)
     with engine_to(server.address) as made:
         inbox = Inbox()
         made.submit(GET, inbox)
-        server.wait_for(HelloNode)
+        server.wait_for(msg.HelloNode)
         assert not made.wait_connected(0)
         gate.set()
         assert made.wait_connected(PATIENCE_S)
-        assert inbox.wait() == KvValue(value=b"v")
+        assert inbox.wait() == msg.KvValue(value=b"v")
 
 
 def test_a_reply_that_nobody_wants_any_more_is_not_delivered(server: FakeServer) -> None:
-    server.on(KvGet, None)
+    server.on(msg.KvGet, None)
     with engine_to(server.address) as made:
         made.wait_connected(PATIENCE_S)
         unwanted, wanted = Inbox(), Inbox()
         call = made.submit(GET, unwanted)
-        server.wait_for(KvGet)
+        server.wait_for(msg.KvGet)
         made.forget(call)
         until(lambda: not made.handout.callbacks, PATIENCE_S, "the thread has dropped it")
-        server.peers[-1].send(call.request_id, KvValue(value=b"late"))
+        server.peers[-1].send(call.request_id, msg.KvValue(value=b"late"))
         made.submit(JOIN, wanted)
         wanted.wait()
         assert made.handout.callbacks == {}, "nothing is kept for it either"
@@ -157,14 +144,14 @@ def test_a_reply_that_nobody_wants_any_more_is_not_delivered(server: FakeServer)
 def test_stop_fails_what_is_pending_closes_the_connection_and_ends_the_thread(
     server: FakeServer,
 ) -> None:
-    server.on(Join, None)
+    server.on(msg.Join, None)
     with engine_to(server.address) as made:
         inbox = Inbox()
         made.submit(JOIN, inbox)
-        server.wait_for(Join)
+        server.wait_for(msg.Join)
         made.stop("enough")
         reply = inbox.wait()
-        assert isinstance(reply, Error)
+        assert isinstance(reply, msg.Error)
         assert (reply.code, reply.message) == (ErrorCode.CONNECTION_LOST, "enough")
         assert server.peers[-1].gone.wait(PATIENCE_S)
         until(lambda: not made.running, PATIENCE_S, "end of the thread")
@@ -190,19 +177,19 @@ def test_stop_may_be_called_from_a_callback(
 def test_a_caller_is_not_held_while_the_engines_thread_is_busy(server: FakeServer) -> None:
     busy, gate = threading.Event(), threading.Event()
 
-    def block(view: View) -> None:
+    def block(view: msg.View) -> None:
         busy.set()
         gate.wait(PATIENCE_S)
 
     server.values["k"] = b"v"
     with engine_to(server.address, on_view=block) as made:
         made.wait_connected(PATIENCE_S)
-        server.push(ViewChanged(view=View(fence=FENCE)))
+        server.push(msg.ViewChanged(view=msg.View(fence=FENCE)))
         assert busy.wait(PATIENCE_S)
         made.submit(GET, Inbox())
-        assert not server.all(KvGet)
+        assert not server.all(msg.KvGet)
         gate.set()
-        server.wait_for(KvGet)
+        server.wait_for(msg.KvGet)
 
 
 def test_after_stop_a_request_is_answered_at_once(server: FakeServer) -> None:
@@ -210,13 +197,13 @@ def test_after_stop_a_request_is_answered_at_once(server: FakeServer) -> None:
         made.stop()
         inbox = Inbox()
         made.submit(JOIN, inbox)
-        assert isinstance(inbox.replies[0], Error)
+        assert isinstance(inbox.replies[0], msg.Error)
 
 
 def test_a_request_too_large_is_refused_in_the_callers_thread(server: FakeServer) -> None:
     with engine_to(server.address) as made:
         with pytest.raises(ValueError, match="exceed the limit"):
-            made.submit(KvSet(fence=FENCE, key="k", value=bytes(2 << 20)), Inbox())
+            made.submit(msg.KvSet(fence=FENCE, key="k", value=bytes(2 << 20)), Inbox())
         inbox = Inbox()
         made.submit(JOIN, inbox)
         inbox.wait()
@@ -226,22 +213,22 @@ def test_a_request_too_large_is_refused_in_the_callers_thread(server: FakeServer
 def test_a_server_that_does_not_read_blocks_nobody_and_misses_nothing(server: FakeServer) -> None:
     gate = threading.Event()
 
-    def slow(ask: KvSet) -> Done:
+    def slow(ask: msg.KvSet) -> msg.Done:
         gate.wait(PATIENCE_S)
-        return Done()
+        return msg.Done()
 
-    server.on(KvSet, slow)
+    server.on(msg.KvSet, slow)
     with engine_to(server.address) as made:
         made.wait_connected(PATIENCE_S)
         value = bytes(1 << 20)
         inboxes = [Inbox() for _ in range(16)]
         for number, inbox in enumerate(inboxes):
-            made.submit(KvSet(fence=FENCE, key=f"k{number}", value=value), inbox)
+            made.submit(msg.KvSet(fence=FENCE, key=f"k{number}", value=value), inbox)
         assert all(not inbox.replies for inbox in inboxes)
         gate.set()
         for inbox in inboxes:
-            assert inbox.wait() == Done()
-    assert [m.key for m in server.all(KvSet)] == [f"k{number}" for number in range(16)]
+            assert inbox.wait() == msg.Done()
+    assert [m.key for m in server.all(msg.KvSet)] == [f"k{number}" for number in range(16)]
 
 
 def test_the_own_address_on_the_connection_is_known(server: FakeServer) -> None:
@@ -251,14 +238,14 @@ def test_the_own_address_on_the_connection_is_known(server: FakeServer) -> None:
 
 
 def test_views_reach_the_listener_and_can_be_read_at_any_time(server: FakeServer) -> None:
-    seen: list[View] = []
+    seen: list[msg.View] = []
     with engine_to(server.address, on_view=seen.append) as made:
-        assert made.view == View()
+        assert made.view == msg.View()
         inbox = Inbox()
         made.submit(JOIN, inbox)
         inbox.wait()
-        ended = View(fence=FENCE, waiting=1, ended=Ended(kind="lost", reason="b"))
-        server.push(ViewChanged(view=ended))
+        ended = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="b"))
+        server.push(msg.ViewChanged(view=ended))
         until(lambda: len(seen) == 2, PATIENCE_S, "two views")
-        assert seen == [View(fence=FENCE), ended]
+        assert seen == [msg.View(fence=FENCE), ended]
         assert made.view == ended

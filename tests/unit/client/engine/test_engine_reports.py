@@ -7,22 +7,13 @@ import threading
 import pytest
 
 from rdzv.engine import reports
-from rdzv_proto.messages import (
-    AnyReply,
-    Ended,
-    Error,
-    KvGet,
-    Notice,
-    Progress,
-    View,
-    ViewChanged,
-)
+from rdzv_proto import messages as msg
 from tests.e2e.kit.wait import until
 from tests.unit.client.driver import JOIN
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.inbox import Inbox, engine_to
 
-GET = KvGet(fence=FENCE, key="k")
+GET = msg.KvGet(fence=FENCE, key="k")
 
 
 def test_notices_and_progress_are_logged(
@@ -31,8 +22,8 @@ def test_notices_and_progress_are_logged(
     caplog.set_level(logging.INFO, logger="rdzv")
     with engine_to(server.address) as made:
         made.wait_connected(PATIENCE_S)
-        server.push(Notice(message="give each job its own id"))
-        server.push(Progress(joined=1, min_nodes=2, max_nodes=2, left_ms=30_000))
+        server.push(msg.Notice(message="give each job its own id"))
+        server.push(msg.Progress(joined=1, min_nodes=2, max_nodes=2, left_ms=30_000))
         until(lambda: len(caplog.records) == 2, PATIENCE_S, "two lines")
         made.progress_over()
         assert made.handout.reports.due_at is None
@@ -52,7 +43,7 @@ def test_an_unchanged_progress_line_is_repeated_while_the_wait_lasts(
     caplog.set_level(logging.INFO, logger="rdzv")
     with engine_to(server.address) as made:
         made.wait_connected(PATIENCE_S)
-        server.push(Progress(joined=1, min_nodes=2, max_nodes=2))
+        server.push(msg.Progress(joined=1, min_nodes=2, max_nodes=2))
         until(lambda: len(caplog.records) >= 3, PATIENCE_S, "three lines")
     assert {r.getMessage() for r in caplog.records} == {"rdzv[llama] 1/2 nodes joined"}
 
@@ -61,15 +52,15 @@ def test_who_waits_is_said_while_the_generation_lives(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, logger="rdzv")
-    seen: list[View] = []
+    seen: list[msg.View] = []
     with engine_to(server.address, on_view=seen.append) as made:
         made.wait_connected(PATIENCE_S)
         for view in (
-            View(fence=FENCE),
-            View(fence=FENCE, waiting=1, reason="node c came"),
-            View(fence=FENCE, waiting=1, ended=Ended(kind="lost", reason="b")),
+            msg.View(fence=FENCE),
+            msg.View(fence=FENCE, waiting=1, reason="node c came"),
+            msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="b")),
         ):
-            server.push(ViewChanged(view=view))
+            server.push(msg.ViewChanged(view=view))
         until(lambda: len(seen) == 3, PATIENCE_S, "three views")
     assert [record.getMessage() for record in caplog.records] == ["rdzv[llama] node c came"]
 
@@ -80,7 +71,7 @@ def test_a_waiting_count_without_a_reason_makes_no_line(
     caplog.set_level(logging.INFO, logger="rdzv")
     with engine_to(server.address) as made:
         made.wait_connected(PATIENCE_S)
-        server.push(ViewChanged(view=View(fence=FENCE, waiting=1)))
+        server.push(msg.ViewChanged(view=msg.View(fence=FENCE, waiting=1)))
         until(lambda: made.view.waiting, PATIENCE_S, "the view")
     assert caplog.records == []
 
@@ -88,17 +79,17 @@ def test_a_waiting_count_without_a_reason_makes_no_line(
 def test_a_fault_of_the_library_is_reported_and_leaves_nobody_waiting(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def broken(reply: AnyReply) -> None:
+    def broken(reply: msg.AnyReply) -> None:
         raise ZeroDivisionError("nobody's fault")
 
-    server.on(KvGet, None)
+    server.on(msg.KvGet, None)
     with engine_to(server.address) as made:
         made.wait_connected(PATIENCE_S)
         inbox = Inbox()
         made.submit(GET, inbox)
         made.submit(JOIN, broken)
         reply = inbox.wait()
-        assert isinstance(reply, Error)
+        assert isinstance(reply, msg.Error)
         assert re.fullmatch(
             r"internal error of the rdzv client library: ZeroDivisionError: nobody's fault "
             r"\(test_engine_reports\.py:\d+\)",
@@ -112,15 +103,15 @@ def test_a_fault_of_the_library_is_reported_and_leaves_nobody_waiting(
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_a_view_listener_that_raises_leaves_nobody_waiting(server: FakeServer) -> None:
-    def broken(view: View) -> None:
+    def broken(view: msg.View) -> None:
         raise ZeroDivisionError
 
-    server.on(KvGet, None)
+    server.on(msg.KvGet, None)
     with engine_to(server.address, on_view=broken) as made:
         made.wait_connected(PATIENCE_S)
         inbox = Inbox()
         made.submit(GET, inbox)
-        server.push(ViewChanged(view=View(fence=FENCE)))
+        server.push(msg.ViewChanged(view=msg.View(fence=FENCE)))
         until(lambda: inbox.replies or not made.running, PATIENCE_S, "an end")
         made.stop()
         assert inbox.replies
@@ -128,14 +119,14 @@ def test_a_view_listener_that_raises_leaves_nobody_waiting(server: FakeServer) -
 
 def test_a_view_that_is_told_again_comes_last_only_if_it_is_the_newest(server: FakeServer) -> None:
     """The maker of a generation reads a view, and before it can use it the thread tells a newer one."""
-    newer = View(fence=FENCE, waiting=1)
-    seen: list[View] = []
+    newer = msg.View(fence=FENCE, waiting=1)
+    seen: list[msg.View] = []
     told = threading.Event()
 
-    def listener(view: View) -> None:
+    def listener(view: msg.View) -> None:
         if threading.current_thread() is threading.main_thread():
             if not told.is_set():
-                server.push(ViewChanged(view=newer))
+                server.push(msg.ViewChanged(view=newer))
                 assert told.wait(PATIENCE_S)
             seen.append(view)
         else:
@@ -145,4 +136,4 @@ def test_a_view_that_is_told_again_comes_last_only_if_it_is_the_newest(server: F
     with engine_to(server.address, on_view=listener) as made:
         made.wait_connected(PATIENCE_S)
         made.tell_view()
-        assert seen == [newer, View(), newer]
+        assert seen == [newer, msg.View(), newer]

@@ -11,20 +11,8 @@ import pytest
 from rdzv.aio import AsyncClient
 from rdzv.blocking import Client, Generation
 from rdzv.errors import GenerationEnded, IdFailed, IdTimeout, MintFailed
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Done,
-    Ended,
-    Error,
-    NcclFail,
-    NcclGet,
-    NcclIds,
-    NcclPut,
-    NcclReady,
-    NcclRevoked,
-    View,
-    ViewChanged,
-)
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 
 ID = bytes(range(128, 256))
@@ -33,10 +21,10 @@ ID = bytes(range(128, 256))
 @pytest.fixture
 def server() -> Iterator[FakeServer]:
     with FakeServer() as running:
-        running.on(NcclGet, lambda m: NcclIds(attempt=0, ids=[ID], version=22809))
-        running.on(NcclPut, lambda m: Done())
-        running.on(NcclReady, lambda m: Done())
-        running.on(NcclFail, lambda m: Done())
+        running.on(msg.NcclGet, lambda m: msg.NcclIds(attempt=0, ids=[ID], version=22809))
+        running.on(msg.NcclPut, lambda m: msg.Done())
+        running.on(msg.NcclReady, lambda m: msg.Done())
+        running.on(msg.NcclFail, lambda m: msg.Done())
         yield running
 
 
@@ -49,14 +37,16 @@ def g(server: FakeServer) -> Iterator[Generation]:
 
 def revoke(server: FakeServer, message: str = "rank 0 was lost") -> None:
     server.push(
-        NcclRevoked(fence=FENCE, group="dp", attempt=0, code=ErrorCode.ID_FAILED, message=message)
+        msg.NcclRevoked(
+            fence=FENCE, group="dp", attempt=0, code=ErrorCode.ID_FAILED, message=message
+        )
     )
 
 
 def mint_first(server: FakeServer) -> None:
     """The first get is answered with an order to mint."""
-    orders = iter([NcclIds(attempt=0, mint=[0])])
-    server.on(NcclGet, lambda m: next(orders, NcclIds(attempt=0, ids=[ID])))
+    orders = iter([msg.NcclIds(attempt=0, mint=[0])])
+    server.on(msg.NcclGet, lambda m: next(orders, msg.NcclIds(attempt=0, ids=[ID])))
 
 
 def test_ids_come_as_bytes_with_what_they_are_good_for(server: FakeServer, g: Generation) -> None:
@@ -65,11 +55,11 @@ def test_ids_come_as_bytes_with_what_they_are_good_for(server: FakeServer, g: Ge
     assert ids.raw == [ID]
     assert (ids.nccl_version, ids.generation, ids.attempt) == (22809, 1, 0)
     ids.ready()
-    assert server.wait_for(NcclReady).rank == 1
+    assert server.wait_for(msg.NcclReady).rank == 1
 
 
 def test_several_ids_are_not_one(server: FakeServer, g: Generation) -> None:
-    server.on(NcclGet, lambda m: NcclIds(attempt=0, ids=[ID, ID[::-1]]))
+    server.on(msg.NcclGet, lambda m: msg.NcclIds(attempt=0, ids=[ID, ID[::-1]]))
     ids = g.nccl_unique_id("dp", rank=1, nranks=4, n_ids=2)
     assert ids.raw == [ID, ID[::-1]]
     with pytest.raises(ValueError, match=r"\.raw"):
@@ -101,7 +91,7 @@ def test_the_elected_rank_mints_with_the_callers_function(
 ) -> None:
     mint_first(server)
     assert bytes(g.nccl_unique_id("dp", rank=0, nranks=2, mint=lambda: list(ID))) == ID
-    assert server.wait_for(NcclPut).id == ID
+    assert server.wait_for(msg.NcclPut).id == ID
 
 
 def test_a_function_that_fails_is_told_to_the_others(server: FakeServer, g: Generation) -> None:
@@ -112,11 +102,11 @@ def test_a_function_that_fails_is_told_to_the_others(server: FakeServer, g: Gene
 
     with pytest.raises(MintFailed, match="no interface"):
         g.nccl_unique_id("dp", rank=0, nranks=2, mint=broken)
-    assert server.wait_for(NcclFail).reason == "OSError: no interface"
+    assert server.wait_for(msg.NcclFail).reason == "OSError: no interface"
 
 
 def test_a_refusal_is_raised_as_its_class(server: FakeServer, g: Generation) -> None:
-    server.on(NcclGet, lambda m: Error(code=ErrorCode.ID_TIMEOUT, message="rank 0 sleeps"))
+    server.on(msg.NcclGet, lambda m: msg.Error(code=ErrorCode.ID_TIMEOUT, message="rank 0 sleeps"))
     with pytest.raises(IdTimeout, match="rank 0 sleeps"):
         g.nccl_unique_id("dp", rank=1, nranks=2)
 
@@ -128,9 +118,9 @@ def test_leaving_the_block_says_ready(server: FakeServer, g: Generation) -> None
     with g.nccl_comm("dp", rank=1, nranks=2) as h:
         assert h.id == ID
         assert h.ids == [ID]
-        assert server.all(NcclReady) == []
-    assert server.wait_for(NcclReady).group == "dp"
-    assert server.all(NcclFail) == []
+        assert server.all(msg.NcclReady) == []
+    assert server.wait_for(msg.NcclReady).group == "dp"
+    assert server.all(msg.NcclFail) == []
 
 
 def test_an_exception_in_the_block_tells_the_others_and_goes_on(
@@ -139,8 +129,8 @@ def test_an_exception_in_the_block_tells_the_others_and_goes_on(
     with pytest.raises(RuntimeError, match="unhandled cuda error"):  # noqa: SIM117
         with g.nccl_comm("dp", rank=1, nranks=2):
             raise RuntimeError("unhandled cuda error")
-    assert server.wait_for(NcclFail).reason == "RuntimeError: unhandled cuda error"
-    assert server.all(NcclReady) == []
+    assert server.wait_for(msg.NcclFail).reason == "RuntimeError: unhandled cuda error"
+    assert server.all(msg.NcclReady) == []
 
 
 def test_a_revocation_reaches_the_block_on_a_thread_of_its_own(
@@ -152,7 +142,9 @@ def test_a_revocation_reaches_the_block_on_a_thread_of_its_own(
         names.append(f"{why} / {threading.current_thread().name}")
         told.set()
 
-    server.on(NcclReady, lambda m: Error(code=ErrorCode.ID_FAILED, message="rank 0 was lost"))
+    server.on(
+        msg.NcclReady, lambda m: msg.Error(code=ErrorCode.ID_FAILED, message="rank 0 was lost")
+    )
     h = g.nccl_comm("dp", rank=1, nranks=2).__enter__()
     h.on_revoked(abort)
     assert not h.revoked
@@ -165,11 +157,11 @@ def test_a_revocation_reaches_the_block_on_a_thread_of_its_own(
 
 
 def test_a_revocation_that_overtakes_the_ids_is_not_lost(server: FakeServer, g: Generation) -> None:
-    def answer(ask: NcclGet) -> NcclIds:
+    def answer(ask: msg.NcclGet) -> msg.NcclIds:
         revoke(server)
-        return NcclIds(attempt=0, ids=[ID])
+        return msg.NcclIds(attempt=0, ids=[ID])
 
-    server.on(NcclGet, answer)
+    server.on(msg.NcclGet, answer)
     told = threading.Event()
     with g.nccl_comm("dp", rank=1, nranks=2) as h:
         h.on_revoked(lambda why: told.set())
@@ -181,13 +173,13 @@ def test_the_end_of_the_generation_revokes_within_the_block_only(
 ) -> None:
     with g.nccl_comm("dp", rank=1, nranks=2) as done:
         pass
-    view = View(fence=FENCE, waiting=1, ended=Ended(kind="lost", reason="node-2 was lost"))
+    view = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="node-2 was lost"))
     told = threading.Event()
-    stale = Error(code=ErrorCode.STALE_GENERATION, message="it ended")
-    server.on(NcclReady, lambda m: stale)
+    stale = msg.Error(code=ErrorCode.STALE_GENERATION, message="it ended")
+    server.on(msg.NcclReady, lambda m: stale)
     h = g.nccl_comm("dp", rank=1, nranks=2).__enter__()
     h.on_revoked(lambda why: told.set())
-    server.push(ViewChanged(view=view))
+    server.push(msg.ViewChanged(view=view))
     assert told.wait(PATIENCE_S)
     assert h.revoked.reason == "node-2 was lost"
     with pytest.raises(GenerationEnded):
@@ -217,7 +209,7 @@ async def test_the_asyncio_client_mints_on_another_thread(server: FakeServer) ->
         assert bytes(ids) == ID
         assert threads == [False]
         await ids.ready()
-    assert server.all(NcclReady)
+    assert server.all(msg.NcclReady)
 
 
 async def test_the_asyncio_block_says_ready_or_fails(server: FakeServer) -> None:
@@ -229,8 +221,8 @@ async def test_the_asyncio_block_says_ready_or_fails(server: FakeServer) -> None
         with pytest.raises(RuntimeError):
             async with g.nccl_comm("dp", rank=1, nranks=2):
                 raise RuntimeError("no")
-    assert len(server.all(NcclReady)) == 1
-    assert server.all(NcclFail)[0].reason == "RuntimeError: no"
+    assert len(server.all(msg.NcclReady)) == 1
+    assert server.all(msg.NcclFail)[0].reason == "RuntimeError: no"
 
 
 async def test_the_asyncio_block_hears_of_a_revocation_on_its_loop(server: FakeServer) -> None:
@@ -260,4 +252,4 @@ async def test_a_cancelled_minter_tells_the_others(server: FakeServer) -> None:
         with pytest.raises(asyncio.CancelledError):
             await task
         go_on.set()
-        await asyncio.to_thread(server.wait_for, NcclFail)
+        await asyncio.to_thread(server.wait_for, msg.NcclFail)

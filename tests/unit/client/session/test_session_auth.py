@@ -8,23 +8,9 @@ import pytest
 from rdzv.session.auth import Prover
 from rdzv.session.events import Answered, SessionState
 from rdzv.session.reconnect import HELLO_S
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyPush,
-    Authenticate,
-    Done,
-    Ended,
-    Error,
-    Goodbye,
-    HelloNode,
-    KvGet,
-    Notice,
-    Progress,
-    View,
-    ViewChanged,
-    Welcome,
-)
 from tests.unit.client.driver import FENCE, JOIN, TOKEN, Driver, changes, joined
 
 SECRET = Token(EVERYTHING, b"s" * 32).derive(Grant(Scope.JOIN, "llama"))
@@ -42,14 +28,14 @@ class Guarded(Driver):
     def fresh(self) -> Prover:
         return Prover(SECRET, lambda: next(self._nonces), source="/run/token")
 
-    def challenged(self, hello_id: int) -> tuple[int, Authenticate]:
+    def challenged(self, hello_id: int) -> tuple[int, msg.Authenticate]:
         """The server asks for proof; returns what the session answers."""
-        self.say(hello_id, Welcome(server="rdzv", instance="", epoch=0, challenge=CHALLENGE))
+        self.say(hello_id, msg.Welcome(server="rdzv", instance="", epoch=0, challenge=CHALLENGE))
         ((request_id, answer),) = self.sent()
-        assert isinstance(answer, Authenticate)
+        assert isinstance(answer, msg.Authenticate)
         return request_id, answer
 
-    def proof(self, answer: Authenticate, challenge: bytes = CHALLENGE) -> bytes:
+    def proof(self, answer: msg.Authenticate, challenge: bytes = CHALLENGE) -> bytes:
         """Of the server."""
         transcript = Transcript(self.hello_body, challenge, answer.nonce, SECRET.grant)
         assert answer.proof == transcript.client_proof(SECRET.secret), "the server would refuse it"
@@ -63,7 +49,7 @@ class Guarded(Driver):
         assert self.session.connected_now
 
 
-def refusal(driver: Driver) -> Error:
+def refusal(driver: Driver) -> msg.Error:
     assert driver.session.state is SessionState.OVER
     assert driver.wants_out()
     assert driver.session.failure is not None
@@ -89,7 +75,7 @@ def test_the_proof_is_of_the_hello_as_it_was_sent_each_time() -> None:
     driver.drop()
     driver.prover = driver.fresh()
     ((hello_id, hello),) = driver.connect()
-    assert isinstance(hello, HelloNode)
+    assert isinstance(hello, msg.HelloNode)
     assert hello.resume is not None
     request_id, answer = driver.challenged(hello_id)
     driver.greet(request_id, proof=driver.proof(answer))
@@ -112,7 +98,7 @@ def test_a_server_without_the_right_proof_ends_the_session(kind: str) -> None:
         ).server_proof(SECRET.secret),
     }
     assert proofs[kind] != elsewhere
-    driver.say(request_id, Welcome(server="x", instance="x", epoch=9, session=1, proof=proofs[kind],
+    driver.say(request_id, msg.Welcome(server="x", instance="x", epoch=9, session=1, proof=proofs[kind],
                                    token=TOKEN))  # fmt: skip
     why = refusal(driver)
     assert "could not prove that it knows the token in /run/token" in why.message
@@ -124,7 +110,7 @@ def test_a_server_without_the_right_proof_ends_the_session(kind: str) -> None:
 def test_a_server_that_does_not_ask_for_proof_ends_the_session() -> None:
     driver = Guarded()
     ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, Welcome(server="x", instance="x", epoch=9, session=1, token=TOKEN))
+    driver.say(hello_id, msg.Welcome(server="x", instance="x", epoch=9, session=1, token=TOKEN))
     assert "did not ask for proof of the token" in refusal(driver).message
     assert driver.session.welcome is None
 
@@ -135,7 +121,7 @@ def test_a_downgrade_is_refused_at_a_reconnect_too() -> None:
     driver.drop()
     driver.prover = driver.fresh()
     ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, Welcome(server="x", instance="x", epoch=9, session=1, token=TOKEN))
+    driver.say(hello_id, msg.Welcome(server="x", instance="x", epoch=9, session=1, token=TOKEN))
     assert "did not ask for proof" in driver.session.last_error
     assert driver.wants_out()
     assert driver.session.state is SessionState.SUSPENDED, "the real server may come back"
@@ -144,7 +130,7 @@ def test_a_downgrade_is_refused_at_a_reconnect_too() -> None:
 def test_a_challenge_without_a_token_names_what_is_missing() -> None:
     driver = Driver()
     ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, Welcome(server="rdzv", instance="", epoch=0, challenge=CHALLENGE))
+    driver.say(hello_id, msg.Welcome(server="rdzv", instance="", epoch=0, challenge=CHALLENGE))
     why = refusal(driver)
     assert "demands authentication; this client has no token" in why.message
     assert "RDZV_TOKEN_FILE" in why.action
@@ -154,7 +140,7 @@ def test_a_refused_proof_is_final() -> None:
     driver = Guarded()
     ((hello_id, _),) = driver.connect()
     request_id, _ = driver.challenged(hello_id)
-    driver.say(request_id, Error(code=ErrorCode.UNAUTHENTICATED, message="unknown key"))
+    driver.say(request_id, msg.Error(code=ErrorCode.UNAUTHENTICATED, message="unknown key"))
     assert refusal(driver).message == "unknown key"
 
 
@@ -163,7 +149,7 @@ def test_a_server_that_has_no_time_for_a_proof_is_asked_again(code: ErrorCode) -
     driver = Guarded()
     ((hello_id, _),) = driver.connect()
     request_id, _ = driver.challenged(hello_id)
-    driver.say(request_id, Error(code=code, message="later", retry_after_ms=10))
+    driver.say(request_id, msg.Error(code=code, message="later", retry_after_ms=10))
     driver.hang_up()
     assert driver.session.state is SessionState.SUSPENDED
     assert driver.session.reconnect.attempt_at is not None
@@ -191,33 +177,33 @@ def test_the_deadline_ends_with_the_welcome() -> None:
 @pytest.mark.parametrize(
     "push",
     [
-        ViewChanged(view=View(fence=FENCE, ended=Ended(kind="lost", reason="x"))),
-        Notice(message="x"),
-        Progress(joined=1, min_nodes=2, max_nodes=2),
+        msg.ViewChanged(view=msg.View(fence=FENCE, ended=msg.Ended(kind="lost", reason="x"))),
+        msg.Notice(message="x"),
+        msg.Progress(joined=1, min_nodes=2, max_nodes=2),
     ],
 )
-def test_what_is_said_before_the_proof_is_not_believed(push: AnyPush) -> None:
+def test_what_is_said_before_the_proof_is_not_believed(push: msg.AnyPush) -> None:
     driver = Guarded()
-    get = driver.ask(KvGet(fence=FENCE, key="k", timeout_ms=1))
+    get = driver.ask(msg.KvGet(fence=FENCE, key="k", timeout_ms=1))
     ((hello_id, _),) = driver.connect()
     before = driver.session.watch.view
     for request_id in (0, hello_id):
         driver.say(request_id, push)
-    driver.say(get, Done())
+    driver.say(get, msg.Done())
     assert driver.events() == []
     assert driver.session.watch.view == before
     request_id, answer = driver.challenged(hello_id)
-    driver.say(get, Done())
+    driver.say(get, msg.Done())
     assert driver.events() == []
     assert len(driver.greet(request_id, proof=driver.proof(answer))) == 1, "it is still to be asked"
-    driver.say(get, Done())
-    assert [e for e in driver.events() if isinstance(e, Answered)] == [Answered(get, Done())]
+    driver.say(get, msg.Done())
+    assert [e for e in driver.events() if isinstance(e, Answered)] == [Answered(get, msg.Done())]
 
 
 def test_a_goodbye_before_the_proof_only_ends_the_connection() -> None:
     driver = Guarded()
     driver.connect()
-    driver.say(0, Goodbye(code=ErrorCode.SERVER_BUSY, message="full", retry_after_ms=5))
+    driver.say(0, msg.Goodbye(code=ErrorCode.SERVER_BUSY, message="full", retry_after_ms=5))
     driver.hang_up()
     assert driver.session.state is SessionState.SUSPENDED
     assert driver.session.last_error == "host:29500 said, without proof of the token: full"
@@ -233,7 +219,8 @@ def test_a_lost_session_is_opened_anew_with_a_proof_of_its_own() -> None:
     ((hello_id, _),) = driver.connect()
     request_id, first = driver.challenged(hello_id)
     driver.say(
-        request_id, Error(code=ErrorCode.SESSION_LOST, message="gone", proof=driver.proof(first))
+        request_id,
+        msg.Error(code=ErrorCode.SESSION_LOST, message="gone", proof=driver.proof(first)),
     )
     ((hello_id, _),) = driver.sent()
     request_id, second = driver.challenged(hello_id)
@@ -259,7 +246,7 @@ def test_a_certificate_that_is_refused_ends_a_session_only_before_the_first_cont
         assert driver.session.reconnect.attempt_at is not None
     else:
         assert driver.session.state is SessionState.OVER
-        assert driver.session.failure == Error(
+        assert driver.session.failure == msg.Error(
             code=ErrorCode.UNAUTHENTICATED, message="host:1: it has expired", action="renew it"
         )
 

@@ -3,35 +3,22 @@
 import pytest
 
 from rdzv.session.events import Answered, SessionState, StateChanged
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ERRORS, ErrorCode, Retry, info
-from rdzv_proto.messages import (
-    Done,
-    Ended,
-    Error,
-    Fence,
-    Finished,
-    HelloNode,
-    HelloWorker,
-    KvAdd,
-    KvGet,
-    Leave,
-    View,
-    ViewChanged,
-)
 from tests.unit.client.driver import FENCE, JOIN, TOKEN, Driver, changes, joined, only
 
-WORKER = HelloWorker(
+WORKER = msg.HelloWorker(
     run="llama", node_id="node-1", fence=FENCE, rank=0, worker_token=TOKEN, incarnation=b"w" * 16
 )
-GET = KvGet(fence=FENCE, key="k", timeout_ms=1000)
+GET = msg.KvGet(fence=FENCE, key="k", timeout_ms=1000)
 GONE = [
     (ErrorCode.SESSION_LOST, "session_lost"),
     (ErrorCode.UNKNOWN_EPOCH, "server_restarted"),
 ]
 
 
-def error(code: int, message: str = "because") -> Error:
-    return Error(code=code, message=message)
+def error(code: int, message: str = "because") -> msg.Error:
+    return msg.Error(code=code, message=message)
 
 
 # --- the server lost the session --------------------------------------------------------------
@@ -46,7 +33,7 @@ def test_a_lost_session_says_hello_again_on_the_same_connection(code: ErrorCode,
     driver.say(first_id, error(code))
     ((second_id, hello),) = driver.sent()
     assert second_id > first_id
-    assert isinstance(hello, HelloNode)
+    assert isinstance(hello, msg.HelloNode)
     assert (hello.resume, hello.attempt) == (None, 3)
     assert not driver.wants_out()
     driver.greet(second_id, session=9, epoch=8)
@@ -60,12 +47,12 @@ def test_with_the_session_joins_go_on_leaves_are_done_and_the_rest_fails(
     driver = Driver()
     driver.in_generation()
     join, get = driver.ask(), driver.ask(GET)
-    leave, finished = driver.ask(Leave(kind="drained")), driver.ask(Finished(fence=FENCE))
+    leave, finished = driver.ask(msg.Leave(kind="drained")), driver.ask(msg.Finished(fence=FENCE))
     driver.drop()
     ((hello_id, _),) = driver.connect()
     why = error(code, "it is over")
     driver.say(hello_id, why)
-    assert driver.answers() == {get: why, leave: Done(), finished: Done()}
+    assert driver.answers() == {get: why, leave: msg.Done(), finished: msg.Done()}
     ((hello_id, _),) = driver.sent()
     assert driver.greet(hello_id, session=9) == [(join, JOIN)]
 
@@ -78,7 +65,7 @@ def test_what_was_under_way_when_the_session_ended_may_have_been_done(code: Erro
     simulator, steady 87)."""
     driver = Driver()
     driver.in_generation()
-    add = driver.ask(KvAdd(fence=None, key="k", delta=1))
+    add = driver.ask(msg.KvAdd(fence=None, key="k", delta=1))
     driver.sent()
     driver.drop()
     ((hello_id, _),) = driver.connect()
@@ -87,7 +74,7 @@ def test_what_was_under_way_when_the_session_ended_may_have_been_done(code: Erro
     if told is None:  # this refusal is not the end
         assert code in (ErrorCode.INTERNAL, ErrorCode.SUPERSEDED)
         return
-    assert isinstance(told, Error)
+    assert isinstance(told, msg.Error)
     assert not info(told.code).definite
     assert told.message.startswith("it is over")
 
@@ -95,16 +82,16 @@ def test_what_was_under_way_when_the_session_ended_may_have_been_done(code: Erro
 def test_a_training_process_is_told_to_join_again_and_that_it_may_have_been_done() -> None:
     driver = Driver(WORKER)
     driver.welcome()
-    add, get = driver.ask(KvAdd(fence=FENCE, key="k", delta=1)), driver.ask(GET)
+    add, get = driver.ask(msg.KvAdd(fence=FENCE, key="k", delta=1)), driver.ask(GET)
     driver.sent()
     driver.drop()
-    later = driver.ask(KvAdd(fence=FENCE, key="k", delta=1))
+    later = driver.ask(msg.KvAdd(fence=FENCE, key="k", delta=1))
     ((hello_id, _),) = driver.connect()
     why = error(ErrorCode.STALE_GENERATION, "generation 7.1 of run 'llama' is over")
     driver.say(hello_id, why)
     answers = driver.answers()
     told = answers[add]
-    assert isinstance(told, Error)
+    assert isinstance(told, msg.Error)
     assert told.code == ErrorCode.SESSION_LOST
     assert told.message == f"{why.message}; `kv_add` had been sent before, and may have been done"
     assert told.action == info(ErrorCode.STALE_GENERATION).action
@@ -120,7 +107,7 @@ def test_with_the_session_its_generation_ends_on_this_side(code: ErrorCode, kind
     ((hello_id, _),) = driver.connect()
     driver.events()
     driver.say(hello_id, error(code, "it is over"))
-    view = only(driver.events(), View)
+    view = only(driver.events(), msg.View)
     assert view.fence == FENCE
     assert view.waiting == 1, "an agent that polls the waiting count must rejoin"
     assert view.ended is not None
@@ -135,10 +122,10 @@ def test_the_generation_after_a_lost_session_is_seen() -> None:
     ((hello_id, _),) = driver.connect()
     driver.say(hello_id, error(ErrorCode.SESSION_LOST))
     ((hello_id, _),) = driver.sent()
-    driver.greet(hello_id, session=9, view=View())
-    later = joined(Fence(7, 2))
+    driver.greet(hello_id, session=9, view=msg.View())
+    later = joined(msg.Fence(7, 2))
     driver.say(join, later)
-    assert driver.session.watch.view == View(fence=later.fence)
+    assert driver.session.watch.view == msg.View(fence=later.fence)
     assert driver.answers()[join] == later
 
 
@@ -161,23 +148,23 @@ def test_s31_after_a_lost_session_a_server_whose_clock_is_behind_is_believed(
     if breaks:
         driver.drop()
         ((hello_id, _),) = driver.connect()
-    driver.greet(hello_id, session=1, epoch=FENCE.epoch - 1, resumed=resumed, view=View())
-    behind = joined(Fence(FENCE.epoch - 1, 1))
+    driver.greet(hello_id, session=1, epoch=FENCE.epoch - 1, resumed=resumed, view=msg.View())
+    behind = joined(msg.Fence(FENCE.epoch - 1, 1))
     driver.say(join, behind)
-    assert driver.session.watch.view == View(fence=behind.fence)
+    assert driver.session.watch.view == msg.View(fence=behind.fence)
 
 
-LOST = Ended(kind="lost", reason="node-2 was lost")
+LOST = msg.Ended(kind="lost", reason="node-2 was lost")
 
 
 @pytest.mark.parametrize("ended", [None, LOST])
 def test_s9_a_worker_that_lost_its_session_is_told_by_the_welcome_whether_its_generation_lives(
-    ended: Ended | None,
+    ended: msg.Ended | None,
 ) -> None:
     """It stood still for longer than its lease; for its agent and for everybody else nothing has happened
     (simulator, crashes 73)."""
     driver = Driver(WORKER)
-    driver.welcome(view=View(fence=FENCE))
+    driver.welcome(view=msg.View(fence=FENCE))
     get = driver.ask(GET)
     driver.sent()
     driver.events()
@@ -186,16 +173,16 @@ def test_s9_a_worker_that_lost_its_session_is_told_by_the_welcome_whether_its_ge
     why = error(ErrorCode.SESSION_LOST, "session 3 is over")
     driver.say(hello_id, why)
     assert driver.answers() == {get: why}
-    assert driver.session.watch.view == View(fence=FENCE)
+    assert driver.session.watch.view == msg.View(fence=FENCE)
     ((hello_id, _),) = driver.sent()
-    view = View(fence=FENCE, waiting=0 if ended is None else 1, ended=ended)
+    view = msg.View(fence=FENCE, waiting=0 if ended is None else 1, ended=ended)
     driver.greet(hello_id, session=9, view=view)
     assert driver.session.watch.view == view
 
 
 def test_a_worker_of_a_server_that_forgot_everything_is_in_a_dead_generation() -> None:
     driver = Driver(WORKER)
-    driver.welcome(view=View(fence=FENCE))
+    driver.welcome(view=msg.View(fence=FENCE))
     driver.drop()
     ((hello_id, _),) = driver.connect()
     driver.say(hello_id, error(ErrorCode.UNKNOWN_EPOCH))
@@ -209,9 +196,9 @@ def test_s2_a_session_that_is_resumed_believes_in_no_older_generation() -> None:
     driver.in_generation()
     driver.drop()
     ((hello_id, _),) = driver.connect()
-    driver.greet(hello_id, resumed=True, view=View(fence=FENCE))
-    driver.say(0, ViewChanged(view=View(fence=Fence(FENCE.epoch - 1, 1))))
-    assert driver.session.watch.view == View(fence=FENCE)
+    driver.greet(hello_id, resumed=True, view=msg.View(fence=FENCE))
+    driver.say(0, msg.ViewChanged(view=msg.View(fence=msg.Fence(FENCE.epoch - 1, 1))))
+    assert driver.session.watch.view == msg.View(fence=FENCE)
 
 
 def test_a_first_hello_refused_like_a_lost_session_is_not_repeated_for_ever() -> None:
@@ -259,7 +246,7 @@ def test_l6_a_final_refusal_ends_the_session_and_everything_it_waits_for(
     ]
     assert changes(events) == [StateChanged(SessionState.OVER, "never again")]
     if again:
-        view = only(events, View)
+        view = only(events, msg.View)
         assert view.ended is not None
         assert view.ended.kind == ("fenced" if code is ErrorCode.FENCED else "disconnected")
     driver.hang_up()
@@ -294,7 +281,9 @@ def test_a_hello_refused_for_now_is_tried_again_on_a_new_connection(code: ErrorC
 def test_l6_a_hello_refused_for_a_time_is_not_repeated_before_that_time() -> None:
     driver = Driver()
     ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, Error(code=ErrorCode.SHUTTING_DOWN, message="bye", retry_after_ms=4000))
+    driver.say(
+        hello_id, msg.Error(code=ErrorCode.SHUTTING_DOWN, message="bye", retry_after_ms=4000)
+    )
     driver.hang_up()
     attempt_at = driver.session.reconnect.attempt_at
     assert attempt_at is not None

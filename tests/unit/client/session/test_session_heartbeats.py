@@ -5,26 +5,16 @@ import pytest
 from rdzv.session.events import SessionState
 from rdzv.session.inflight import ACKNOWLEDGE_EVERY
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Alive,
-    AnyRequest,
-    Error,
-    Heartbeat,
-    HelloAdmin,
-    KvAdd,
-    KvNumber,
-    ServerStatus,
-    Status,
-)
 from tests.unit.client.driver import FENCE, LEASE_S, Driver
 
-ADD = KvAdd(fence=FENCE, key="n", delta=1)
+ADD = msg.KvAdd(fence=FENCE, key="n", delta=1)
 
 
-def beats(sent: list[tuple[int, AnyRequest]]) -> list[tuple[int, int]]:
+def beats(sent: list[tuple[int, msg.AnyRequest]]) -> list[tuple[int, int]]:
     """Heartbeats among what was sent: request id and what they acknowledge."""
-    return [(i, m.acknowledged) for i, m in sent if isinstance(m, Heartbeat)]
+    return [(i, m.acknowledged) for i, m in sent if isinstance(m, msg.Heartbeat)]
 
 
 def until_beat(driver: Driver) -> tuple[int, int]:
@@ -46,7 +36,7 @@ def test_a_heartbeat_is_due_within_every_third_of_the_lease() -> None:
         if count:
             assert driver.now - last == pytest.approx(LEASE_S / 3)
         last = driver.now
-        driver.say(beat, Alive())
+        driver.say(beat, msg.Alive())
 
 
 def test_the_servers_lease_counts_not_the_one_that_was_asked_for() -> None:
@@ -61,7 +51,7 @@ def test_an_answered_heartbeat_is_no_event() -> None:
     driver.welcome()
     driver.events()
     beat, _ = until_beat(driver)
-    driver.say(beat, Alive())
+    driver.say(beat, msg.Alive())
     assert driver.events() == []
 
 
@@ -96,7 +86,7 @@ def test_an_answered_heartbeat_starts_the_patience_anew() -> None:
     for _ in range(5):
         beat, _ = until_beat(driver)
         driver.advance(LEASE_S / 6)
-        driver.say(beat, Alive())
+        driver.say(beat, msg.Alive())
     driver.advance(0.01)
     assert not driver.wants_out()
 
@@ -119,12 +109,12 @@ def test_a_heartbeat_acknowledges_everything_before_the_first_pending_request() 
     driver.welcome()
     first, second, third = (driver.ask(ADD) for _ in range(3))
     driver.sent()
-    driver.say(first, KvNumber(value=1))
-    driver.say(third, KvNumber(value=3))
+    driver.say(first, msg.KvNumber(value=1))
+    driver.say(third, msg.KvNumber(value=3))
     beat, acknowledged = until_beat(driver)
     assert acknowledged == first == second - 1
-    driver.say(beat, Alive())
-    driver.say(second, KvNumber(value=2))
+    driver.say(beat, msg.Alive())
+    driver.say(second, msg.KvNumber(value=2))
     beat, acknowledged = until_beat(driver)
     assert acknowledged == beat - 1
 
@@ -138,21 +128,21 @@ def test_a_request_pending_over_a_break_is_never_acknowledged() -> None:
     for _ in range(3):
         request_id = driver.ask(ADD)
         driver.sent()
-        driver.say(request_id, KvNumber(value=1))
+        driver.say(request_id, msg.KvNumber(value=1))
         beat, acknowledged = until_beat(driver)
         assert acknowledged < pending
-        driver.say(beat, Alive())
+        driver.say(beat, msg.Alive())
 
 
 def test_many_answers_are_acknowledged_before_the_servers_window_is_full() -> None:
     driver = Driver()
     driver.welcome()
-    sent: list[tuple[int, AnyRequest]] = []
+    sent: list[tuple[int, msg.AnyRequest]] = []
     for count in range(ACKNOWLEDGE_EVERY):
         assert not beats(sent), f"too early, after {count} answers"
         request_id = driver.ask(ADD)
         driver.sent()
-        driver.say(request_id, KvNumber(value=1))
+        driver.say(request_id, msg.KvNumber(value=1))
         sent += driver.sent()
     assert [acknowledged for _, acknowledged in beats(sent)] == [request_id]
     assert ACKNOWLEDGE_EVERY * 2 <= limits.REPLIES_RECORDED_MAX
@@ -162,10 +152,10 @@ def test_the_count_of_answers_starts_anew_with_each_heartbeat() -> None:
     driver = Driver()
     driver.welcome()
     for _ in range(ACKNOWLEDGE_EVERY - 1):
-        driver.say(driver.ask(ADD), KvNumber(value=1))
+        driver.say(driver.ask(ADD), msg.KvNumber(value=1))
     driver.sent()
     until_beat(driver)
-    driver.say(driver.ask(ADD), KvNumber(value=1))
+    driver.say(driver.ask(ADD), msg.KvNumber(value=1))
     assert beats(driver.sent()) == []
 
 
@@ -174,7 +164,7 @@ def test_an_error_to_a_request_is_its_answer_and_counts_as_one() -> None:
     driver.welcome()
     request_id = driver.ask(ADD)
     driver.events()
-    error = Error(code=ErrorCode.NOT_A_NUMBER, message="no")
+    error = msg.Error(code=ErrorCode.NOT_A_NUMBER, message="no")
     driver.say(request_id, error)
     assert driver.answers() == {request_id: error}
     assert driver.session.connected_now
@@ -182,11 +172,11 @@ def test_an_error_to_a_request_is_its_answer_and_counts_as_one() -> None:
 
 
 def test_an_admin_may_ask_as_often_as_it_likes_on_one_connection() -> None:
-    driver = Driver(HelloAdmin())
+    driver = Driver(msg.HelloAdmin())
     driver.welcome(session=0, token=b"", lease_ms=60_000)
-    status = ServerStatus(server="s", protocol=1, instance="i", epoch=1, state="memory")
+    status = msg.ServerStatus(server="s", protocol=1, instance="i", epoch=1, state="memory")
     for _ in range(ACKNOWLEDGE_EVERY + 1):
-        driver.say(driver.ask(Status()), status)
+        driver.say(driver.ask(msg.Status()), status)
     driver.advance(0.001)
     assert beats(driver.sent()) == []
     assert not driver.wants_out()

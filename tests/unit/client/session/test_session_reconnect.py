@@ -6,27 +6,12 @@ from msgspec.structs import replace
 from rdzv.session.events import SessionState, StateChanged
 from rdzv.session.reconnect import BACK_CAP_S, HELLO_S
 from rdzv_proto import codec
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Done,
-    Ended,
-    Fence,
-    Goodbye,
-    HelloAdmin,
-    HelloWorker,
-    KvAdd,
-    KvNumber,
-    KvSet,
-    Leave,
-    Notice,
-    Resume,
-    Status,
-    View,
-)
 from tests.unit.client.driver import FENCE, HELLO, JOIN, TOKEN, Driver, changes, joined, only
 
-ADD = KvAdd(fence=FENCE, key="n", delta=1)
-WORKER = HelloWorker(
+ADD = msg.KvAdd(fence=FENCE, key="n", delta=1)
+WORKER = msg.HelloWorker(
     run="llama", node_id="node-1", fence=FENCE, rank=0, worker_token=TOKEN, incarnation=b"w" * 16
 )
 
@@ -34,11 +19,11 @@ WORKER = HelloWorker(
 def test_after_a_break_pending_requests_are_sent_again_under_their_ids_in_order() -> None:
     driver = Driver()
     driver.welcome()
-    ids = [driver.ask(m) for m in (JOIN, ADD, KvSet(fence=FENCE, key="k", value=b"v"))]
+    ids = [driver.ask(m) for m in (JOIN, ADD, msg.KvSet(fence=FENCE, key="k", value=b"v"))]
     driver.sent()
-    driver.say(ids[1], KvNumber(value=1))
+    driver.say(ids[1], msg.KvNumber(value=1))
     driver.drop()
-    during = driver.ask(Leave(kind="drained"))
+    during = driver.ask(msg.Leave(kind="drained"))
     driver.now += 0.5
     sent = driver.welcome(resumed=True)
     assert [request_id for request_id, _ in sent] == [ids[0], ids[2], during]
@@ -51,7 +36,7 @@ def test_the_next_hello_proves_the_session_and_counts_the_attempt() -> None:
     driver.drop()
     driver.drop("refused")
     ((_, hello),) = driver.connect()
-    assert hello == replace(HELLO, attempt=2, resume=Resume(7, 3, TOKEN))
+    assert hello == replace(HELLO, attempt=2, resume=msg.Resume(7, 3, TOKEN))
 
 
 def test_request_ids_are_never_used_twice_hellos_and_heartbeats_included() -> None:
@@ -96,7 +81,7 @@ def test_an_attempt_that_fails_is_not_reported_as_a_change() -> None:
 def test_bytes_of_a_broken_connection_are_not_mixed_with_those_of_the_next() -> None:
     driver = Driver()
     driver.welcome()
-    driver.session.received(driver.now, codec.encode(0, Notice(message="half"))[:9])
+    driver.session.received(driver.now, codec.encode(0, msg.Notice(message="half"))[:9])
     driver.drop()
     driver.welcome(resumed=True)
     assert driver.session.connected_now
@@ -115,17 +100,17 @@ def test_a_push_that_was_lost_is_made_good_by_the_welcome() -> None:
     driver = Driver()
     driver.in_generation()
     driver.drop()
-    ended = View(fence=FENCE, waiting=2, ended=Ended(kind="lost", reason="b is gone"))
+    ended = msg.View(fence=FENCE, waiting=2, ended=msg.Ended(kind="lost", reason="b is gone"))
     driver.welcome(resumed=True, view=ended)
-    assert only(driver.events(), View) == ended
+    assert only(driver.events(), msg.View) == ended
 
 
 def test_a_welcome_to_another_generation_means_that_this_one_ended_meanwhile() -> None:
     driver = Driver()
     driver.in_generation()
     driver.drop()
-    driver.welcome(resumed=True, view=View())
-    view = only(driver.events(), View)
+    driver.welcome(resumed=True, view=msg.View())
+    view = only(driver.events(), msg.View)
     assert view.fence == FENCE
     assert view.ended is not None
     assert view.ended.kind == "superseded"
@@ -139,10 +124,10 @@ def test_a_newcomer_announced_while_the_assignment_was_lost_is_not_forgotten() -
     rejoin = driver.ask()
     driver.sent()
     driver.drop()  # the answer was on its way
-    later = Fence(7, 2)
-    driver.welcome(resumed=True, view=View(fence=later, waiting=1))
+    later = msg.Fence(7, 2)
+    driver.welcome(resumed=True, view=msg.View(fence=later, waiting=1))
     driver.say(rejoin, joined(later))
-    assert driver.session.watch.view == View(fence=later, waiting=1)
+    assert driver.session.watch.view == msg.View(fence=later, waiting=1)
 
 
 def test_a_worker_resumes_too_and_an_admin_never_does() -> None:
@@ -150,15 +135,15 @@ def test_a_worker_resumes_too_and_an_admin_never_does() -> None:
     worker.welcome()
     worker.drop()
     ((_, hello),) = worker.connect()
-    assert isinstance(hello, HelloWorker)
-    assert (hello.attempt, hello.resume) == (2, Resume(7, 3, TOKEN))
+    assert isinstance(hello, msg.HelloWorker)
+    assert (hello.attempt, hello.resume) == (2, msg.Resume(7, 3, TOKEN))
 
-    admin = Driver(HelloAdmin(client="test"))
+    admin = Driver(msg.HelloAdmin(client="test"))
     admin.welcome(session=0, token=b"", lease_ms=0)
-    admin.ask(Status())
+    admin.ask(msg.Status())
     admin.drop()
     ((_, again),) = admin.connect()
-    assert again == HelloAdmin(client="test")
+    assert again == msg.HelloAdmin(client="test")
 
 
 def test_a_hello_that_is_not_answered_in_time_makes_the_session_hang_up() -> None:
@@ -209,7 +194,7 @@ def test_a_hello_that_was_answered_does_not_shorten_the_pause() -> None:
             driver.drop("connection refused")
         driver.session.reconnect._rng.seed(3)
     answered.connect()
-    answered.say(0, Goodbye(code=ErrorCode.NOT_LEADER, message="standing by"))
+    answered.say(0, msg.Goodbye(code=ErrorCode.NOT_LEADER, message="standing by"))
     answered.hang_up()
     refused.session.connecting()
     refused.drop("connection refused")
@@ -227,7 +212,7 @@ def test_a_connection_that_is_closed_before_its_welcome_names_the_likely_cause()
 def test_a_hello_answered_by_something_else_makes_the_session_hang_up() -> None:
     driver = Driver()
     ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, Done())
+    driver.say(hello_id, msg.Done())
     assert driver.wants_out()
     assert driver.session.last_error == "host:29500 answered a hello with done"
     assert driver.session.state is SessionState.SUSPENDED
@@ -260,7 +245,7 @@ def test_a_foreign_server_is_hung_up_on_and_named(data: bytes) -> None:
 def test_nothing_behind_rubbish_is_believed() -> None:
     driver = Driver()
     ((hello_id, _),) = driver.connect()
-    rubbish = b"\0\0\0\x05hello" + codec.encode(0, Notice(message="boo"))
+    rubbish = b"\0\0\0\x05hello" + codec.encode(0, msg.Notice(message="boo"))
     driver.session.received(driver.now, rubbish)
     assert driver.events() == []
     assert hello_id == 1

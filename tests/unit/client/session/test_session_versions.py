@@ -9,37 +9,20 @@ import pytest
 from rdzv.session.events import Answered, SessionState
 from rdzv.session.session import ClientSession
 from rdzv_proto import codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec, Spoken
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import FrameBuffer
-from rdzv_proto.messages import (
-    PUSHES,
-    REQUESTS,
-    AnyRequest,
-    Authenticate,
-    Barrier,
-    Error,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    KvGet,
-    Message,
-    Notice,
-    Released,
-    Welcome,
-)
 from tests.nextversion import BOTH, CODEC_2, LATER, ONLY_1, ONLY_2, Nudge, Ping, Pong
 from tests.unit.client.driver import HELLO, TOKEN
 from tests.unit.proto import golden
 from tests.unit.proto.golden import Example
 
-PING = cast("AnyRequest", Ping(text="x"))
-OPENS = (HelloNode, HelloWorker, HelloAdmin, Authenticate, Heartbeat)
+PING = cast("msg.AnyRequest", Ping(text="x"))
+OPENS = (msg.HelloNode, msg.HelloWorker, msg.HelloAdmin, msg.Authenticate, msg.Heartbeat)
 
-ASKED = [e for e in golden.load() if e["op"] in REQUESTS and REQUESTS[e["op"]] not in OPENS]
-PUSHED = [e for e in golden.load() if e["op"] in PUSHES and e["op"] != Goodbye.op]
+ASKED = [e for e in golden.load() if e["op"] in msg.REQUESTS and msg.REQUESTS[e["op"]] not in OPENS]
+PUSHED = [e for e in golden.load() if e["op"] in msg.PUSHES and e["op"] != msg.Goodbye.op]
 
 
 class Line:
@@ -59,13 +42,13 @@ class Line:
     def welcome(self, server: Codec) -> list[Any]:
         """The whole opening; returns the hello."""
         _, hello = self.open()
-        welcome = Welcome(
+        welcome = msg.Welcome(
             server="rdzv test", instance="i", epoch=7, session=3, token=TOKEN, lease_ms=15_000
         )
         self.say(server, hello[1], welcome)
         return hello
 
-    def say(self, server: Codec, request_id: int, message: Message) -> None:
+    def say(self, server: Codec, request_id: int, message: msg.Message) -> None:
         self.session.received(100.0, server.encode(request_id, message))
 
     def sent(self) -> list[bytes]:
@@ -109,7 +92,7 @@ def test_s34_to_a_server_of_version_1_every_request_goes_as_frozen(example: Exam
     line = Line(BOTH)
     line.welcome(codec.CURRENT)
     frozen = bytes.fromhex(example["hex"])[4:]
-    request_id = line.session.request(cast("AnyRequest", golden.rebuild(example)))
+    request_id = line.session.request(cast("msg.AnyRequest", golden.rebuild(example)))
     (body,) = line.sent()
     version, own_id, op, payload = msgpack.unpackb(frozen)
     assert (version, own_id, op) == (1, example["request_id"], example["op"])
@@ -161,12 +144,12 @@ def test_s34_after_a_welcome_in_version_2_everything_is_said_in_it() -> None:
     line = Line(BOTH)
     line.welcome(CODEC_2)
     assert line.session.wire.version == 2
-    barrier = Barrier(name="b", timeout_ms=5_000)
+    barrier = msg.Barrier(name="b", timeout_ms=5_000)
     request_id = line.session.request(barrier)
     (body,) = line.sent()
     assert msgpack.unpackb(body) == [2, request_id, "barrier", {"name": "b", "within_ms": 5_000}]
-    line.say(CODEC_2, request_id, Released(round=1, against=[1]))
-    assert line.answers() == [Released(round=1)]
+    line.say(CODEC_2, request_id, msg.Released(round=1, against=[1]))
+    assert line.answers() == [msg.Released(round=1)]
     ping_id = line.session.request(PING)
     line.say(CODEC_2, ping_id, Pong(text="x"))
     assert line.answers() == [Pong(text="x")]
@@ -178,7 +161,7 @@ def test_s34_a_server_that_is_exchanged_is_spoken_with_in_the_version_of_the_nex
     """Forth and back, as an upgrade that is taken back."""
     line = Line(BOTH)
     line.welcome(codec.CURRENT)
-    request_id = line.session.request(Barrier(name="b", timeout_ms=9))
+    request_id = line.session.request(msg.Barrier(name="b", timeout_ms=9))
     assert [codec.version_of(body) for body in line.sent()] == [1]
     for server in (CODEC_2, codec.CURRENT):
         line.session.disconnected(100.0, "it is upgraded")
@@ -187,7 +170,7 @@ def test_s34_a_server_that_is_exchanged_is_spoken_with_in_the_version_of_the_nex
         assert hello[3]["resume"]["session"] == 3
         (again,) = line.sent()
         assert codec.version_of(again) == server.version
-        assert server.decode_request(again) == (request_id, Barrier(name="b", timeout_ms=9))
+        assert server.decode_request(again) == (request_id, msg.Barrier(name="b", timeout_ms=9))
 
 
 @pytest.mark.parametrize(("spoken", "server"), [(ONLY_1, CODEC_2), (LATER, codec.CURRENT)])
@@ -209,9 +192,9 @@ def test_s34_no_version_in_common_is_final_and_both_sides_are_named() -> None:
     line = Line(LATER)
     line.open()
     text = "the client speaks protocol versions 2 to 3, this server version 1 (rdzv 0.1.0)"
-    line.say(codec.CURRENT, 0, Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
+    line.say(codec.CURRENT, 0, msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
     assert line.session.state is SessionState.OVER
-    assert line.session.failure == Error(
+    assert line.session.failure == msg.Error(
         code=ErrorCode.UNSUPPORTED,
         message=text,
         action="Upgrade the older side; both versions are in the message.",
@@ -224,14 +207,14 @@ def test_s34_no_version_in_common_is_final_and_both_sides_are_named() -> None:
 def test_a_push_that_is_newer_than_this_client_is_passed_over() -> None:
     line = Line(ONLY_1)
     line.welcome(codec.CURRENT)
-    request_id = line.session.request(KvGet(key="k"))
+    request_id = line.session.request(msg.KvGet(key="k"))
     new = msgpack.packb([1, 0, "weather", {"sky": "blue"}])
     line.session.received(100.0, len(new).to_bytes(4, "big") + new)
-    line.say(codec.CURRENT, 0, Notice(message="hear"))
+    line.say(codec.CURRENT, 0, msg.Notice(message="hear"))
     assert line.session.connected_now
     assert not line.session.wants_disconnect
-    assert Notice(message="hear") in line.session.events()
-    line.say(codec.CURRENT, request_id, Error(code=ErrorCode.WAIT_TIMEOUT, message="no"))
+    assert msg.Notice(message="hear") in line.session.events()
+    line.say(codec.CURRENT, request_id, msg.Error(code=ErrorCode.WAIT_TIMEOUT, message="no"))
     assert len(line.answers()) == 1
 
 

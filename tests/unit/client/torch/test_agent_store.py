@@ -7,17 +7,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from rdzv import errors
 from rdzv.blocking import Generation
-from rdzv.errors import (
-    ConnectionLost,
-    GenerationEnded,
-    LimitExceeded,
-    NotAMember,
-    RdzvError,
-    RequestTimeout,
-    SessionLost,
-    WaitTimeout,
-)
 
 if TYPE_CHECKING:
     from rdzv.torch.agent_store import AgentStore
@@ -25,7 +16,11 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.torch
 
 ROLE = json.dumps({"role": "trainer", "rank": 1, "local_world_size": 4})
-OVER = [GenerationEnded("b was lost"), SessionLost("silent"), NotAMember("left already")]
+OVER = [
+    errors.GenerationEnded("b was lost"),
+    errors.SessionLost("silent"),
+    errors.NotAMember("left already"),
+]
 
 
 class FakeKv:
@@ -33,7 +28,7 @@ class FakeKv:
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
-        self.error: RdzvError | None = None
+        self.error: errors.RdzvError | None = None
         self.calls: list[tuple[str, float]] = []
 
     def set(self, key: str, value: str | bytes) -> None:
@@ -132,7 +127,7 @@ def test_the_keys_are_those_of_torchs_agent() -> None:
 
 
 @pytest.mark.parametrize("error", OVER, ids=lambda e: type(e).__name__)
-def test_writes_have_no_effect_and_no_error(bench: Bench, error: RdzvError) -> None:
+def test_writes_have_no_effect_and_no_error(bench: Bench, error: errors.RdzvError) -> None:
     bench.kv.error = error
     bench.store.set("a", b"1")
     bench.store.multi_set(["a"], [b"1"])
@@ -141,7 +136,7 @@ def test_writes_have_no_effect_and_no_error(bench: Bench, error: RdzvError) -> N
 
 @pytest.mark.parametrize("error", OVER, ids=lambda e: type(e).__name__)
 def test_reads_of_ranks_give_placeholders_for_a_world_of_the_right_size(
-    bench: Bench, error: RdzvError
+    bench: Bench, error: errors.RdzvError
 ) -> None:
     bench.store.set("torchelastic/role_info/2", ROLE)
     bench.kv.error = error
@@ -151,21 +146,21 @@ def test_reads_of_ranks_give_placeholders_for_a_world_of_the_right_size(
 
 def test_reads_of_roles_give_the_own_role_for_every_node(bench: Bench) -> None:
     bench.store.set("torchelastic/role_info/2", ROLE)
-    bench.kv.error = GenerationEnded("b was lost")
+    bench.kv.error = errors.GenerationEnded("b was lost")
     roles = bench.store.multi_get([f"torchelastic/role_info/{i}" for i in range(3)])
     assert roles == [ROLE.encode()] * 3
 
 
 def test_the_own_role_is_remembered_though_it_could_not_be_written(bench: Bench) -> None:
     """The generation may end right after the rendezvous, before anything was exchanged."""
-    bench.kv.error = GenerationEnded("b was lost")
+    bench.kv.error = errors.GenerationEnded("b was lost")
     bench.store.set("torchelastic/role_info/2", ROLE.encode())
     assert json.loads(bench.store.get("torchelastic/assigned_ranks/2")) == [8, 12, 8, 12]
     assert json.loads(bench.store.get("torchelastic/role_info/0"))["local_world_size"] == 4
 
 
 def test_without_a_role_there_is_one_worker_a_node(bench: Bench) -> None:
-    bench.kv.error = GenerationEnded("b was lost")
+    bench.kv.error = errors.GenerationEnded("b was lost")
     assert json.loads(bench.store.get("torchelastic/assigned_ranks/0")) == [2, 3, 2, 3]
 
 
@@ -181,7 +176,7 @@ def test_torchs_rank_exchange_gets_through_a_generation_that_has_ended(bench: Be
         entrypoint="x",
         max_restarts=0,
     )
-    bench.kv.error = GenerationEnded("b was lost")
+    bench.kv.error = errors.GenerationEnded("b was lost")
     for rank in (0, 2):
         bench.generation.rank = rank
         assign: Any = LocalElasticAgent._assign_worker_ranks
@@ -191,7 +186,7 @@ def test_torchs_rank_exchange_gets_through_a_generation_that_has_ended(bench: Be
 
 
 @pytest.mark.parametrize("error", OVER, ids=lambda e: type(e).__name__)
-def test_waiting_for_others_is_over(bench: Bench, error: RdzvError) -> None:
+def test_waiting_for_others_is_over(bench: Bench, error: errors.RdzvError) -> None:
     bench.kv.error = error
     bench.store.wait(["torchelastic/agent/terminal_state/last_member"], timedelta(seconds=300))
     assert bench.kv.calls == [("wait", 300)]
@@ -213,7 +208,7 @@ def test_other_keys_say_nothing_of_the_kind(bench: Bench) -> None:
 
 
 def test_finishing_is_told_also_when_the_generation_has_ended(bench: Bench) -> None:
-    bench.kv.error = GenerationEnded("b was lost")
+    bench.kv.error = errors.GenerationEnded("b was lost")
     assert bench.store.add("torchelastic/agent/terminal_state/num_members", 1) == 0
     assert bench.finished == 1
 
@@ -221,7 +216,7 @@ def test_finishing_is_told_also_when_the_generation_has_ended(bench: Bench) -> N
 def test_torchs_exit_barrier_passes_alone_once_the_generation_has_ended(bench: Bench) -> None:
     from torch.distributed.elastic.utils.store import barrier
 
-    bench.kv.error = GenerationEnded("all others finished")
+    bench.kv.error = errors.GenerationEnded("all others finished")
     barrier(
         store=bench.store,
         world_size=3,
@@ -234,8 +229,12 @@ def test_torchs_exit_barrier_passes_alone_once_the_generation_has_ended(bench: B
 # --- errors -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("error", [WaitTimeout("a is missing"), RequestTimeout("no answer")])
-def test_a_timeout_is_the_error_that_torch_catches_by_name(bench: Bench, error: RdzvError) -> None:
+@pytest.mark.parametrize(
+    "error", [errors.WaitTimeout("a is missing"), errors.RequestTimeout("no answer")]
+)
+def test_a_timeout_is_the_error_that_torch_catches_by_name(
+    bench: Bench, error: errors.RdzvError
+) -> None:
     from torch.distributed import DistStoreError
 
     bench.kv.error = error
@@ -246,8 +245,10 @@ def test_a_timeout_is_the_error_that_torch_catches_by_name(bench: Bench, error: 
         assert error.info.label in str(caught.value)
 
 
-@pytest.mark.parametrize("error", [ConnectionLost("gone"), LimitExceeded("too many keys")])
-def test_anything_else_is_a_network_error_of_torch(bench: Bench, error: RdzvError) -> None:
+@pytest.mark.parametrize(
+    "error", [errors.ConnectionLost("gone"), errors.LimitExceeded("too many keys")]
+)
+def test_anything_else_is_a_network_error_of_torch(bench: Bench, error: errors.RdzvError) -> None:
     from torch.distributed import DistNetworkError
 
     bench.kv.error = error

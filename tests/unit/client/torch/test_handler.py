@@ -12,23 +12,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from msgspec.structs import replace
 
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Address,
-    CloseRun,
-    Ended,
-    Error,
-    Fence,
-    Finished,
-    HelloNode,
-    Join,
-    Joined,
-    Leave,
-    View,
-    ViewChanged,
-    Welcome,
-)
 from tests.e2e.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
 from tests.unit.client.inbox import signal_in_join
@@ -60,8 +46,8 @@ def test_a_rendezvous_gives_rank_world_store_and_master(
     assert (info.rank, info.world_size) == (0, 2)
     info.store.set("a", b"1")
     assert info.store.get("a") == b"1"
-    address = server.wait_for(Join).address
-    assert address == Address(host="127.0.0.1", port=address.port)
+    address = server.wait_for(msg.Join).address
+    assert address == msg.Address(host="127.0.0.1", port=address.port)
     assert info.bootstrap_store_info.master_addr == "127.0.0.1"
     assert info.bootstrap_store_info.master_port == address.port
 
@@ -69,10 +55,10 @@ def test_a_rendezvous_gives_rank_world_store_and_master(
 def test_another_rank_gets_the_address_of_rank_0(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
-    def as_rank_1(ask: Join) -> Joined:
-        return replace(joined(rank=1), master=Address(host="10.0.0.1", port=4321))
+    def as_rank_1(ask: msg.Join) -> msg.Joined:
+        return replace(joined(rank=1), master=msg.Address(host="10.0.0.1", port=4321))
 
-    server.on(Join, as_rank_1)
+    server.on(msg.Join, as_rank_1)
     info = handler.next_rendezvous()
     master = info.bootstrap_store_info
     assert (info.rank, master.master_addr, master.master_port) == (1, "10.0.0.1", 4321)
@@ -87,7 +73,7 @@ def test_the_handler_says_who_it_is(handler: "RdzvHandler") -> None:
 def test_a_local_address_that_was_given_is_passed_on_as_it_is(server: FakeServer) -> None:
     handler = create(server, local_addr="node-1.example")
     handler.next_rendezvous()
-    address = server.wait_for(Join).address
+    address = server.wait_for(msg.Join).address
     assert (address.host, address.explicit) == ("node-1.example", True)
     handler.shutdown()
 
@@ -98,7 +84,7 @@ def test_every_generation_has_a_port_of_its_own_and_the_old_one_is_freed(
     first = handler.next_rendezvous().bootstrap_store_info.master_port
     with pytest.raises(OSError):
         bind(first)
-    server.on(Join, lambda ask: with_master(ask, Fence(7, 2)))
+    server.on(msg.Join, lambda ask: with_master(ask, msg.Fence(7, 2)))
     second = handler.next_rendezvous().bootstrap_store_info.master_port
     assert second != first
     bind(first)
@@ -114,7 +100,7 @@ def bind(port: int) -> None:
 def test_the_settings_reach_the_server(server: FakeServer) -> None:
     handler = create(server, join_timeout="45", rank="1", keep_alive_interval="2", node_id="n")
     handler.next_rendezvous()
-    ask, hello = server.wait_for(Join), server.wait_for(HelloNode)
+    ask, hello = server.wait_for(msg.Join), server.wait_for(msg.HelloNode)
     assert (ask.policy.join_timeout_ms, ask.rank_hint) == (45_000, 1)
     assert (ask.policy.min_nodes, ask.policy.max_nodes) == (1, 2)
     assert (hello.lease_ms, hello.node_id) == (6000, "n")
@@ -171,7 +157,7 @@ def test_a_refusal_is_one_of_torchs_errors_with_our_words(
 ) -> None:
     from torch.distributed.elastic import rendezvous
 
-    server.on(Join, lambda m: Error(code=code, message="node b said no", action="Ask b."))
+    server.on(msg.Join, lambda m: msg.Error(code=code, message="node b said no", action="Ask b."))
     with pytest.raises(rendezvous.RendezvousError) as caught:
         handler.next_rendezvous()
     assert type(caught.value).__name__ == kind
@@ -193,14 +179,14 @@ def test_an_unreachable_server_is_a_connection_error_after_connect_timeout(
     handler.shutdown()
 
 
-def own_launch_finished(ask: Join) -> Error:
-    return Error(code=ErrorCode.RUN_FINISHED, message="all 2 nodes finished", same_launch=True)
+def own_launch_finished(ask: msg.Join) -> msg.Error:
+    return msg.Error(code=ErrorCode.RUN_FINISHED, message="all 2 nodes finished", same_launch=True)
 
 
 def test_a_spare_of_the_same_launch_ends_well_when_the_run_finished_without_it(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
-    server.on(Join, own_launch_finished)
+    server.on(msg.Join, own_launch_finished)
     with pytest.raises(SystemExit) as caught:
         handler.next_rendezvous()
     assert caught.value.code == 0
@@ -212,7 +198,7 @@ def test_no_refusal_lets_an_agent_that_never_ran_end_well(
 ) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousGracefulExitError
 
-    server.on(Join, lambda m: Error(code=code, message="no"))
+    server.on(msg.Join, lambda m: msg.Error(code=code, message="no"))
     with pytest.raises(Exception, match="your script never ran") as caught:
         handler.next_rendezvous()
     assert not isinstance(caught.value, RendezvousGracefulExitError)
@@ -222,7 +208,7 @@ def test_a_node_that_ran_and_lost_its_place_ends_well_with_the_run(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
     handler.next_rendezvous()
-    server.on(Join, own_launch_finished)
+    server.on(msg.Join, own_launch_finished)
     with pytest.raises(SystemExit) as caught:
         handler.next_rendezvous()
     assert caught.value.code == 0
@@ -233,11 +219,11 @@ def test_the_waiting_count_is_kept_current_by_pushes(
 ) -> None:
     handler.next_rendezvous()
     assert handler.num_nodes_waiting() == 0
-    server.push(ViewChanged(view=View(fence=FENCE, waiting=2)))
+    server.push(msg.ViewChanged(view=msg.View(fence=FENCE, waiting=2)))
     until(lambda: handler.num_nodes_waiting() == 2, PATIENCE_S, "the waiting count")
     assert not handler.is_closed()
-    ended = Ended(kind="closed", reason="closed by bob")
-    server.push(ViewChanged(view=View(fence=FENCE, waiting=1, ended=ended)))
+    ended = msg.Ended(kind="closed", reason="closed by bob")
+    server.push(msg.ViewChanged(view=msg.View(fence=FENCE, waiting=1, ended=ended)))
     until(handler.is_closed, PATIENCE_S, "the end")
 
 
@@ -258,7 +244,7 @@ def test_sigterm_in_the_rendezvous_leaves_and_then_ends_the_process(
     from rdzv.torch.handler import Terminated
 
     died: list[bool] = []
-    monkeypatch.setattr(Terminated, "die", lambda self: died.append(bool(server.all(Leave))))
+    monkeypatch.setattr(Terminated, "die", lambda self: died.append(bool(server.all(msg.Leave))))
     before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal_in_join(monkeypatch, server, signal.SIGTERM)
     try:
@@ -267,7 +253,7 @@ def test_sigterm_in_the_rendezvous_leaves_and_then_ends_the_process(
     finally:
         signal.signal(signal.SIGTERM, before)
     assert died == [True], "the server is told first"
-    leave = server.all(Leave)[0]
+    leave = server.all(msg.Leave)[0]
     assert (leave.kind, leave.detail) == ("drained", "SIGTERM while waiting for the rendezvous")
 
 
@@ -278,25 +264,25 @@ def test_another_signal_in_the_rendezvous_leaves_too(
     signal_in_join(monkeypatch, server, signal.SIGINT)
     with pytest.raises(KeyboardInterrupt):
         handler.next_rendezvous()
-    assert {leave.kind for leave in server.all(Leave)} == {"drained"}
+    assert {leave.kind for leave in server.all(msg.Leave)} == {"drained"}
 
 
 def test_the_run_can_be_closed_for_everybody(server: FakeServer, handler: "RdzvHandler") -> None:
     handler.next_rendezvous()
     handler.set_closed()
-    assert server.wait_for(CloseRun).run == "llama"
+    assert server.wait_for(msg.CloseRun).run == "llama"
 
 
 def test_an_address_that_the_server_sees_differently_is_warned_of_once(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def behind_nat(hello: HelloNode) -> Welcome:
+    def behind_nat(hello: msg.HelloNode) -> msg.Welcome:
         return replace(server.welcome(hello), observed_host="203.0.113.9")
 
-    server.on(HelloNode, behind_nat)
+    server.on(msg.HelloNode, behind_nat)
     made = create(server)
     for number in (1, 2):
-        server.on(Join, lambda ask, number=number: with_master(ask, Fence(7, number)))  # type: ignore[misc]
+        server.on(msg.Join, lambda ask, number=number: with_master(ask, msg.Fence(7, number)))  # type: ignore[misc]
         made.next_rendezvous()
     made.shutdown()
     lines = [r.getMessage() for r in caplog.records if "203.0.113.9" in r.getMessage()]
@@ -343,8 +329,8 @@ def test_a_node_that_lost_its_place_to_another_launch_fails(
     from torch.distributed.elastic.rendezvous import RendezvousError
 
     handler.next_rendezvous()
-    done = Error(code=ErrorCode.RUN_FINISHED, message="it finished")
-    server.on(Join, lambda ask: done)
+    done = msg.Error(code=ErrorCode.RUN_FINISHED, message="it finished")
+    server.on(msg.Join, lambda ask: done)
     with pytest.raises(RendezvousError, match="lost its place"):
         handler.next_rendezvous()
 
@@ -363,4 +349,4 @@ def test_the_report_of_success_waits_as_long_as_spares_wait_for_the_server(
 
     monkeypatch.setattr(Calls, "ask", noting)
     store.add(NUM_MEMBERS, 1)
-    assert patience[Finished] == 300
+    assert patience[msg.Finished] == 300

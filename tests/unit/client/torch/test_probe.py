@@ -13,16 +13,8 @@ from rdzv.blocking import Generation
 from rdzv.endpoint import Endpoint
 from rdzv.torch import probe, workers
 from rdzv.torch.probe import Judge, Outcome, Probe
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Address,
-    Ended,
-    Error,
-    MasterProbe,
-    View,
-    ViewChanged,
-    WorkersStarted,
-)
 from tests.e2e.kit.wait import stays, until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 
@@ -186,9 +178,9 @@ def test_a_master_that_cannot_be_reached_is_told_to_the_log_and_the_server(
     server: FakeServer, start: Start, silent: Endpoint, caplog: pytest.LogCaptureFixture
 ) -> None:
     start(silent)
-    report = server.wait_for(MasterProbe)
+    report = server.wait_for(msg.MasterProbe)
     assert (report.fence, report.error, report.refused) == (FENCE, "timed out", False)
-    assert report.master == Address(host="127.0.0.1", port=silent.port)
+    assert report.master == msg.Address(host="127.0.0.1", port=silent.port)
     assert 0 < report.after_ms < PATIENCE_S * 1000
     (warning,) = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
     assert warning.startswith(
@@ -210,11 +202,11 @@ def test_a_master_that_comes_later_is_told_again_and_ends_the_probe(
     monkeypatch.setattr(probe, "REFUSED_S", 0.0)
     port = ReservedPort()
     _, one = start(Endpoint("127.0.0.1", port.port))
-    first = server.wait_for(MasterProbe)
+    first = server.wait_for(msg.MasterProbe)
     assert (first.error, first.refused) == ("nobody listens there yet (0 s)", True)
     assert "nothing is wrong if your script never does" in caplog.text
     with closing(socket.create_server(("127.0.0.1", port.port))):
-        assert server.wait_for(MasterProbe, 2).error == ""
+        assert server.wait_for(msg.MasterProbe, 2).error == ""
         until(lambda: over(one), PATIENCE_S, "the probe ends")
     assert f"node-3 reached MASTER_ADDR:MASTER_PORT 127.0.0.1:{port.port}" in caplog.text
     assert not [r for r in caplog.records if r.levelno >= logging.WARNING]
@@ -230,7 +222,7 @@ def test_nothing_is_said_while_worker_0_takes_its_time(
     caplog.set_level(logging.INFO, logger="rdzv")
     port = ReservedPort()
     _, one = start(Endpoint("127.0.0.1", port.port))
-    stays(lambda: not over(one) and not server.all(MasterProbe), 0.3, "nothing is said")
+    stays(lambda: not over(one) and not server.all(msg.MasterProbe), 0.3, "nothing is said")
     assert "MASTER_PORT" not in caplog.text
     port.release()
 
@@ -240,10 +232,10 @@ def test_the_probe_ends_with_its_generation_even_in_the_middle_of_an_attempt(
 ) -> None:
     monkeypatch.setattr(probe, "ATTEMPT_S", 3600.0)
     _, one = start(silent)
-    ended = Ended(kind="lost", reason="b was lost")
-    server.push(ViewChanged(view=View(fence=FENCE, waiting=1, ended=ended)))
+    ended = msg.Ended(kind="lost", reason="b was lost")
+    server.push(msg.ViewChanged(view=msg.View(fence=FENCE, waiting=1, ended=ended)))
     until(lambda: over(one), PATIENCE_S, "the probe ends")
-    assert server.all(MasterProbe) == []
+    assert server.all(msg.MasterProbe) == []
 
 
 @pytest.mark.usefixtures("quick")
@@ -259,10 +251,10 @@ def test_the_probe_ends_after_its_own_limit(
 def test_a_server_that_refuses_the_report_disturbs_nobody(
     server: FakeServer, start: Start, silent: Endpoint, caplog: pytest.LogCaptureFixture
 ) -> None:
-    refusal = Error(code=ErrorCode.UNSUPPORTED, message="unknown operation")
-    server.on(MasterProbe, lambda m: refusal)
+    refusal = msg.Error(code=ErrorCode.UNSUPPORTED, message="unknown operation")
+    server.on(msg.MasterProbe, lambda m: refusal)
     generation, _ = start(silent)
-    server.wait_for(MasterProbe)
+    server.wait_for(msg.MasterProbe)
     generation.kv.set("a", b"1")
     assert [r.levelno for r in caplog.records] == [logging.WARNING], "only what it found"
 
@@ -284,7 +276,7 @@ def test_the_workers_of_the_agent_are_told_once(
         _, one = start(Endpoint("127.0.0.1", listener.getsockname()[1]))
         until(lambda: over(one), PATIENCE_S, "the probe ends")
     assert looks == [str(FENCE)] * 3
-    (report,) = server.all(WorkersStarted)
+    (report,) = server.all(msg.WorkersStarted)
     assert (report.fence, report.ranks, report.pids) == (FENCE, [2, 3], [1002, 1003])
     assert report.world_size == 4
 

@@ -2,19 +2,8 @@
 
 import pytest
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Done,
-    Error,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    KvAdd,
-    KvNumber,
-    Leave,
-    Status,
-    ViewChanged,
-)
 from rdzv_server.core.events import Broadcast, Lost, Received, Report, Send
 from rdzv_server.core.rules.sessions import SOCKET_POLL_S
 from tests.lab import Lab, beat_all, policy
@@ -22,7 +11,7 @@ from tests.lab import Lab, beat_all, policy
 
 def test_requests_of_an_unknown_connection_are_ignored() -> None:
     lab = Lab()
-    assert lab.core.handle(lab.now, Received(4711, 1, Status())) == []
+    assert lab.core.handle(lab.now, Received(4711, 1, msg.Status())) == []
     assert lab.core.handle(lab.now, Lost(4711)) == []
 
 
@@ -45,14 +34,14 @@ def test_shutting_down_tells_every_connection_and_does_nothing_that_still_comes(
     a, b = lab.world("a", "b", rules=policy(2))
     effects = lab.core.shut_down(lab.now, 500)
     (push,) = [e for e in effects if isinstance(e, Broadcast)]
-    assert isinstance(push.message, Goodbye)
+    assert isinstance(push.message, msg.Goodbye)
     assert (push.message.code, push.message.retry_after_ms) == (ErrorCode.SHUTTING_DOWN, 500)
     assert set(push.conns) == {a.wire.conn, b.wire.conn}
     assert a.set("k") is None, "the next server is asked again"
-    late = lab.send(lab.connect(), 1, HelloAdmin())
-    assert isinstance(late, Error)
+    late = lab.send(lab.connect(), 1, msg.HelloAdmin())
+    assert isinstance(late, msg.Error)
     assert late.code == ErrorCode.SHUTTING_DOWN
-    assert a.ask(Heartbeat()) is not None
+    assert a.ask(msg.Heartbeat()) is not None
 
 
 def test_s31_only_differences_of_the_monotonic_clock_matter() -> None:
@@ -72,11 +61,11 @@ def test_s34_operations_are_allowed_by_role_and_everything_else_is_refused() -> 
     lab = Lab()
     a, _ = lab.world("a", "b", rules=policy(2))
     wire, _ = a.worker()
-    from rdzv_proto.messages import Join, Leave
+    from rdzv_proto.messages import Join
 
-    for message in (Join(policy=policy(2)), Leave(kind="failed"), Status()):
+    for message in (Join(policy=policy(2)), msg.Leave(kind="failed"), msg.Status()):
         reply = lab.send(wire, 5, message)
-        assert isinstance(reply, Error)
+        assert isinstance(reply, msg.Error)
         assert reply.code == ErrorCode.UNSUPPORTED
     assert lab.run().live is not None
 
@@ -123,17 +112,19 @@ def test_requests_of_one_batch_are_steps_of_their_own() -> None:
     """What a request brings about goes out before the reply to the next one."""
     lab = Lab(durable=False)
     a, b = lab.world("a", "b", rules=policy(2))
-    key = KvAdd(fence=a.live_fence(), key="k", delta=1)
+    key = msg.KvAdd(fence=a.live_fence(), key="k", delta=1)
     core, conn = lab.core, a.wire.conn
     core.begin(lab.now)
-    assert core.request(conn, 50, key) == KvNumber(value=1, revision=1)
+    assert core.request(conn, 50, key) == msg.KvNumber(value=1, revision=1)
     assert core.outcome() == []
-    assert core.request(conn, 50, key) == KvNumber(value=1, revision=1), "done once (S23)"
-    assert core.request(b.wire.conn, 51, Leave(kind="drained")) is None
+    assert core.request(conn, 50, key) == msg.KvNumber(value=1, revision=1), "done once (S23)"
+    assert core.request(b.wire.conn, 51, msg.Leave(kind="drained")) is None
     told = [e for e in core.outcome() if not isinstance(e, Report)]
-    assert Send(b.wire.conn, 51, Done()) in told
-    assert any(isinstance(e, Send | Broadcast) and isinstance(e.message, ViewChanged) for e in told)
+    assert Send(b.wire.conn, 51, msg.Done()) in told
+    assert any(
+        isinstance(e, Send | Broadcast) and isinstance(e.message, msg.ViewChanged) for e in told
+    )
     refused = core.request(conn, 52, key)
-    assert isinstance(refused, Error)
+    assert isinstance(refused, msg.Error)
     assert refused.code == ErrorCode.STALE_GENERATION
     assert core.request(999, 1, key) is None, "a connection that nobody knows"

@@ -1,17 +1,7 @@
 """Every request of the protocol has somebody who may send it and somebody who answers it."""
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    REQUESTS,
-    Authenticate,
-    CloseRun,
-    Error,
-    Finished,
-    Join,
-    Leave,
-    MasterProbe,
-    WorkersStarted,
-)
 from rdzv_server.core import requests
 from rdzv_server.core.coordinator import WITHOUT_SESSION
 from rdzv_server.core.state.sessions import Role
@@ -21,7 +11,9 @@ from tests.lab import Lab, policy
 def test_every_request_may_be_sent_by_somebody() -> None:
     tables = (*WITHOUT_SESSION.values(), *requests.HANDLERS.values())
     allowed = {kind for kinds in tables for kind in kinds}
-    assert allowed == set(REQUESTS.values()) - {Authenticate}  # done before the core, by the gate
+    assert allowed == set(msg.REQUESTS.values()) - {
+        msg.Authenticate
+    }  # done before the core, by the gate
 
 
 def test_every_role_has_its_table() -> None:
@@ -32,12 +24,12 @@ def test_every_role_has_its_table() -> None:
 def test_membership_and_what_agents_report_is_not_for_workers() -> None:
     nodes, workers = requests.HANDLERS[Role.NODE], requests.HANDLERS[Role.WORKER]
     assert set(nodes) - set(workers) == {
-        MasterProbe, WorkersStarted, Join, Finished, Leave, CloseRun,
+        msg.MasterProbe, msg.WorkersStarted, msg.Join, msg.Finished, msg.Leave, msg.CloseRun,
     }  # fmt: skip
     assert set(workers) <= set(nodes)
     lab = Lab()
     a, _ = lab.world("a", "b", rules=policy(2))
     wire, _ = a.worker(0)
-    reply = lab.send(wire, 2, WorkersStarted(fence=a.live_fence(), ranks=[0], pids=[1]))
-    assert isinstance(reply, Error)
+    reply = lab.send(wire, 2, msg.WorkersStarted(fence=a.live_fence(), ranks=[0], pids=[1]))
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.UNSUPPORTED

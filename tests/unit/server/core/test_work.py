@@ -7,15 +7,7 @@ from typing import Any
 import pytest
 
 from rdzv_proto import limits
-from rdzv_proto.messages import (
-    AnyRequest,
-    Barrier,
-    Error,
-    Fence,
-    NcclGet,
-    ShowGeneration,
-    WorkersStarted,
-)
+from rdzv_proto import messages as msg
 from rdzv_server.core.rules.quorum import Candidate, arrange
 from rdzv_server.core.state.runs import Seat
 from tests import lab as lab_module
@@ -47,21 +39,23 @@ def lines_of(action: Callable[[], object]) -> int:
     return count
 
 
-def barrier(fence: Fence, count: int, name: str = "b") -> Barrier:
-    return Barrier(fence=fence, name=name, of="workers", count=count, timeout_ms=100)
+def barrier(fence: msg.Fence, count: int, name: str = "b") -> msg.Barrier:
+    return msg.Barrier(fence=fence, name=name, of="workers", count=count, timeout_ms=100)
 
 
-def get(fence: Fence, nranks: int, rank: int = 1, n_ids: int = 1) -> NcclGet:
-    return NcclGet(fence=fence, group="g", rank=rank, nranks=nranks, n_ids=n_ids, timeout_ms=100)
+def get(fence: msg.Fence, nranks: int, rank: int = 1, n_ids: int = 1) -> msg.NcclGet:
+    return msg.NcclGet(
+        fence=fence, group="g", rank=rank, nranks=nranks, n_ids=n_ids, timeout_ms=100
+    )
 
 
-NAMING: dict[str, Callable[[Fence, int], AnyRequest]] = {
+NAMING: dict[str, Callable[[msg.Fence, int], msg.AnyRequest]] = {
     "workers at a barrier": barrier,
-    "clients at a barrier": lambda f, n: Barrier(name="b", of="count", count=n, timeout_ms=100),
+    "clients at a barrier": lambda f, n: msg.Barrier(name="b", of="count", count=n, timeout_ms=100),
     "nranks": get,
     "rank": lambda f, n: get(f, n, rank=n - 1),
     "n_ids": lambda f, n: get(f, n, n_ids=min(n // 2, limits.NCCL_IDS_MAX)),
-    "world_size": lambda f, n: WorkersStarted(fence=f, ranks=[n - 1], pids=[n], world_size=n),
+    "world_size": lambda f, n: msg.WorkersStarted(fence=f, ranks=[n - 1], pids=[n], world_size=n),
 }
 
 
@@ -71,9 +65,9 @@ def test_the_largest_number_costs_no_more_than_a_small_one(what: str) -> None:
         lab = Lab()
         (node,) = lab.world("a", rules=policy(1, worker_store="server"))
         ask = NAMING[what](node.live_fence(), number)
-        wire = node.wire if isinstance(ask, WorkersStarted) else node.worker(1)[0]
-        assert not isinstance(lab.send(wire, 9, ask), Error)
-        lab.send(lab.admin(), 2, ShowGeneration(run=RUN))
+        wire = node.wire if isinstance(ask, msg.WorkersStarted) else node.worker(1)[0]
+        assert not isinstance(lab.send(wire, 9, ask), msg.Error)
+        lab.send(lab.admin(), 2, msg.ShowGeneration(run=RUN))
         lab.advance(0.2)
         assert wire.replies(9)
         lab.restart()
@@ -93,7 +87,9 @@ def test_the_largest_policy_costs_no_more_than_a_small_one(forms: bool) -> None:
     assert lines_of(lambda: life(limits.MEMBERS_PER_RUN_MAX)) < 1.1 * lines_of(lambda: life(20))
 
 
-def waiting_workers(count: int, ask: Callable[[Fence, int], AnyRequest]) -> tuple[Lab, list[Wire]]:
+def waiting_workers(
+    count: int, ask: Callable[[msg.Fence, int], msg.AnyRequest]
+) -> tuple[Lab, list[Wire]]:
     lab = Lab(durable=False)
     (node,) = lab.world("a", rules=policy(1))
     wires = {rank: node.worker(rank)[0] for rank in range(10, 10 + count)}

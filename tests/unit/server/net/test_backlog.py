@@ -5,19 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from rdzv_proto.messages import (
-    Alive,
-    Done,
-    Heartbeat,
-    Join,
-    Joined,
-    KvAdd,
-    KvMultiGet,
-    KvNumber,
-    KvSet,
-    KvValues,
-    Policy,
-)
+from rdzv_proto import messages as msg
 from rdzv_server import log
 from rdzv_server.net import backlog, pacing
 from rdzv_server.net.stream import Peer as End
@@ -53,8 +41,8 @@ async def shell(disk: Kept, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Sh
 
 
 async def beat(peer: Peer) -> None:
-    peer.send(Heartbeat())
-    await peer.until(Alive)
+    peer.send(msg.Heartbeat())
+    await peer.until(msg.Alive)
 
 
 def unsent(shell: Shell) -> int:
@@ -69,12 +57,12 @@ async def test_writes_wait_for_a_failing_disk_in_order_and_heartbeats_pass(
     node = await shell.node("a", 60)
     disk.error = StorageError("no room", "io")
     for _ in range(100):
-        node.send(KvAdd(key="n", delta=1))
+        node.send(msg.KvAdd(key="n", delta=1))
     await beat(node)
     assert shell.server.tables.runs["r"].kv.revision < 10
     disk.error = None
     for number in range(1, 101):
-        assert await node.until(KvNumber) == KvNumber(value=number, revision=number)
+        assert await node.until(msg.KvNumber) == msg.KvNumber(value=number, revision=number)
 
 
 async def test_a_session_that_is_not_read_counts_as_alive(shell: Shell, disk: Kept) -> None:
@@ -82,27 +70,27 @@ async def test_a_session_that_is_not_read_counts_as_alive(shell: Shell, disk: Ke
     (end,), (session,) = shell.server._connections.values(), shell.server.tables.sessions.values()
     disk.error = StorageError("no room", "io")
     for _ in range(6):
-        node.send(KvSet(key="k", value=VALUE))
+        node.send(msg.KvSet(key="k", value=VALUE))
     await until(lambda: end.postponed is not None and end.postponed.full)
     heard_at, read = session.heard_at, shell.server.requests
     await until(lambda: session.heard_at > heard_at + 0.1)
     assert shell.server.requests == read
     disk.error = None
     for number in range(1, 7):
-        assert await node.until(Done) == Done(revision=number)
+        assert await node.until(msg.Done) == msg.Done(revision=number)
 
 
 async def test_answers_that_one_write_releases_are_encoded_as_they_are_read(shell: Shell) -> None:
     writer, gone, *readers = [await shell.node(name, 60) for name in "abcdef"]
     for peer in (gone, *readers):
-        peer.send(KvMultiGet(keys=["k"] * COPIES, timeout_ms=60_000))
+        peer.send(msg.KvMultiGet(keys=["k"] * COPIES, timeout_ms=60_000))
         await beat(peer)
-    writer.send(KvSet(key="k", value=VALUE))
-    await writer.until(Done)
+    writer.send(msg.KvSet(key="k", value=VALUE))
+    await writer.until(msg.Done)
     assert unsent(shell) < (COPIES + 2) * len(VALUE)
     gone.writer.transport.abort()
-    for answer in await asyncio.gather(*(peer.until(KvValues) for peer in readers)):
-        assert answer == KvValues(values=[VALUE] * COPIES)
+    for answer in await asyncio.gather(*(peer.until(msg.KvValues) for peer in readers)):
+        assert answer == msg.KvValues(values=[VALUE] * COPIES)
     (books,) = shell.server._backlogs.values()
     await until(lambda: books.unsent.used == books.unstored.used == 0)
 
@@ -115,40 +103,40 @@ async def test_a_reader_is_cut_only_if_its_answers_keep_too_many_old_values_aliv
     writer, reader = [await shell.node(name, 60) for name in "ab"]
     (books,) = shell.server._backlogs.values()
     for key in "123456":
-        reader.send(KvMultiGet(keys=[key, *["k"] * COPIES], timeout_ms=60_000))
+        reader.send(msg.KvMultiGet(keys=[key, *["k"] * COPIES], timeout_ms=60_000))
     await beat(reader)
     for key in "k1k2k3k4k5k6" if overwritten else "k123456":
-        writer.send(KvSet(key=key, value=VALUE if key == "k" else b""))
-        await writer.until(Done)
+        writer.send(msg.KvSet(key=key, value=VALUE if key == "k" else b""))
+        await writer.until(msg.Done)
     if overwritten:
         await until(lambda: len(shell.server._connections) == 1)
     else:
         for _ in range(6):
-            await reader.until(KvValues)
+            await reader.until(msg.KvValues)
     assert books.pinned.used == 0
 
 
 async def test_reads_behind_a_commit_are_not_encoded_all_at_once(shell: Shell, disk: Kept) -> None:
     node = await shell.node("a", 60)
-    node.send(KvSet(key="k", value=VALUE))
-    await node.until(Done)
+    node.send(msg.KvSet(key="k", value=VALUE))
+    await node.until(msg.Done)
     disk.error = StorageError("no room", "io")
-    node.send(KvAdd(key="n", delta=1))
+    node.send(msg.KvAdd(key="n", delta=1))
     for _ in range(4):
-        node.send(KvMultiGet(keys=["k"] * COPIES))
+        node.send(msg.KvMultiGet(keys=["k"] * COPIES))
     await beat(node)
     disk.error = None
     for _ in range(4):
-        await node.until(KvValues)
+        await node.until(msg.KvValues)
 
 
 async def test_store_clients_wait_for_those_who_do_not_read_and_their_hello_counts(
     shell: Shell,
 ) -> None:
     node = await shell.node("a", 60)
-    node.send(Join(policy=Policy(min_nodes=1, max_nodes=1, worker_store="server")))
-    joined = await node.until(Joined)
-    assert isinstance(joined, Joined)
+    node.send(msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1, worker_store="server")))
+    joined = await node.until(msg.Joined)
+    assert isinstance(joined, msg.Joined)
     clients = [await asyncio.open_connection("127.0.0.1", joined.store_port) for _ in range(5)]
     try:
         clients[0][1].write(HELLO + set_(b"k", VALUE) + get(b"k") * COPIES)

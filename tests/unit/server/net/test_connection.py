@@ -8,27 +8,10 @@ from pathlib import Path
 import pytest
 
 from rdzv_proto import auth, codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Authenticate,
-    Error,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    Join,
-    Joined,
-    ListRuns,
-    Policy,
-    Resume,
-    Runs,
-    Welcome,
-)
 from rdzv_server import log
 from rdzv_server.core.rules import sessions
 from rdzv_server.core.settings import Settings
@@ -42,7 +25,7 @@ from tests.unit.server.net.peers import Peer, Shell
 
 MASTER = Token(EVERYTHING, b"m" * 32)
 HELLO_ID = 99_999
-NODE = HelloNode(run="r", node_id="n", name="n", incarnation=b"i" * 16)
+NODE = msg.HelloNode(run="r", node_id="n", name="n", incarnation=b"i" * 16)
 
 
 @pytest.fixture
@@ -72,24 +55,24 @@ async def shell(
     await made.close()
 
 
-Reply = AnyReply | AnyPush | None
+Reply = msg.AnyReply | msg.AnyPush | None
 
 
-async def begin(shell: Shell, hello: AnyRequest = NODE) -> tuple[Peer, bytes, bytes]:
+async def begin(shell: Shell, hello: msg.AnyRequest = NODE) -> tuple[Peer, bytes, bytes]:
     """Say hello; returns the connection, the hello's body and the challenge."""
     peer = await shell.connect()
     frame = codec.encode(HELLO_ID, hello)
     peer.writer.write(PREAMBLE + frame)
     challenge = await peer.next()
-    assert isinstance(challenge, Welcome)
+    assert isinstance(challenge, msg.Welcome)
     return peer, frame[LENGTH_BYTES:], challenge.challenge
 
 
 def answer(
     body: bytes, challenge: bytes, token: Token = MASTER, secret: bytes | None = None
-) -> tuple[Authenticate, Transcript]:
+) -> tuple[msg.Authenticate, Transcript]:
     transcript = Transcript(body, challenge, b"n" * 32, token.grant)
-    message = Authenticate(
+    message = msg.Authenticate(
         key=bytes.fromhex(token.key), scope=token.grant.scope.value, run=token.grant.run,
         nonce=b"n" * 32, proof=transcript.client_proof(secret or token.secret),
     )  # fmt: skip
@@ -97,7 +80,7 @@ def answer(
 
 
 async def enter(
-    shell: Shell, hello: AnyRequest = NODE, token: Token = MASTER
+    shell: Shell, hello: msg.AnyRequest = NODE, token: Token = MASTER
 ) -> tuple[Peer, Reply]:
     peer, body, challenge = await begin(shell, hello)
     peer.send(answer(body, challenge, token)[0])
@@ -109,7 +92,7 @@ async def test_t2_the_challenge_tells_nothing_but_itself(shell: Shell) -> None:
     peer.writer.write(PREAMBLE)
     peer.send(NODE)
     challenge = await peer.next()
-    assert challenge == Welcome(
+    assert challenge == msg.Welcome(
         server="rdzv",
         instance="",
         epoch=0,
@@ -122,11 +105,11 @@ async def test_t2_who_proves_the_token_is_welcomed_with_the_servers_proof(shell:
     message, transcript = answer(body, challenge)
     peer.send(message)
     welcome = await peer.next()
-    assert isinstance(welcome, Welcome)
+    assert isinstance(welcome, msg.Welcome)
     assert welcome.session
     assert welcome.proof == transcript.server_proof(MASTER.secret)
-    peer.send(Join(policy=Policy(min_nodes=1, max_nodes=1)))
-    assert isinstance(await peer.until(Joined), Joined)
+    peer.send(msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1)))
+    assert isinstance(await peer.until(msg.Joined), msg.Joined)
 
 
 @pytest.mark.parametrize(
@@ -136,7 +119,7 @@ async def test_t2_a_wrong_token_is_refused_and_logged_with_its_peer(
     shell: Shell, lines: list[dict[str, object]], token: Token
 ) -> None:
     peer, reply = await enter(shell, token=token)
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.UNAUTHENTICATED
     assert token.key in reply.message
     assert await peer.next() is None
@@ -147,8 +130,8 @@ async def test_t2_a_wrong_token_is_refused_and_logged_with_its_peer(
 async def test_t19_unknown_keys_and_wrong_secrets_look_the_same(shell: Shell) -> None:
     _, one = await enter(shell, token=Token(EVERYTHING, b"w" * 32))
     _, other = await enter(shell, token=Token(EVERYTHING, b"w" * 32, MASTER.key))
-    assert isinstance(one, Error)
-    assert isinstance(other, Error)
+    assert isinstance(one, msg.Error)
+    assert isinstance(other, msg.Error)
     keys = Token(EVERYTHING, b"w" * 32).key, MASTER.key
     assert one.message.replace(keys[0], "KEY") == other.message.replace(keys[1], "KEY")
 
@@ -156,15 +139,19 @@ async def test_t19_unknown_keys_and_wrong_secrets_look_the_same(shell: Shell) ->
 async def test_t2_without_a_proof_nothing_happens(shell: Shell) -> None:
     peer = await shell.connect()
     peer.writer.write(PREAMBLE)
-    for request in (Join(policy=Policy(min_nodes=1, max_nodes=1)), Heartbeat(), ListRuns()):
+    for request in (
+        msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1)),
+        msg.Heartbeat(),
+        msg.ListRuns(),
+    ):
         peer.send(request)
         refused = await peer.next()
-        assert isinstance(refused, Error)
+        assert isinstance(refused, msg.Error)
         assert refused.code == ErrorCode.NOT_A_MEMBER
     peer.send(NODE)
-    assert isinstance(await peer.next(), Welcome)
-    peer.send(Join(policy=Policy(min_nodes=1, max_nodes=1)))
-    assert isinstance(await peer.next(), Error)
+    assert isinstance(await peer.next(), msg.Welcome)
+    peer.send(msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1)))
+    assert isinstance(await peer.next(), msg.Error)
     assert not shell.server._core.tables.sessions
 
 
@@ -175,7 +162,7 @@ async def test_t6_a_challenge_is_good_for_one_try(
     peer.send(answer(body, challenge, secret=b"x" * 32)[0])
     peer.send(answer(body, challenge)[0])
     refused = await peer.next()
-    assert isinstance(refused, Error)
+    assert isinstance(refused, msg.Error)
     assert refused.code == ErrorCode.UNAUTHENTICATED
     assert await peer.next() is None
     assert not shell.server._core.tables.sessions
@@ -185,10 +172,10 @@ async def test_t6_a_proof_that_was_seen_on_another_connection_opens_nothing(shel
     peer, body, challenge = await begin(shell)
     seen, _ = answer(body, challenge)
     peer.send(seen)
-    assert isinstance(await peer.next(), Welcome)
+    assert isinstance(await peer.next(), msg.Welcome)
     thief, _, _ = await begin(shell)
     thief.send(seen)
-    assert isinstance(await thief.next(), Error)
+    assert isinstance(await thief.next(), msg.Error)
 
 
 async def test_t6_an_answer_without_a_question_is_refused(shell: Shell) -> None:
@@ -196,44 +183,44 @@ async def test_t6_an_answer_without_a_question_is_refused(shell: Shell) -> None:
     peer.writer.write(PREAMBLE)
     peer.send(answer(b"", b"c" * 32)[0])
     refused = await peer.next()
-    assert isinstance(refused, Error)
+    assert isinstance(refused, msg.Error)
     assert refused.code == ErrorCode.NOT_A_MEMBER
 
 
 async def test_t21_a_relayed_proof_does_not_open_a_session_for_another_node(shell: Shell) -> None:
     """A hello that was changed on the way has another transcript."""
     peer, _, challenge = await begin(shell)
-    other = codec.encode(1, HelloNode(run="r", node_id="m", name="m", incarnation=b"i" * 16))
+    other = codec.encode(1, msg.HelloNode(run="r", node_id="m", name="m", incarnation=b"i" * 16))
     peer.send(answer(other[LENGTH_BYTES:], challenge)[0])
-    assert isinstance(await peer.next(), Error)
+    assert isinstance(await peer.next(), msg.Error)
 
 
 async def test_t5_a_wrong_proof_does_not_touch_the_session_it_names(shell: Shell) -> None:
     owner, welcome = await enter(shell)
-    assert isinstance(welcome, Welcome)
-    resume = Resume(welcome.epoch, welcome.session, welcome.token)
-    stolen = HelloNode(
+    assert isinstance(welcome, msg.Welcome)
+    resume = msg.Resume(welcome.epoch, welcome.session, welcome.token)
+    stolen = msg.HelloNode(
         run="r", node_id="n", name="n", incarnation=b"i" * 16, attempt=9, resume=resume
     )
     _, reply = await enter(shell, stolen, Token(EVERYTHING, b"w" * 32))
-    assert isinstance(reply, Error)
-    owner.send(Heartbeat())
+    assert isinstance(reply, msg.Error)
+    owner.send(msg.Heartbeat())
     assert (await owner.next()) is not None
 
 
 async def test_t3_a_run_token_sees_its_own_run_only(shell: Shell) -> None:
     for run in ("a", "b"):
-        hello = HelloNode(run=run, node_id="n", name="n", incarnation=b"i" * 16)
+        hello = msg.HelloNode(run=run, node_id="n", name="n", incarnation=b"i" * 16)
         node, welcome = await enter(shell, hello)
-        assert isinstance(welcome, Welcome)
-        node.send(Join(policy=Policy(min_nodes=1, max_nodes=1)))
-        assert isinstance(await node.until(Joined), Joined)
+        assert isinstance(welcome, msg.Welcome)
+        node.send(msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1)))
+        assert isinstance(await node.until(msg.Joined), msg.Joined)
     token = MASTER.derive(Grant(Scope.READ, "a"))
-    peer, welcome = await enter(shell, HelloAdmin(), token)
-    assert isinstance(welcome, Welcome)
-    peer.send(ListRuns())
+    peer, welcome = await enter(shell, msg.HelloAdmin(), token)
+    assert isinstance(welcome, msg.Welcome)
+    peer.send(msg.ListRuns())
     runs = await peer.next()
-    assert isinstance(runs, Runs)
+    assert isinstance(runs, msg.Runs)
     assert [run.run for run in runs.runs] == ["a"]
 
 
@@ -241,7 +228,7 @@ async def test_t3_a_token_of_another_run_is_told_so_late_and_cut(
     shell: Shell, lines: list[dict[str, object]]
 ) -> None:
     peer, reply = await enter(shell, token=MASTER.derive(Grant(Scope.JOIN, "other")))
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.NOT_PERMITTED
     assert await peer.next() is None
     assert "auth_failed" in {line["event"] for line in lines}
@@ -256,24 +243,24 @@ async def test_t19_a_right_proof_is_not_delayed_by_wrong_ones_of_its_address(
         peer, body, challenge = await begin(shell)
         peer.send(answer(body, challenge, secret=b"x" * 32)[0])
     _, welcome = await enter(shell)
-    assert isinstance(welcome, Welcome)
+    assert isinstance(welcome, msg.Welcome)
 
 
 async def test_after_a_hello_that_was_refused_the_next_needs_a_new_proof(shell: Shell) -> None:
     """A client whose session is gone says hello anew on the same connection."""
-    stale = HelloNode(
-        run="r", node_id="n", name="n", incarnation=b"i" * 16, resume=Resume(1, 1, b"t" * 16)
+    stale = msg.HelloNode(
+        run="r", node_id="n", name="n", incarnation=b"i" * 16, resume=msg.Resume(1, 1, b"t" * 16)
     )
     peer, reply = await enter(shell, stale)
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.UNKNOWN_EPOCH
     request_id = peer.send(NODE)
     body = codec.encode(request_id, NODE)[LENGTH_BYTES:]
     challenge = await peer.next()
-    assert isinstance(challenge, Welcome)
+    assert isinstance(challenge, msg.Welcome)
     peer.send(answer(body, challenge.challenge)[0])
     welcome = await peer.next()
-    assert isinstance(welcome, Welcome)
+    assert isinstance(welcome, msg.Welcome)
     assert welcome.session
 
 
@@ -281,14 +268,14 @@ async def test_t8_nobody_gets_large_frames_before_the_proof(shell: Shell) -> Non
     peer, _, _ = await begin(shell)
     peer.writer.write((limits.FRAME_BYTES_MAX_HELLO + 1).to_bytes(4, "big"))
     goodbye = await peer.next()
-    assert isinstance(goodbye, Goodbye)
+    assert isinstance(goodbye, msg.Goodbye)
     assert goodbye.code == ErrorCode.FRAME_TOO_LARGE
 
 
 async def test_t11_a_hello_without_its_proof_is_cut_in_time(shell: Shell) -> None:
     peer, _, _ = await begin(shell)
     goodbye = await peer.next()
-    assert isinstance(goodbye, Goodbye)
+    assert isinstance(goodbye, msg.Goodbye)
     assert "no hello within 2 s" in goodbye.message
     assert await peer.next() is None
 
@@ -303,9 +290,9 @@ def test_delays_hide_how_long_a_check_took() -> None:
 @pytest.mark.parametrize(
     "frame",
     [
-        codec.encode(1, Heartbeat()),
+        codec.encode(1, msg.Heartbeat()),
         codec.encode(1, NODE),
-        codec.encode(1, Heartbeat()).replace(b"heartbeat", b"heartburn"),
+        codec.encode(1, msg.Heartbeat()).replace(b"heartbeat", b"heartburn"),
     ],
     ids=["request", "hello", "unknown"],
 )
@@ -314,15 +301,15 @@ async def test_a_connection_is_closed_after_a_few_frames_without_a_welcome(
 ) -> None:
     peer = await shell.connect()
     peer.writer.write(PREAMBLE + frame * 50)
-    goodbye = await peer.until(Goodbye)
+    goodbye = await peer.until(msg.Goodbye)
     assert shell.server.requests < 10
-    assert isinstance(goodbye, Goodbye)
+    assert isinstance(goodbye, msg.Goodbye)
     assert "without an accepted hello" in goodbye.message
 
 
 async def test_requests_right_behind_the_proof_are_all_answered(shell: Shell) -> None:
     peer, body, challenge = await begin(shell)
-    beats = b"".join(codec.encode(n, Heartbeat()) for n in range(2, 50))
+    beats = b"".join(codec.encode(n, msg.Heartbeat()) for n in range(2, 50))
     peer.writer.write(codec.encode(1, answer(body, challenge)[0]) + beats)
     frames = [await peer.next_frame() for _ in range(1, 50)]
     assert [frame[0] for frame in frames if frame] == list(range(1, 50))
@@ -331,8 +318,8 @@ async def test_requests_right_behind_the_proof_are_all_answered(shell: Shell) ->
 async def test_tools_share_no_time_with_hellos_members_or_other_tenants(shell: Shell) -> None:
     await enter(shell)
     for run in ("r", "r", "other"):
-        await enter(shell, HelloAdmin(), MASTER.derive(Grant(Scope.JOIN, run)))
-    await enter(shell, HelloAdmin())
+        await enter(shell, msg.HelloAdmin(), MASTER.derive(Grant(Scope.JOIN, run)))
+    await enter(shell, msg.HelloAdmin())
     node, tool, twin, other, operator = (c.share for c in shell.server._connections.values())
     assert tool is twin
     assert len({shell.server.turns.share(NO_RUN), node, tool, other, operator}) == 5
@@ -343,7 +330,7 @@ async def test_a_connection_above_its_quota_is_told_with_proof_and_closed(
 ) -> None:
     monkeypatch.setattr(sessions, "HELD_PER_FREE", 0)
     peer, reply = await enter(shell)
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.SERVER_BUSY
     assert reply.proof
     assert await peer.next() is None

@@ -10,33 +10,11 @@ import msgpack
 import pytest
 
 from rdzv_proto import auth, codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Token, Transcript
 from rdzv_proto.codec import Codec, Spoken
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import LENGTH_BYTES, FrameBuffer, preamble
-from rdzv_proto.messages import (
-    REQUESTS,
-    Alive,
-    Authenticate,
-    Barrier,
-    Error,
-    Goodbye,
-    Heartbeat,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    Join,
-    Joined,
-    MemberPage,
-    Members,
-    Message,
-    Policy,
-    Released,
-    ServerStatus,
-    Status,
-    ViewChanged,
-    Welcome,
-)
 from rdzv_server import log
 from rdzv_server.core.events import Release
 from rdzv_server.core.settings import Settings
@@ -53,16 +31,18 @@ from tests.unit.proto.golden import Example
 PATIENCE_S = 10.0
 V1 = codec.CURRENT
 
-OPENS = (HelloNode, HelloWorker, HelloAdmin)
+OPENS = (msg.HelloNode, msg.HelloWorker, msg.HelloAdmin)
 ASKED = [
-    e for e in golden.load() if e["op"] in REQUESTS and e["op"] not in {kind.op for kind in OPENS}
+    e
+    for e in golden.load()
+    if e["op"] in msg.REQUESTS and e["op"] not in {kind.op for kind in OPENS}
 ]
 SAID_FIRST = [e for e in golden.load() if e["op"] in {kind.op for kind in OPENS}]
 
 
-def hello_of(name: str, **more: Any) -> HelloNode:
+def hello_of(name: str, **more: Any) -> msg.HelloNode:
     fields: dict[str, Any] = {"incarnation": name.encode().ljust(16, b"."), **more}
-    return HelloNode(run="r", node_id=name, name=name, **fields)
+    return msg.HelloNode(run="r", node_id=name, name=name, **fields)
 
 
 class Line:
@@ -73,7 +53,7 @@ class Line:
         self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_CLIENT)
         self._ids = iter(range(1_000, 10_000))
 
-    def send(self, spoken: Codec, message: Message) -> int:
+    def send(self, spoken: Codec, message: msg.Message) -> int:
         request_id = next(self._ids)
         self.writer.write(spoken.encode(request_id, message))
         return request_id
@@ -87,24 +67,24 @@ class Line:
             self._frames.feed(data)
         return body
 
-    async def next(self, spoken: Codec) -> Message:
+    async def next(self, spoken: Codec) -> msg.Message:
         """The next message, which must be in that version."""
         body = await self.body()
         assert body is not None, "the stream ended"
         assert codec.version_of(body) == spoken.version, body
         return spoken.decode_answer(body)[1]
 
-    async def until(self, kind: type[Message], spoken: Codec) -> Any:
+    async def until(self, kind: type[msg.Message], spoken: Codec) -> Any:
         while not isinstance(message := await self.next(spoken), kind):
             pass
         return message
 
-    async def hello(self, side: Spoken, spoken: Codec, hello: HelloNode) -> None:
+    async def hello(self, side: Spoken, spoken: Codec, hello: msg.HelloNode) -> None:
         """Open a connection as a client of some versions does, and be answered in one of them."""
         self.writer.write(preamble(side.oldest.version))
         fields = {n: getattr(hello, n) for n in hello.__struct_fields__}
-        self.send(side.oldest, HelloNode(**(fields | {"protocol_max": side.protocol_max})))
-        assert isinstance(await self.next(spoken), Welcome)
+        self.send(side.oldest, msg.HelloNode(**(fields | {"protocol_max": side.protocol_max})))
+        assert isinstance(await self.next(spoken), msg.Welcome)
 
 
 class House:
@@ -166,7 +146,7 @@ async def heard(house: House, *frozen: bytes, agreed: Codec = V1) -> list[list[A
     agreed on, as msgpack reads it, with the times of this very moment left out."""
     await house.open()
     line = await house.line()
-    end = agreed.encode(77_777, Heartbeat())
+    end = agreed.encode(77_777, msg.Heartbeat())
     line.writer.write(b"RDZV\x01\0\0\0" + b"".join(frozen) + end)
     got: list[list[Any]] = []
     while (body := await line.body()) is not None:
@@ -216,13 +196,15 @@ async def test_t21_behind_the_welcome_a_frame_of_another_version_is_refused_and_
     await house.open()
     line = await house.line()
     await line.hello(BOTH, CODEC_2, hello_of("a"))
-    line.send(V1, Join(policy=Policy(min_nodes=1, max_nodes=1)))
-    refusal = await line.until(Error, CODEC_2)
+    line.send(V1, msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1)))
+    refusal = await line.until(msg.Error, CODEC_2)
     assert refusal.code == ErrorCode.MALFORMED
     assert refusal.message == "a frame of protocol version 1, where version 2 was agreed on"
     assert "r" not in house.server.tables.runs, "nobody has joined"
-    line.send(CODEC_2, Heartbeat())
-    assert isinstance(await line.until(Alive, CODEC_2), Alive), "the connection is good after it"
+    line.send(CODEC_2, msg.Heartbeat())
+    assert isinstance(await line.until(msg.Alive, CODEC_2), msg.Alive), (
+        "the connection is good after it"
+    )
 
 
 # --- one server, clients of all kinds -------------------------------------------------------------
@@ -237,28 +219,30 @@ async def test_s34_clients_of_both_versions_meet_in_one_run_and_each_is_spoken_t
     lines = {name: await house.line() for name in sides}
     for name, (side, spoken) in sides.items():
         await lines[name].hello(side, spoken, hello_of(name, client=f"client {name}"))
-        lines[name].send(spoken, Join(policy=Policy(min_nodes=3, max_nodes=3)))
-    worlds = {name: await lines[name].until(Joined, spoken) for name, (_, spoken) in sides.items()}
+        lines[name].send(spoken, msg.Join(policy=msg.Policy(min_nodes=3, max_nodes=3)))
+    worlds = {
+        name: await lines[name].until(msg.Joined, spoken) for name, (_, spoken) in sides.items()
+    }
     assert sorted(world.group_rank for world in worlds.values()) == [0, 1, 2]
     fence = worlds["old"].fence
 
     # A round of one barrier, asked for in two forms, released in two forms (the same tail to two of them).
-    barrier = Barrier(fence=fence, name="b", timeout_ms=9_000, vote=False)
+    barrier = msg.Barrier(fence=fence, name="b", timeout_ms=9_000, vote=False)
     for name, (_, spoken) in sides.items():
         lines[name].send(spoken, barrier)
-    ends = {name: await lines[name].until(Released, s) for name, (_, s) in sides.items()}
-    assert ends["old"] == Released(round=1, committed=False, against=[0, 1, 2])
-    assert ends["both"] == ends["new"] == Released(round=1, committed=False)
+    ends = {name: await lines[name].until(msg.Released, s) for name, (_, s) in sides.items()}
+    assert ends["old"] == msg.Released(round=1, committed=False, against=[0, 1, 2])
+    assert ends["both"] == ends["new"] == msg.Released(round=1, committed=False)
 
     # What only version 2 has: it is answered, and those of version 1 hear nothing of it.
     lines["new"].send(CODEC_2, Ping(text="x"))
     assert await lines["new"].until(Pong, CODEC_2) == Pong(text="x")
     assert await lines["both"].until(Nudge, CODEC_2) == Nudge(by="new")
-    lines["old"].send(V1, Heartbeat())
-    assert await lines["old"].next(V1) == Alive(), "and no push before it"
+    lines["old"].send(V1, msg.Heartbeat())
+    assert await lines["old"].next(V1) == msg.Alive(), "and no push before it"
 
-    lines["old"].send(V1, Members(run="r"))
-    page = await lines["old"].until(MemberPage, V1)
+    lines["old"].send(V1, msg.Members(run="r"))
+    page = await lines["old"].until(msg.MemberPage, V1)
     told = {row.name: (row.protocol, row.client) for row in page.members}
     assert told == {
         "old": (1, "client old"), "both": (2, "client both"), "new": (2, "client new"),
@@ -267,7 +251,7 @@ async def test_s34_clients_of_both_versions_meet_in_one_run_and_each_is_spoken_t
     # One push to all: each reads it in its own version.
     lines["old"].writer.close()
     for name in ("both", "new"):
-        assert (await lines[name].until(ViewChanged, CODEC_2)).view.ended.kind == "lost"
+        assert (await lines[name].until(msg.ViewChanged, CODEC_2)).view.ended.kind == "lost"
 
 
 @pytest.mark.parametrize("size", [1, JOINED_BYTES_MAX], ids=["joined", "shared"])
@@ -280,14 +264,14 @@ async def test_s34_one_reply_to_many_requests_is_encoded_once_for_each_version(
     lines = {name: await house.line() for name in sides}
     for name, (side, spoken) in sides.items():
         await lines[name].hello(side, spoken, hello_of(name))
-    reply = Released(round=1, payloads=[b"x" * size], against=[2])
+    reply = msg.Released(round=1, payloads=[b"x" * size], against=[2])
     to = [(conn, 7) for conn in house.server.tables.connections]
     for order in (to, to[::-1]):  # what one version lacks must not be lacking in the other
         house.server._execute([Release(tuple(order), reply)])
         house.server.flush()
         assert await lines["old"].next(V1) == reply
         for name in ("both", "new"):
-            assert await lines[name].next(CODEC_2) == Released(round=1, payloads=[b"x" * size])
+            assert await lines[name].next(CODEC_2) == msg.Released(round=1, payloads=[b"x" * size])
 
 
 async def test_s34_an_operation_of_version_2_is_unknown_on_a_connection_of_version_1(
@@ -299,11 +283,11 @@ async def test_s34_an_operation_of_version_2_is_unknown_on_a_connection_of_versi
     await line.hello(ONLY_1, V1, hello_of("old"))
     line.send(CODEC_2, Ping(text="x"))
     error = await line.next(V1)
-    assert isinstance(error, Error)
+    assert isinstance(error, msg.Error)
     assert error.code == ErrorCode.UNSUPPORTED
     assert error.message == "unknown operation 'ping' (protocol version 1)"
-    line.send(V1, Heartbeat())
-    assert await line.next(V1) == Alive(), "the connection stays"
+    line.send(V1, msg.Heartbeat())
+    assert await line.next(V1) == msg.Alive(), "the connection stays"
 
 
 async def test_s34_the_server_says_which_versions_it_speaks(
@@ -314,10 +298,10 @@ async def test_s34_the_server_says_which_versions_it_speaks(
         await house.open()
         line = await house.line()
         line.writer.write(preamble(spoken.oldest.version))
-        line.send(spoken.oldest, HelloAdmin())
-        await line.until(Welcome, spoken.oldest)
-        line.send(spoken.oldest, Status())
-        status = await line.until(ServerStatus, spoken.oldest)
+        line.send(spoken.oldest, msg.HelloAdmin())
+        await line.until(msg.Welcome, spoken.oldest)
+        line.send(spoken.oldest, msg.Status())
+        status = await line.until(msg.ServerStatus, spoken.oldest)
         assert (status.protocol, status.protocol_min) == told
         await house.close()
 
@@ -343,7 +327,7 @@ async def test_s34_no_version_in_common_is_refused_at_the_hello_with_those_of_bo
     line.writer.write(preamble(client.oldest.version))
     line.send(client.oldest, hello_of("a", client="me 1", protocol_max=client.protocol_max))
     goodbye = await line.next(server.oldest)
-    assert goodbye == Goodbye(code=ErrorCode.UNSUPPORTED, message=text)
+    assert goodbye == msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text)
     assert await line.body() is None
     (said,) = [line for line in house.lines if line["event"] == "version_refused"]
     assert said["reason"] == text
@@ -358,7 +342,7 @@ async def test_a_preamble_of_a_version_that_is_not_spoken_is_refused_unread(
     line = await house.line()
     line.writer.write(b"RDZV" + bytes((version, 0, 0, 0)))
     goodbye = await line.next(V1)
-    assert isinstance(goodbye, Goodbye)
+    assert isinstance(goodbye, msg.Goodbye)
     assert f"version {version}, this server versions 1 to 2" in goodbye.message
     assert await line.body() is None
 
@@ -382,19 +366,19 @@ async def test_t21_s34_a_hello_that_was_made_older_on_its_way_proves_nothing(
     line.writer.write(preamble(1) + arrived)
     spoken = V1 if touched else CODEC_2
     challenge = await line.next(spoken)
-    assert isinstance(challenge, Welcome)
+    assert isinstance(challenge, msg.Welcome)
     transcript = Transcript(sent[LENGTH_BYTES:], challenge.challenge, b"n" * 32, MASTER.grant)
     line.send(
         spoken,
-        Authenticate(
+        msg.Authenticate(
             key=bytes.fromhex(MASTER.key), scope="admin", nonce=b"n" * auth.NONCE_BYTES,
             proof=transcript.client_proof(MASTER.secret),
         ),
     )  # fmt: skip
     answer = await line.next(spoken)
     if touched:
-        assert isinstance(answer, Error)
+        assert isinstance(answer, msg.Error)
         assert answer.code == ErrorCode.UNAUTHENTICATED
     else:
-        assert isinstance(answer, Welcome)
+        assert isinstance(answer, msg.Welcome)
         assert answer.proof == transcript.server_proof(MASTER.secret)

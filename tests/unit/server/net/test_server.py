@@ -11,23 +11,9 @@ import pytest
 import structlog
 
 from rdzv_proto import PROTOCOL_VERSION, codec, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
-from rdzv_proto.messages import (
-    Alive,
-    Done,
-    Error,
-    Goodbye,
-    Heartbeat,
-    HelloNode,
-    Join,
-    Joined,
-    KvGet,
-    KvNumber,
-    KvSet,
-    Policy,
-    Welcome,
-)
 from rdzv_server import log
 from rdzv_server.core.events import Effect, Release
 from rdzv_server.core.rules.sessions import SOCKET_POLL_S
@@ -67,27 +53,27 @@ async def shell(
 async def test_two_nodes_meet_over_sockets(shell: Shell) -> None:
     a, b = await shell.node("a"), await shell.node("b")
     for peer in (a, b):
-        peer.send(Join(policy=Policy(min_nodes=2, max_nodes=2)))
-    told = [await peer.until(Joined) for peer in (a, b)]
+        peer.send(msg.Join(policy=msg.Policy(min_nodes=2, max_nodes=2)))
+    told = [await peer.until(msg.Joined) for peer in (a, b)]
     assert [t.group_rank for t in told] == [0, 1]  # type: ignore[attr-defined]
 
 
 async def test_input_may_come_one_byte_at_a_time(shell: Shell) -> None:
     peer = await shell.connect()
-    hello = HelloNode(run="r", node_id="a", name="a", incarnation=b"a" * 16)
-    for byte in PREAMBLE + codec.encode(1, hello) + codec.encode(2, Heartbeat()):
+    hello = msg.HelloNode(run="r", node_id="a", name="a", incarnation=b"a" * 16)
+    for byte in PREAMBLE + codec.encode(1, hello) + codec.encode(2, msg.Heartbeat()):
         peer.writer.write(bytes((byte,)))
         await peer.writer.drain()
-    await peer.until(Welcome)
-    assert isinstance(await peer.until(Alive), Alive)
+    await peer.until(msg.Welcome)
+    assert isinstance(await peer.until(msg.Alive), msg.Alive)
 
 
 async def test_all_frames_of_one_read_are_answered_in_order(shell: Shell) -> None:
     peer = await shell.node("a")
     for _ in range(100):
-        peer.send(Heartbeat())
+        peer.send(msg.Heartbeat())
     for _ in range(100):
-        assert isinstance(await peer.next(), Alive)
+        assert isinstance(await peer.next(), msg.Alive)
 
 
 async def test_one_reply_goes_to_many_requests(shell: Shell) -> None:
@@ -96,16 +82,16 @@ async def test_one_reply_goes_to_many_requests(shell: Shell) -> None:
     waiting = list(shell.server._core.tables.sessions.values())
     shell.server._core.tables.release(
         [(waiting[0], 7), (waiting[1], 70_000), (waiting[2], 3), (waiting[1], 8)],
-        KvNumber(value=5),
+        msg.KvNumber(value=5),
         keep=True,
     )
-    to_a_ghost = Release(((999, 1),), Done())
+    to_a_ghost = Release(((999, 1),), msg.Done())
     shell.server._execute([to_a_ghost, *shell.server._core.tables.effects])
     shell.server._core.tables.effects.clear()
     shell.server.flush()
     for peer, ids in zip(peers, ([7], [70_000, 8], [3]), strict=True):
         for request_id in ids:
-            assert await peer.next_frame() == (request_id, KvNumber(value=5))
+            assert await peer.next_frame() == (request_id, msg.KvNumber(value=5))
     assert [list(s.replies) for s in waiting] == [[7], [70_000, 8], [3]]
 
 
@@ -140,8 +126,8 @@ async def test_a_browser_is_told_what_this_port_is(shell: Shell) -> None:
 async def test_b43c_a_client_of_another_version_is_told_both_versions(shell: Shell) -> None:
     peer = await shell.connect()
     peer.writer.write(b"RDZV" + bytes((PROTOCOL_VERSION + 1, 0, 0, 0)))
-    goodbye = await peer.until(Goodbye)
-    assert isinstance(goodbye, Goodbye)
+    goodbye = await peer.until(msg.Goodbye)
+    assert isinstance(goodbye, msg.Goodbye)
     assert goodbye.code == ErrorCode.UNSUPPORTED
     assert f"version {PROTOCOL_VERSION + 1}" in goodbye.message
     assert f"version {PROTOCOL_VERSION} " in goodbye.message
@@ -168,12 +154,12 @@ async def test_a_frame_over_the_limit_is_refused_unread_and_nobody_else_notices(
         peer.writer.write(PREAMBLE)
     limit = limits.FRAME_BYTES_MAX if greeted else limits.FRAME_BYTES_MAX_HELLO
     peer.writer.write((limit + 1).to_bytes(4, "big") + b"x" * 100)
-    goodbye = await peer.until(Goodbye)
-    assert isinstance(goodbye, Goodbye)
+    goodbye = await peer.until(msg.Goodbye)
+    assert isinstance(goodbye, msg.Goodbye)
     assert goodbye.code == ErrorCode.FRAME_TOO_LARGE
     assert str(limit) in goodbye.message
-    other.send(Heartbeat())
-    assert isinstance(await other.next(), Alive)
+    other.send(msg.Heartbeat())
+    assert isinstance(await other.next(), msg.Alive)
 
 
 async def test_a_large_request_without_values_is_refused_and_the_connection_stays(
@@ -182,19 +168,19 @@ async def test_a_large_request_without_values_is_refused_and_the_connection_stay
     peer = await shell.node("a")
     body = msgspec.msgpack.encode((1, 99, "leave", {"kind": "failed", "padding": bytes(100_000)}))
     peer.writer.write(len(body).to_bytes(4, "big") + body)
-    error = await peer.until(Error)
-    assert isinstance(error, Error)
+    error = await peer.until(msg.Error)
+    assert isinstance(error, msg.Error)
     assert error.code == ErrorCode.FRAME_TOO_LARGE
-    peer.send(Heartbeat())
-    assert isinstance(await peer.next(), Alive)
+    peer.send(msg.Heartbeat())
+    assert isinstance(await peer.next(), msg.Alive)
 
 
 async def test_values_of_a_megabyte_pass(shell: Shell) -> None:
     peer = await shell.node("a")
-    peer.send(Join(policy=Policy(min_nodes=1, max_nodes=1)))
-    joined = await peer.until(Joined)
-    assert isinstance(joined, Joined)
-    peer.send(KvSet(fence=joined.fence, key="k", value=b"x" * limits.VALUE_BYTES_MAX))
+    peer.send(msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1)))
+    joined = await peer.until(msg.Joined)
+    assert isinstance(joined, msg.Joined)
+    peer.send(msg.KvSet(fence=joined.fence, key="k", value=b"x" * limits.VALUE_BYTES_MAX))
     reply = await peer.next()
     assert reply is not None
     assert reply.op == "done"
@@ -214,17 +200,17 @@ async def test_a_bad_request_gets_an_addressed_error_and_the_connection_stays(
     peer = await shell.node("a")
     peer.writer.write(len(body).to_bytes(4, "big") + body)
     error = await peer.next()
-    assert isinstance(error, Error)
+    assert isinstance(error, msg.Error)
     assert error.code == code
-    peer.send(Heartbeat())
-    assert isinstance(await peer.next(), Alive)
+    peer.send(msg.Heartbeat())
+    assert isinstance(await peer.next(), msg.Alive)
 
 
 async def test_rubbish_instead_of_a_frame_ends_the_connection_with_a_reason(shell: Shell) -> None:
     peer = await shell.node("a")
     peer.writer.write(b"\x00\x00\x00\x05rubbi")
-    goodbye = await peer.until(Goodbye)
-    assert isinstance(goodbye, Goodbye)
+    goodbye = await peer.until(msg.Goodbye)
+    assert isinstance(goodbye, msg.Goodbye)
     assert goodbye.code == ErrorCode.MALFORMED
     assert await peer.next() is None
 
@@ -234,26 +220,26 @@ async def test_a_reader_that_falls_behind_is_cut(
 ) -> None:
     monkeypatch.setattr(Connection, "write_bytes_max", 1 << 20)
     slow = await shell.node("slow")
-    slow.send(Join(policy=Policy(min_nodes=1, max_nodes=1)))
-    joined = await slow.until(Joined)
-    assert isinstance(joined, Joined)
+    slow.send(msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1)))
+    joined = await slow.until(msg.Joined)
+    assert isinstance(joined, msg.Joined)
     value = b"x" * limits.VALUE_BYTES_MAX
-    slow.send(KvSet(fence=joined.fence, key="k", value=value))
-    await slow.until(Done)
+    slow.send(msg.KvSet(fence=joined.fence, key="k", value=value))
+    await slow.until(msg.Done)
     slow._reader._transport.pause_reading()  # type: ignore[attr-defined]
     for _ in range(60):  # far more than the kernel's buffers of both ends
-        slow.send(KvGet(fence=joined.fence, key="k"))
+        slow.send(msg.KvGet(fence=joined.fence, key="k"))
     await _until(lambda: any(line["event"] == "slow_reader" for line in lines))
     other = await shell.node("other")
-    other.send(Heartbeat())
-    assert isinstance(await other.next(), Alive)
+    other.send(msg.Heartbeat())
+    assert isinstance(await other.next(), msg.Alive)
 
 
 async def test_a_closed_connection_is_seen_while_its_join_waits(
     shell: Shell, lines: list[dict[str, object]]
 ) -> None:
     peer = await shell.node("a")
-    peer.send(Join(policy=Policy(min_nodes=2, max_nodes=2)))
+    peer.send(msg.Join(policy=msg.Policy(min_nodes=2, max_nodes=2)))
     await _until(lambda: any(line["event"] == "node_joined" for line in lines))
     peer.writer.close()
     await _until(lambda: any(line["event"] == "node_lost" for line in lines))
@@ -265,16 +251,16 @@ async def test_s32_a_blocked_loop_costs_nobody_its_lease(
     """The timer may fire before the heartbeats in the sockets are read (SEMANTICS D1)."""
     peers = [await shell.node(f"n{i}", lease_s=0.4) for i in range(20)]
     for peer in peers:
-        peer.send(Join(policy=Policy(min_nodes=20, max_nodes=20)))
+        peer.send(msg.Join(policy=msg.Policy(min_nodes=20, max_nodes=20)))
     for peer in peers:
-        await peer.until(Joined)
+        await peer.until(msg.Joined)
     for _ in range(3):
         for peer in peers:
-            peer.send(Heartbeat())
+            peer.send(msg.Heartbeat())
             await peer.writer.drain()
         time.sleep(0.9)
         for peer in peers:
-            await peer.until(Alive)
+            await peer.until(msg.Alive)
     assert [line for line in lines if line["event"] == "server_stalled"]
     assert not [line for line in lines if line["event"] == "node_lost"]
 
@@ -312,13 +298,13 @@ async def test_s33_the_sockets_are_looked_at_between_the_phases_of_an_expiry_how
         effects = tick(now)
         if session.expiring_since is not None and not marked:
             marked.append(now)
-            peer.send(Heartbeat())
+            peer.send(msg.Heartbeat())
             time.sleep(5 * SOCKET_POLL_S)
         return effects
 
     marked: list[float] = []
     monkeypatch.setattr(core, "tick", slow)
-    await peer.until(Alive)
+    await peer.until(msg.Alive)
     assert marked
     assert core.tables.sessions
 
@@ -329,8 +315,8 @@ async def test_shutting_down_says_goodbye_and_ends_by_itself(shell: Shell) -> No
     await shell.server.shut_down()
     assert time.monotonic() - began < 5
     for peer in peers:
-        goodbye = await peer.until(Goodbye)
-        assert isinstance(goodbye, Goodbye)
+        goodbye = await peer.until(msg.Goodbye)
+        assert isinstance(goodbye, msg.Goodbye)
         assert goodbye.code == ErrorCode.SHUTTING_DOWN
         assert goodbye.retry_after_ms > 0
 
@@ -358,7 +344,7 @@ async def test_s30_when_its_lead_is_over_it_answers_nobody_and_drops_everybody(
 ) -> None:
     peer, silent = await shell.node("a"), await shell.connect()
     shell.server._lead.until = 0.0
-    peer.send(Heartbeat())
+    peer.send(msg.Heartbeat())
     for each in (peer, silent):
         with contextlib.suppress(ConnectionResetError):
             assert await asyncio.wait_for(each._reader.read(), PATIENCE_S) == b""

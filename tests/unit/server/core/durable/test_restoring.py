@@ -9,33 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyRequest,
-    Barrier,
-    CloseRun,
-    Done,
-    Error,
-    Fence,
-    GenerationStatus,
-    Heartbeat,
-    Join,
-    KvAdd,
-    KvAppend,
-    KvCas,
-    KvDelete,
-    KvGet,
-    KvMultiSet,
-    KvNumber,
-    KvSet,
-    KvSwapped,
-    KvValue,
-    Leave,
-    Released,
-    Resume,
-    ShowGeneration,
-    Welcome,
-)
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.settings import Identity, Settings
@@ -81,23 +56,23 @@ def back(*nodes: Node) -> None:
 
 def retry_join(node: Node) -> None:
     """As a client re-sends it: under its first request id."""
-    ask = Join(
+    ask = msg.Join(
         policy=node.rules, last=node.fence, rank_hint=node.hint, expected_nodes=node.expected
     )
     node.ask(ask, node.join_id)
 
 
 def code(reply: object) -> ErrorCode:
-    assert isinstance(reply, Error), reply
+    assert isinstance(reply, msg.Error), reply
     return ErrorCode(reply.code)
 
 
 def number(reply: object) -> int:
-    assert isinstance(reply, KvNumber), reply
+    assert isinstance(reply, msg.KvNumber), reply
     return reply.value
 
 
-def own(kind: Callable[..., AnyRequest], **fields: object) -> AnyRequest:
+def own(kind: Callable[..., msg.AnyRequest], **fields: object) -> msg.AnyRequest:
     """A request on the keys of the run itself."""
     return kind(fence=None, **fields)
 
@@ -176,8 +151,8 @@ def test_a_request_of_an_earlier_generation_is_stale_after_a_restart_too(lab: La
     assert new > old
     lab.restart()
     back(a)
-    assert code(a.ask(KvSet(fence=old, key="k", value=b"v"))) == ErrorCode.STALE_GENERATION
-    assert isinstance(a.ask(KvSet(fence=new, key="k", value=b"v")), Done)
+    assert code(a.ask(msg.KvSet(fence=old, key="k", value=b"v"))) == ErrorCode.STALE_GENERATION
+    assert isinstance(a.ask(msg.KvSet(fence=new, key="k", value=b"v")), msg.Done)
 
 
 def test_an_ended_generation_stays_ended_with_its_reason(lab: Lab) -> None:
@@ -191,9 +166,9 @@ def test_an_ended_generation_stays_ended_with_its_reason(lab: Lab) -> None:
     assert a.welcome is not None
     assert a.welcome.view is not None
     assert a.welcome.view.ended == ended
-    reply = a.ask(KvGet(fence=fence, key="k"))
+    reply = a.ask(msg.KvGet(fence=fence, key="k"))
     assert code(reply) == ErrorCode.STALE_GENERATION
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert "exit code 3" in reply.message
     assert lab.status().ended == ended
 
@@ -291,7 +266,7 @@ def test_a_wrong_token_is_refused_and_harms_nobody(lab: Lab) -> None:
     (a,) = lab.world("a", rules=policy(1))
     proof = a.resume_proof
     lab.restart()
-    a.hello(Resume(proof.epoch, proof.session, b"x" * 16))
+    a.hello(msg.Resume(proof.epoch, proof.session, b"x" * 16))
     assert code(a.refused) == ErrorCode.UNAUTHENTICATED
     a.hello(proof)
     assert a.refused is None
@@ -303,7 +278,7 @@ def test_the_token_that_a_new_process_would_make_is_no_key_to_an_old_session(lab
     lab.restart()
     made = lab.core.tables.session_token(proof.session, RUN, "a")
     assert made != proof.token
-    a.hello(Resume(proof.epoch, proof.session, made))
+    a.hello(msg.Resume(proof.epoch, proof.session, made))
     assert code(a.refused) == ErrorCode.UNAUTHENTICATED
 
 
@@ -336,7 +311,7 @@ def test_a_fenced_process_stays_fenced(lab: Lab) -> None:
     old.hello()
     assert code(old.refused) == ErrorCode.FENCED
     assert old.welcome is not None
-    old.hello(Resume(EPOCH, old.welcome.session, b"x" * 16))
+    old.hello(msg.Resume(EPOCH, old.welcome.session, b"x" * 16))
     assert code(old.refused) == ErrorCode.FENCED
 
 
@@ -389,24 +364,24 @@ def test_a_reservation_of_session_ids_is_written_before_it_is_used_up(lab: Lab) 
 def test_keys_of_run_and_generation_and_their_revisions_are_there(lab: Lab) -> None:
     (a,) = lab.world("a", rules=policy(1))
     a.set("k", b"of the generation")
-    a.ask(own(KvSet, key="k", value=b"of the run"))
-    a.ask(own(KvSet, key="l", value=bytes(range(256))))
+    a.ask(own(msg.KvSet, key="k", value=b"of the run"))
+    a.ask(own(msg.KvSet, key="l", value=bytes(range(256))))
     lab.restart()
     back(a)
-    assert a.get("k") == KvValue(value=b"of the generation", revision=1)
-    assert a.ask(own(KvGet, key="k")) == KvValue(value=b"of the run", revision=1)
-    assert a.ask(own(KvGet, key="l")) == KvValue(value=bytes(range(256)), revision=2)
+    assert a.get("k") == msg.KvValue(value=b"of the generation", revision=1)
+    assert a.ask(own(msg.KvGet, key="k")) == msg.KvValue(value=b"of the run", revision=1)
+    assert a.ask(own(msg.KvGet, key="l")) == msg.KvValue(value=bytes(range(256)), revision=2)
 
 
 def test_the_revision_of_a_deleted_key_is_not_used_again(lab: Lab) -> None:
     (a,) = lab.world("a", rules=policy(1))
     a.set("k", b"1")
-    a.ask(KvDelete(fence=a.live_fence(), keys=["k"]))
+    a.ask(msg.KvDelete(fence=a.live_fence(), keys=["k"]))
     lab.restart()
     back(a)
-    assert a.set("k", b"1") == Done(revision=3)
-    swap = KvCas(fence=a.live_fence(), key="k", value=b"2", revision=1)
-    assert a.ask(swap) == KvSwapped(value=b"1", revision=3)
+    assert a.set("k", b"1") == msg.Done(revision=3)
+    swap = msg.KvCas(fence=a.live_fence(), key="k", value=b"2", revision=1)
+    assert a.ask(swap) == msg.KvSwapped(value=b"1", revision=3)
 
 
 def test_a_run_may_hold_as_much_after_a_restart_as_before(
@@ -415,35 +390,41 @@ def test_a_run_may_hold_as_much_after_a_restart_as_before(
     monkeypatch.setattr(limits, "KV_BYTES_PER_RUN_MAX", 100)
     (a,) = lab.world("a", rules=policy(1))
     a.set("a", b"x" * 39)
-    a.ask(own(KvSet, key="b", value=b"x" * 39))
+    a.ask(own(msg.KvSet, key="b", value=b"x" * 39))
     lab.restart()
     back(a)
     assert code(a.set("c", b"x" * 30)) == ErrorCode.LIMIT_EXCEEDED
-    assert isinstance(a.set("c", b"x" * 19), Done)
-    a.ask(own(KvDelete, keys=["b"]))
-    assert isinstance(a.set("d", b"x" * 39), Done)
+    assert isinstance(a.set("c", b"x" * 19), msg.Done)
+    a.ask(own(msg.KvDelete, keys=["b"]))
+    assert isinstance(a.set("d", b"x" * 39), msg.Done)
     run = lab.run()
     assert run.generation is not None
     assert run.quota.bytes_used == run.kv.bytes_used + run.generation.kv.bytes_used
 
 
-WRITES: list[tuple[Callable[[Fence | None], AnyRequest], object]] = [
-    (lambda fence: KvAdd(fence=fence, key="n", delta=5), KvNumber(value=12, revision=3)),
+WRITES: list[tuple[Callable[[msg.Fence | None], msg.AnyRequest], object]] = [
+    (lambda fence: msg.KvAdd(fence=fence, key="n", delta=5), msg.KvNumber(value=12, revision=3)),
     (
-        lambda fence: KvCas(fence=fence, key="n", value=b"8", expected=b"7"),
-        KvSwapped(swapped=True, value=b"8", revision=3),
+        lambda fence: msg.KvCas(fence=fence, key="n", value=b"8", expected=b"7"),
+        msg.KvSwapped(swapped=True, value=b"8", revision=3),
     ),
     (
-        lambda fence: KvCas(fence=fence, key="n", value=b"8", expected=b"6"),
-        KvSwapped(value=b"7", revision=1),
+        lambda fence: msg.KvCas(fence=fence, key="n", value=b"8", expected=b"6"),
+        msg.KvSwapped(value=b"7", revision=1),
     ),
-    (lambda fence: KvAppend(fence=fence, key="n", value=b"7"), KvNumber(value=2, revision=3)),
     (
-        lambda fence: KvMultiSet(fence=fence, keys=["n", "m"], values=[b"1", b"2"]),
-        Done(revision=3),
+        lambda fence: msg.KvAppend(fence=fence, key="n", value=b"7"),
+        msg.KvNumber(value=2, revision=3),
     ),
-    (lambda fence: KvDelete(fence=fence, keys=["n", "o", "p"]), KvNumber(value=2, revision=3)),
-    (lambda fence: KvSet(fence=fence, key="n", value=b"9"), Done(revision=3)),
+    (
+        lambda fence: msg.KvMultiSet(fence=fence, keys=["n", "m"], values=[b"1", b"2"]),
+        msg.Done(revision=3),
+    ),
+    (
+        lambda fence: msg.KvDelete(fence=fence, keys=["n", "o", "p"]),
+        msg.KvNumber(value=2, revision=3),
+    ),
+    (lambda fence: msg.KvSet(fence=fence, key="n", value=b"9"), msg.Done(revision=3)),
 ]
 
 
@@ -461,8 +442,8 @@ def test_a_write_that_was_acknowledged_before_the_crash_is_not_done_again(
 ) -> None:
     (a,) = lab.world("a", rules=policy(1))
     fence = None if of_run else a.live_fence()
-    a.ask(KvSet(fence=fence, key="n", value=b"7"))
-    a.ask(KvSet(fence=fence, key="o", value=b"7"))
+    a.ask(msg.KvSet(fence=fence, key="n", value=b"7"))
+    a.ask(msg.KvSet(fence=fence, key="o", value=b"7"))
     write, expected = WRITES[which]
     assert a.ask(write(fence), 50) == expected
     there = contents(lab, of_run)
@@ -479,8 +460,8 @@ def test_a_write_that_was_acknowledged_before_the_crash_is_not_done_again(
 def test_a_write_that_the_crash_swallowed_is_done_once(lab: Lab, which: int, of_run: bool) -> None:
     (a,) = lab.world("a", rules=policy(1))
     fence = None if of_run else a.live_fence()
-    a.ask(KvSet(fence=fence, key="n", value=b"7"))
-    a.ask(KvSet(fence=fence, key="o", value=b"7"))
+    a.ask(msg.KvSet(fence=fence, key="n", value=b"7"))
+    a.ask(msg.KvSet(fence=fence, key="o", value=b"7"))
     lab.restart()
     back(a)
     write, expected = WRITES[which]
@@ -499,7 +480,7 @@ def test_an_error_that_was_told_is_told_again_and_not_tried_again(lab: Lab) -> N
     lab.restart()
     back(a)
     assert a.add("n", request_id=50) == first
-    assert a.get("n") == KvValue(value=b"1", revision=2)
+    assert a.get("n") == msg.KvValue(value=b"1", revision=2)
 
 
 def test_a_write_is_repeated_after_a_second_restart_too(lab: Lab) -> None:
@@ -517,7 +498,7 @@ def test_a_write_is_repeated_after_a_second_restart_too(lab: Lab) -> None:
 def test_what_was_acknowledged_by_the_client_is_refused_and_not_done_again(lab: Lab) -> None:
     (a,) = lab.world("a", rules=policy(1))
     a.add("n", request_id=50)
-    a.ask(Heartbeat(acknowledged=50), 51)
+    a.ask(msg.Heartbeat(acknowledged=50), 51)
     a.add("n", request_id=52)  # takes the acknowledgement along
     assert key_bytes(("reply", a.resume_proof.session, 50)) not in lab.stored
     lab.restart()
@@ -533,21 +514,21 @@ def test_a_wait_for_a_key_is_asked_again_and_woken(lab: Lab) -> None:
     back(a, b)
     assert a.get("k", timeout_s=30, request_id=60) is None
     b.set("k", b"v")
-    assert a.wire.replies(60) == [KvValue(value=b"v", revision=1)]
+    assert a.wire.replies(60) == [msg.KvValue(value=b"v", revision=1)]
 
 
 def test_keys_of_a_life_that_ended_are_read_after_a_restart_and_cleared_by_the_next_life(
     lab: Lab,
 ) -> None:
     (a,) = lab.world("a", rules=policy(1))
-    a.ask(own(KvSet, key="k", value=b"old"))
+    a.ask(own(msg.KvSet, key="k", value=b"old"))
     a.finish()
     lab.restart()
     b = lab.node("b", rules=policy(1))
-    assert isinstance(b.ask(own(KvGet, key="k")), KvValue)
+    assert isinstance(b.ask(own(msg.KvGet, key="k")), msg.KvValue)
     b.join()
     assert b.joined is not None
-    assert code(b.ask(own(KvGet, key="k"))) == ErrorCode.WAIT_TIMEOUT
+    assert code(b.ask(own(msg.KvGet, key="k"))) == ErrorCode.WAIT_TIMEOUT
 
 
 # --- barriers ---------------------------------------------------------------------------------
@@ -558,7 +539,7 @@ def test_a_decided_round_is_repeated_to_a_retry(lab: Lab) -> None:
     a.meet(request_id=80, payload=b"A", vote=True)
     b.meet(request_id=80, payload=b"B", vote=False)
     (told,) = a.wire.replies(80)
-    assert isinstance(told, Released)
+    assert isinstance(told, msg.Released)
     assert told.payloads == [b"A", b"B"]
     lab.restart()
     back(a, b)
@@ -575,8 +556,8 @@ def test_rounds_go_on_from_where_they_were(lab: Lab) -> None:
     lab.restart()
     back(a, b)
     assert a.meet(request_id=90) is None
-    assert b.meet(request_id=90) == Released(round=4)
-    assert a.wire.replies(90) == [Released(round=4)]
+    assert b.meet(request_id=90) == msg.Released(round=4)
+    assert a.wire.replies(90) == [msg.Released(round=4)]
 
 
 def test_an_open_round_is_entered_again_and_completes(lab: Lab) -> None:
@@ -587,8 +568,8 @@ def test_an_open_round_is_entered_again_and_completes(lab: Lab) -> None:
     back(a, b, c)
     assert c.meet(request_id=80) is None
     assert a.meet(request_id=80) is None
-    assert b.meet(request_id=80) == Released(round=1)
-    assert a.wire.replies(80) == c.wire.replies(80) == [Released(round=1)]
+    assert b.meet(request_id=80) == msg.Released(round=1)
+    assert a.wire.replies(80) == c.wire.replies(80) == [msg.Released(round=1)]
 
 
 def test_a_late_member_gets_the_error_of_a_round_that_failed_before_the_restart(lab: Lab) -> None:
@@ -602,7 +583,7 @@ def test_a_late_member_gets_the_error_of_a_round_that_failed_before_the_restart(
     assert b.meet(request_id=80) == told
     assert a.meet(request_id=80) == told
     assert a.meet(request_id=81) is None
-    assert b.meet(request_id=81) == Released(round=2)
+    assert b.meet(request_id=81) == msg.Released(round=2)
 
 
 def test_a_member_that_has_had_a_decision_is_not_given_it_again_after_a_restart(lab: Lab) -> None:
@@ -614,7 +595,7 @@ def test_a_member_that_has_had_a_decision_is_not_given_it_again_after_a_restart(
     lab.restart()
     back(a, b)
     assert b.meet(request_id=81) is None
-    assert a.meet(request_id=81) == Released(round=2)
+    assert a.meet(request_id=81) == msg.Released(round=2)
 
 
 def test_a_round_that_names_its_number_is_looked_up_after_a_restart(lab: Lab) -> None:
@@ -624,21 +605,21 @@ def test_a_round_that_names_its_number_is_looked_up_after_a_restart(lab: Lab) ->
         b.meet(round=n)
     lab.restart()
     back(a, b)
-    assert a.meet(round=1) == Released(round=1)
+    assert a.meet(round=1) == msg.Released(round=1)
     assert code(a.meet(round=4)) == ErrorCode.BAD_ROUND
 
 
 def test_a_barrier_of_any_so_many_goes_on_after_a_restart(lab: Lab) -> None:
     a, b = lab.nodes("a", "b")
-    ask = Barrier(name="b", of="count", count=2, timeout_ms=10_000)
+    ask = msg.Barrier(name="b", of="count", count=2, timeout_ms=10_000)
     a.ask(ask, 10)
-    assert b.ask(ask, 10) == Released(round=1)
+    assert b.ask(ask, 10) == msg.Released(round=1)
     a.ask(ask, 11)
     lab.restart()
     back(a, b)
-    assert a.ask(ask, 10) == Released(round=1)
+    assert a.ask(ask, 10) == msg.Released(round=1)
     assert b.ask(ask, 11) is None  # the arrival of before is not counted: nobody waits for it now
-    assert a.ask(ask, 11) == Released(round=2)
+    assert a.ask(ask, 11) == msg.Released(round=2)
 
 
 def test_a_decision_that_others_have_left_behind_is_still_repeated_to_a_retry(lab: Lab) -> None:
@@ -653,7 +634,7 @@ def test_a_decision_that_others_have_left_behind_is_still_repeated_to_a_retry(la
         c.meet(members=[1, 2])
     lab.restart()
     back(a, b, c)
-    assert a.meet(members=[0, 1], request_id=80) == Released(round=1, members=[0, 1])
+    assert a.meet(members=[0, 1], request_id=80) == msg.Released(round=1, members=[0, 1])
 
 
 # --- how nodes and runs end -------------------------------------------------------------------
@@ -681,7 +662,7 @@ def test_a_node_that_finished_cannot_be_met_at_a_barrier_after_a_restart(lab: La
 
 def test_a_leave_is_done_once(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(1, 2))
-    leave = Leave(kind="failed", exit_code=1)
+    leave = msg.Leave(kind="failed", exit_code=1)
     told = b.ask(leave, 50)
     lab.restart()
     back(a, b)
@@ -694,7 +675,7 @@ def test_a_leave_is_done_once(lab: Lab) -> None:
 def test_a_closed_run_stays_closed_and_its_keep_time_begins_anew() -> None:
     lab = Reborn(Settings(run_keep_s=10))
     (a,) = lab.world("a", rules=policy(1))
-    a.ask(CloseRun(run=RUN, detail="enough"))
+    a.ask(msg.CloseRun(run=RUN, detail="enough"))
     a.leave()
     lab.advance(8)
     lab.restart()
@@ -709,7 +690,7 @@ def test_a_closed_run_stays_closed_and_its_keep_time_begins_anew() -> None:
     beat_all(lab, [b], 3)
     b.join()
     assert b.joined is not None
-    assert b.joined.fence == Fence(EPOCH, 2)
+    assert b.joined.fence == msg.Fence(EPOCH, 2)
 
 
 def test_an_ended_run_is_forgotten_after_its_keep_time() -> None:
@@ -730,7 +711,7 @@ def test_generation_numbers_of_a_forgotten_run_go_on() -> None:
     for turn in range(3):
         node = lab.node("a", incarnation=turn, rules=policy(1))
         node.join()
-        assert node.live_fence() == Fence(EPOCH, turn + 1)
+        assert node.live_fence() == msg.Fence(EPOCH, turn + 1)
         node.leave()
         lab.advance(10)
         assert not lab.core.tables.runs
@@ -866,14 +847,14 @@ def test_leases_decide_as_ever_once_recovery_is_over(lab: Lab) -> None:
 def test_workers_resume_and_new_ones_attach_with_the_token_of_before(lab: Lab) -> None:
     (a,) = lab.world("a", rules=policy(1))
     _, first = a.worker(0)
-    assert isinstance(first, Welcome)
+    assert isinstance(first, msg.Welcome)
     lab.restart()
     back(a)
     _, again = a.worker(0)
-    assert isinstance(again, Welcome)
+    assert isinstance(again, msg.Welcome)
     assert (again.session, again.resumed) == (first.session, True)
     _, new = a.worker(1)
-    assert isinstance(new, Welcome)
+    assert isinstance(new, msg.Welcome)
     assert not new.resumed
 
 
@@ -881,7 +862,7 @@ def test_a_worker_gets_in_before_its_agent_is_back(lab: Lab) -> None:
     (a,) = lab.world("a", rules=policy(1))
     lab.restart()
     _, reply = a.worker(0)
-    assert isinstance(reply, Welcome)
+    assert isinstance(reply, msg.Welcome)
 
 
 def test_the_worker_tokens_of_before_and_after_a_restart_are_both_good(lab: Lab) -> None:
@@ -895,7 +876,7 @@ def test_the_worker_tokens_of_before_and_after_a_restart_are_both_good(lab: Lab)
     assert a.joined.worker_token != old
     for rank, token in enumerate((old, a.joined.worker_token)):
         _, reply = a.worker(rank, token)
-        assert isinstance(reply, Welcome)
+        assert isinstance(reply, msg.Welcome)
     _, reply = a.worker(2, b"x" * 32)
     assert code(reply) == ErrorCode.UNAUTHENTICATED
 
@@ -935,25 +916,25 @@ def test_s10_a_worker_that_outlived_its_node_is_stale_and_no_impostor_after_a_re
     lab.restart()
     _, reply = ask(0, old.worker_token)
     assert code(reply) == ErrorCode.STALE_GENERATION
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert "token" not in reply.message
 
 
 def test_workers_meet_at_a_barrier_after_a_restart(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2))
     wires = [node.worker(rank)[0] for rank, node in enumerate((a, b))]
-    ask = Barrier(fence=a.live_fence(), name="w", of="workers", count=2, timeout_ms=9_000)
+    ask = msg.Barrier(fence=a.live_fence(), name="w", of="workers", count=2, timeout_ms=9_000)
     assert lab.send(wires[0], 5, ask) is None
     lab.restart()
     back(a, b)
     wires = [node.worker(rank)[0] for rank, node in enumerate((a, b))]
     assert lab.send(wires[1], 5, ask) is None
-    assert lab.send(wires[0], 5, ask) == Released(round=1)
+    assert lab.send(wires[0], 5, ask) == msg.Released(round=1)
 
 
-def shown(lab: Lab) -> GenerationStatus:
-    reply = lab.send(lab.admin(), 2, ShowGeneration(run=RUN))
-    assert isinstance(reply, GenerationStatus)
+def shown(lab: Lab) -> msg.GenerationStatus:
+    reply = lab.send(lab.admin(), 2, msg.ShowGeneration(run=RUN))
+    assert isinstance(reply, msg.GenerationStatus)
     return reply
 
 
@@ -1178,12 +1159,12 @@ def repaired(records: dict[bytes, bytes], epoch: int = EPOCH + 5) -> dict[bytes,
 def eventful(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2))
     a.set("of the generation")
-    a.ask(own(KvSet, key="of the run", value=b"v"))
+    a.ask(own(msg.KvSet, key="of the run", value=b"v"))
     a.meet()
     b.meet()
     lab.node("a", incarnation=2)
     closed = lab.world("c", rules=policy(1), run="closed")[0]
-    closed.ask(CloseRun(run="closed"))
+    closed.ask(msg.CloseRun(run="closed"))
 
 
 def test_in_a_new_epoch_no_session_and_no_generation_goes_on(lab: Lab) -> None:
@@ -1247,8 +1228,8 @@ class Play:
         self.fence = self.counter.live_fence()
         self.total = 0
         self.request = 1_000
-        self.tables: dict[Fence, bytes] = {}
-        self.added: dict[Fence, int] = {}
+        self.tables: dict[msg.Fence, bytes] = {}
+        self.added: dict[msg.Fence, int] = {}
 
     def new(self, n: int) -> Node:
         self.born += 1
@@ -1294,7 +1275,7 @@ class Play:
         elif what == "meet":
             node.meet(timeout_s=1)
             reply = node.add("n")
-            if isinstance(reply, KvNumber):
+            if isinstance(reply, msg.KvNumber):
                 fence = node.live_fence()
                 self.added[fence] = self.added.get(fence, 0) + 1
                 assert reply.value == self.added[fence]
@@ -1307,7 +1288,7 @@ class Play:
     def add(self, how: str, delta: int) -> None:
         """Once in all, whenever the crash comes."""
         self.request += 1
-        ask = KvAdd(fence=self.fence, key="n", delta=delta)
+        ask = msg.KvAdd(fence=self.fence, key="n", delta=delta)
         if how == "crash, add":
             self.crash(1)
         self.total += delta

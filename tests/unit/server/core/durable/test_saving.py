@@ -3,22 +3,7 @@
 import pytest
 
 from rdzv_proto import limits
-from rdzv_proto.messages import (
-    Alive,
-    CloseRun,
-    Heartbeat,
-    Join,
-    KvAdd,
-    KvCas,
-    KvDelete,
-    KvGet,
-    KvList,
-    KvSet,
-    ListRuns,
-    Members,
-    Released,
-    Status,
-)
+from rdzv_proto import messages as msg
 from rdzv_server.core.durable import saving
 from rdzv_server.core.durable.saving import Saves, image, read_off
 from rdzv_server.core.events import Effect, Persist, Received
@@ -81,13 +66,13 @@ def test_looking_writes_nothing(lab: Watched) -> None:
     admin = lab.admin()
     lab.since()
     a.get("k")
-    a.ask(KvGet(key="missing"))
-    a.ask(KvList(fence=a.live_fence()))
-    a.ask(Members(run=RUN))
+    a.ask(msg.KvGet(key="missing"))
+    a.ask(msg.KvList(fence=a.live_fence()))
+    a.ask(msg.Members(run=RUN))
     a.get("nowhere", timeout_s=1)
     lab.advance(2)
-    lab.send(admin, 5, ListRuns())
-    lab.send(admin, 6, Status())
+    lab.send(admin, 5, msg.ListRuns())
+    lab.send(admin, 6, msg.Status())
     assert lab.since() == []
 
 
@@ -147,7 +132,7 @@ def test_ids_of_sessions_are_reserved_in_large_pieces(lab: Watched) -> None:
 
 def test_what_a_step_wrote_comes_first_among_its_effects(lab: Watched) -> None:
     (a,) = lab.world("a", rules=policy(1))
-    ask = KvAdd(fence=a.live_fence(), key="n", delta=1)
+    ask = msg.KvAdd(fence=a.live_fence(), key="n", delta=1)
     effects = lab.core.handle(lab.now, Received(a.wire.conn, 60, ask))
     assert isinstance(effects[0], Persist)
     assert len(effects) == 2
@@ -161,11 +146,11 @@ def test_a_heartbeat_after_a_refusal_is_answered_at_once(lab: Watched) -> None:
     a.set("n", b"no number")
     core, conn = lab.core, a.wire.conn
     core.begin(lab.now)
-    ask = KvAdd(fence=a.live_fence(), key="n", delta=1)
+    ask = msg.KvAdd(fence=a.live_fence(), key="n", delta=1)
     reply = core.request(conn, 60, ask)
     if reply is None:
         lab.apply(core.outcome())
-    assert core.request(conn, 61, Heartbeat()) == Alive()
+    assert core.request(conn, 61, msg.Heartbeat()) == msg.Alive()
     assert core.outcome() == []
 
 
@@ -177,7 +162,7 @@ def test_what_is_recorded_is_written_before_it_is_told_on_the_short_way_too(
     a.set("n", b"no number")
     core, session = lab.core, session_of(a)
     core.begin(lab.now)
-    reply = core.request(a.wire.conn, 60, KvAdd(fence=a.live_fence(), key="n", delta=1))
+    reply = core.request(a.wire.conn, 60, msg.KvAdd(fence=a.live_fence(), key="n", delta=1))
     if reply is None:
         effects = core.outcome()
         assert isinstance(effects[0], Persist)
@@ -259,7 +244,7 @@ def test_what_can_wait_goes_along_with_something_else_only(lab: Watched) -> None
     (raw,) = [r for r in lab.stored if r.startswith(b"reply\0")]
     _, session, request = key_of(raw)
     lab.since()
-    a.ask(Heartbeat(acknowledged=int(request)))
+    a.ask(msg.Heartbeat(acknowledged=int(request)))
     lab.advance(5)
     assert lab.since() == []
     assert raw in lab.stored
@@ -308,13 +293,13 @@ def test_a_key_of_no_kind_is_a_fault_of_the_server(lab: Watched) -> None:
 def everything(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2))
     a.set("k")
-    a.ask(KvSet(key="k", value=b"v"))
+    a.ask(msg.KvSet(key="k", value=b"v"))
     a.meet()
     b.meet()
     a.worker(0)
     lab.node("a", incarnation=2)
     c = lab.world("c", rules=policy(1), run="closed")[0]
-    c.ask(CloseRun(run="closed"))
+    c.ask(msg.CloseRun(run="closed"))
 
 
 def test_the_whole_image_is_what_was_written_piece_by_piece(lab: Watched) -> None:
@@ -345,7 +330,7 @@ def test_assignments_are_made_anew_and_not_stored(lab: Watched) -> None:
     a.meet()
     b.meet()
     assert a.joined is not None
-    assert isinstance(a.wire.got[-1][1], Released)
+    assert isinstance(a.wire.got[-1][1], msg.Released)
     assert not [raw for raw in lab.stored if raw.startswith(b"reply\0")]
 
 
@@ -376,7 +361,7 @@ def test_a_deleted_key_is_removed_and_one_that_was_never_there_writes_no_value(
     (a,) = lab.world("a", rules=policy(1))
     a.set("k")
     lab.since()
-    a.ask(KvDelete(fence=a.live_fence(), keys=["k", "never"]))
+    a.ask(msg.KvDelete(fence=a.live_fence(), keys=["k", "never"]))
     (changes,) = lab.since()
     assert changes[key_bytes(("key", RUN, 1, "k"))] is None
     assert changes.get(key_bytes(("key", RUN, 1, "never"))) is None
@@ -386,7 +371,7 @@ def test_a_forgotten_run_leaves_its_number_and_who_was_there_last_and_nothing_el
     lab = Watched(Settings(run_keep_s=2))
     (a,) = lab.world("a", rules=policy(1))
     a.set("k")
-    a.ask(KvSet(key="k", value=b"v"))
+    a.ask(msg.KvSet(key="k", value=b"v"))
     a.leave()
     lab.advance(10)
     assert {key_of(raw) for raw in lab.stored} == {("meta",), ("tomb", RUN), ("lost", RUN, "a")}
@@ -457,7 +442,7 @@ def test_joins_that_only_wait_write_their_members_once(lab: Watched) -> None:
     a = lab.node("a", rules=policy(2))
     a.join()
     lab.since()
-    a.ask(Join(policy=a.rules), a.join_id)
+    a.ask(msg.Join(policy=a.rules), a.join_id)
     lab.advance(5)
     assert lab.since() == []
 
@@ -469,8 +454,8 @@ def test_a_pack_of_the_same_state_is_the_same_bytes(lab: Watched) -> None:
 
 def test_a_write_that_changes_no_key_stores_only_its_reply(lab: Watched) -> None:
     node = lab.node("a")
-    node.ask(KvSet(key="k", value=b"v"))
+    node.ask(msg.KvSet(key="k", value=b"v"))
     lab.since()
-    node.ask(KvDelete(keys=["x", "y"]))
-    node.ask(KvCas(key="k", value=b"w"))
+    node.ask(msg.KvDelete(keys=["x", "y"]))
+    node.ask(msg.KvCas(key="k", value=b"w"))
     assert lab.kinds() == {"reply"}

@@ -6,22 +6,8 @@ from typing import Any
 import pytest
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Barrier,
-    Error,
-    GenerationStatus,
-    HelloWorker,
-    KvCas,
-    KvDelete,
-    KvList,
-    KvPage,
-    KvSet,
-    KvSwapped,
-    Released,
-    ShowGeneration,
-    Welcome,
-)
 from rdzv_server.core.settings import Settings
 from tests.lab import RUN, Lab, Node, Wire, beat_all, policy
 
@@ -39,8 +25,8 @@ def answer(node: Node, request_id: int) -> object:
     return only
 
 
-def refused(reply: object) -> Error:
-    assert isinstance(reply, Error), reply
+def refused(reply: object) -> msg.Error:
+    assert isinstance(reply, msg.Error), reply
     return reply
 
 
@@ -53,7 +39,9 @@ def visit(
 ) -> object:
     """Arrive at a barrier of so many clients of the run."""
     timeout_ms = round(timeout_s * 1000)
-    return node.ask(Barrier(name=name, of="count", count=count, timeout_ms=timeout_ms), request_id)
+    return node.ask(
+        msg.Barrier(name=name, of="count", count=count, timeout_ms=timeout_ms), request_id
+    )
 
 
 class Workers:
@@ -64,14 +52,14 @@ class Workers:
         self.wires: list[Wire] = []
         for rank, node in enumerate(nodes):
             wire, reply = node.worker(rank)
-            assert isinstance(reply, Welcome), reply
+            assert isinstance(reply, msg.Welcome), reply
             self.wires.append(wire)
 
     def meet(self, rank: int, request_id: int = 900, **more: object) -> object:
         options: dict[str, Any] = {
             "name": "b", "of": "workers", "count": len(self.wires), "timeout_ms": 10_000,
         } | more  # fmt: skip
-        ask = Barrier(fence=self.nodes[0].live_fence(), **options)
+        ask = msg.Barrier(fence=self.nodes[0].live_fence(), **options)
         return self.lab.send(self.wires[rank], request_id, ask)
 
     def answer(self, rank: int, request_id: int = 900) -> object:
@@ -90,7 +78,7 @@ def test_s13_a_round_is_released_when_every_member_is_there_and_not_before() -> 
     lab.advance(2)
     assert answers(a, 900) == []
     c.meet(request_id=900)
-    assert [answer(n, 900) for n in (a, b, c)] == [Released(round=1)] * 3
+    assert [answer(n, 900) for n in (a, b, c)] == [msg.Released(round=1)] * 3
 
 
 def test_s13_a_member_that_comes_twice_counts_once_and_its_older_call_is_told() -> None:
@@ -101,7 +89,7 @@ def test_s13_a_member_that_comes_twice_counts_once_and_its_older_call_is_told() 
     assert code(answer(a, 900)) is ErrorCode.SUPERSEDED
     assert answers(a, 901) == []
     b.meet(request_id=900)
-    assert answer(a, 901) == answer(b, 900) == Released(round=1)
+    assert answer(a, 901) == answer(b, 900) == msg.Released(round=1)
 
 
 def test_s13_a_request_sent_again_on_a_new_connection_counts_once() -> None:
@@ -114,7 +102,7 @@ def test_s13_a_request_sent_again_on_a_new_connection_counts_once() -> None:
     b.meet(request_id=900)
     assert answers(a, 900) == []
     c.meet(request_id=900)
-    assert answer(a, 900) == Released(round=1)
+    assert answer(a, 900) == msg.Released(round=1)
 
 
 def test_s13_an_arrival_of_an_earlier_generation_is_refused() -> None:
@@ -123,7 +111,7 @@ def test_s13_an_arrival_of_an_earlier_generation_is_refused() -> None:
     old = a.live_fence()
     a.join()
     b.join()
-    reply = a.ask(Barrier(fence=old, name="b", timeout_ms=1000))
+    reply = a.ask(msg.Barrier(fence=old, name="b", timeout_ms=1000))
     assert code(reply) is ErrorCode.STALE_GENERATION
 
 
@@ -137,7 +125,7 @@ def test_s13_every_generation_counts_its_rounds_from_1() -> None:
     b.join()
     a.meet(request_id=900)
     b.meet(request_id=900)
-    assert answer(a, 900) == Released(round=1)
+    assert answer(a, 900) == msg.Released(round=1)
 
 
 def test_s13_a_subset_meets_without_the_others() -> None:
@@ -145,7 +133,7 @@ def test_s13_a_subset_meets_without_the_others() -> None:
     a, b, c = world(lab, "a", "b", "c")
     a.meet(members=[0, 2], request_id=900, payload=b"A")
     c.meet(members=[2, 0], request_id=900, payload=b"C")
-    assert answer(a, 900) == Released(round=1, members=[0, 2], payloads=[b"A", b"C"])
+    assert answer(a, 900) == msg.Released(round=1, members=[0, 2], payloads=[b"A", b"C"])
     assert b.meet("other", request_id=900) is None
 
 
@@ -161,7 +149,7 @@ def test_s14_a_retry_after_the_release_gets_the_recorded_decision() -> None:
     b.meet(request_id=901)
     a.resume()
     again = a.meet(request_id=900, payload=b"A")
-    assert again == answer(b, 900) == Released(round=1, payloads=[b"A", b"B"])
+    assert again == answer(b, 900) == msg.Released(round=1, payloads=[b"A", b"B"])
 
 
 def test_s14_everybody_gets_the_same_error() -> None:
@@ -181,7 +169,7 @@ def test_s14_the_decision_is_asked_for_by_its_number() -> None:
     a.meet(payload=b"1")
     b.meet()
     reply = a.meet(round=1, request_id=900)
-    assert reply == Released(round=1, payloads=[b"1", None])
+    assert reply == msg.Released(round=1, payloads=[b"1", None])
 
 
 # --- S15: rounds ---------------------------------------------------------------------------------
@@ -194,9 +182,9 @@ def test_s15_a_fast_member_counts_for_the_next_round_before_others_have_read_the
     a.meet(request_id=900)
     a.meet(request_id=901)
     assert answers(a, 901) == []
-    assert answers(b, 900) == [Released(round=1)]
+    assert answers(b, 900) == [msg.Released(round=1)]
     b.meet(request_id=901)
-    assert answer(a, 901) == answer(b, 901) == Released(round=2)
+    assert answer(a, 901) == answer(b, 901) == msg.Released(round=2)
 
 
 def test_s15_a_hundred_rounds_are_numbered_without_gaps() -> None:
@@ -206,7 +194,7 @@ def test_s15_a_hundred_rounds_are_numbered_without_gaps() -> None:
         first, second = (a, b) if number % 3 else (b, a)
         first.meet(request_id=1000 + number)
         second.meet(request_id=1000 + number)
-        assert answer(first, 1000 + number) == Released(round=number)
+        assert answer(first, 1000 + number) == msg.Released(round=number)
 
 
 @pytest.mark.parametrize("number", [0, 3, 99])
@@ -218,7 +206,7 @@ def test_s15_a_round_that_is_neither_open_nor_remembered_is_refused(number: int)
     assert code(a.meet(round=number)) is ErrorCode.BAD_ROUND
     a.meet(round=2, request_id=900)
     b.meet(request_id=900)
-    assert answer(a, 900) == Released(round=2)
+    assert answer(a, 900) == msg.Released(round=2)
 
 
 def test_s15_old_decisions_are_forgotten() -> None:
@@ -228,7 +216,7 @@ def test_s15_old_decisions_are_forgotten() -> None:
         a.meet()
         b.meet()
     assert code(a.meet(round=1)) is ErrorCode.BAD_ROUND
-    assert isinstance(a.meet(round=2), Released)
+    assert isinstance(a.meet(round=2), msg.Released)
 
 
 # --- S16: disagreement and strangers -------------------------------------------------------------
@@ -257,7 +245,7 @@ def test_s16_a_stranger_to_the_subset_is_refused_and_harms_nobody() -> None:
         assert ErrorCode(reply.code) is ErrorCode.NOT_A_MEMBER
         assert "c (group rank 2) is not" in reply.message or "c is not one" in reply.message
     b.meet(members=[0, 1], request_id=900)
-    assert answer(a, 900) == Released(round=1, members=[0, 1])
+    assert answer(a, 900) == msg.Released(round=1, members=[0, 1])
 
 
 def test_s16_a_node_that_is_not_in_the_generation_is_refused_and_harms_nobody() -> None:
@@ -265,11 +253,11 @@ def test_s16_a_node_that_is_not_in_the_generation_is_refused_and_harms_nobody() 
     a, b = world(lab, "a", "b")
     stranger = lab.node("x", rules=policy(2))
     a.meet(request_id=900)
-    reply = stranger.ask(Barrier(fence=a.live_fence(), name="b", timeout_ms=1000))
+    reply = stranger.ask(msg.Barrier(fence=a.live_fence(), name="b", timeout_ms=1000))
     assert code(reply) is ErrorCode.NOT_A_MEMBER
     assert "'x'" in refused(reply).message
     b.meet(request_id=900)
-    assert answer(a, 900) == Released(round=1)
+    assert answer(a, 900) == msg.Released(round=1)
 
 
 def test_s16_clients_that_disagree_on_the_count_fail_the_round_for_all() -> None:
@@ -283,13 +271,13 @@ def test_s16_clients_that_disagree_on_the_count_fail_the_round_for_all() -> None
 @pytest.mark.parametrize(
     "ask",
     [
-        Barrier(name="b", timeout_ms=1),
-        Barrier(name="b", of="workers", count=1, timeout_ms=1),
-        Barrier(name="b", of="count", timeout_ms=1),
-        Barrier(name="b", of="count", count=1, members=[1], timeout_ms=1),
+        msg.Barrier(name="b", timeout_ms=1),
+        msg.Barrier(name="b", of="workers", count=1, timeout_ms=1),
+        msg.Barrier(name="b", of="count", timeout_ms=1),
+        msg.Barrier(name="b", of="count", count=1, members=[1], timeout_ms=1),
     ],
 )
-def test_a_barrier_that_makes_no_sense_is_refused(ask: Barrier) -> None:
+def test_a_barrier_that_makes_no_sense_is_refused(ask: msg.Barrier) -> None:
     a, _ = world(Lab(), "a", "b")
     assert code(a.ask(ask)) is ErrorCode.MALFORMED
 
@@ -304,7 +292,9 @@ def test_agents_and_workers_do_not_meet_each_other() -> None:
     nodes = world(lab, "a", "b")
     workers = Workers(lab, nodes)
     fence = nodes[0].live_fence()
-    as_worker = nodes[0].ask(Barrier(fence=fence, name="b", of="workers", count=2, timeout_ms=1))
+    as_worker = nodes[0].ask(
+        msg.Barrier(fence=fence, name="b", of="workers", count=2, timeout_ms=1)
+    )
     assert code(as_worker) is ErrorCode.NOT_A_MEMBER
     assert code(workers.meet(0, of="nodes")) is ErrorCode.NOT_A_MEMBER
 
@@ -346,7 +336,7 @@ def test_s17_a_late_member_gets_the_recorded_error_and_then_the_next_round() -> 
     assert nodes[1].meet(request_id=900) == answer(nodes[0], 900)
     assert nodes[1].meet(request_id=901) is None
     nodes[0].meet(request_id=901)
-    assert answer(nodes[1], 901) == Released(round=2)
+    assert answer(nodes[1], 901) == msg.Released(round=2)
 
 
 def test_s17_the_servers_own_stall_is_not_charged_to_a_round() -> None:
@@ -355,7 +345,7 @@ def test_s17_the_servers_own_stall_is_not_charged_to_a_round() -> None:
     nodes[0].meet(timeout_s=3, request_id=900)
     lab.stall(8)
     nodes[1].meet(request_id=900)
-    assert answer(nodes[0], 900) == Released(round=1)
+    assert answer(nodes[0], 900) == msg.Released(round=1)
 
 
 # --- L3: everything that waits comes to an end ----------------------------------------------------
@@ -378,7 +368,7 @@ def test_l3_a_member_that_was_there_and_is_lost_is_answered_once() -> None:
     lab = Lab()
     nodes = world(lab, "a", "b", "c")
     nodes[2].meet(timeout_s=60, request_id=900)
-    nodes[2].ask(KvSet(fence=nodes[2].live_fence(), key="x", value=b""))
+    nodes[2].ask(msg.KvSet(fence=nodes[2].live_fence(), key="x", value=b""))
     nodes[2].leave("drained")
     assert len(answers(nodes[2], 900)) == 1
 
@@ -413,7 +403,7 @@ def test_payloads_come_back_by_rank_and_absent_ones_are_told_from_empty_ones() -
     c.meet(payload=b"", request_id=900)
     b.meet(request_id=900)
     a.meet(payload=b"\x00\xff", request_id=900)
-    assert answer(b, 900) == Released(round=1, payloads=[b"\x00\xff", None, b""])
+    assert answer(b, 900) == msg.Released(round=1, payloads=[b"\x00\xff", None, b""])
 
 
 def test_payloads_are_bounded_together_and_the_one_too_many_harms_nobody() -> None:
@@ -425,7 +415,7 @@ def test_payloads_are_bounded_together_and_the_one_too_many_harms_nobody() -> No
     assert code(nodes[4].meet(payload=b"y", request_id=900)) is ErrorCode.LIMIT_EXCEEDED
     nodes[4].meet(request_id=901)
     released = answer(nodes[0], 900)
-    assert isinstance(released, Released)
+    assert isinstance(released, msg.Released)
     assert released.payloads == [big] * 4 + [None]
 
 
@@ -445,7 +435,7 @@ def test_a_vote_commits_only_if_all_say_yes(
     nodes = world(lab, "a", "b")
     for node, vote in zip(nodes, votes, strict=True):
         node.meet(vote=vote, request_id=900)
-    assert answer(nodes[0], 900) == Released(round=1, committed=committed, against=against)
+    assert answer(nodes[0], 900) == msg.Released(round=1, committed=committed, against=against)
 
 
 # --- workers -------------------------------------------------------------------------------------
@@ -456,7 +446,7 @@ def test_workers_meet_by_their_global_rank() -> None:
     workers = Workers(lab, world(lab, "a", "b"))
     assert workers.meet(1, payload=b"1") is None
     workers.meet(0, payload=b"0")
-    assert workers.answer(0) == workers.answer(1) == Released(round=1, payloads=[b"0", b"1"])
+    assert workers.answer(0) == workers.answer(1) == msg.Released(round=1, payloads=[b"0", b"1"])
 
 
 def test_a_worker_that_is_lost_while_it_waits_breaks_the_round() -> None:
@@ -491,17 +481,17 @@ def test_two_processes_with_one_rank_are_not_two_members() -> None:
     joined = nodes[1].joined
     assert joined is not None
     twin = lab.connect()
-    hello = HelloWorker(
+    hello = msg.HelloWorker(
         run=RUN, node_id="b", fence=joined.fence, rank=0, worker_token=joined.worker_token,
         incarnation=b"t" * 16,
     )  # fmt: skip
     lab.send(twin, 1, hello)
     reply = lab.send(
-        twin, 2, Barrier(fence=joined.fence, name="b", of="workers", count=2, timeout_ms=1000)
+        twin, 2, msg.Barrier(fence=joined.fence, name="b", of="workers", count=2, timeout_ms=1000)
     )
     assert code(reply) is ErrorCode.DUPLICATE_RANK
     workers.meet(1)
-    assert workers.answer(0) == Released(round=1)
+    assert workers.answer(0) == msg.Released(round=1)
 
 
 # --- so many of anybody --------------------------------------------------------------------------
@@ -513,7 +503,7 @@ def test_any_so_many_clients_of_a_run_meet_without_joining_it() -> None:
     assert visit(a) is None
     assert lab.status().phase == "idle"
     visit(b)
-    assert answer(a, 900) == answer(b, 900) == Released(round=1)
+    assert answer(a, 900) == answer(b, 900) == msg.Released(round=1)
 
 
 def test_a_client_that_goes_while_it_waits_is_not_counted_any_more() -> None:
@@ -525,7 +515,7 @@ def test_a_client_that_goes_while_it_waits_is_not_counted_any_more() -> None:
     visit(b)
     assert answers(b, 900) == []
     visit(c)
-    assert answer(b, 900) == Released(round=1)
+    assert answer(b, 900) == msg.Released(round=1)
 
 
 def test_a_timeout_of_so_many_says_who_is_there() -> None:
@@ -542,7 +532,7 @@ def test_a_run_is_not_forgotten_while_somebody_waits_in_it() -> None:
     visit(a, timeout_s=30)
     beat_all(lab, [a, b], 8)
     visit(b)
-    assert answer(a, 900) == Released(round=1)
+    assert answer(a, 900) == msg.Released(round=1)
     beat_all(lab, [a, b], 3)
     assert RUN not in lab.core.tables.runs
 
@@ -566,7 +556,7 @@ def test_names_that_are_not_in_use_make_way_for_new_ones(monkeypatch: pytest.Mon
     for step in range(10):
         a.meet(f"step-{step}", request_id=900 + step)
         b.meet(f"step-{step}", request_id=900 + step)
-        assert answer(a, 900 + step) == Released(round=1)
+        assert answer(a, 900 + step) == msg.Released(round=1)
     assert len(lab.run().generation.barriers) == 3  # type: ignore[union-attr]
     for name in ("x", "y", "z"):
         a.meet(name, timeout_s=60)
@@ -579,8 +569,8 @@ def test_status_shows_who_is_waited_for() -> None:
     nodes[0].meet("ckpt", timeout_s=30)
     nodes[0].meet("ckpt", timeout_s=30)
     beat_all(lab, nodes, 2)
-    reply = lab.send(lab.admin(), 2, ShowGeneration(run=RUN))
-    assert isinstance(reply, GenerationStatus)
+    reply = lab.send(lab.admin(), 2, msg.ShowGeneration(run=RUN))
+    assert isinstance(reply, msg.GenerationStatus)
     (row,) = reply.barriers
     assert (row.name, row.round, row.arrived, row.needed) == ("ckpt", 1, 1, 3)
     assert row.missing == ["b (group rank 1)", "c (group rank 2)"]
@@ -609,7 +599,7 @@ def _jax_a_result_is_replayed(lab: Lab) -> None:
     a, b = world(lab, "a", "b")
     a.meet(request_id=900)
     b.meet(request_id=900)
-    assert a.meet(request_id=900) == b.meet(request_id=900) == Released(round=1)
+    assert a.meet(request_id=900) == b.meet(request_id=900) == msg.Released(round=1)
 
 
 def _jax_a_dead_member_fails_it(lab: Lab) -> None:
@@ -617,14 +607,14 @@ def _jax_a_dead_member_fails_it(lab: Lab) -> None:
     nodes[0].meet(timeout_s=600, request_id=900)
     nodes[1].lose()
     beat_all(lab, nodes[:1], 1.4, 0.2)
-    assert isinstance(answer(nodes[0], 900), Error)
+    assert isinstance(answer(nodes[0], 900), msg.Error)
 
 
 def _jax_a_member_that_restarted_is_no_arrival(lab: Lab) -> None:
     nodes = world(lab, "a", "b", "c")
     nodes[2].meet(timeout_s=600, request_id=900)
     lab.node("c", rules=policy(3), incarnation=2)
-    nodes[0].ask(Barrier(fence=nodes[0].live_fence(), name="b", timeout_ms=1), 900)
+    nodes[0].ask(msg.Barrier(fence=nodes[0].live_fence(), name="b", timeout_ms=1), 900)
     assert code(answer(nodes[0], 900)) is ErrorCode.STALE_GENERATION
 
 
@@ -642,7 +632,7 @@ def _not_jax_a_stranger_fails_nobody(lab: Lab) -> None:
     a.meet(members=[0, 1], request_id=900)
     c.meet(members=[0, 1])
     b.meet(members=[0, 1], request_id=900)
-    assert isinstance(answer(a, 900), Released)
+    assert isinstance(answer(a, 900), msg.Released)
 
 
 def _not_xla_outcomes_do_not_pile_up(lab: Lab) -> None:
@@ -669,15 +659,15 @@ def _kazoo_a_barrier_is_left_as_it_was_entered(lab: Lab) -> None:
     for request_id in (900, 901):  # enter and leave are two rounds
         visit(a, request_id=request_id)
         visit(b, request_id=request_id)
-    assert answer(a, 901) == Released(round=2)
+    assert answer(a, 901) == msg.Released(round=2)
 
 
 def _etcd_create_if_absent(lab: Lab) -> None:
     a, b = world(lab, "a", "b")
-    mine = a.ask(KvCas(fence=a.live_fence(), key="leader", value=b"a", revision=0))
-    theirs = b.ask(KvCas(fence=b.live_fence(), key="leader", value=b"b", revision=0))
-    assert mine == KvSwapped(swapped=True, value=b"a", revision=1)
-    assert theirs == KvSwapped(swapped=False, value=b"a", revision=1)
+    mine = a.ask(msg.KvCas(fence=a.live_fence(), key="leader", value=b"a", revision=0))
+    theirs = b.ask(msg.KvCas(fence=b.live_fence(), key="leader", value=b"b", revision=0))
+    assert mine == msg.KvSwapped(swapped=True, value=b"a", revision=1)
+    assert theirs == msg.KvSwapped(swapped=False, value=b"a", revision=1)
 
 
 def _etcd_compare_on_the_revision_sees_a_value_that_came_back(lab: Lab) -> None:
@@ -685,24 +675,24 @@ def _etcd_compare_on_the_revision_sees_a_value_that_came_back(lab: Lab) -> None:
     a.set("k", b"1")
     b.set("k", b"2")
     b.set("k", b"1")
-    stale = KvCas(fence=a.live_fence(), key="k", value=b"3", revision=1)
-    assert a.ask(stale) == KvSwapped(swapped=False, value=b"1", revision=3)
+    stale = msg.KvCas(fence=a.live_fence(), key="k", value=b"3", revision=1)
+    assert a.ask(stale) == msg.KvSwapped(swapped=False, value=b"1", revision=3)
 
 
 def _etcd_a_deleted_key_starts_anew_with_a_later_revision(lab: Lab) -> None:
     a, _ = world(lab, "a", "b")
     a.set("k", b"1")
-    a.ask(KvDelete(fence=a.live_fence(), keys=["k"]))
-    again = a.ask(KvCas(fence=a.live_fence(), key="k", value=b"2"))
-    assert again == KvSwapped(swapped=True, value=b"2", revision=3)
+    a.ask(msg.KvDelete(fence=a.live_fence(), keys=["k"]))
+    again = a.ask(msg.KvCas(fence=a.live_fence(), key="k", value=b"2"))
+    assert again == msg.KvSwapped(swapped=True, value=b"2", revision=3)
 
 
 def _etcd_a_range_is_in_order(lab: Lab) -> None:
     a, _ = world(lab, "a", "b")
     for key in ("n/2", "n/10", "m", "n/1"):
         a.set(key)
-    page = a.ask(KvList(fence=a.live_fence(), prefix="n/"))
-    assert isinstance(page, KvPage)
+    page = a.ask(msg.KvList(fence=a.live_fence(), prefix="n/"))
+    assert isinstance(page, msg.KvPage)
     assert [entry.key for entry in page.entries] == ["n/1", "n/10", "n/2"]
     assert page.revision == 4
 
@@ -748,12 +738,12 @@ def test_a_barrier_of_workers_needs_to_know_how_many() -> None:
     lab = Lab()
     (a,) = world(lab, "a")
     wire, _ = a.worker()
-    ask = Barrier(fence=a.live_fence(), name="b", of="workers", timeout_ms=1000)
+    ask = msg.Barrier(fence=a.live_fence(), name="b", of="workers", timeout_ms=1000)
     reply = lab.send(wire, 2, ask)
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.MALFORMED
     assert lab.send(
-        wire, 3, Barrier(fence=a.live_fence(), name="b", of="workers", count=1, timeout_ms=1)
+        wire, 3, msg.Barrier(fence=a.live_fence(), name="b", of="workers", count=1, timeout_ms=1)
     )
 
 
@@ -761,10 +751,10 @@ def test_a_client_that_goes_while_it_waits_takes_its_payload_along() -> None:
     lab = Lab()
     big = b"x" * (limits.BARRIER_PAYLOADS_BYTES_MAX // 2)
     keeper, *others = lab.nodes("keeper", "a", "b", "c")
-    ask = Barrier(name="b", of="count", count=3, timeout_ms=60_000)
+    ask = msg.Barrier(name="b", of="count", count=3, timeout_ms=60_000)
     keeper.ask(ask, 900)
     for node in others:
-        node.ask(Barrier(name="b", of="count", count=3, timeout_ms=60_000, payload=big), 900)
+        node.ask(msg.Barrier(name="b", of="count", count=3, timeout_ms=60_000, payload=big), 900)
         assert answers(node, 900) == []
         node.leave("drained")
     assert answers(keeper, 900) == []

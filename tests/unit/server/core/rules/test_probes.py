@@ -1,20 +1,12 @@
 """What agents report: who reaches MASTER_ADDR:MASTER_PORT, and the process ids of their workers."""
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Address,
-    Done,
-    Error,
-    Fence,
-    MasterProbe,
-    ProbeStatus,
-    WorkersStarted,
-)
 from rdzv_server.core.rules import probes
 from rdzv_server.core.state.runs import Generation
 from tests.lab import RUN, Lab, Node, policy
 
-MASTER = Address(host="10.0.0.1", port=43211)
+MASTER = msg.Address(host="10.0.0.1", port=43211)
 
 
 def world(lab: Lab, count: int) -> list[Node]:
@@ -23,10 +15,10 @@ def world(lab: Lab, count: int) -> list[Node]:
 
 def probe(
     node: Node, error: str = "", after_ms: int = 6000, *, refused: bool = False,
-    fence: Fence | None = None,
+    fence: msg.Fence | None = None,
 ) -> object:  # fmt: skip
     return node.ask(
-        MasterProbe(
+        msg.MasterProbe(
             fence=fence or node.live_fence(), master=MASTER, error=error, refused=refused,
             after_ms=after_ms,
         )
@@ -46,7 +38,7 @@ def reports(lab: Lab, event: str) -> list[tuple[str, object]]:
 def test_a_node_that_cannot_reach_the_master_is_a_warning_and_part_of_the_story() -> None:
     lab = Lab()
     nodes = world(lab, 4)
-    assert probe(nodes[3], "timed out") == Done()
+    assert probe(nodes[3], "timed out") == msg.Done()
     text = "node-3 cannot reach 10.0.0.1:43211 (timed out)"
     assert reports(lab, "master_unreachable") == [("warning", text)]
     assert text in str(lab.core.tables.runs[RUN].story)
@@ -78,7 +70,7 @@ def test_the_last_word_of_a_node_counts_and_only_a_change_is_told() -> None:
     probe(nodes[1], "timed out", 9000)
     assert len(reports(lab, "master_unreachable")) == 1
     probe(nodes[1], "", 12_000)
-    assert probes.show(generation(lab)) == [ProbeStatus(node="node-1", after_ms=12_000)]
+    assert probes.show(generation(lab)) == [msg.ProbeStatus(node="node-1", after_ms=12_000)]
 
 
 def test_the_status_has_those_first_that_cannot_reach_it() -> None:
@@ -92,7 +84,7 @@ def test_the_status_has_those_first_that_cannot_reach_it() -> None:
 
 
 def test_an_ipv6_address_is_shown_in_brackets() -> None:
-    assert probes.master_text(Address(host="fd00::1", port=5)) == "[fd00::1]:5"
+    assert probes.master_text(msg.Address(host="fd00::1", port=5)) == "[fd00::1]:5"
 
 
 def test_when_all_nodes_are_cut_off_the_log_does_not_have_a_line_for_each() -> None:
@@ -108,7 +100,9 @@ def test_a_new_generation_begins_without_reports() -> None:
     lab = Lab()
     nodes = world(lab, 2)
     probe(nodes[1], "timed out")
-    nodes[1].ask(WorkersStarted(fence=nodes[1].live_fence(), ranks=[1], pids=[77], world_size=2))
+    nodes[1].ask(
+        msg.WorkersStarted(fence=nodes[1].live_fence(), ranks=[1], pids=[77], world_size=2)
+    )
     old = nodes[1].live_fence()
     for node in nodes:
         node.join()
@@ -116,7 +110,7 @@ def test_a_new_generation_begins_without_reports() -> None:
     now = generation(lab)
     assert (probes.show(now), now.worker_pids, now.worker_world) == ([], {}, 0)
     late = probe(nodes[1], "timed out", fence=old)
-    assert isinstance(late, Error)
+    assert isinstance(late, msg.Error)
     assert late.code == ErrorCode.STALE_GENERATION
 
 
@@ -126,7 +120,7 @@ def test_a_standby_cannot_report() -> None:
     other = Node(lab, "other", rules=policy(2))
     other.join()
     reply = probe(other, "timed out", fence=nodes[0].live_fence())
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.NOT_A_MEMBER
 
 
@@ -136,8 +130,8 @@ def test_the_processes_of_the_workers_are_kept_by_session() -> None:
     for number, node in enumerate(nodes):
         ranks = [2 * number, 2 * number + 1]
         pids = [4_000_000 + number, 900 + number]
-        ask = WorkersStarted(fence=node.live_fence(), ranks=ranks, pids=pids, world_size=4)
-        assert node.ask(ask) == Done()
+        ask = msg.WorkersStarted(fence=node.live_fence(), ranks=ranks, pids=pids, world_size=4)
+        assert node.ask(ask) == msg.Done()
     now = generation(lab)
     (first, second) = (p.session_id for p in now.participants)
     assert now.worker_pids == {first: {4_000_000: 0, 900: 1}, second: {4_000_001: 2, 901: 3}}
@@ -147,7 +141,7 @@ def test_the_processes_of_the_workers_are_kept_by_session() -> None:
 def test_ranks_and_processes_of_unequal_number_are_refused() -> None:
     lab = Lab()
     nodes = world(lab, 2)
-    reply = nodes[0].ask(WorkersStarted(fence=nodes[0].live_fence(), ranks=[0, 1], pids=[5]))
-    assert isinstance(reply, Error)
+    reply = nodes[0].ask(msg.WorkersStarted(fence=nodes[0].live_fence(), ranks=[0, 1], pids=[5]))
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.MALFORMED
     assert generation(lab).worker_pids == {}

@@ -5,26 +5,9 @@ from dataclasses import dataclass
 
 import pytest
 
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyRequest,
-    CloseRun,
-    Done,
-    Error,
-    HelloAdmin,
-    HelloNode,
-    HelloWorker,
-    ListRuns,
-    MemberPage,
-    Members,
-    Resume,
-    Runs,
-    ServerStatus,
-    ShowGeneration,
-    Status,
-    Welcome,
-)
 from rdzv_server.core.events import Denied, Identified
 from rdzv_server.core.rules.rights import speaks_for
 from rdzv_server.core.settings import Settings
@@ -48,16 +31,16 @@ class Guarded:
         self.lab.apply(self.lab.core.handle(self.lab.now, Identified(wire.conn, grant, names)))
         return wire
 
-    def hello(self, wire: Wire, run: str, node_id: str = "n") -> Welcome | Error:
+    def hello(self, wire: Wire, run: str, node_id: str = "n") -> msg.Welcome | msg.Error:
         reply = self.lab.send(
-            wire, 1, HelloNode(run=run, node_id=node_id, name=node_id, incarnation=b"i" * 16)
+            wire, 1, msg.HelloNode(run=run, node_id=node_id, name=node_id, incarnation=b"i" * 16)
         )
-        assert isinstance(reply, Welcome | Error)
+        assert isinstance(reply, msg.Welcome | msg.Error)
         return reply
 
     def admin(self, grant: Grant) -> Wire:
         wire = self.connect(grant)
-        assert isinstance(self.lab.send(wire, 1, HelloAdmin()), Welcome)
+        assert isinstance(self.lab.send(wire, 1, msg.HelloAdmin()), msg.Welcome)
         return wire
 
 
@@ -70,12 +53,12 @@ def guarded() -> Guarded:
 
 
 def code(reply: object) -> ErrorCode:
-    assert isinstance(reply, Error), reply
+    assert isinstance(reply, msg.Error), reply
     return ErrorCode(reply.code)
 
 
 def test_t2_a_token_lets_a_node_into_its_own_run(guarded: Guarded) -> None:
-    assert isinstance(guarded.hello(guarded.connect(JOIN_A), "a"), Welcome)
+    assert isinstance(guarded.hello(guarded.connect(JOIN_A), "a"), msg.Welcome)
 
 
 @pytest.mark.parametrize("run", ["b", "nowhere"])
@@ -84,7 +67,7 @@ def test_t3_a_token_of_one_run_opens_no_other_whether_it_is_there_or_not(
 ) -> None:
     reply = guarded.hello(guarded.connect(JOIN_A), run)
     assert code(reply) is ErrorCode.NOT_PERMITTED
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.message == f"the token is good for run 'a' only, not for {run!r}"
 
 
@@ -97,43 +80,43 @@ def test_t3_a_worker_needs_a_token_of_its_run_as_well(guarded: Guarded) -> None:
     lab = guarded.lab
     fence = lab.run("b").fence
     assert fence is not None
-    hello = HelloWorker(
+    hello = msg.HelloWorker(
         run="b", node_id="b1", fence=fence, rank=0, incarnation=b"w" * 16,
         worker_token=lab.core.tables.worker_token("b", "b1", fence),
     )  # fmt: skip
     assert code(lab.send(guarded.connect(JOIN_A), 1, hello)) is ErrorCode.NOT_PERMITTED
-    assert isinstance(lab.send(guarded.connect(Grant(Scope.JOIN, "b")), 1, hello), Welcome)
+    assert isinstance(lab.send(guarded.connect(Grant(Scope.JOIN, "b")), 1, hello), msg.Welcome)
 
 
 def test_t3_runs_of_others_do_not_exist_for_whoever_may_see_one(guarded: Guarded) -> None:
     wire = guarded.admin(Grant(Scope.ADMIN, "a"))
     lab = guarded.lab
-    runs = lab.send(wire, 2, ListRuns())
-    assert isinstance(runs, Runs)
+    runs = lab.send(wire, 2, msg.ListRuns())
+    assert isinstance(runs, msg.Runs)
     assert [r.run for r in runs.runs] == ["a"]
-    status = lab.send(wire, 3, Status())
-    assert isinstance(status, ServerStatus)
+    status = lab.send(wire, 3, msg.Status())
+    assert isinstance(status, msg.ServerStatus)
     assert status.runs == 1
-    asks: list[Callable[[str], AnyRequest]] = [
-        lambda name: ListRuns(only=name),
-        lambda name: Members(run=name),
-        lambda name: ShowGeneration(run=name),
-        lambda name: CloseRun(run=name),
+    asks: list[Callable[[str], msg.AnyRequest]] = [
+        lambda name: msg.ListRuns(only=name),
+        lambda name: msg.Members(run=name),
+        lambda name: msg.ShowGeneration(run=name),
+        lambda name: msg.CloseRun(run=name),
     ]
     for ask in asks:
         texts = set()
         for name in ("b", "nowhere"):
             reply = lab.send(wire, 4, ask(name))
             assert code(reply) is ErrorCode.UNKNOWN_RUN
-            assert isinstance(reply, Error)
+            assert isinstance(reply, msg.Error)
             texts.add(reply.message.replace(name, "RUN"))
         assert texts == {"there is no run 'RUN' on this server"}
     assert lab.run("b").live is not None
 
 
 def test_a_token_of_a_run_shows_that_run(guarded: Guarded) -> None:
-    page = guarded.lab.send(guarded.admin(Grant(Scope.READ, "a")), 2, Members(run="a"))
-    assert isinstance(page, MemberPage)
+    page = guarded.lab.send(guarded.admin(Grant(Scope.READ, "a")), 2, msg.Members(run="a"))
+    assert isinstance(page, msg.MemberPage)
     assert len(page.members) == 2
 
 
@@ -141,9 +124,9 @@ def test_a_token_of_a_run_shows_that_run(guarded: Guarded) -> None:
 def test_t22_only_an_admin_acts_on_runs_from_outside(
     guarded: Guarded, scope: Scope, may: bool
 ) -> None:
-    reply = guarded.lab.send(guarded.admin(Grant(scope)), 2, CloseRun(run="a"))
+    reply = guarded.lab.send(guarded.admin(Grant(scope)), 2, msg.CloseRun(run="a"))
     if may:
-        assert isinstance(reply, Done)
+        assert isinstance(reply, msg.Done)
     else:
         assert code(reply) is ErrorCode.NOT_PERMITTED
         assert guarded.lab.run("a").live is not None
@@ -193,7 +176,7 @@ def test_t4_a_certificate_speaks_for_the_nodes_it_names(
 def test_t4_a_node_with_the_certificate_of_another_is_refused(guarded: Guarded) -> None:
     reply = guarded.hello(guarded.connect(EVERYTHING, ("node-3", "n3")), "a", "node-4")
     assert code(reply) is ErrorCode.UNAUTHENTICATED
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.message == "the certificate is for node-3, n3, not for node id 'node-4'"
     assert "--rdzv-conf=node_id=NAME" in reply.action
     assert "node-4" not in guarded.lab.run("a").members
@@ -203,7 +186,7 @@ def test_t5_a_certificate_takes_over_no_session_of_another_node(guarded: Guarded
     """Not even with a right session token: it says whom it is for."""
     lab = guarded.lab
     victim = lab.node("victim", run="a")
-    hello = HelloNode(
+    hello = msg.HelloNode(
         run="a", node_id="victim", name="victim", incarnation=victim.incarnation, attempt=9,
         resume=victim.resume_proof,
     )  # fmt: skip
@@ -221,8 +204,8 @@ def test_t5_every_guess_is_counted(guarded: Guarded) -> None:
     before = lab.core.tables.denied
     guarded.hello(guarded.connect(EVERYTHING, ()), "a")
     lab.apply(lab.core.handle(lab.now, Denied()))
-    status = lab.send(lab.admin(), 2, Status())
-    assert isinstance(status, ServerStatus)
+    status = lab.send(lab.admin(), 2, msg.Status())
+    assert isinstance(status, msg.ServerStatus)
     assert status.denied == before + 2
 
 
@@ -269,8 +252,8 @@ def test_t2_a_node_that_came_back_from_another_address_brings_its_workers() -> N
 @pytest.mark.parametrize("replaced", [False, True])
 def test_a_session_of_another_run_looks_like_one_that_is_not_there(replaced: bool) -> None:
     guarded = Guarded(lab := Lab(Settings(guarded=True)))
-    guess = Resume(lab.core.tables.identity.epoch, 1, b"t" * 16)
-    hello = HelloNode(run="a", node_id="n", name="n", incarnation=b"i" * 16, resume=guess)
+    guess = msg.Resume(lab.core.tables.identity.epoch, 1, b"t" * 16)
+    hello = msg.HelloNode(run="a", node_id="n", name="n", incarnation=b"i" * 16, resume=guess)
     absent = lab.send(guarded.connect(JOIN_A), 1, hello)
     assert lab.node("b1", run="b").resume_proof.session == guess.session
     if replaced:

@@ -3,22 +3,8 @@
 import msgspec
 import pytest
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Alive,
-    CloseRun,
-    Error,
-    Fence,
-    Heartbeat,
-    HelloAdmin,
-    HelloWorker,
-    Join,
-    Resume,
-    ServerStatus,
-    Status,
-    ViewChanged,
-    Welcome,
-)
 from rdzv_server.core.events import Alive as TakesAnswers
 from rdzv_server.core.events import Behind, Lost, StorageTrouble
 from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
@@ -111,7 +97,7 @@ def test_s5_a_replaced_process_is_told_that_it_is_fenced_and_nothing_before() ->
     a = lab.node("a").join()
     lab.node("a", incarnation=2)
     last = a.wire.got[-1]
-    assert isinstance(last[1], Error), "its join is answered"
+    assert isinstance(last[1], msg.Error), "its join is answered"
     assert a.wire.goodbyes == [ErrorCode.FENCED]
 
 
@@ -119,8 +105,8 @@ def test_t5_a_session_is_resumed_by_its_own_process_in_its_own_part_only() -> No
     lab = Lab()
     (a,) = lab.world("a", rules=policy(1))
     _, worker = a.worker()
-    assert isinstance(worker, Welcome)
-    stolen = Resume(worker.epoch, worker.session, worker.token)
+    assert isinstance(worker, msg.Welcome)
+    stolen = msg.Resume(worker.epoch, worker.session, worker.token)
     assert code(a.hello(stolen)) == ErrorCode.UNAUTHENTICATED, "a worker's session is no node's"
     twin = lab.node("a", incarnation=2, hello=False)
     assert code(twin.hello(a.resume_proof)) == ErrorCode.UNAUTHENTICATED
@@ -159,7 +145,7 @@ def test_a_wrong_token_is_refused_and_has_no_effect() -> None:
     a = lab.node("a")
     assert a.welcome is not None
     guess = lab.node("a", hello=False)
-    guess.hello(Resume(EPOCH, a.welcome.session, b"x" * 16))
+    guess.hello(msg.Resume(EPOCH, a.welcome.session, b"x" * 16))
     assert code(guess) == ErrorCode.UNAUTHENTICATED
     assert not a.wire.closed
 
@@ -259,7 +245,7 @@ def test_l10_those_who_expire_together_do_so_step_by_step_and_others_are_heard_b
     left: dict[int, float] = {}
     while len(lab.core.tables.sessions) > 1:
         left.setdefault(len(lab.core.tables.sessions) - 1, lab.now)
-        assert isinstance(other.ask(Heartbeat()), Alive)
+        assert isinstance(other.ask(msg.Heartbeat()), msg.Alive)
         due = lab.core.next_deadline()
         assert due is not None
         lab.now = max(lab.now, min(due, lab.now + 0.1))
@@ -457,7 +443,7 @@ def test_a_silent_admin_connection_is_closed_and_an_asking_one_is_not() -> None:
     idle, busy = lab.admin(), lab.admin()
     for i in range(70):
         lab.advance(1)
-        lab.send(busy, 10 + i, Status())
+        lab.send(busy, 10 + i, msg.Status())
     assert idle.closed
     assert not busy.closed
 
@@ -465,17 +451,17 @@ def test_a_silent_admin_connection_is_closed_and_an_asking_one_is_not() -> None:
 def test_operations_are_refused_where_the_role_does_not_allow_them() -> None:
     lab = Lab()
     wire = lab.connect()
-    reply = lab.send(wire, 1, Status())
-    assert isinstance(reply, Error)
+    reply = lab.send(wire, 1, msg.Status())
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.NOT_A_MEMBER
     admin = lab.admin()
-    for message in (Join(policy=policy(1)), HelloAdmin()):
+    for message in (msg.Join(policy=policy(1)), msg.HelloAdmin()):
         reply = lab.send(admin, 5, message)
-        assert isinstance(reply, Error)
+        assert isinstance(reply, msg.Error)
         assert reply.code in (ErrorCode.UNSUPPORTED, ErrorCode.MALFORMED)
     node = lab.node("a")
-    reply = node.ask(Status())
-    assert isinstance(reply, Error)
+    reply = node.ask(msg.Status())
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.UNSUPPORTED
 
 
@@ -486,7 +472,7 @@ def test_a_worker_attaches_with_its_agent_s_token_and_its_end_changes_nothing() 
     lab = Lab()
     a, b = lab.world("a", "b", rules=policy(2))
     wire, reply = a.worker()
-    assert isinstance(reply, Welcome)
+    assert isinstance(reply, msg.Welcome)
     assert reply.view is not None
     assert reply.view.fence == a.live_fence()
     lab.lose(wire)
@@ -499,7 +485,7 @@ def test_a_worker_is_told_of_the_end_of_its_generation() -> None:
     a, b = lab.world("a", "b", rules=policy(2))
     wire, _ = a.worker()
     b.leave("drained")
-    push = wire.last(ViewChanged)
+    push = wire.last(msg.ViewChanged)
     assert push is not None
     assert push.view.ended is not None
 
@@ -514,7 +500,7 @@ def test_a_worker_without_right_is_refused(token: bytes | None, expected: ErrorC
     if token is None:
         b.leave("drained")
     _, reply = a.worker(token=token)
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == expected
 
 
@@ -523,7 +509,7 @@ def test_the_token_of_one_node_does_not_admit_workers_of_another() -> None:
     a, b = lab.world("a", "b", rules=policy(2))
     assert a.joined is not None
     _, reply = b.worker(token=a.joined.worker_token)
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.UNAUTHENTICATED
 
 
@@ -533,18 +519,18 @@ def test_a_worker_of_an_earlier_server_start_is_told_so() -> None:
     assert a.joined is not None
     reply = lab.send(
         lab.connect(), 1,
-        HelloWorker(
-            run=RUN, node_id="a", fence=Fence(1, 1), rank=0, worker_token=b"x" * 32,
+        msg.HelloWorker(
+            run=RUN, node_id="a", fence=msg.Fence(1, 1), rank=0, worker_token=b"x" * 32,
             incarnation=b"w" * 16,
         ),
     )  # fmt: skip
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.UNKNOWN_EPOCH
 
 
 def test_heartbeats_are_answered() -> None:
     node = Lab().node("a")
-    reply = node.ask(Heartbeat())
+    reply = node.ask(msg.Heartbeat())
     assert reply is not None
     assert reply.op == "alive"
 
@@ -583,11 +569,13 @@ def test_s28_a_tool_may_look_while_nothing_can_be_stored_and_is_answered_at_once
     lab.world("a", "b", rules=policy(2))
     lab.apply(lab.core.handle(lab.now, StorageTrouble("no space")))
     wire = lab.connect()
-    assert isinstance(lab.core.request(wire.conn, 1, HelloAdmin()), Welcome)
-    reply = lab.core.request(wire.conn, 2, Status())
-    assert isinstance(reply, ServerStatus)
+    assert isinstance(lab.core.request(wire.conn, 1, msg.HelloAdmin()), msg.Welcome)
+    reply = lab.core.request(wire.conn, 2, msg.Status())
+    assert isinstance(reply, msg.ServerStatus)
     assert reply.read_only == "no space"
-    assert lab.core.request(wire.conn, 3, CloseRun(run=RUN)) is None, "a change is not told at once"
+    assert lab.core.request(wire.conn, 3, msg.CloseRun(run=RUN)) is None, (
+        "a change is not told at once"
+    )
 
 
 def _living(lab: Lab) -> set[str]:
@@ -603,20 +591,20 @@ def test_a_worker_comes_back_to_its_session_with_proof() -> None:
     lab = Lab()
     (a,) = lab.world("a", rules=policy(1))
     wire, welcome = a.worker()
-    assert isinstance(welcome, Welcome)
+    assert isinstance(welcome, msg.Welcome)
     lab.lose(wire)
-    hello = HelloWorker(
+    hello = msg.HelloWorker(
         run=RUN, node_id="a", fence=a.live_fence(), rank=0, incarnation=lab.core.tables.sessions[welcome.session].incarnation,
         worker_token=a.joined.worker_token if a.joined else b"", attempt=1,
-        resume=Resume(welcome.epoch, welcome.session, welcome.token),
+        resume=msg.Resume(welcome.epoch, welcome.session, welcome.token),
     )  # fmt: skip
     again = lab.send(lab.connect(), 1, hello)
-    assert isinstance(again, Welcome)
+    assert isinstance(again, msg.Welcome)
     assert again.resumed
     assert again.session == welcome.session
     stranger = msgspec.structs.replace(hello, incarnation=b"s" * 16)
     refused = lab.send(lab.connect(), 1, stranger)
-    assert isinstance(refused, Error)
+    assert isinstance(refused, msg.Error)
     assert refused.code == ErrorCode.UNAUTHENTICATED
 
 
@@ -626,7 +614,7 @@ def test_a_worker_of_a_run_that_was_forgotten_is_told_so() -> None:
     a.leave("finished")
     lab.advance(2)
     _, reply = a.worker()
-    assert isinstance(reply, Error)
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.UNKNOWN_RUN
 
 
@@ -773,7 +761,7 @@ def test_a_slow_link_adds_four_round_trips_to_the_grace_and_a_lease_at_most(
 ) -> None:
     lab = Lab()
     node = lab.node("far").hello()
-    node.ask(Heartbeat(round_trip_ms=round_trip_ms))
+    node.ask(msg.Heartbeat(round_trip_ms=round_trip_ms))
     (session,) = lab.core.tables.sessions.values()
     node.lose()
     lab.advance(0.9 + min(4 * round_trip_ms / 1000, session.lease_s))
@@ -786,7 +774,7 @@ def test_a_claimed_round_trip_buys_seconds_even_with_a_long_lease() -> None:
     lab = Lab()
     node = lab.node("far", lease_s=3_600)
     lab.advance(1)
-    node.ask(Heartbeat(round_trip_ms=3_600_000))
+    node.ask(msg.Heartbeat(round_trip_ms=3_600_000))
     node.lose()
     lab.advance(9.2)
     assert not lab.core.tables.sessions

@@ -4,16 +4,8 @@ import json
 
 import pytest
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    CommunicatorStatus,
-    Done,
-    Error,
-    Fence,
-    KvMultiSet,
-    StoreStatus,
-    WorkersStarted,
-)
 from rdzv_server.core.rules import status as store_status
 from tests.lab import Lab, Node, StoreWire, policy
 from tests.unit.proto.tcpstore_bytes import (
@@ -53,28 +45,28 @@ class Job:
 
     def started(self, node: int, **pids: int) -> None:
         """`r0=11` says that rank 0 is process 11."""
-        ask = WorkersStarted(
+        ask = msg.WorkersStarted(
             fence=self.nodes[node].live_fence(),
             ranks=[int(rank[1:]) for rank in pids],
             pids=list(pids.values()),
         )
-        assert isinstance(self.nodes[node].ask(ask), Done)
+        assert isinstance(self.nodes[node].ask(ask), msg.Done)
 
     def exchange_ranks(self, world: int) -> None:
         """As torch's agent of group rank 0 does it."""
         a: Node = self.nodes[0]
         values = [json.dumps([base, world, base, world]).encode() for base in (0, world // 2)]
         keys = [f"torchelastic/assigned_ranks/{i}" for i in range(2)]
-        a.ask(KvMultiSet(fence=a.live_fence(), keys=keys, values=values))
+        a.ask(msg.KvMultiSet(fence=a.live_fence(), keys=keys, values=values))
 
     @property
-    def store(self) -> StoreStatus:
+    def store(self) -> msg.StoreStatus:
         status = store_status.show_store(self.lab.core.tables, self.lab.run())
         assert status is not None
         return status
 
     @property
-    def communicators(self) -> list[CommunicatorStatus]:
+    def communicators(self) -> list[msg.CommunicatorStatus]:
         return store_status.communicators(self.lab.core.tables, self.lab.run())
 
 
@@ -87,7 +79,7 @@ def job() -> Job:
 
 
 def test_an_empty_store(job: Job) -> None:
-    assert job.store == StoreStatus(port=40_001)
+    assert job.store == msg.StoreStatus(port=40_001)
     assert job.communicators == []
 
 
@@ -180,7 +172,7 @@ def test_who_has_not_fetched_the_id_yet(job: Job) -> None:
     one.send(get(NCCL)), two.send(get(NCCL))
     job.lab.advance(3)
     (row,) = job.communicators
-    assert row == CommunicatorStatus(
+    assert row == msg.CommunicatorStatus(
         name="default_pg/0//cuda//0", via="store", state="published", minter="rank 0 on node-0",
         fetched=2, needed=4, missing=["rank 3 on node-1"], age_ms=3000,
     )  # fmt: skip
@@ -282,22 +274,22 @@ def test_values_are_never_told(job: Job) -> None:
 
 def test_a_report_must_fit_together(job: Job) -> None:
     node = job.nodes[0]
-    reply = node.ask(WorkersStarted(fence=node.live_fence(), ranks=[0, 1], pids=[11]))
-    assert isinstance(reply, Error)
+    reply = node.ask(msg.WorkersStarted(fence=node.live_fence(), ranks=[0, 1], pids=[11]))
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.MALFORMED
 
 
 def test_a_report_about_another_generation_is_refused(job: Job) -> None:
     node = job.nodes[0]
-    stale = Fence(node.live_fence().epoch, 99)
-    reply = node.ask(WorkersStarted(fence=stale, ranks=[0], pids=[11]))
-    assert isinstance(reply, Error)
+    stale = msg.Fence(node.live_fence().epoch, 99)
+    reply = node.ask(msg.WorkersStarted(fence=stale, ranks=[0], pids=[11]))
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.STALE_GENERATION
 
 
 def test_a_standby_cannot_report(job: Job) -> None:
     fence = job.nodes[0].live_fence()
     standby = job.lab.node("late", rules=policy(2, worker_store="server")).join()
-    reply = standby.ask(WorkersStarted(fence=fence, ranks=[0], pids=[11]))
-    assert isinstance(reply, Error)
+    reply = standby.ask(msg.WorkersStarted(fence=fence, ranks=[0], pids=[11]))
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.NOT_A_MEMBER

@@ -3,16 +3,8 @@
 import pytest
 
 from rdzv_proto import PROTOCOL_VERSION, limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    Error,
-    ListRuns,
-    MemberPage,
-    Members,
-    Runs,
-    ServerStatus,
-    Status,
-)
 from tests.lab import EPOCH, RUN, Lab, beat_all, policy
 
 
@@ -21,8 +13,8 @@ def test_the_server_tells_who_it_is_and_how_long_it_runs() -> None:
     lab.world("a", "b", rules=policy(2))
     lab.advance(4)
     lab.stall(3)
-    status = lab.send(lab.admin(), 2, Status())
-    assert isinstance(status, ServerStatus)
+    status = lab.send(lab.admin(), 2, msg.Status())
+    assert isinstance(status, msg.ServerStatus)
     assert (status.protocol, status.epoch, status.state) == (PROTOCOL_VERSION, EPOCH, "memory")
     assert (status.sessions, status.runs, status.stalls) == (2, 1, 1)
     assert status.uptime_ms == pytest.approx(7000, abs=1)
@@ -93,22 +85,22 @@ def test_runs_and_members_come_in_pages(monkeypatch: pytest.MonkeyPatch) -> None
         for i in range(3):
             lab.node(f"n{i}", run=run, rules=policy(3)).join()
     admin = lab.admin()
-    first = lab.send(admin, 2, ListRuns())
-    assert isinstance(first, Runs)
+    first = lab.send(admin, 2, msg.ListRuns())
+    assert isinstance(first, msg.Runs)
     assert ([r.run for r in first.runs], first.more) == (["a", "b"], True)
-    second = lab.send(admin, 3, ListRuns(after="b"))
-    assert isinstance(second, Runs)
+    second = lab.send(admin, 3, msg.ListRuns(after="b"))
+    assert isinstance(second, msg.Runs)
     assert ([r.run for r in second.runs], second.more) == (["c"], False)
-    page = lab.send(admin, 4, Members(run="a", offset=2))
-    assert isinstance(page, MemberPage)
+    page = lab.send(admin, 4, msg.Members(run="a", offset=2))
+    assert isinstance(page, msg.MemberPage)
     assert ([m.node_id for m in page.members], page.total) == (["n2"], 3)
 
 
 def test_an_unknown_run_is_an_error() -> None:
     lab = Lab()
-    for message in (ListRuns(only="x"), Members(run="x")):
+    for message in (msg.ListRuns(only="x"), msg.Members(run="x")):
         reply = lab.send(lab.admin(), 2, message)
-        assert isinstance(reply, Error)
+        assert isinstance(reply, msg.Error)
         assert reply.code == ErrorCode.UNKNOWN_RUN
 
 
@@ -116,9 +108,9 @@ def test_a_node_may_list_its_own_run_only() -> None:
     lab = Lab()
     a, _ = lab.world("a", "b", rules=policy(2))
     lab.node("z", run="other", rules=policy(1)).join()
-    page = a.ask(Members(run=RUN))
-    assert isinstance(page, MemberPage)
+    page = a.ask(msg.Members(run=RUN))
+    assert isinstance(page, msg.MemberPage)
     assert page.fence == a.live_fence()
-    reply = a.ask(Members(run="other"))
-    assert isinstance(reply, Error)
+    reply = a.ask(msg.Members(run="other"))
+    assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.UNKNOWN_RUN

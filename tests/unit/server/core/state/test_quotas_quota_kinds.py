@@ -9,26 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyRequest,
-    Barrier,
-    CloseRun,
-    Done,
-    Error,
-    Fence,
-    Heartbeat,
-    KvCas,
-    KvGet,
-    KvMultiGet,
-    KvSet,
-    KvValues,
-    KvWait,
-    NcclFail,
-    NcclGet,
-    Released,
-    WorkersStarted,
-)
 from rdzv_server.core.events import Received
 from rdzv_server.core.state import records, tables
 from rdzv_server.core.state.runs import Run
@@ -51,24 +33,28 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> Lab:
 
 
 def refused(reply: object) -> bool:
-    return isinstance(reply, Error) and reply.code == ErrorCode.LIMIT_EXCEEDED
+    return isinstance(reply, msg.Error) and reply.code == ErrorCode.LIMIT_EXCEEDED
 
 
-def gather(name: str, count: int) -> Barrier:
-    return Barrier(name=name, of="count", count=count, payload=bytes(20_000), timeout_ms=HOUR_MS)
+def gather(name: str, count: int) -> msg.Barrier:
+    return msg.Barrier(
+        name=name, of="count", count=count, payload=bytes(20_000), timeout_ms=HOUR_MS
+    )
 
 
-def ids(fence: Fence, group: str, rank: int, n_ids: int = 1) -> NcclGet:
-    return NcclGet(
+def ids(fence: msg.Fence, group: str, rank: int, n_ids: int = 1) -> msg.NcclGet:
+    return msg.NcclGet(
         fence=fence, group=group, rank=rank, nranks=9999, n_ids=n_ids, timeout_ms=HOUR_MS
     )
 
 
-HOARDS: dict[str, Callable[[Fence, int], AnyRequest]] = {
-    "waits": lambda f, i: KvGet(fence=f, key=f"k{i}", timeout_ms=HOUR_MS),
-    "waited keys": lambda f, i: KvWait(keys=[f"{i}.{k}" for k in range(99)], timeout_ms=HOUR_MS),
-    "wide keys": lambda f, i: KvWait(keys=[f"\U0001f600{i:1000}"], timeout_ms=HOUR_MS),
-    "swaps": lambda f, i: KvCas(key="k", value=bytes(10_000), revision=i),
+HOARDS: dict[str, Callable[[msg.Fence, int], msg.AnyRequest]] = {
+    "waits": lambda f, i: msg.KvGet(fence=f, key=f"k{i}", timeout_ms=HOUR_MS),
+    "waited keys": lambda f, i: msg.KvWait(
+        keys=[f"{i}.{k}" for k in range(99)], timeout_ms=HOUR_MS
+    ),
+    "wide keys": lambda f, i: msg.KvWait(keys=[f"\U0001f600{i:1000}"], timeout_ms=HOUR_MS),
+    "swaps": lambda f, i: msg.KvCas(key="k", value=bytes(10_000), revision=i),
     "open rounds": lambda f, i: gather(f"b{i}", 2),
     "gathers": lambda f, i: gather(f"b{i}", 1),
     "ranks": lambda f, i: ids(f, "dp", i + 1),
@@ -95,7 +81,7 @@ def test_a_hoarding_client_is_refused_near_the_memory_of_its_quota(lab: Lab, kin
     assert held < 1.5 * ROOM
     assert refused(a.ask(make(fence, 300)))
     assert not refused(b.ask(make(b.live_fence(), 0)))
-    assert isinstance(a.set("still"), Done)
+    assert isinstance(a.set("still"), msg.Done)
     a.lose()
     lab.advance(1.1)
     (again,) = lab.world("again", rules=policy(1), run="greedy")
@@ -104,12 +90,12 @@ def test_a_hoarding_client_is_refused_near_the_memory_of_its_quota(lab: Lab, kin
 
 def test_unacknowledged_replies_count_for_all_sessions_and_after_a_restart(lab: Lab) -> None:
     a, b = lab.nodes("a", "b")
-    swap = KvCas(key="k", value=bytes(ROOM))
+    swap = msg.KvCas(key="k", value=bytes(ROOM))
     first = a.ask(swap, 50)
     lab.restart()
     assert refused(b.resume().ask(swap))
     assert a.resume().ask(swap, 50) == first, "a retry needs no room"
-    a.ask(Heartbeat(acknowledged=50))
+    a.ask(msg.Heartbeat(acknowledged=50))
     assert not refused(b.ask(swap))
 
 
@@ -117,9 +103,9 @@ def test_old_gathers_make_way_and_their_barriers_keep_counting(lab: Lab) -> None
     (a,) = lab.world("a", rules=policy(1))
     for number, step in itertools.product((1, 2), range(12)):
         reply = a.meet(f"step{step}", payload=bytes(20_000))
-        assert isinstance(reply, Released)
+        assert isinstance(reply, msg.Released)
         assert reply.round == number
-        a.ask(Heartbeat(acknowledged=next(a.ids)))
+        a.ask(msg.Heartbeat(acknowledged=next(a.ids)))
     assert sum(map(len, lab.stored.values())) < ROOM
 
 
@@ -127,17 +113,20 @@ def test_finished_communicators_make_way(lab: Lab) -> None:
     (a,) = lab.world("a", rules=policy(1))
     for i in range(8):
         assert not refused(a.ask(ids(a.live_fence(), f"g{i}", 0, n_ids=200)))
-        assert a.ask(NcclFail(fence=a.live_fence(), group=f"g{i}", attempt=0, rank=0)) == Done()
+        assert (
+            a.ask(msg.NcclFail(fence=a.live_fence(), group=f"g{i}", attempt=0, rank=0))
+            == msg.Done()
+        )
     assert sum(key.startswith(b"nccl") for key in lab.stored) == 2
 
 
 def test_one_write_releases_a_bounded_amount_to_a_session(lab: Lab) -> None:
     a = lab.node("a")
     for _ in range(3):
-        a.ask(KvMultiGet(keys=["k"] * 10, timeout_ms=HOUR_MS))
-    a.ask(KvSet(key="k", value=bytes(1 << 20)))
-    assert len(a.wire.all(KvValues)) == 1
-    assert [refused(error) for error in a.wire.all(Error)] == [True, True]
+        a.ask(msg.KvMultiGet(keys=["k"] * 10, timeout_ms=HOUR_MS))
+    a.ask(msg.KvSet(key="k", value=bytes(1 << 20)))
+    assert len(a.wire.all(msg.KvValues)) == 1
+    assert [refused(error) for error in a.wire.all(msg.Error)] == [True, True]
 
 
 def test_sessions_are_bounded_by_role(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,7 +142,7 @@ def test_sessions_are_bounded_by_role(lab: Lab, monkeypatch: pytest.MonkeyPatch)
 def test_reported_workers_are_bounded(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RANKS_MAX", 3)
     a, b = lab.world("a", "b", rules=policy(2))
-    report = WorkersStarted(fence=a.live_fence(), ranks=[0, 1], pids=[7, 8])
+    report = msg.WorkersStarted(fence=a.live_fence(), ranks=[0, 1], pids=[7, 8])
     assert [refused(node.ask(report)) for node in (a, a, b)] == [False, False, True]
 
 
@@ -178,7 +167,7 @@ def test_a_run_cannot_lift_the_fences_of_another(lab: Lab, monkeypatch: pytest.M
 def test_a_barrier_of_count_does_not_grow_with_its_visitors(lab: Lab) -> None:
     sizes = set()
     for i in range(12):
-        lab.node(f"cron{i}").ask(Barrier(name="daily", of="count", count=1, timeout_ms=1))
+        lab.node(f"cron{i}").ask(msg.Barrier(name="daily", of="count", count=1, timeout_ms=1))
         sizes |= {len(record) for key, record in lab.stored.items() if key.startswith(b"barrier")}
     assert len(sizes) == 1
 
@@ -187,9 +176,9 @@ def test_unused_runs_make_way_for_jobs(lab: Lab, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(limits, "RUNS_MAX", 4)
     for run in ("connected", "closed", "newer", "older", "newer"):
         script = lab.node("script", run=run, lease_s=60)
-        script.ask(KvSet(key="k", value=b""))
+        script.ask(msg.KvSet(key="k", value=b""))
         if run == "closed":
-            script.ask(CloseRun(run=run))
+            script.ask(msg.CloseRun(run=run))
         if run != "connected":
             script.lose()
         lab.advance(1.1)
@@ -202,15 +191,15 @@ def test_the_rank_exchange_of_the_largest_world_fits() -> None:
     run, nodes = Run("large", 0), range(limits.MEMBERS_PER_RUN_MAX)
     roles = [f"torchelastic/role_info/{i}" for i in nodes]
     ranks = [f"torchelastic/assigned_ranks/{i}" for i in nodes]
-    run.kv.wait((0, 1), KvMultiGet(keys=roles, timeout_ms=HOUR_MS))
+    run.kv.wait((0, 1), msg.KvMultiGet(keys=roles, timeout_ms=HOUR_MS))
     for i in nodes:
-        run.kv.wait((i, 2), KvGet(key=ranks[i], timeout_ms=HOUR_MS))
+        run.kv.wait((i, 2), msg.KvGet(key=ranks[i], timeout_ms=HOUR_MS))
     assert sum(len(run.kv.put(key, b"role")) for key in roles) == 1
     assert len(run.kv.set(ranks, [b"rank"] * len(nodes))) == len(nodes)
 
 
 def test_visitors_that_an_older_server_stored_are_dropped(lab: Lab) -> None:
-    lab.node("cron").ask(Barrier(name="daily", of="count", count=1, timeout_ms=1))
+    lab.node("cron").ask(msg.Barrier(name="daily", of="count", count=1, timeout_ms=1))
     (key,) = (key for key in lab.stored if key.startswith(b"barrier"))
     small = lab.stored[key]
     lab.stored[key] = records.pack(
