@@ -1,8 +1,8 @@
-# The image of rdzv-server. Built from the root of the repository:
+# The image of rdzv-server. Build it from the root of the repository:
 #
 #     docker build -f deploy/Dockerfile -t rdzv .
 #
-# deploy/README.md tells how to run it, and why a bare `docker run rdzv` refuses to start.
+# docs/operate/container.md explains how to run it.
 ARG BASE_IMAGE=python:3.13-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
@@ -16,7 +16,7 @@ ENV PIP_NO_CACHE_DIR=1 \
     PIP_ROOT_USER_ACTION=ignore
 WORKDIR /src
 COPY deploy/requirements.txt deploy/requirements-build.txt deploy/
-# Only files whose hashes are listed, and only wheels: nothing foreign is run, nothing else fetched.
+# Only wheels with listed hashes are installed, so no third-party build code runs.
 RUN python -m venv --without-pip /opt/build \
     && python -m venv --without-pip /opt/rdzv \
     && pip --python /opt/build/bin/python install --require-hashes --only-binary :all: \
@@ -27,12 +27,12 @@ COPY pyproject.toml README.md LICENSE ./
 COPY client client
 COPY proto proto
 COPY server server
-# The wheel is named by its path: by its name alone pip could take a foreign one from an index.
+# Install the wheel by its path. Given only a name, pip could fetch another package from an index.
 # hadolint ignore=DL3013
 RUN pip --python /opt/build/bin/python wheel --no-index --no-deps --no-build-isolation \
         --wheel-dir /wheels . \
     && set -- /wheels/rdzv-*.whl \
-    && pip --python /opt/rdzv/bin/python install --no-index "$1[server,http]"
+    && pip --python /opt/rdzv/bin/python install --no-index "$1[server]"
 
 FROM ${BASE_IMAGE}
 COPY --from=build /opt/rdzv /opt/rdzv
@@ -41,23 +41,21 @@ COPY --from=build /opt/rdzv /opt/rdzv
 RUN /opt/rdzv/bin/python -c \
     'import rdzv.cli, rdzv_server.net.main, rdzv_server.http.side, uvloop'
 
-# Loopback inside a container reaches nobody, so the image listens on all addresses. That needs a token
-# (RDZV_TOKEN_FILE) or the explicit word of whoever runs it that it is meant without one
-# (--insecure-no-auth); neither is given here. It is a variable and not a CMD so that flags after the
-# image's name add to it instead of replacing it.
+# Loopback is unreachable from outside a container, so the image listens on all addresses. The
+# server then needs RDZV_TOKEN_FILE or --insecure-no-auth. This is a variable because flags after
+# the image's name would replace a CMD.
 ENV PATH=/opt/rdzv/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
     RDZV_HOST=0.0.0.0
 
-# Not listed in /etc/passwd: nothing looks it up. A number is what Kubernetes' runAsNonRoot checks.
+# Kubernetes' runAsNonRoot needs a numeric user. No entry in /etc/passwd is required.
 USER 65532:65532
-# Nodes and workers; health and metrics.
+# The main port, and the port for health and metrics.
 EXPOSE 29500 29501
-# The server handles signals as process 1 itself: told to stop, it ends in order and exits with 0.
+# The server handles signals itself, so it needs no init process.
 STOPSIGNAL SIGTERM
-# At the main port, since that is where the work is done, and the other one can be off.
-# `rdzv status` asks again for 2 s and then exits with 1. Host and port as the server reads them,
-# which needs a shell; token and TLS by the variables that both read.
+# Check the main port, because the HTTP port can be off. A shell is needed to expand host and port.
+# `rdzv` takes the token and the TLS settings from the same variables as the server.
 # hadolint ignore=DL3025
 HEALTHCHECK --interval=10s --timeout=5s --start-period=5s --retries=3 \
     CMD rdzv --timeout 2 --server "[${RDZV_HOST:-127.0.0.1}]:${RDZV_PORT:-29500}" status \

@@ -1,8 +1,4 @@
-"""What is known of the training job, read from what its nodes print.
-
-The lines are those that anybody sees in the output of torchrun: rdzv's own (`rdzv[digits] …`),
-torchrun's, and those of train.py. Of the server's log only the loss of a node is read.
-"""
+"""Tracks the training job by parsing the output of torchrun, train.py and the server."""
 
 import re
 from dataclasses import dataclass, field
@@ -29,23 +25,23 @@ class World:
     number: int
     size: int
     reason: str
-    """Why the server formed it."""
+    """The server's reason for forming it."""
     ranks: dict[int, str] = field(default_factory=dict)
-    """Nodes by group rank, as far as they have been told."""
+    """The nodes that have reported their group rank so far."""
     formed_at: float = 0.0
-    """When the last of its nodes was told."""
+    """The time at which the last node reported its rank."""
     ended_at: float = 0.0
-    """When the first of its nodes was told; 0 while it lives."""
+    """The time at which the first node reported the end, or 0."""
     end_reason: str = ""
     origin: str = ""
-    """Where training started: the beginning, or a checkpoint."""
+    """Training started either from the beginning or from a checkpoint."""
     started_from: int = 0
-    """Steps done before."""
+    """The step of that checkpoint."""
     first_step_at: float = 0.0
     losses: dict[int, float] = field(default_factory=dict)
-    """By step, as far as they were printed."""
+    """The printed losses by step."""
     step: int = 0
-    """Newest that was printed."""
+    """The latest printed step."""
     step_at: float = 0.0
 
     @property
@@ -58,94 +54,93 @@ class World:
 
 
 @dataclass
-class Told:
-    """Something to show."""
+class Notice:
+    """A line for the screen."""
 
     text: str
     kind: str = ""
-    """`formed`, `ended`, `died`, `step`, or nothing in particular."""
+    """`formed`, `ended`, `died`, `step` or empty."""
     who: str = ""
-    """Whom it is about; the node that printed it if empty."""
+    """The source to show. It defaults to the process that printed the line."""
 
 
 @dataclass
 class Job:
-    """The job's course so far."""
+    """The job's progress so far."""
 
     worlds: dict[int, World] = field(default_factory=dict)
     finished_at: float = 0.0
     noticed_at: float = 0.0
-    """When the server saw the first connection close."""
-    restarts_burnt: int = 0
-    """Workers that died by themselves: each costs its agent one of --max-restarts."""
+    """The time at which the server saw the first connection close."""
+    restarts_used: int = 0
+    """The number of worker failures. Each uses one of its agent's --max-restarts."""
     _world_of: dict[str, World] = field(default_factory=dict)
 
     def formed(self, number: int) -> bool:
-        """True once all nodes of a world have been told."""
         return number in self.worlds and self.worlds[number].formed
 
-    def read(self, at: float, who: str, line: str) -> Told | None:
-        """Take in a line that a node printed; returns what is worth showing."""
+    def read(self, at: float, who: str, line: str) -> Notice | None:
+        """Parse a line of a node's output."""
         if match := _FORMED.search(line):
             return self._formed(at, who, int(match[1]), int(match[2]), int(match[3]), match[4])
         if match := _ENDED.search(line):
             return self._ended(at, int(match[1]), match[2])
         if match := _WANTS.search(line):
-            return Told(f"told by the server: {match[1]}")
+            return Notice(f"notified: {match[1]}")
         if match := _BROKEN.search(line):
-            return Told(f"the worker's collective broke: {match[1]}")
+            return Notice(f"the worker's collective broke: {match[1]}")
         if match := _FAILED.search(line):
-            self.restarts_burnt += 1
-            return Told(
-                f"worker died, exit code {match[1]}: that costs its agent one of its 3 restarts",
+            self.restarts_used += 1
+            return Notice(
+                f"worker failed with exit code {match[1]}, which uses one of 3 restarts",
                 "died",
             )
         if _STOPPED.search(line):
-            return Told("agent stops its worker: a new world is to form")
+            return Notice("agent stops its worker and joins again")
         return self._trained(at, who, line)
 
-    def read_server(self, at: float, line: str) -> Told | None:
-        """Take in a line of the server's log."""
+    def read_server(self, at: float, line: str) -> Notice | None:
+        """Parse a line of the server's log."""
         if match := _CLOSED.search(line):
             self.noticed_at = self.noticed_at or at
             grace = f"{float(match[2]):g} s"
-            return Told(f"the connection of {match[1]} closed; it has {grace} to come back")
+            return Notice(f"the connection of {match[1]} closed; it has {grace} to reconnect")
         if match := _LOST.search(line):
-            return Told(f"{match[1]} is lost: {match[2]}")
+            return Notice(f"{match[1]} is lost: {match[2]}")
         return None
 
-    def _trained(self, at: float, who: str, line: str) -> Told | None:
+    def _trained(self, at: float, who: str, line: str) -> Notice | None:
         world = self._world_of.get(who)
         if world is None:
             return None
         if match := _STARTS.match(line):
             world.origin, world.started_from = match[1], int(match[2] or 0)
-            return Told(f"worker is up and trains {match[1]}")
+            return Notice(f"worker is up and trains {match[1]}")
         if match := _STEP.match(line):
             world.losses[int(match[1])] = float(match[2])
             world.step, world.step_at = int(match[1]), at
             world.first_step_at = world.first_step_at or at
             nodes = "1 node" if world.size == 1 else f"{world.size} nodes"
-            return Told(f"step {match[1]:>3}   loss {match[2]}   {nodes}", "step")
+            return Notice(f"step {match[1]:>3}   loss {match[2]}   {nodes}", "step")
         if match := _FINISHED.match(line):
             self.finished_at = at
-            return Told(f"training finished: {match[1]}")
+            return Notice(f"training finished: {match[1]}")
         return None
 
     def _formed(
         self, at: float, who: str, number: int, rank: int, size: int, reason: str
-    ) -> Told | None:
+    ) -> Notice | None:
         world = self.worlds.setdefault(number, World(number, size, reason))
         world.ranks[rank] = who
         world.formed_at = at
         self._world_of[who] = world
         if not world.formed:
             return None
-        return Told(str(world), "formed", f"world of {size}")
+        return Notice(str(world), "formed", f"world of {size}")
 
-    def _ended(self, at: float, number: int, reason: str) -> Told | None:
+    def _ended(self, at: float, number: int, reason: str) -> Notice | None:
         world = self.worlds.get(number)
         if world is None or world.ended_at:
-            return None  # the first to be told has said it
+            return None  # another node has reported it already
         world.ended_at, world.end_reason = at, reason
-        return Told(f"told by the server: generation {number} ended: {reason}", "ended")
+        return Notice(f"notified: generation {number} ended: {reason}", "ended")

@@ -1,8 +1,7 @@
-"""`make demo`: a torchrun job loses a node, re-forms, goes on from its checkpoint and finishes.
-`make demo-restart` is the same with `--restart`: the server is killed, comes back and is replaced.
+"""Runs `make demo` (a job loses a node) or, with `--restart`, `make demo-restart`.
 
-Exit codes: 0 all went as described; 1 something did not, and it is said what; 2 something is missing
-that the demo needs; 128 + N after signal N (130: Ctrl-C). All processes and files go in every case.
+The exit code is 0 on success, 1 on failure, 2 if a requirement is missing, and 128 + N after signal
+N. All processes and files are removed in every case.
 """
 
 import importlib.util
@@ -16,10 +15,10 @@ from types import FrameType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from deploy.demo.node_loss import NodeLoss
+    from deploy.demo.processes import Processes
     from deploy.demo.screen import Screen
-    from deploy.demo.stage import Stage
-    from deploy.demo.story import Story
-    from deploy.demo.upkeep import Upkeep
+    from deploy.demo.server_restart import ServerRestart
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 NEEDED = {"rdzv_server": "rdzv", "rdzv": "rdzv", "torch": "torch", "sklearn": "scikit-learn"}
@@ -28,7 +27,7 @@ RESTART = "--restart"
 
 
 def main() -> int:
-    """Look whether it can be played here, and play it."""
+    """Check the requirements and run the demo."""
     if sys.argv[1:] not in ([], [RESTART]):
         print(f"usage: run.py [{RESTART}]", file=sys.stderr)
         return EXIT_MISSING
@@ -36,7 +35,7 @@ def main() -> int:
     for number in SIGNALS:
         signal.signal(number, _leave_at_once)
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # a terminal without UTF-8 is no reason to fail
+        sys.stdout.reconfigure(errors="replace")  # the terminal may lack UTF-8
     missing = {shown for name, shown in NEEDED.items() if importlib.util.find_spec(name) is None}
     if missing:
         target = "demo-restart" if restart else "demo"
@@ -48,50 +47,56 @@ def main() -> int:
     sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
     try:
         return _play(restart=restart)
-    except BrokenPipeError:  # whoever read this has gone; there is nobody to tell
+    except BrokenPipeError:  # the reader of our output has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_PIPE
 
 
 def _leave_at_once(number: int, frame: FrameType | None) -> None:
-    """Nothing has been started yet."""
+    """Exit without cleanup, because nothing has been started yet."""
     os._exit(128 + number)
 
 
-def _story(stage: "Stage", screen: "Screen", *, restart: bool) -> "Story | Upkeep":
-    from deploy.demo.crew import Crew
-    from deploy.demo.story import Story
-    from deploy.demo.upkeep import Upkeep, UpkeepCrew
+def _scenario(
+    processes: "Processes", screen: "Screen", *, restart: bool
+) -> "NodeLoss | ServerRestart":
+    from deploy.demo.cluster import Cluster
+    from deploy.demo.node_loss import NodeLoss
+    from deploy.demo.server_restart import RestartCluster, ServerRestart
 
-    return Upkeep(UpkeepCrew(stage, screen)) if restart else Story(Crew(stage, screen))
+    return (
+        ServerRestart(RestartCluster(processes, screen))
+        if restart
+        else NodeLoss(Cluster(processes, screen))
+    )
 
 
 def _play(*, restart: bool) -> int:
-    from deploy.demo.crew import DemoError, Interrupted, show_failure
+    from deploy.demo.cluster import DemoError, Interrupted, show_failure
+    from deploy.demo.processes import Event, Processes, Signalled
     from deploy.demo.screen import GREEN, Screen
-    from deploy.demo.stage import Event, Signalled, Stage
 
     events: queue.SimpleQueue[Event] = queue.SimpleQueue()
     for number in SIGNALS:
-        # A signal is one more event: so it interrupts no step halfway.
+        # Signals are queued like other events, so that they never interrupt a step.
         signal.signal(number, lambda number, frame: events.put(Signalled(number)))
     screen = Screen()
-    stage = Stage(events)
-    story = _story(stage, screen, restart=restart)
+    processes = Processes(events)
+    scenario = _scenario(processes, screen, restart=restart)
     code = 0
     try:
-        story.play()
-        story.show_result()
+        scenario.play()
+        scenario.show_result()
     except DemoError as failure:
-        show_failure(screen, stage, failure)
+        show_failure(screen, processes, failure)
         code = EXIT_FAILED
     except Interrupted as interrupted:
         screen.text(f"\n  interrupted ({interrupted})")
         code = 128 + interrupted.number
     finally:
-        left = stage.clear()
+        left = processes.clear()
     if left:
-        screen.text(f"\n  could not be ended or removed: {', '.join(left)}")
+        screen.text(f"\n  could not remove: {', '.join(left)}")
         return code or EXIT_FAILED
     if code:
         screen.text("  No process and no file is left behind.")

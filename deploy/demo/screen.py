@@ -1,4 +1,4 @@
-"""What the demo prints."""
+"""Formats the demo's output."""
 
 import os
 import shlex
@@ -14,11 +14,7 @@ BOLD, DIM, RED, GREEN, YELLOW, CYAN = "1", "2", "31", "32", "33", "36"
 
 
 class Screen:
-    """Lines with the seconds since the demo began.
-
-    Attributes:
-        began: monotonic seconds.
-    """
+    """Prints lines with the seconds since the demo began."""
 
     def __init__(self) -> None:
         self.began = time.monotonic()
@@ -29,15 +25,14 @@ class Screen:
         )
 
     def paint(self, text: str, colour: str) -> str:
-        """Coloured on a terminal, unless NO_COLOR is set."""
+        """Colour the text on a terminal, unless NO_COLOR is set."""
         return f"\x1b[{colour}m{text}\x1b[0m" if self._colour and colour else text
 
     def text(self, text: str = "", colour: str = "") -> None:
-        """As it is."""
         print(self.paint(text, colour), flush=True)
 
     def say(self, who: str, text: str, colour: str = "", at: float | None = None) -> None:
-        """One thing that happened, and when."""
+        """Print an event with its time and source."""
         passed_s = (time.monotonic() if at is None else at) - self.began
         first, *more = textwrap.wrap(text, WIDTH - _INDENT, break_on_hyphens=False)
         head = f"{self.paint(f'{passed_s:6.1f} s', DIM)}  {self.paint(f'{who:10}', BOLD)}  "
@@ -46,7 +41,7 @@ class Screen:
             self.text(" " * _INDENT + self.paint(line, colour))
 
     def command(self, who: str, argv: Sequence[str]) -> None:
-        """A command as one would type it, broken between options."""
+        """Print a shell command, wrapped between its options."""
         lines = [f"$ {argv[0]}"]
         for word in argv[1:]:
             word = shlex.quote(word)
@@ -60,12 +55,11 @@ class Screen:
             self.text(" " * _INDENT + self.paint(line, CYAN))
 
     def paragraph(self, text: str) -> None:
-        """Plain sentences."""
         for line in textwrap.wrap(text, WIDTH - 2, break_on_hyphens=False):
             self.text(f"  {line}")
 
     def quote(self, line: str) -> None:
-        """What another program printed."""
+        """Print a line of another program's output."""
         lines = [line]
         if "  " not in line:  # a table stays as it is
             width = WIDTH - _INDENT
@@ -74,7 +68,7 @@ class Screen:
             self.text(f"{' ' * _INDENT}{self.paint(part, DIM)}".rstrip())
 
     def table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-        """Columns as wide as they need to be; numbers, the second and third, to the right."""
+        """Print a table. The second and third columns hold numbers and are right-aligned."""
         widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
         for number, row in enumerate((head, *rows)):
             cells = [

@@ -4,9 +4,8 @@
         --rdzv-backend=rdzv --rdzv-endpoint=HOST:29500 --rdzv-id=digits \
         train.py --checkpoint /shared/digits.pt
 
-Nothing in here knows who does the rendezvous. torchrun starts this script anew for every world; ranks
-and world size may differ from the last one's, so it asks for them, loads the newest checkpoint and
-goes on from there.
+This script contains no rdzv code. torchrun restarts it whenever the nodes change, so it takes its
+rank and world size from the process group and resumes from the latest checkpoint.
 """
 
 import argparse
@@ -23,7 +22,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
 TRAIN = 1536
-"""Images to learn from; the other 261 are for the test."""
+"""The number of training images. The other 261 are the test set."""
 
 
 def arguments() -> argparse.Namespace:
@@ -34,14 +33,13 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--checkpoint-every", type=int, default=20, help="steps")
     parser.add_argument("--log-every", type=int, default=15, help="steps")
     parser.add_argument("--steps", type=int, default=300)
-    parser.add_argument("--batch", type=int, default=768, help="images in a step, of all ranks")
+    parser.add_argument("--batch", type=int, default=768, help="global batch size")
     parser.add_argument("--lr", type=float, default=0.02)
     parser.add_argument(
         "--pace",
         type=float,
         default=0.0,
-        help="a step takes at least this many seconds; only demonstrations need it, on machines "
-        "where training would be over before anybody can interrupt it",
+        help="minimum seconds per step, so that a demo lasts long enough to interrupt",
     )
     return parser.parse_args()
 
@@ -74,7 +72,7 @@ def share(step: int, batch: int) -> torch.Tensor:
 
 
 def save(path: Path, state: dict[str, Any]) -> None:
-    """Replace the checkpoint in one move: whoever dies in the middle leaves the old one whole."""
+    """Replace the checkpoint atomically, so that a crash leaves the old one intact."""
     new = path.with_name(f"{path.name}.{os.getpid()}.new")
     with open(new, "wb") as file:
         torch.save(state, file)
@@ -84,7 +82,7 @@ def save(path: Path, state: dict[str, Any]) -> None:
 
 
 def load(path: Path) -> dict[str, Any] | None:
-    """The newest checkpoint. Rank 0 reads it and all get it, so that all start at the same step."""
+    """Read the checkpoint on rank 0 and broadcast it, so that all ranks start at the same step."""
     found = [torch.load(path) if dist.get_rank() == 0 and path.exists() else None]
     dist.broadcast_object_list(found)
     return found[0]
@@ -127,7 +125,7 @@ def train(args: argparse.Namespace) -> None:
     if rank == 0:
         with torch.no_grad():
             right = model(images[TRAIN:]).argmax(1) == labels[TRAIN:]
-        print(f"finished: {right.float().mean():.1%} of unseen digits read right", flush=True)
+        print(f"finished: {right.float().mean():.1%} of unseen digits read correctly", flush=True)
 
 
 def main() -> None:

@@ -1,7 +1,7 @@
-"""Tests of deploy/: its files use what the commands understand, and what they say really starts.
+"""Tests of the files in deploy/.
 
-The quick part runs with all other tests. `python -m tests.deploy.image` builds the image and runs
-it, `python -m tests.deploy.boot` boots a system with the unit in it.
+`make deploy-check` adds two slow checks: `image` builds and runs the container image, and `boot`
+boots a system with the unit.
 """
 
 import os
@@ -17,33 +17,31 @@ DOCKERFILE = DEPLOY / "Dockerfile"
 UNIT = DEPLOY / "rdzv-server.service"
 TOKEN = DEPLOY / "token.conf"
 """A drop-in of the unit."""
-README = DEPLOY / "README.md"
 
 SCRIPTS = sysconfig.get_path("scripts")
-"""Where the commands of this Python are, `rdzv` and `rdzv-server` among them."""
+"""The folder that holds `rdzv` and `rdzv-server`."""
 
 
 def tool(name: str) -> str | None:
-    """Path of a tool: of this Python's environment, or of the machine's."""
+    """Find a tool in this Python's environment or on PATH."""
     return shutil.which(name, path=SCRIPTS) or shutil.which(name)
 
 
 def command(name: str) -> str:
-    """Path of one of our commands."""
     path = shutil.which(name, path=SCRIPTS)
     assert path, f"{name} is not in {SCRIPTS}: pip install -e '.[server]'"
     return path
 
 
 def clean() -> dict[str, str]:
-    """The environment without our own variables: what is tested are the files' own settings."""
+    """Return the environment without RDZV_* variables, which would hide the files' settings."""
     return {key: value for key, value in os.environ.items() if not key.startswith("RDZV_")}
 
 
 def run(
     *words: str | Path, environment: dict[str, str] | None = None, timeout_s: float = 60
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end and keep its output; the exit code is the caller's to judge."""
+    """Run a command and capture its output. The caller checks the exit code."""
     env = clean() | (environment or {})
     return subprocess.run(
         words,
@@ -57,14 +55,13 @@ def run(
 
 
 def help_of(name: str, *words: str) -> str:
-    """What one of our commands says about itself."""
     ran = run(command(name), *words, "--help")
     assert ran.returncode == 0, ran.stderr
     return ran.stdout
 
 
 def instructions(text: str) -> list[tuple[str, str]]:
-    """A Dockerfile as (INSTRUCTION, rest): comments dropped, continued lines joined."""
+    """Parse a Dockerfile into (INSTRUCTION, arguments) pairs."""
     lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
     joined = "\n".join(lines).replace("\\\n", " ")
     pairs = (line.strip().split(maxsplit=1) for line in joined.splitlines())
@@ -72,7 +69,7 @@ def instructions(text: str) -> list[tuple[str, str]]:
 
 
 def directives(text: str) -> dict[str, list[str]]:
-    """A unit file as `Section.Key` to its values: one for each line with that key."""
+    """Parse a unit file into a mapping from `Section.Key` to its values."""
     found: dict[str, list[str]] = {}
     section = ""
     for line in text.splitlines():
@@ -85,5 +82,4 @@ def directives(text: str) -> dict[str, list[str]]:
 
 
 def flags(text: str) -> set[str]:
-    """The `--flags` among the words of a command line."""
     return {word.split("=")[0] for word in shlex.split(text) if word.startswith("--")}

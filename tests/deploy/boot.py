@@ -1,8 +1,7 @@
-"""Boot a system in which the unit is installed where it belongs, and try it there.
+"""Boots a system with the unit installed: `python -m tests.deploy.boot [--folder FOLDER]`.
 
-    python -m tests.deploy.boot [--folder FOLDER]
-
-What systemd-analyze cannot tell: whether Python and uvloop run under every one of the restrictions.
+This shows that Python and uvloop work under the unit's restrictions, which systemd-analyze cannot
+check.
 """
 
 import shutil
@@ -26,7 +25,7 @@ from tests.deploy.lock import CONSTRAINTS, EXTRAS
 NEEDS = {"mmdebstrap": "mmdebstrap", "systemd-nspawn": "systemd-container"}
 
 BOOT_S = 180
-"""It takes about 5 s; a system that does not power itself off is ended after this."""
+"""A boot takes about 5 s. A system that does not power off is killed after this time."""
 
 GUEST = Path(__file__).with_name("guest.sh")
 
@@ -41,7 +40,7 @@ ExecStopPost=/bin/systemctl --no-block poweroff
 
 
 def install(tree: Path, folder: Path) -> None:
-    """Into /opt/rdzv, from wheels: the project's own and those it needs."""
+    """Install rdzv and its dependencies from wheels into /opt/rdzv."""
     python = do("chroot", tree, "python3", "-c", VERSION_LINE)
     inside = tree / "wheels"
     shutil.rmtree(inside, ignore_errors=True)
@@ -60,7 +59,7 @@ def install(tree: Path, folder: Path) -> None:
 
 
 def enable(tree: Path) -> None:
-    """The unit, and one that tries it and then powers the system off."""
+    """Enable the unit, and a second one that runs the checks and powers off."""
     units = tree / "etc" / "systemd" / "system"
     shutil.copy(UNIT, units)
     (units / "check.service").write_text(CHECK_UNIT)
@@ -69,16 +68,15 @@ def enable(tree: Path) -> None:
         link.unlink(missing_ok=True)
         link.symlink_to(f"/etc/systemd/system/{name}")
     shutil.rmtree(units / f"{UNIT.name}.d", ignore_errors=True)
-    shutil.copy(TOKEN, tree / TOKEN.name)  # the guest installs it when its turn has come
+    shutil.copy(TOKEN, tree / TOKEN.name)  # the guest installs it later
     shutil.copy(GUEST, tree / "guest.sh")
-    # A minimal tree has none, and with two addresses the lookup sorts them.
+    # A minimal tree has no hosts file. Two addresses make the resolver sort them.
     (tree / "etc" / "hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")
     shutil.rmtree(tree / "etc" / "rdzv", ignore_errors=True)
     (tree / "result").unlink(missing_ok=True)
 
 
 def check(folder: Path) -> None:
-    """Make the system, boot it, read what it found."""
     tree = folder / "tree"
     debian(tree, "systemd-sysv", "dbus")
     install(tree, folder)
@@ -86,7 +84,7 @@ def check(folder: Path) -> None:
     start = time.monotonic()
     boot = run(
         "systemd-nspawn", "--quiet", "--boot", "--directory", tree, "--private-network",
-        # This side need not be run by systemd, so there may be nobody to register with.
+        # The host may not run systemd, so the container is not registered.
         "--register=no", "--keep-unit", "--kill-signal=SIGKILL", timeout_s=BOOT_S,
     )  # fmt: skip
     result = tree / "result"

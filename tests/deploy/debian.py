@@ -1,8 +1,6 @@
-"""What the heavy checks share: steps that must succeed, a Debian to work on, wheels for it.
+"""Helpers for the slow checks: a minimal Debian, wheels for it, and a command line.
 
-Nothing is pulled from an image registry: bases are made of Debian packages, from this machine's own
-package sources. Wheels are downloaded with this machine's own pip settings and handed to builds
-that have no index. So no address of either is written here.
+No image registry is used. Debian packages and wheels come from this machine's configured sources.
 """
 
 import argparse
@@ -19,21 +17,17 @@ from tests.deploy import run, tool
 from tests.deploy.lock import BUILD, RUN
 
 PYTHON = "python3,python3-venv,python3-pip,python-is-python3,ca-certificates"
-"""As much as the official image of Python has."""
+"""These packages match the contents of the official Python image."""
 
 VERSION_LINE = "import sys; print('%d.%d' % sys.version_info[:2])"
 
 
 class CheckError(Exception):
-    """Something did not hold; the text says what."""
+    """A check failed."""
 
 
 def do(*words: str | Path, timeout_s: float = 600) -> str:
-    """Run a command that must succeed; returns its stdout.
-
-    Raises:
-        CheckError: with the command and all that it printed.
-    """
+    """Run a command and return its stdout. Raise CheckError if it fails."""
     ran = run(*words, timeout_s=timeout_s)
     if ran.returncode != 0:
         line = " ".join(map(str, words))
@@ -42,31 +36,26 @@ def do(*words: str | Path, timeout_s: float = 600) -> str:
 
 
 def hold(condition: object, what: str) -> None:
-    """Tell what holds.
-
-    Raises:
-        CheckError: it does not.
-    """
+    """Print `what` if the condition is true, and raise CheckError otherwise."""
     if not condition:
-        raise CheckError(f"does not hold: {what}")
+        raise CheckError(f"check failed: {what}")
     print(f"  {what}", flush=True)
 
 
 def since(start: float) -> str:
-    """Time from then until now, for people."""
     return f"{time.monotonic() - start:.1f} s"
 
 
 def debian(target: Path, *packages: str) -> None:
-    """A Debian of this machine's release with Python: a folder, or a tar file by its name."""
+    """Build this machine's Debian release with Python, as a folder or a tar file."""
     if target.exists():
-        print(f"{target.name}: as made before", flush=True)
+        print(f"{target.name}: reused", flush=True)
         return
     start = time.monotonic()
     lines = Path("/etc/os-release").read_text().splitlines()
     release = dict(line.split("=", 1) for line in lines if "=" in line)
     listed = (Path("/etc/apt/sources.list.d/debian.sources"), Path("/etc/apt/sources.list"))
-    part = target.with_name(f"part-{target.name}")  # half a system must not be found next time
+    part = target.with_name(f"part-{target.name}")  # a partial build must not be reused
     do(
         "mmdebstrap", "--quiet", "--variant=minbase", f"--include={','.join((PYTHON, *packages))}",
         release["VERSION_CODENAME"], part, *(path for path in listed if path.exists()),
@@ -76,12 +65,7 @@ def debian(target: Path, *packages: str) -> None:
 
 
 def wheels(folder: Path, python: str) -> Path:
-    """A folder with the wheels that building and installing `rdzv[server,http]` needs, and no others.
-
-    Args:
-        folder: to put it in.
-        python: version of the Python that will install them.
-    """
+    """Download the locked wheels for a Python version, and return their folder."""
     target = folder / "wheels"
     shutil.rmtree(target, ignore_errors=True)
     do(
@@ -92,15 +76,9 @@ def wheels(folder: Path, python: str) -> Path:
 
 
 def play(name: str, check: Callable[[Path], None], needs: dict[str, str]) -> int:
-    """The command line of a check: its work folder, what it needs, its exit code.
-
-    Args:
-        name: of the module.
-        check: gets the folder.
-        needs: tools, with the Debian package that has each.
-    """
+    """Run a check as a command. `needs` maps required tools to their Debian packages."""
     parser = argparse.ArgumentParser(prog=f"python -m tests.deploy.{name}")
-    parser.add_argument("--folder", type=Path, help="work there, keep it, and use what it has")
+    parser.add_argument("--folder", type=Path, help="work folder to keep and reuse")
     given: Path | None = parser.parse_args().folder
     if os.geteuid() != 0:
         parser.error("needs root")

@@ -1,4 +1,4 @@
-# What is tried inside the system that boot.py boots. Its last line tells that all of it held.
+# These checks run inside the system that boot.py boots. The last line reports success.
 set -eux
 PATH=/opt/rdzv/bin:$PATH
 unit=rdzv-server
@@ -6,13 +6,13 @@ get() { systemctl show --value -p "$1" $unit; }
 status() { rdzv --server "$1" --timeout 10 status; }
 soon() { for _ in $(seq 100); do "$@" && return; sleep 0.1; done; exit 1; }
 not() { ! "$@"; }
-# Asks once: GET of a path at the HTTP port, and a connect at the main one. Nothing is tried again.
+# These two do not retry.
 http() { /opt/rdzv/bin/python -c "import sys, urllib.request as u; \
     print(u.urlopen('http://127.0.0.1:29501' + sys.argv[1], timeout=5).read().decode())" "$1"; }
 connects() { /opt/rdzv/bin/python -c "import socket; socket.create_connection(('127.0.0.1', 29500), 5)"; }
 
-# As installed: on loopback, with its own user and no privilege. This comes after it in the boot, and it has
-# told that it is ready: so everything answers at the first try.
+# By default the server runs on loopback, as its own user and without privileges. It has reported
+# readiness, so everything must answer at the first try.
 connects
 http /readyz
 http /metrics | grep '^rdzv_state{state="serving"} 1.0$'
@@ -26,24 +26,24 @@ grep -E '^NoNewPrivs:\s+1$' /proc/$pid/status
 grep -E '^Seccomp:\s+2$' /proc/$pid/status
 if nsenter -t $pid -m touch /etc/touched; then exit 1; fi
 
-# It has one folder to write to, for itself alone.
+# It can write to its private state folder.
 test "$(stat -Lc '%a %u' /var/lib/rdzv/)" = "700 $(stat -c %u /proc/$pid)"
 nsenter -t $pid -m sh -c 'touch /var/lib/rdzv/touched && rm /var/lib/rdzv/touched'
 
-# Killed: it comes back.
+# It restarts after a kill.
 kill -KILL $pid
 tail --pid=$pid -f /dev/null
 status 127.0.0.1:29500
 test "$(get NRestarts)" = 1
 
-# Ready means ready, each time that it is started.
+# It answers as soon as each start completes.
 for _ in 1 2 3; do
     systemctl restart $unit
     connects
     http /readyz
 done
 
-# A loop that runs keeps the watchdog content; one that stands still is ended, and the server comes back.
+# The watchdog leaves a healthy server alone and restarts a frozen one.
 mkdir -p /etc/systemd/system/$unit.service.d
 printf '[Service]\nWatchdogSec=2\nTimeoutAbortSec=2\n' >/etc/systemd/system/$unit.service.d/watchdog.conf
 systemctl daemon-reload
@@ -61,11 +61,11 @@ rm /etc/systemd/system/$unit.service.d/watchdog.conf
 systemctl daemon-reload
 systemctl restart $unit
 
-# Stopped: in order.
+# It stops cleanly.
 systemctl stop $unit
 test "$(get Result) $(get ExecMainStatus)" = 'success 0'
 
-# Told to listen everywhere: refused until it is told that this is meant.
+# It refuses a wildcard address until RDZV_INSECURE_NO_AUTH is set.
 mkdir -p /etc/rdzv
 printf 'RDZV_HOST=0.0.0.0\nRDZV_PORT=29600\n' >/etc/rdzv/rdzv.env
 if systemctl start $unit; then exit 1; fi
@@ -74,7 +74,7 @@ echo RDZV_INSECURE_NO_AUTH=1 >>/etc/rdzv/rdzv.env
 systemctl restart $unit
 status 127.0.0.1:29600
 
-# With a token, as deploy/README.md says: its group may read it, so the service can.
+# It reads a token that is installed as docs/operate/systemd.md describes.
 groupadd --system --force rdzv
 install -d -m 750 -g rdzv /etc/rdzv
 rdzv token new | install -m 640 -g rdzv /dev/stdin /etc/rdzv/token
@@ -88,7 +88,7 @@ if status 127.0.0.1:29500; then exit 1; fi
 pid=$(get MainPID)
 grep -E "^Groups:.*\b$(getent group rdzv | cut -d: -f3)\b" /proc/$pid/status
 
-# Exchanged in two steps, without a restart.
+# The token rotates in two steps without a restart.
 install -m 600 /etc/rdzv/token /old
 (umask 077 && rdzv token new >/new)
 cat /new >>/etc/rdzv/token
@@ -101,13 +101,13 @@ soon not by /old
 by /new
 test "$(get MainPID)" = $pid
 
-# Readable for everybody: refused.
+# A world-readable token is refused.
 chmod 644 /etc/rdzv/token
 if systemctl restart $unit; then exit 1; fi
 timeout 20 sh -c 'until journalctl -u rdzv-server | grep "mode 0644"; do sleep 0.1; done'
 chmod 640 /etc/rdzv/token
 
-# As a credential of systemd.
+# The token also works as a systemd credential.
 printf '[Service]\nLoadCredential=token:/etc/rdzv/token\nEnvironment=RDZV_TOKEN_FILE=%%d/token\n' \
     >/etc/systemd/system/$unit.service.d/token.conf
 systemctl daemon-reload

@@ -1,6 +1,6 @@
-"""Build the image and run it, locked up, as deploy/README.md says.
+"""Builds the image and runs it as docs/operate/container.md describes.
 
-python -m tests.deploy.image [--folder FOLDER]
+Usage: `python -m tests.deploy.image [--folder FOLDER]`
 """
 
 import json
@@ -31,17 +31,17 @@ NEEDS = {
 """Tools, with the Debian package that has each."""
 
 MOUNTED = "/etc/rdzv"
-"""Where a container finds its secrets."""
+"""The folder of the secrets inside a container."""
 
 PROBE = "import sys, urllib.request as u; u.urlopen('http://' + ''.join(sys.argv[1:]), timeout=5)"
-"""As Kubernetes asks: good is an answer 200, without any credential."""
+"""Like a Kubernetes probe, this sends no credentials and expects status 200."""
 
 STOP_S = 10
-"""What an engine waits by default before it kills."""
+"""Container engines wait this long by default before they kill."""
 
 
 class Engine:
-    """buildah and podman on a storage of their own, in a network of their own."""
+    """Runs buildah and podman with private storage and a private network."""
 
     def __init__(self, folder: Path, network: str) -> None:
         storage = ("--root", str(folder / "root"), "--runroot", str(folder / "run"))
@@ -52,11 +52,11 @@ class Engine:
         self.podman = (*self.inside, "podman", "--log-level", "fatal", *storage, *runtime)
 
     def run(self, *words: str, options: tuple[str, ...] = ()) -> tuple[str, ...]:
-        """The words of `podman run`, as locked up as it goes."""
+        """Return a `podman run` command with all restrictions."""
         return (
             *self.podman, "run", "--read-only", "--cap-drop=ALL",
             "--security-opt", "no-new-privileges",
-            # Without these podman asks for more than a container of CI may raise.
+            # By default podman asks for higher limits than a CI container may set.
             "--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1000:1000",
             *options, *words,
         )  # fmt: skip
@@ -64,7 +64,7 @@ class Engine:
 
 @contextmanager
 def engine(folder: Path) -> Iterator[Engine]:
-    """An engine; its network, containers and images are gone afterwards."""
+    """Create an engine, and remove its network, containers and images afterwards."""
     network = f"rdzv-deploy-{os.getpid()}"
     do("ip", "netns", "add", network)
     made = Engine(folder, network)
@@ -80,7 +80,7 @@ def engine(folder: Path) -> Iterator[Engine]:
 
 
 def build(folder: Path, made: Engine) -> None:
-    """The image `localhost/rdzv`, on a base of Debian packages."""
+    """Build `localhost/rdzv` on a minimal Debian."""
     debian(folder / "base.tar")
     base = do(*made.buildah, "from", "scratch")
     do(*made.buildah, "add", "--quiet", base, folder / "base.tar", "/")
@@ -109,14 +109,13 @@ def build(folder: Path, made: Engine) -> None:
 
 
 def check(folder: Path) -> None:
-    """Build it, look at it, run it, ask for its health, stop it."""
     with engine(folder / "engine") as made:
         build(folder, made)
         (about,) = json.loads(do(*made.podman, "image", "inspect", "localhost/rdzv"))
         config = about["Config"]
         hold(config["User"] == "65532:65532", "its user is 65532:65532")
         label = config["Labels"]["org.opencontainers.image.version"]
-        hold(label == __version__, f"its label tells version {label}")
+        hold(label == __version__, f"its label has version {label}")
         hold(about.get("Healthcheck") or config.get("Healthcheck"), "it has a health check")
 
         bare = run(*made.run("--rm", "--network", "none", "localhost/rdzv"))
@@ -133,12 +132,12 @@ def check(folder: Path) -> None:
 
 
 def check_guarded(made: Engine, secret: Path) -> None:
-    """With a token and a certificate, mounted as the README says."""
+    """Check a container with a mounted token and certificate."""
     secret.mkdir(exist_ok=True)
-    told = guard(secret)
+    settings = guard(secret)
     volume = ("--volume", f"{secret}:{MOUNTED}:ro")
-    inside = [f"--env={key}={value}" for key, value in told.items()]
-    outside = {key: value.replace(MOUNTED, str(secret)) for key, value in told.items()}
+    inside = [f"--env={key}={value}" for key, value in settings.items()]
+    outside = {key: value.replace(MOUNTED, str(secret)) for key, value in settings.items()}
     outside = {k: v for k, v in outside.items() if k not in ("RDZV_TLS_CERT", "RDZV_TLS_KEY")}
     check_container(
         made, "secret", PORT_DEFAULT, (*volume, *inside, "localhost/rdzv"), outside, secret
@@ -146,7 +145,7 @@ def check_guarded(made: Engine, secret: Path) -> None:
 
 
 def guard(secret: Path) -> dict[str, str]:
-    """Token, certificate and key for user 65532, and the variables that name them in a container."""
+    """Create a token, a certificate and a key, and return the variables that name them."""
     authority = trustme.CA()
     mine = authority.issue_cert("rdzv.test")
     files = {
@@ -167,7 +166,7 @@ def guard(secret: Path) -> dict[str, str]:
 
 
 def put(path: Path, content: bytes) -> None:
-    """A file for the container's user, in place of one that was there."""
+    """Atomically write a file that only the container's user can read."""
     part = path.with_suffix(".part")
     part.touch(0o400)
     part.write_bytes(content)
@@ -176,16 +175,16 @@ def put(path: Path, content: bytes) -> None:
 
 
 def check_exchange(made: Engine, name: str, ask: Callable[[], int], token: Path) -> None:
-    """A new token in the mounted folder, and a reload."""
+    """Check that a reload rotates the token."""
     old = token.read_bytes()
     put(token, do(command("rdzv"), "token", "new").encode())
-    hold(ask() == 1, "the new token is not good yet")
+    hold(ask() == 1, "the new token is not valid yet")
     do(*made.podman, "kill", "--signal", "HUP", name)
-    until(lambda: ask() == 0, 10, "the new token is good")
+    until(lambda: ask() == 0, 10, "the new token is valid")
     put(token, old)
-    hold(ask() == 1, "after a reload the new token is good, and the old one is not")
+    hold(ask() == 1, "after a reload the new token is valid, and the old one is not")
     do(*made.podman, "kill", "--signal", "HUP", name)
-    until(lambda: ask() == 0, 10, "the old token is good")
+    until(lambda: ask() == 0, 10, "the old token is valid")
 
 
 def check_container(
@@ -196,8 +195,8 @@ def check_container(
     environment: dict[str, str] | None = None,
     secret: Path | None = None,
 ) -> None:
-    """Run one with a published port, look at it from outside, and stop it."""
-    print(f"container told by a {name}:")
+    """Start a container, check it through its published ports, and stop it."""
+    print(f"container configured by a {name}:")
     ports = ("-p", f"127.0.0.1::{port}", "-p", f"127.0.0.1::{port + 1}")
     options = ("--detach", "--name", name, "--network", "bridge", *ports)
     start = time.monotonic()
@@ -224,13 +223,13 @@ def check_container(
     def health() -> int:
         return run(*made.podman, "healthcheck", "run", name).returncode
 
-    hold(health() == 0, "the health check is good")
+    hold(health() == 0, "the health check passes")
     look = "id -u; ! touch /touched 2>/dev/null && cat /proc/1/status"
     seen = do(*made.podman, "exec", name, "sh", "-c", look)
     hold(seen.startswith("65532\n"), "runs as 65532 and cannot write to its root")
     hold("CapBnd:\t0000000000000000" in seen and "NoNewPrivs:\t1" in seen, "has no privilege")
     do(*made.podman, "kill", "--signal", "STOP", name)
-    hold(health() == 1, "the health check of a frozen server is bad")
+    hold(health() == 1, "the health check of a frozen server fails")
     do(*made.podman, "kill", "--signal", "CONT", name)
 
     start = time.monotonic()

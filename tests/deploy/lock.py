@@ -1,10 +1,7 @@
-"""The requirements of the image: exact versions, and the hashes of the files that may be installed.
+"""`make lock`: pins the image's requirements to exact versions and hashes.
 
-    python -m tests.deploy.lock
-
-Writes deploy/requirements.txt (what the server and its HTTP side need) and deploy/requirements-build.txt (what building
-the wheel needs) in the versions of tests/constraints.txt, for every platform at once. Then shows that
-each supported Python gets all of it as wheels. `make lock` runs this where uv is installed.
+It writes deploy/requirements.txt and deploy/requirements-build.txt with the versions of
+tests/constraints.txt. Then it checks that every supported platform has wheels for them.
 """
 
 import re
@@ -20,17 +17,17 @@ CONSTRAINTS = ROOT / "tests" / "constraints.txt"
 RUN = DEPLOY / "requirements.txt"
 BUILD = DEPLOY / "requirements-build.txt"
 
-EXTRAS = ("server", "http")
-"""Those that the image has."""
+EXTRAS = ("server",)
+"""The extras that the image installs."""
 
 BACKEND = "hatchling"
-"""The build backend; pyproject.toml names the same."""
+"""This must match the build backend in pyproject.toml."""
 
 PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
 MACHINES = ("x86_64", "aarch64")
 
 HEADER = """\
-# What {what}: exact versions and the hashes of their files.
+# The {what} dependencies, with exact versions and hashes.
 # Made by `make lock` from pyproject.toml and tests/constraints.txt; do not edit.
 """
 
@@ -39,22 +36,21 @@ _PIN = re.compile(r"([A-Za-z0-9._-]+)==([^\s;\\]+)\s*(?:;\s*([^\\]*[^\\\s]))?")
 
 @dataclass(frozen=True)
 class Pin:
-    """One exact version, where its marker holds."""
+    """An exact version that applies where its marker is true."""
 
     name: str
-    """As indexes compare names: small letters, with hyphens."""
     version: str
     marker: str = ""
     hashes: tuple[str, ...] = ()
 
 
 def canonical(name: str) -> str:
-    """The one spelling of a package's name."""
+    """Normalize a package name as indexes do."""
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
 def pins(path: Path) -> Iterator[Pin]:
-    """Of a file with one requirement a line; its hashes may follow on continued lines."""
+    """Parse a requirements file."""
     for line in path.read_text().replace("\\\n", " ").splitlines():
         words, *hashes = line.split(" --hash=")
         if match := _PIN.match(words):
@@ -63,7 +59,7 @@ def pins(path: Path) -> Iterator[Pin]:
 
 
 def write(target: Path, what: str, *source: str | Path, stdin: str = "") -> None:
-    """Resolve, and write what was found with all its hashes."""
+    """Resolve the requirements and write them with their hashes."""
     compiled = uv(
         "pip", "compile", "--quiet", "--universal", "--python-version", PYTHONS[0],
         "--generate-hashes", "--no-header", "--no-annotate", "-c", CONSTRAINTS, *source,
@@ -73,11 +69,7 @@ def write(target: Path, what: str, *source: str | Path, stdin: str = "") -> None
 
 
 def uv(*words: str | Path, stdin: str = "") -> str:
-    """Run it; what it prints.
-
-    Raises:
-        subprocess.CalledProcessError: it failed. It has said why.
-    """
+    """Run uv and return its output."""
     path = tool("uv")
     assert path, "needs uv: `make lock`"
     return subprocess.run(
@@ -86,10 +78,9 @@ def uv(*words: str | Path, stdin: str = "") -> str:
 
 
 def main() -> None:
-    """Write both, and install both for every Python and machine, from nothing but wheels."""
     extras = [word for extra in EXTRAS for word in ("--extra", extra)]
-    write(RUN, "rdzv-server needs at run time", *extras, "pyproject.toml")
-    write(BUILD, "building the wheel needs", "-", stdin=BACKEND)
+    write(RUN, "runtime", *extras, "pyproject.toml")
+    write(BUILD, "build", "-", stdin=BACKEND)
     for python in PYTHONS:
         for machine in MACHINES:
             with tempfile.TemporaryDirectory() as folder:

@@ -1,10 +1,7 @@
-"""The bill of materials of what the image installs, in CycloneDX 1.6.
+"""`make sbom`: prints the image's bill of materials in CycloneDX 1.6.
 
-    python -m tests.deploy.sbom > dist/rdzv.cdx.json
-
-Versions are those of deploy/requirements.txt, where the hashes are too; licences and who needs whom are
-read from the installed packages. No time and no random number is in it: the same source gives the same
-bytes.
+Versions come from deploy/requirements.txt. Licences and dependencies come from the installed
+packages. The output is reproducible.
 """
 
 import json
@@ -31,15 +28,11 @@ NO_EXPRESSION = {
 """Licences of packages whose metadata has no SPDX expression, or that this Python does not have."""
 
 ELSEWHERE = {"async-timeout"}
-"""Only Python 3.10 has these. They need nothing."""
+"""Only Python 3.10 needs these, and they have no dependencies."""
 
 
 def about(name: str) -> PackageMetadata | None:
-    """What an installed package says of itself; None if it is for another Python.
-
-    Raises:
-        metadata.PackageNotFoundError: it should be here.
-    """
+    """Return a package's metadata, or None if only another Python version needs it."""
     try:
         return metadata.metadata(name)
     except metadata.PackageNotFoundError:
@@ -49,10 +42,10 @@ def about(name: str) -> PackageMetadata | None:
 
 
 def needs(name: str, *extras: str) -> list[str]:
-    """What a package names as needed, on any platform, with these extras."""
+    """Return a package's direct dependencies on all platforms."""
     found = set()
-    told = about(name)
-    for text in [] if told is None else told.get_all("Requires-Dist") or []:
+    fields = about(name)
+    for text in [] if fields is None else fields.get_all("Requires-Dist") or []:
         word = re.match(r"[A-Za-z0-9._-]+", text)
         wanted = re.search(r"extra\s*==\s*['\"](.+?)['\"]", text)
         if word and (wanted is None or wanted[1] in extras):
@@ -61,14 +54,13 @@ def needs(name: str, *extras: str) -> list[str]:
 
 
 def purl(name: str, version: str) -> str:
-    """What names a package everywhere."""
+    """Return the package URL."""
     return f"pkg:pypi/{name}@{version}"
 
 
 def component(name: str, version: str, kind: str = "library", marker: str = "") -> dict[str, Any]:
-    """One package."""
-    told, said = about(name), "License-Expression"
-    expression = told[said] if told is not None and said in told else NO_EXPRESSION[name]
+    fields, key = about(name), "License-Expression"
+    expression = fields[key] if fields is not None and key in fields else NO_EXPRESSION[name]
     made: dict[str, Any] = {
         "type": kind,
         "bom-ref": purl(name, version),
@@ -83,7 +75,6 @@ def component(name: str, version: str, kind: str = "library", marker: str = "") 
 
 
 def bill() -> dict[str, Any]:
-    """All of it."""
     have: dict[str, list[Pin]] = {}
     for pin in pins(RUN):  # one Python may have another version than the next
         have.setdefault(pin.name, []).append(pin)

@@ -1,4 +1,4 @@
-"""The systemd unit: required directives, what systemd says of it, its command really started."""
+"""Tests of the systemd unit: its directives, systemd's analysis and its command."""
 
 import contextlib
 import shlex
@@ -50,10 +50,10 @@ REQUIRED = {
 }
 
 RELOAD = signal.SIGHUP
-"""What ExecReload sends."""
+"""ExecReload sends this signal."""
 
 EXPOSURE_MAX = 15
-"""In tenths: 1.5, where the unit has 1.1. Above 2 systemd no longer calls a unit OK."""
+"""The limit is in tenths. The unit scores 1.1."""
 
 
 def the(key: str) -> str:
@@ -67,7 +67,7 @@ def the(key: str) -> str:
 def started(
     environment: dict[str, str] | None = None,
 ) -> Iterator[tuple[subprocess.Popen[str], dict[str, str]]]:
-    """The unit's command on a free port: the process, and what its READY line says."""
+    """Start the unit's command on a free port, and yield it with its READY fields."""
     program, *arguments = shlex.split(the("ExecStart"))
     process = subprocess.Popen(
         [command(Path(program).name), *arguments, "--port", "0"],
@@ -88,7 +88,7 @@ def started(
 def systemd_analyze(
     *words: str, folder: Path, drop_in: str = ""
 ) -> subprocess.CompletedProcess[str]:
-    """Run it on the unit, with a program that is installed here in place of the one in /opt."""
+    """Analyze a copy of the unit that points at the installed rdzv-server."""
     analyze = tool("systemd-analyze")
     if analyze is None:
         pytest.skip("needs systemd-analyze, which is not installed (Debian package systemd)")
@@ -107,7 +107,7 @@ def test_the_unit_has_every_required_directive() -> None:
     assert said == {key: [value] for key, value in REQUIRED.items()}
 
 
-def test_system_calls_are_those_of_a_service_less_the_privileged_ones() -> None:
+def test_privileged_system_calls_are_filtered() -> None:
     assert ALL["Service.SystemCallFilter"] == ["@system-service", "~@privileged @resources"]
 
 
@@ -120,7 +120,7 @@ def test_the_limit_of_descriptors_fits_thousands_of_nodes() -> None:
     assert int(the("LimitNOFILE")) >= 65536
 
 
-def test_a_wrong_option_is_given_up_on_before_the_start_limit_forgets_it() -> None:
+def test_a_restart_loop_reaches_the_start_limit() -> None:
     starts = int(ALL["Unit.StartLimitBurst"][0])
     assert starts * int(the("RestartSec")) < int(ALL["Unit.StartLimitIntervalSec"][0])
 
@@ -138,7 +138,7 @@ def test_the_unit_sets_no_option_by_itself() -> None:
 
 
 @pytest.mark.parametrize("drop_in", ["", TOKEN.read_text()], ids=["alone", "with a token"])
-def test_systemd_verifies_the_unit_without_a_word(tmp_path: Path, drop_in: str) -> None:
+def test_systemd_verifies_the_unit_without_warnings(tmp_path: Path, drop_in: str) -> None:
     # An unknown key is only a warning with exit code 0: any output is a fault.
     ran = systemd_analyze("verify", folder=tmp_path, drop_in=drop_in)
     assert (ran.stdout + ran.stderr).strip() == ""
@@ -150,7 +150,7 @@ def test_a_fault_in_the_drop_in_is_seen(tmp_path: Path) -> None:
     assert "NoSuchKey" in ran.stderr
 
 
-def test_the_drop_in_gives_the_token_and_the_right_to_read_it_and_nothing_else() -> None:
+def test_the_drop_in_sets_only_the_token_and_its_group() -> None:
     assert directives(TOKEN.read_text()) == {
         "Service.SupplementaryGroups": ["rdzv"],
         "Service.Environment": ["RDZV_TOKEN_FILE=/etc/rdzv/token"],
@@ -172,7 +172,7 @@ def test_the_command_listens_on_loopback_and_ends_with_0_on_sigterm() -> None:
         assert process.wait(30) == 0
 
 
-def test_a_silent_client_does_not_hold_the_command_until_systemd_kills_it() -> None:
+def test_a_silent_client_does_not_delay_shutdown() -> None:
     with (
         started() as (process, ready),
         socket.create_connection(("127.0.0.1", int(ready["port"]))),
@@ -183,7 +183,7 @@ def test_a_silent_client_does_not_hold_the_command_until_systemd_kills_it() -> N
         assert time.monotonic() - before < int(the("TimeoutStopSec")) / 2
 
 
-def test_a_reload_exchanges_the_token_and_the_command_runs_on(tmp_path: Path) -> None:
+def test_a_reload_rotates_the_token(tmp_path: Path) -> None:
     old, new, both = tmp_path / "old", tmp_path / "new", tmp_path / "both"
     for path in (old, new):
         path.touch(0o600)
@@ -220,14 +220,14 @@ class Systemd:
         self.environment = {"NOTIFY_SOCKET": str(folder / "notify")}
 
     def until(self, line: str) -> list[str]:
-        """Messages up to the one with that line; the last one's lines."""
+        """Wait for a message that contains this line, and return its lines."""
         while True:
             lines = self.sock.recv(4096).decode().split("\n")
             if line in lines:
                 return lines
 
     def until_silent(self, duration_s: float) -> None:
-        """Messages until there is none for so long. The time limit of the test is the deadline."""
+        """Read until no message arrives for this long. The test's timeout bounds the wait."""
         self.sock.settimeout(duration_s)
         with contextlib.suppress(TimeoutError):
             while self.sock.recv(4096):
@@ -248,7 +248,7 @@ def systemd(tmp_path: Path) -> Iterator[Systemd]:
     made.sock.close()
 
 
-def test_when_the_command_says_that_it_is_ready_both_ports_answer(systemd: Systemd) -> None:
+def test_both_ports_answer_once_ready_is_reported(systemd: Systemd) -> None:
     with started(systemd.environment) as (_, ready):
         lines = systemd.until("READY=1")
         assert any(ready["port"] in line for line in lines if line.startswith("STATUS="))
@@ -257,13 +257,13 @@ def test_when_the_command_says_that_it_is_ready_both_ports_answer(systemd: Syste
         assert urlopen(f"http://127.0.0.1:{ready['http_port']}/readyz", timeout=5).status == 200
 
 
-def test_a_command_that_refuses_to_start_never_says_that_it_is_ready(systemd: Systemd) -> None:
+def test_a_refused_start_never_reports_ready(systemd: Systemd) -> None:
     refused = run(command("rdzv-server"), "--host", "0.0.0.0", environment=systemd.environment)
     assert refused.returncode == 2
     assert systemd.said_nothing()
 
 
-def test_the_command_tells_of_a_reload_and_of_its_end(systemd: Systemd) -> None:
+def test_reload_and_shutdown_are_reported(systemd: Systemd) -> None:
     with started(systemd.environment) as (process, _):
         systemd.until("READY=1")
         process.send_signal(RELOAD)
@@ -275,7 +275,7 @@ def test_the_command_tells_of_a_reload_and_of_its_end(systemd: Systemd) -> None:
         assert process.wait(30) == 0
 
 
-def test_the_command_keeps_the_watchdog_content_and_stops_when_it_stands_still(
+def test_watchdog_pings_stop_while_the_server_is_frozen(
     systemd: Systemd,
 ) -> None:
     with started(systemd.environment | {"WATCHDOG_USEC": "400000"}) as (process, _):

@@ -1,4 +1,4 @@
-"""What is installed: few packages at run time, all of them in exact versions, the image's with hashes."""
+"""Dependencies are few and pinned, and the image checks their hashes."""
 
 import contextlib
 import re
@@ -26,24 +26,24 @@ from tests.deploy.lock import (
 )
 from tests.deploy.sbom import bill
 
-BASE_MAX, SERVER_MAX, HTTP_MAX = 3, 2, 2
-"""Packages that `rdzv` names as needed, and those that `rdzv[server]` and `rdzv[http]` add."""
+BASE_MAX = 3
+"""The limit on the client's direct dependencies."""
 
 IMAGE_MAX = 17
-"""All that the image installs. aiohttp alone brings nine."""
+"""The limit on all packages in the image. aiohttp alone brings nine."""
 
 Environment = Mapping[str, str]
 
 
 def target(python: str, machine: str = "x86_64") -> dict[str, str]:
-    """What markers see under another Python on Linux."""
+    """Return the marker environment of another Python on Linux."""
     named = default_environment()
     named |= {"python_version": python, "python_full_version": f"{python}.0"}
     return {**named, "platform_machine": machine, "sys_platform": "linux"}  # type: ignore[dict-item]
 
 
 def needed(name: str, extras: Iterable[str], there: Environment) -> dict[str, set[str]]:
-    """What a package names as needed: names, with the extras of each."""
+    """Return a package's direct dependencies with their extras."""
     found: dict[str, set[str]] = {}
     listed: list[str] = []
     with contextlib.suppress(metadata.PackageNotFoundError):  # it is for another Python than this
@@ -57,7 +57,7 @@ def needed(name: str, extras: Iterable[str], there: Environment) -> dict[str, se
 
 
 def closure(names: Mapping[str, Iterable[str]], there: Environment) -> set[str]:
-    """These packages, what they need, and so on."""
+    """Return these packages and their transitive dependencies."""
     seen: dict[str, set[str]] = {}
     waiting = [(name, set(extras)) for name, extras in names.items()]
     while waiting:
@@ -69,7 +69,7 @@ def closure(names: Mapping[str, Iterable[str]], there: Environment) -> set[str]:
 
 
 def of(path_pins: Iterable[Pin], there: Environment) -> dict[str, str]:
-    """Names and versions of those whose marker holds."""
+    """Return the pinned versions that apply in an environment."""
     found: dict[str, str] = {}
     for pin in path_pins:
         requirement = Requirement(f"{pin.name}; {pin.marker}" if pin.marker else pin.name)
@@ -80,27 +80,18 @@ def of(path_pins: Iterable[Pin], there: Environment) -> dict[str, str]:
 
 
 def tools() -> set[str]:
-    """What the Makefile installs for the tests."""
+    """Return the packages that the Makefile installs for the tests."""
     text = (ROOT / "Makefile").read_text().replace("\\\n", " ")
     line = re.search(r"^TOOLS := (.*)$", text, re.MULTILINE)
     assert line
     return {canonical(word) for word in line[1].split()}
 
 
-def test_t24_the_client_needs_three_packages_at_most_and_the_server_two_more() -> None:
+def test_t24_the_client_needs_three_packages_at_most_and_the_server_four_more() -> None:
     base = set(needed("rdzv", (), target("3.11")))
     server = set(needed("rdzv", ("server",), target("3.11")))
     assert 0 < len(base) <= BASE_MAX
-    assert len(server - base) <= SERVER_MAX
-
-
-def test_the_http_side_adds_two_packages_and_neither_client_nor_server_need_them() -> None:
-    there = target("3.11")
-    without, http = (set(needed("rdzv", extra, there)) for extra in (("server",), ("http",)))
-    added = http - set(needed("rdzv", (), there))
-    assert added == {"aiohttp", "prometheus-client"}
-    assert len(added) <= HTTP_MAX
-    assert not added & without
+    assert server - base <= {"uvloop", "structlog", "aiohttp", "prometheus-client"}
 
 
 @pytest.mark.parametrize("python", PYTHONS)

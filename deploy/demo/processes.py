@@ -1,8 +1,7 @@
-"""The processes of the demo: what they print arrives as events, and all of them can be ended.
+"""Runs the demo's processes and turns their output into events.
 
-Every process carries the marker in its environment and hands it down to its children. That is how the
-workers of a killed agent are found: torchrun gives each a session of its own, so neither a process
-group nor the parent leads to them.
+Every process inherits a marker in its environment, by which the workers of a killed agent are
+found. torchrun gives each worker its own session, so process groups do not help.
 """
 
 import contextlib
@@ -23,7 +22,7 @@ from pathlib import Path
 MARKER = "RDZV_DEMO"
 TAIL_LINES = 25
 END_S = 10.0
-"""Patience for killed processes to be gone."""
+"""The time that killed processes get to disappear."""
 
 
 @dataclass(frozen=True)
@@ -54,15 +53,8 @@ class Signalled:
 Event = Line | Exited | Signalled
 
 
-class Stage:
-    """Starts processes and ends them.
-
-    Args:
-        events: where everything that happens is put.
-
-    Attributes:
-        folder: for whatever the processes write; goes with them.
-    """
+class Processes:
+    """Starts and stops processes. They work in `folder`, which is removed with them."""
 
     def __init__(self, events: "queue.SimpleQueue[Event]") -> None:
         self._events = events
@@ -72,25 +64,18 @@ class Stage:
         self.folder = Path(tempfile.mkdtemp(prefix="rdzv-demo-"))
 
     def next_event(self, timeout_s: float) -> Event | None:
-        """Wait for something to happen."""
         with contextlib.suppress(queue.Empty):
             return self._events.get(timeout=max(timeout_s, 0.0))
         return None
 
     def environment(self, who: str) -> dict[str, str]:
-        """For a process of this demo: ours, without what would lead it elsewhere."""
-        strange = ("RDZV_", "PET_", "TORCHELASTIC_", "MASTER_")
-        clean = {k: v for k, v in os.environ.items() if not k.startswith(strange)}
+        """Return this process's environment without settings for rdzv or torchrun."""
+        settings = ("RDZV_", "PET_", "TORCHELASTIC_", "MASTER_")
+        clean = {k: v for k, v in os.environ.items() if not k.startswith(settings)}
         return clean | {MARKER: f"{self._token}:{who}", "TMPDIR": str(self.folder)}
 
     def start(self, who: str, argv: Sequence[str], **variables: str) -> None:
-        """Start a process.
-
-        Args:
-            who: its name; for a node it stands for the agent and its workers.
-            argv: command line.
-            variables: more of its environment.
-        """
+        """Start a process under the name `who`, which also covers its children."""
         self._tails[who] = deque(maxlen=TAIL_LINES)
         process = subprocess.Popen(
             argv,
@@ -119,23 +104,20 @@ class Stage:
     def _reap(self, who: str, process: subprocess.Popen[str], reader: threading.Thread) -> None:
         code = process.wait()
         at = time.monotonic()
-        reader.join(1.0)  # its last words come first; orphans may hold the pipe open for longer
+        reader.join(1.0)  # report its output first, but orphans may keep the pipe open
         self._events.put(Exited(at, who, code))
 
     def pid(self, who: str) -> int:
-        """Of the process itself."""
         return self._running[who].pid
 
     def tail(self, who: str) -> list[str]:
-        """The last lines that a process printed."""
         return list(self._tails.get(who, ()))
 
     def terminate(self, who: str) -> None:
-        """SIGTERM to one process."""
         self._running[who].terminate()
 
     def pids(self, who: str = "") -> list[int]:
-        """Living processes of one name, children included, or of all."""
+        """Return the pids under one name, or under all names."""
         start = f"{MARKER}={self._token}:{who}".encode()
         found = []
         for entry in os.listdir("/proc"):
@@ -147,7 +129,7 @@ class Stage:
         return sorted(found)
 
     def kill(self, who: str = "") -> list[int]:
-        """SIGKILL all processes of one name, or all, until none is left; returns their pids."""
+        """Kill the processes under one name, or under all names, and return their pids."""
         killed: dict[int, None] = {}
         deadline = time.monotonic() + END_S
         while found := self.pids(who):
@@ -161,7 +143,7 @@ class Stage:
         return list(killed)
 
     def clear(self) -> list[str]:
-        """End everything and leave nothing on the disk; returns what withstood."""
+        """Remove all processes and files, and return any that remain."""
         self.kill()
         for process in self._running.values():
             with contextlib.suppress(subprocess.TimeoutExpired):
