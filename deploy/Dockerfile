@@ -39,7 +39,7 @@ COPY --from=build /opt/rdzv /opt/rdzv
 # The slim base has no byte code of the standard library and a read-only root cannot keep any, so
 # each start and each health check would compile it again. It also proves that everything imports.
 RUN /opt/rdzv/bin/python -c \
-    'import rdzv.cli, rdzv_server.net.main, rdzv_server.http.side, uvloop'
+    'import rdzv.cli.commands, rdzv_server.cli, rdzv_server.process, rdzv_server.http.server, uvloop'
 
 # Loopback is unreachable from outside a container, so the image listens on all addresses. The
 # server then needs RDZV_TOKEN_FILE or --insecure-no-auth. This is a variable because flags after

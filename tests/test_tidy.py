@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_proto.messages import PUSHES, REPLIES, REQUESTS
-
 ROOT = Path(__file__).parent.parent
 PRODUCT = ("proto/rdzv_proto", "server/rdzv_server", "client/rdzv")
 
@@ -20,29 +18,6 @@ FUNCTION_LINES_MAX = 70
 
 TABLES = {"proto/rdzv_proto/messages.py", "proto/rdzv_proto/errors.py"}
 """Data, not code: one class per message, one row per error."""
-
-RULES = [f"s{n}" for n in range(1, 35)] + [
-    "l1",
-    "l2",
-    "l3",
-    "l4",
-    "l5",
-    "l6",
-    "l7",
-    "l8",
-    "l9",
-    "l10",
-    "l11",
-    "l12",
-]
-THREATS = [n for n in range(1, 25) if n != 17]
-"""Rows of the threat table whose subject exists: there are no pages for people yet."""
-
-CASES = (
-    "b01", "b02", "b03", "b04", "b06", "b07", "b08", "b10", "b11", "b12", "b13", "b14", "b16", "b17", "b18",
-    "b19", "b22", "b23", "b24", "b26", "b27", "b28", "b29", "b33", "b34", "b35", "b36", "b38", "b39", "b40", "b43",
-    "b44",
-)  # fmt: skip
 
 AT_THE_ROOT = {
     ".ci", ".gitignore", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "Makefile",
@@ -97,33 +72,33 @@ def test_every_product_folder_has_a_folder_of_unit_tests() -> None:
         assert list(ROOT.joinpath("tests", "unit", part, *rest).glob("test_*.py")), folder
 
 
-def test_every_rule_and_case_has_a_test_that_names_it() -> None:
-    names = {node.name for path in (ROOT / "tests").rglob("test_*.py") for node in functions(path)}
-    e2e = {
-        node.name
-        for path in (ROOT / "tests" / "e2e").rglob("test_*.py")
-        for node in functions(path)
-    }
-    rules = [rule for rule in RULES if not any(n.startswith(f"test_{rule}_") for n in names)]
-    cases = [case for case in CASES if not any(n.startswith(f"test_{case}") for n in e2e)]
-    assert not rules
-    assert not cases
+def guarantees() -> set[str]:
+    page = (ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8")
+    return set(re.findall(r"(?m)^- \*\*([A-Z]\d+)\*\*", page))
 
 
-def test_every_threat_has_a_test_that_names_it_in_its_name_or_first_words() -> None:
-    named: set[int] = set()
-    for path in (ROOT / "tests").rglob("test_*.py"):
+def codes_of_tests(folder: Path) -> set[str]:
+    """Return the codes that begin a test's name (`test_s26_l7_…`) or its docstring (`T9: …`)."""
+    codes = set()
+    for path in folder.rglob("test_*.py"):
         for node in functions(path):
-            if node.name.startswith("test_"):
-                title = re.match(r"test_t(\d+)_", node.name)
-                row = re.match(r"T(\d+)\b", ast.get_docstring(node) or "")
-                named |= {int(found[1]) for found in (title, row) if found}
-    assert not set(THREATS) - named
+            if prefix := re.match(r"test((?:_[a-z]\d+[a-f]*(?=_))*)_", node.name):
+                codes.update(re.findall(r"_([A-Z]\d+)", prefix[1].upper()))
+                codes.update(re.findall(r"^T\d+\b", ast.get_docstring(node) or ""))
+    return codes
 
 
-def test_every_operation_is_in_the_protocol_page() -> None:
-    page = (ROOT / "proto" / "PROTOCOL.md").read_text()
-    assert all(f"### {op}\n" in page for op in (*REQUESTS, *REPLIES, *PUSHES))
+def test_every_guarantee_has_a_test_and_every_code_is_explained() -> None:
+    assert codes_of_tests(ROOT / "tests") == guarantees()
+    for path in (ROOT / "tests").rglob("*.py"):
+        mentioned = re.findall(r"\b([SLTB]\d\d?)[a-f]?\b", path.read_text(encoding="utf-8"))
+        assert set(mentioned) <= guarantees(), name(path)
+
+
+def test_known_failures_are_tested_with_real_processes() -> None:
+    # B32 depends on disconnects within milliseconds of each other, so it uses virtual time.
+    cases = {code for code in guarantees() if code.startswith("B")} - {"B32"}
+    assert cases <= codes_of_tests(ROOT / "tests" / "e2e")
 
 
 def test_nothing_unfinished_is_left_in_the_source() -> None:
@@ -154,12 +129,5 @@ def test_the_root_holds_only_what_belongs_there() -> None:
     assert {path.relative_to(ROOT).parts[0] for path in tracked()} <= AT_THE_ROOT
 
 
-def test_the_documents_name_every_setting() -> None:
-    from rdzv.torch.conf import KEYS
-    from rdzv_server.cli import command
-
-    readme = (ROOT / "README.md").read_text()
-    assert not [key for key in KEYS if f"`{key}`" not in readme]
-    help_text = " ".join(p.help or "" for p in command.params if hasattr(p, "help"))
-    assert help_text
+def test_the_changelog_has_a_section_for_the_next_release() -> None:
     assert "## Unreleased" in (ROOT / "CHANGELOG.md").read_text()

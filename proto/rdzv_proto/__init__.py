@@ -1,6 +1,6 @@
 """The wire protocol of rdzv: one table of messages, one of errors, and the framing between them.
 
-Nothing here does IO or knows the server or the client. Read `messages.py` first; `proto/PROTOCOL.md`
+Nothing here does IO or knows the server or the client. Read `messages.py` first; `docs/protocol.md`
 is generated from it.
 """
 

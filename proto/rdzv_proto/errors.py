@@ -3,7 +3,7 @@
 `definite` says whether the operation certainly did *not* happen; only then may a caller repeat it
 under a new request id. What was under way when its session ended is answered with why that ended, so those
 codes say nothing of it. Exception classes in `rdzv.errors` and the table in
-`proto/PROTOCOL.md` come from here. Codes are never reused.
+`docs/protocol.md` come from here. Codes are never reused.
 """
 
 import enum

@@ -4,8 +4,10 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -200,3 +202,9 @@ def test_the_ignore_file_allows_exactly_the_copied_files() -> None:
             copied |= set(rest.split()[:-1])
     assert copied == let_through
     assert all((ROOT / name).exists() for name in copied)
+
+
+def test_the_modules_that_the_build_imports_exist() -> None:
+    _python, *arguments = shlex.split(the("RUN"))
+    ran = run(sys.executable, *arguments)
+    assert ran.returncode == 0, ran.stderr

@@ -44,6 +44,6 @@ def test_a_name_without_its_namespace_is_no_job_id() -> None:
 
 
 def test_the_documentation_names_every_variable() -> None:
-    page = (Path(__file__).parents[4] / "docs" / "launches.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "docs" / "settings.md").read_text(encoding="utf-8")
     for one in SCHEDULERS:
         assert all(f"`{name}`" in page for name in (one.variable, *one.qualifiers, *one.steps))
