@@ -32,7 +32,7 @@ UPGRADE_TESTS := tests/unit/proto/test_golden.py tests/unit/proto/test_versions.
                  tests/unit/client/session/test_wire.py tests/unit/client/session/test_session_versions.py \
                  tests/unit/server/net/test_connection_versions.py tests/unit/server/storage/sqlite/test_schema.py \
                  tests/unit/server/storage/sqlite/test_store.py tests/e2e/test_upgrade.py \
-                 tests/disk/test_disk.py::test_l7_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one
+                 tests/disk/test_disk.py::test_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one
 
 # Tests that are indifferent to what runs beside them. The others start processes whose timing is looked at.
 IN_PARALLEL := tests/sim tests/unit tests/scenarios tests/stateful

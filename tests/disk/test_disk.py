@@ -20,7 +20,7 @@ def need(missing: str | None) -> None:
         pytest.skip(missing)
 
 
-def test_l7_s27_files_cut_anywhere_or_with_a_flipped_bit_lose_nothing_without_a_word() -> None:
+def test_s27_files_cut_anywhere_or_with_a_flipped_bit_lose_nothing_without_a_word() -> None:
     tallies = list(images.campaign(disk.QUICK_BYTES, processes=1))
     all_good(*tallies)
     assert len(tallies) == 11
@@ -29,12 +29,12 @@ def test_l7_s27_files_cut_anywhere_or_with_a_flipped_bit_lose_nothing_without_a_
 
 
 @pytest.mark.parametrize("name", ["a new database", "going on after a crash", "a repair"])
-def test_l7_s26_killed_at_a_system_call_everything_acknowledged_is_there(name: str) -> None:
+def test_s26_killed_at_a_system_call_everything_acknowledged_is_there(name: str) -> None:
     need(traced.available())
     all_good(kills.killed(name, disk.QUICK_CALLS, PROCESSES))
 
 
-def test_l7_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one() -> None:
+def test_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one() -> None:
     need(traced.available())
     tally = migration.killed(3, PROCESSES)
     all_good(tally)
@@ -44,16 +44,16 @@ def test_l7_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one()
 
 @pytest.mark.parametrize("lasting", [False, True])
 @pytest.mark.parametrize("error", list(kills.FAULTS))
-def test_l7_s28_a_fault_of_the_disk_is_no_acknowledgement(error: str, lasting: bool) -> None:
+def test_s28_a_fault_of_the_disk_is_no_acknowledgement(error: str, lasting: bool) -> None:
     need(traced.available())
     name = "going on after a crash"
     all_good(kills.faulty(name, error, disk.QUICK_CALLS, PROCESSES, lasting=lasting))
 
 
-def test_l7_s28_short_writes_are_no_acknowledgement() -> None:
+def test_s28_short_writes_are_no_acknowledgement() -> None:
     all_good(*full.short(4))
 
 
-def test_l7_s28_a_full_disk_that_has_room_again_needs_no_restart() -> None:
+def test_s28_a_full_disk_that_has_room_again_needs_no_restart() -> None:
     need(full.available())
     all_good(*full.campaign(4))

@@ -4,7 +4,7 @@ from tests.e2e.conftest import Cluster
 from tests.fuzz import live
 
 
-def test_l4_a_server_that_is_sent_whatever_the_grammar_makes_has_no_fault_and_harms_nobody(
+def test_a_server_that_is_sent_whatever_the_grammar_makes_has_no_fault_and_harms_nobody(
     cluster: Cluster,
 ) -> None:
     seen = live.fuzz(cluster, seconds=60.0 if cluster.full else 3.0, inputs=10**9, seed=1)

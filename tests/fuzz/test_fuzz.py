@@ -30,12 +30,12 @@ EACH = pytest.mark.parametrize("target", TARGETS.values(), ids=list(TARGETS))
 @pytest.mark.parametrize(
     ("name", "path"), [pytest.param(n, p, id=p.name) for n, p in campaign.kept()]
 )
-def test_l4_what_once_failed_does_not_fail_again(name: str, path: Path) -> None:
+def test_what_once_failed_does_not_fail_again(name: str, path: Path) -> None:
     TARGETS[name].run(path.read_bytes(), Watch())
 
 
 @EACH
-def test_l4_seeds_and_made_inputs_do_no_harm(target: Target, tmp_path: Path) -> None:
+def test_seeds_and_made_inputs_do_no_harm(target: Target, tmp_path: Path) -> None:
     result = Result(target.name)
     made = (target.make(random.Random(n)) for n in range(MADE.get(target.name, MADE_FAST)))
     assert all(
@@ -46,13 +46,13 @@ def test_l4_seeds_and_made_inputs_do_no_harm(target: Target, tmp_path: Path) -> 
 @EACH
 @settings(max_examples=25, deadline=None)
 @given(data=st.binary(max_size=400))
-def test_l4_any_bytes_do_no_harm(target: Target, data: bytes) -> None:
+def test_any_bytes_do_no_harm(target: Target, data: bytes) -> None:
     target.run(data, Watch())
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.data())
-def test_l4_messages_of_any_role_keep_every_rule_of_the_core(data: st.DataObject) -> None:
+def test_messages_of_any_role_keep_every_rule_of_the_core(data: st.DataObject) -> None:
     """Shrinks to the smallest messages, which the grammar does not."""
     scene = Scene(Watch())
     for _ in range(data.draw(st.integers(1, 4))):
@@ -67,7 +67,7 @@ def test_l4_messages_of_any_role_keep_every_rule_of_the_core(data: st.DataObject
     campaign.guided_available() is not None,
     reason=f"coverage-guided: {campaign.guided_available()}",
 )
-def test_l4_coverage_guided_inputs_do_no_harm() -> None:
+def test_coverage_guided_inputs_do_no_harm() -> None:
     result = Result("records")
     campaign.guided(TARGETS["records"], result, seed=1, inputs=GUIDED_INPUTS, seconds=30)
     assert not result.crashes, result.crashes

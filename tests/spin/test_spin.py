@@ -1,4 +1,4 @@
-"""L0, small state spaces of the model and all of its mutants; `make spin` looks at the large ones."""
+"""Small state spaces of the model and all of its mutants; `make spin` looks at the large ones."""
 
 import pytest
 
@@ -12,7 +12,7 @@ SPIN = pytest.mark.skipif(MISSING is not None, reason=f"the Promela model {MISSI
 
 @SPIN
 @pytest.mark.parametrize("scene", SHORT, ids=lambda scene: scene.name)
-def test_l0_no_property_of_the_model_is_broken(scene: Scene) -> None:
+def test_no_property_of_the_model_is_broken(scene: Scene) -> None:
     verdict = verify(scene.defines)
     assert verdict.errors == 0, verdict.broken
     assert verdict.states > 10_000
@@ -20,7 +20,7 @@ def test_l0_no_property_of_the_model_is_broken(scene: Scene) -> None:
 
 @SPIN
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_l0_a_model_without_one_of_its_rules_breaks_what_the_rule_is_for(mutant: Mutant) -> None:
+def test_a_model_without_one_of_its_rules_breaks_what_the_rule_is_for(mutant: Mutant) -> None:
     verdict = verify(mutant.defines)
     assert spin.found(mutant, verdict), verdict
 

@@ -270,7 +270,7 @@ async def test_t11_an_address_with_many_silent_ones_is_evicted_first(
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_d1_a_stall_of_the_server_evicts_nobody_whose_hello_waits_in_the_socket(
+async def test_s32_a_stall_of_the_server_evicts_nobody_whose_hello_waits_in_the_socket(
     open_house: Callable[..., House],
 ) -> None:
     house = open_house(Admission(100, 2))
