@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.chaos import rig, stalls
 from tests.chaos.campaign import Campaign, Options
-from tests.e2e.kit import etcd
+from tests.kit import etcd
 
 LEASE_S = 2.0
 """Long enough for processes that share two cores with others; short enough for 500 faults in half an hour."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.chaos.meter import POLL_S, Meter
 from tests.chaos.rig import PORT
-from tests.e2e.kit.agents import Agent, Launcher
+from tests.kit.agents import Agent, Launcher
 
 RUN = "torchrun"
 AGENTS = 3

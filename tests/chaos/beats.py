@@ -16,8 +16,8 @@ from typing import Any
 
 from rdzv_proto import codec
 from rdzv_proto.messages import Goodbye, Heartbeat, Joined, ViewChanged
-from tests.e2e.kit.hostile import Raw, join
-from tests.e2e.kit.processes import MARKER
+from tests.kit.peer import Peer, join
+from tests.kit.processes import MARKER
 
 BEATS_PER_LEASE = 3
 
@@ -28,7 +28,7 @@ class Node:
     def __init__(self, options: dict[str, Any], number: int) -> None:
         self.name = f"beat{number}"
         run = f"{options['run']}-{number}"
-        raw = Raw((options["host"], options["port"]))
+        raw = Peer((options["host"], options["port"]))
         self.raw = raw.node(run, self.name, lease_s=options["lease_s"])
         assert isinstance(self.raw.ask(join(1)), Joined)
         self.raw.sock.setblocking(False)

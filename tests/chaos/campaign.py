@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.chaos.crew import LAST_CALL_S
 from tests.chaos.episode import Episode, Outcome
 from tests.chaos.meter import Kind, Meter, percentile
-from tests.e2e.kit.agents import Launcher
+from tests.kit.agents import Launcher
 
 EPISODE_S = 240.0
 """Long enough for many generations of one server, short enough for histories that fit into memory."""

@@ -14,7 +14,7 @@ from tests.chaos.board import NOWHERE, Board
 from tests.chaos.client import Orders
 from tests.chaos.nursery import Nursery
 from tests.chaos.rig import PORT, SLOW_PORT
-from tests.e2e.kit.processes import kill
+from tests.kit.processes import kill
 
 SLOW_EVERY = 4
 """One client of so many is behind the slow link."""

@@ -20,13 +20,13 @@ from tests.chaos.recorder import merged
 from tests.chaos.rig import PORT, SLOW_PORT, SmallDisk
 from tests.chaos.server_faults import Centre
 from tests.chaos.slowlink import SlowLink
-from tests.e2e.kit import hangingserver
-from tests.e2e.kit.agents import Launcher
-from tests.e2e.kit.etcd import Etcd
-from tests.e2e.kit.processes import kill_marked
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.shipper import Shipper
-from tests.e2e.kit.wait import until
+from tests.kit import hangingserver
+from tests.kit.agents import Launcher
+from tests.kit.etcd import Etcd
+from tests.kit.processes import kill_marked
+from tests.kit.server import Server
+from tests.kit.shipper import Shipper
+from tests.kit.wait import until
 from tests.sim.check.entries import read
 from tests.sim.check.judge import judge
 from tests.sim.check.verdict import Verdict

@@ -11,7 +11,7 @@ from tests.chaos import rig
 from tests.chaos.crew import Crew, Member
 from tests.chaos.meter import Kind, Meter
 from tests.chaos.rig import Way
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 
 Fault = Callable[[Crew, Meter], None]
 

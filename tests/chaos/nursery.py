@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.chaos.client import Life, Orders
-from tests.e2e.kit.processes import kill
-from tests.e2e.kit.wait import until
+from tests.kit.processes import kill
+from tests.kit.wait import until
 
 REAP_S = 0.05
 FORK_S = 20.0

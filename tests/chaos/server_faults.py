@@ -12,10 +12,10 @@ from tests.chaos.crew import Crew
 from tests.chaos.meter import Kind, Meter
 from tests.chaos.rig import SmallDisk
 from tests.chaos.slowlink import SlowLink
-from tests.e2e.kit import checkup
-from tests.e2e.kit.etcd import Member
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.shipper import Shipper
+from tests.kit import checkup
+from tests.kit.etcd import Member
+from tests.kit.server import Server
+from tests.kit.shipper import Shipper
 
 JOBS_WITHOUT_LOG = 8
 """Their lines are more than the pipe to the shipper holds."""

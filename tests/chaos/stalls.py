@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.chaos.beats import Beats
-from tests.e2e.kit.server import Server
+from tests.kit.server import Server
 
 LEASE_S = 0.2
 """The shortest that the server allows: two ticks."""

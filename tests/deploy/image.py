@@ -16,7 +16,7 @@ import trustme
 from rdzv_proto import PORT_DEFAULT, __version__
 from tests.deploy import DEPLOY, DOCKERFILE, ROOT, command, run
 from tests.deploy.debian import VERSION_LINE, debian, do, hold, play, since, wheels
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 
 NEEDS = {
     "buildah": "buildah",

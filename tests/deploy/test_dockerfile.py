@@ -31,7 +31,7 @@ from tests.deploy import (
     tool,
 )
 from tests.deploy.lock import EXTRAS
-from tests.e2e.kit.server import Server
+from tests.kit.server import Server
 
 TEXT = DOCKERFILE.read_text()
 ALL = instructions(TEXT)

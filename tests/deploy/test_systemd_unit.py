@@ -13,7 +13,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.deploy import TOKEN, UNIT, clean, command, directives, flags, help_of, run, tool
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 
 TEXT = UNIT.read_text()
 ALL = directives(TEXT)

@@ -12,10 +12,10 @@ import pytest
 
 from rdzv import Client, RdzvError
 from rdzv.errors import WaitTimeout
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.flaky import FlakyProxy, ForgettingProxy, ResettingProxy, SwallowingProxy
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import stays
+from tests.kit.cluster import Cluster
+from tests.kit.flaky import FlakyProxy, ForgettingProxy, ResettingProxy, SwallowingProxy
+from tests.kit.server import Server
+from tests.kit.wait import stays
 
 ADDS = 200
 MEMBERS = 3

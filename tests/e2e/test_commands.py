@@ -8,10 +8,10 @@ import sys
 from typing import Any
 
 from rdzv_proto.messages import GenerationStatus
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.processes import MARKER
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 LIMIT_S = 60.0
 

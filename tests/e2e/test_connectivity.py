@@ -14,10 +14,11 @@ import pytest
 
 from rdzv.torch.schedulers import SCHEDULERS
 from rdzv_server.net.listen import BACKLOG
-from tests.e2e.conftest import Cluster, need_root
-from tests.e2e.kit.names import Names
-from tests.e2e.kit.netns import Net
-from tests.e2e.kit.wait import stays, until
+from tests.e2e.conftest import need_root
+from tests.kit.cluster import Cluster
+from tests.kit.names import Names
+from tests.kit.netns import Net
+from tests.kit.wait import stays, until
 
 SCRIPTS = Path(sys.executable).parent
 

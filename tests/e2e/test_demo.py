@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.kit.processes import kill_marked, marked
-from tests.e2e.kit.wait import until
+from tests.kit.processes import kill_marked, marked
+from tests.kit.wait import until
 
 RUN = Path(__file__).resolve().parents[2] / "deploy" / "demo" / "run.py"
 INHERITED = "DEMO_TEST_MARKER"

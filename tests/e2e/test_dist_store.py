@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.jobs import SCRIPT, Process
+from tests.kit.cluster import Cluster
+from tests.kit.jobs import SCRIPT, Process
 
 pytestmark = pytest.mark.torch
 

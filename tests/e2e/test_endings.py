@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.agents import QUIET_S, SHORT_LEASE, Agent
-from tests.e2e.kit.wait import stays, until
+from tests.kit.agents import QUIET_S, SHORT_LEASE, Agent
+from tests.kit.cluster import Cluster
+from tests.kit.wait import stays, until
 
 pytestmark = pytest.mark.torch
 

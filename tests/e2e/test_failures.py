@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.agents import LEASE_S, Agent
-from tests.e2e.kit.wait import stays, until
+from tests.kit.agents import LEASE_S, Agent
+from tests.kit.cluster import Cluster
+from tests.kit.wait import stays, until
 
 pytestmark = pytest.mark.torch
 

@@ -1,7 +1,7 @@
 """L4, live and in short: a server that is sent whatever the grammar makes. `make fuzz-live` goes on for longer."""
 
-from tests.e2e.conftest import Cluster
 from tests.fuzz import live
+from tests.kit.cluster import Cluster
 
 
 def test_a_server_that_is_sent_whatever_the_grammar_makes_has_no_fault_and_harms_nobody(

@@ -4,11 +4,12 @@ import time
 
 import pytest
 
-from tests.e2e.conftest import Cluster, need_root
-from tests.e2e.kit.agents import LEASE_S, SHORT_LEASE
-from tests.e2e.kit.netns import Net
-from tests.e2e.kit.proxy import Proxy
-from tests.e2e.kit.wait import stays, until
+from tests.e2e.conftest import need_root
+from tests.kit.agents import LEASE_S, SHORT_LEASE
+from tests.kit.cluster import Cluster
+from tests.kit.netns import Net
+from tests.kit.proxy import Proxy
+from tests.kit.wait import stays, until
 
 
 @pytest.mark.root

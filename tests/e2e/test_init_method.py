@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.jobs import Process
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.jobs import Process
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 pytestmark = pytest.mark.torch
 

@@ -13,11 +13,11 @@ import pytest
 
 from rdzv import Client, Generation
 from rdzv.errors import GenerationEnded
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.nodes import Node
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import stays, until
+from tests.kit.cluster import Cluster
+from tests.kit.nodes import Node
+from tests.kit.processes import MARKER
+from tests.kit.server import Server
+from tests.kit.wait import stays, until
 
 MB = 1_000_000
 
@@ -88,7 +88,7 @@ def crowd(cluster: Cluster, server: Server, kind: str, numbers: range) -> Iterat
     """So many short runs by one process, which is killed at the end."""
     options = {"server": server.endpoint, "kind": kind, "numbers": list(numbers)}
     process = subprocess.Popen(
-        [sys.executable, "-m", "tests.e2e.kit.crowd", json.dumps(options)],
+        [sys.executable, "-m", "tests.kit.crowd", json.dumps(options)],
         stdout=subprocess.PIPE, text=True, env=os.environ | {MARKER: cluster.marker},
     )  # fmt: skip
     try:

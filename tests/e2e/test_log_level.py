@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 
 def hup(server: Server, event: str, count: int = 1) -> str:

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.agents import LEASE_S
-from tests.e2e.kit.nodes import Node
-from tests.e2e.kit.proxy import Proxy
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import stays, until
+from tests.kit.agents import LEASE_S
+from tests.kit.cluster import Cluster
+from tests.kit.nodes import Node
+from tests.kit.proxy import Proxy
+from tests.kit.server import Server
+from tests.kit.wait import stays, until
 
-PAUSING = Path(__file__).parent / "kit" / "pausing.py"
+PAUSING = Path(__file__).parents[1] / "kit" / "pausing.py"
 
 
 def world(cluster: Cluster, server: Server | str, run: str, size: int) -> list[Node]:

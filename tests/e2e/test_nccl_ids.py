@@ -5,14 +5,14 @@ from pathlib import Path
 import pytest
 
 from tests import nccl_here
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.ncclrank import fingerprint, made_up
-from tests.e2e.kit.nodes import Node
-from tests.e2e.kit.wait import stays, until
+from tests.kit.cluster import Cluster
+from tests.kit.ncclrank import fingerprint, made_up
+from tests.kit.nodes import Node
+from tests.kit.wait import stays, until
 
 needs_nccl = pytest.mark.skipif(not nccl_here.path(), reason=nccl_here.MISSING)
 
-WORKER = Path(__file__).parent / "kit" / "ncclworker.py"
+WORKER = Path(__file__).parents[1] / "kit" / "ncclworker.py"
 MADE_UP = {"seed": 1, "size": 128}
 PATIENCE_S = 15.0
 

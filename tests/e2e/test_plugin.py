@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from rdzv_proto import PROTOCOL_VERSION
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.wait import until
 
 SCRIPTS = Path(sys.executable).parent
 

@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import Cluster, need_root
-from tests.e2e.kit.netns import Net
-from tests.e2e.kit.processes import MARKER
+from tests.e2e.conftest import need_root
+from tests.kit.cluster import Cluster
+from tests.kit.netns import Net
+from tests.kit.processes import MARKER
 
 ROUNDS, ROUNDS_SHORT = 200, 25
 LIMIT_S = 400.0
@@ -36,7 +37,7 @@ def test_b36_a_reserved_port_is_never_taken_by_somebody_else(cluster: Cluster) -
 
         def start(*arguments: str) -> "subprocess.Popen[str]":
             return subprocess.Popen(
-                [*host.prefix(), sys.executable, "-m", "tests.e2e.kit.storejob", *arguments],
+                [*host.prefix(), sys.executable, "-m", "tests.kit.storejob", *arguments],
                 stdout=subprocess.PIPE, text=True,
                 env=os.environ | {MARKER: cluster.marker, "RDZV_LOG_LEVEL": "error"},
             )  # fmt: skip

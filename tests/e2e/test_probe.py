@@ -4,9 +4,10 @@ import subprocess
 
 import pytest
 
-from tests.e2e.conftest import Cluster, need_root
-from tests.e2e.kit.netns import Net
-from tests.e2e.kit.wait import stays, until
+from tests.e2e.conftest import need_root
+from tests.kit.cluster import Cluster
+from tests.kit.netns import Net
+from tests.kit.wait import stays, until
 
 DROP = """table inet t {
     chain out {

@@ -5,10 +5,10 @@ import signal
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.agents import SHORT_LEASE, Agent
-from tests.e2e.kit.nodes import Line, Node
-from tests.e2e.kit.wait import stays, until
+from tests.kit.agents import SHORT_LEASE, Agent
+from tests.kit.cluster import Cluster
+from tests.kit.nodes import Line, Node
+from tests.kit.wait import stays, until
 
 
 def told(node: Node, after: float) -> float:

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.nodes import Node
-from tests.e2e.kit.wait import stays, until
+from tests.kit.cluster import Cluster
+from tests.kit.nodes import Node
+from tests.kit.wait import stays, until
 
 NAMES = ("node7", "node8", "node66", "node70")
 

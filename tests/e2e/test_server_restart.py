@@ -15,17 +15,18 @@ import pytest
 
 from rdzv import Client
 from rdzv.cli.admin import Admin
-from tests.e2e.conftest import Cluster, need_root
-from tests.e2e.kit.agents import LEASE_S, Agent
-from tests.e2e.kit.herdload import HerdLoad
-from tests.e2e.kit.keys import rdzv
-from tests.e2e.kit.nodes import Node
-from tests.e2e.kit.processes import alive
-from tests.e2e.kit.proxy import Proxy
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import stays, until
+from tests.e2e.conftest import need_root
+from tests.kit.agents import LEASE_S, Agent
+from tests.kit.cluster import Cluster
+from tests.kit.herdload import HerdLoad
+from tests.kit.keys import rdzv
+from tests.kit.nodes import Node
+from tests.kit.processes import alive
+from tests.kit.proxy import Proxy
+from tests.kit.server import Server
+from tests.kit.wait import stays, until
 
-STEADY = str(Path(__file__).parent / "kit" / "steady.py")
+STEADY = str(Path(__file__).parents[1] / "kit" / "steady.py")
 DEMO = Path(__file__).resolve().parents[2] / "deploy" / "demo" / "run.py"
 
 BACK_S = 15.0

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 
 from rdzv import Client
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit import etcd
-from tests.e2e.kit.etcd import Etcd
-from tests.e2e.kit.keys import Keys, rdzv
-from tests.e2e.kit.proxy import Proxy
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit import etcd
+from tests.kit.cluster import Cluster
+from tests.kit.etcd import Etcd
+from tests.kit.keys import Keys, rdzv
+from tests.kit.proxy import Proxy
+from tests.kit.server import Server
+from tests.kit.wait import until
 from tests.ports import free_port
 
 LEASE_S = 2

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.e2e.kit.server import Server
+from tests.kit.server import Server
 from tests.unit.proto.tcpstore_bytes import (
     CANCEL,
     HELLO,

@@ -14,12 +14,12 @@ import trustme
 
 from rdzv.credentials import Credentials
 from rdzv_proto.framing import PREAMBLE
-from tests.e2e.kit.keys import Keys, rdzv
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.keys import Keys, rdzv
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 if TYPE_CHECKING:
-    from tests.e2e.conftest import Cluster
+    from tests.kit.cluster import Cluster
 
 PAST = datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
 EXPIRED: dict[str, Any] = {"not_before": PAST, "not_after": PAST + datetime.timedelta(days=30)}
@@ -224,7 +224,7 @@ def test_a_torchrun_job_trains_over_mutual_tls_with_a_token_and_survives_a_loss(
     conf: dict[str, str | None] = {
         "token_file": str(keys.of_run(master, "job")), **keys.node(host),
     }  # fmt: skip
-    script = str(Path(__file__).parent / "kit" / "attaching.py")
+    script = str(Path(__file__).parents[1] / "kit" / "attaching.py")
     attaching = [cluster.agent(server, "job", "2", conf=conf, script=script) for _ in range(2)]
     assert [agent.wait(60) for agent in attaching] == [0, 0], attaching[0].log
     agents = [

@@ -17,15 +17,15 @@ from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE_BYTES
 from rdzv_proto.messages import HelloNode
 from rdzv_proto.tcpstore import HELLO
 from tests.e2e.conftest import need_root
-from tests.e2e.kit import leaks
-from tests.e2e.kit.keys import Keys, rdzv
-from tests.e2e.kit.netns import Net
-from tests.e2e.kit.proxy import Proxy
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit import leaks
+from tests.kit.keys import Keys, rdzv
+from tests.kit.netns import Net
+from tests.kit.proxy import Proxy
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 if TYPE_CHECKING:
-    from tests.e2e.conftest import Cluster
+    from tests.kit.cluster import Cluster
 
 
 class Guarded:
@@ -234,7 +234,7 @@ def test_a_torchrun_job_without_the_token_says_so_in_its_last_line(
 @pytest.mark.torch
 def test_workers_attach_with_their_agents_token(cluster: "Cluster", guarded: Guarded) -> None:
     conf: dict[str, str | None] = {"token_file": str(guarded.keys.of_run(guarded.master, "job"))}
-    script = str(Path(__file__).parent / "kit" / "attaching.py")
+    script = str(Path(__file__).parents[1] / "kit" / "attaching.py")
     agents = [
         cluster.agent(guarded.server, "job", "2", conf=conf, script=script, nproc=2)
         for _ in range(2)

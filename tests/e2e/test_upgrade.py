@@ -11,14 +11,14 @@ import sys
 import pytest
 
 from rdzv_proto.messages import Fence
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.keys import rdzv
-from tests.e2e.kit.nodes import Node
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.keys import rdzv
+from tests.kit.nodes import Node
+from tests.kit.server import Server
+from tests.kit.wait import until
 from tests.nextversion import MIGRATED
 
-NEXT = "tests.e2e.kit.nextserver"
+NEXT = "tests.kit.nextserver"
 NOW = "rdzv_server"
 RUN = "upgrade"
 

@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.e2e.conftest import need_root
-from tests.e2e.kit.agents import ROOT, Agent
-from tests.e2e.kit.netns import Net
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.agents import ROOT, Agent
+from tests.kit.netns import Net
+from tests.kit.processes import MARKER
+from tests.kit.server import Server
+from tests.kit.wait import until
 from tests.ports import free_port
 
 if TYPE_CHECKING:
-    from tests.e2e.conftest import Cluster
+    from tests.kit.cluster import Cluster
 
 pytestmark = pytest.mark.torch
 
-KIT = Path(__file__).parent / "kit"
+KIT = Path(__file__).parents[1] / "kit"
 COLLECTIVES, RESTART = str(KIT / "collectives.py"), str(KIT / "restart.py")
 
 

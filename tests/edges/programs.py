@@ -21,7 +21,7 @@ from typing import Any
 
 from rdzv import AsyncClient, Client
 from rdzv.errors import ConnectionLost
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 
 PATIENCE_S = 50
 

@@ -6,10 +6,10 @@ import pytest
 
 from rdzv import Client
 from rdzv.errors import RdzvError
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.keys import Keys
-from tests.e2e.kit.proxy import Proxy
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.keys import Keys
+from tests.kit.proxy import Proxy
+from tests.kit.wait import until
 from tests.ports import free_port
 
 PATIENCE_S = 30.0

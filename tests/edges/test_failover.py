@@ -11,12 +11,12 @@ import pytest
 import trustme
 
 from rdzv import Client
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit import etcd
-from tests.e2e.kit.etcd import Etcd
-from tests.e2e.kit.keys import Keys
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit import etcd
+from tests.kit.cluster import Cluster
+from tests.kit.etcd import Etcd
+from tests.kit.keys import Keys
+from tests.kit.server import Server
+from tests.kit.wait import until
 from tests.ports import free_port
 
 PATIENCE_S = 30.0

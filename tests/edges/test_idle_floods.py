@@ -10,9 +10,9 @@ from rdzv import Client
 from rdzv_proto import codec
 from rdzv_proto.framing import PREAMBLE
 from rdzv_proto.messages import HelloAdmin
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.idlers import idlers
-from tests.e2e.kit.keys import Keys
+from tests.kit.cluster import Cluster
+from tests.kit.idlers import idlers
+from tests.kit.keys import Keys
 
 PATIENCE_S = 25.0
 

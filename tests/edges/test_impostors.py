@@ -10,10 +10,10 @@ from rdzv.errors import RdzvError
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Goodbye
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit import etcd
-from tests.e2e.kit.keys import Keys
-from tests.e2e.kit.wait import until
+from tests.kit import etcd
+from tests.kit.cluster import Cluster
+from tests.kit.keys import Keys
+from tests.kit.wait import until
 from tests.ports import free_port
 
 PATIENCE_S = 30.0

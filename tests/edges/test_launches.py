@@ -8,10 +8,10 @@ import sys
 import pytest
 
 from rdzv.torch.schedulers import SCHEDULERS
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.agents import Agent
-from tests.e2e.kit.keys import rdzv
-from tests.e2e.kit.wait import until
+from tests.kit.agents import Agent
+from tests.kit.cluster import Cluster
+from tests.kit.keys import rdzv
+from tests.kit.wait import until
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 

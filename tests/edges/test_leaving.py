@@ -12,9 +12,9 @@ from click.testing import CliRunner
 from rdzv import AsyncClient, Client
 from rdzv.cli.commands import command
 from rdzv.errors import GenerationEnded
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.wait import until
 from tests.edges.programs import PATIENCE_S
+from tests.kit.cluster import Cluster
+from tests.kit.wait import until
 
 
 def test_a_node_that_exits_with_0_has_finished_and_stays_in_the_members(cluster: Cluster) -> None:

@@ -17,11 +17,11 @@ import pytest
 
 from rdzv import AsyncClient, Client
 from rdzv.errors import JoinTimeout, RequestTimeout
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
 from tests.edges.programs import PATIENCE_S
+from tests.kit.cluster import Cluster
+from tests.kit.processes import MARKER
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 
 @contextlib.contextmanager

@@ -13,11 +13,11 @@ import pytest
 
 from rdzv import Client
 from tests.disk import full
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit import etcd, hangingserver
-from tests.e2e.kit.checkup import PATIENCE_S, job, page, status
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit import etcd, hangingserver
+from tests.kit.checkup import PATIENCE_S, job, page, status
+from tests.kit.cluster import Cluster
+from tests.kit.server import Server
+from tests.kit.wait import until
 from tests.ports import free_port
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.checkup import PATIENCE_S, job, page, status
-from tests.e2e.kit.shipper import Shipper
-from tests.e2e.kit.wait import until
+from tests.kit.checkup import PATIENCE_S, job, page, status
+from tests.kit.cluster import Cluster
+from tests.kit.shipper import Shipper
+from tests.kit.wait import until
 from tests.ports import free_port
 
 JOBS = 20

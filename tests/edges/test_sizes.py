@@ -26,11 +26,11 @@ from rdzv_server.storage.etcd.election import Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.store import EtcdStore
 from rdzv_server.storage.sqlite.store import SqliteStore
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit import etcd
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
 from tests.extremes import CHARACTERS, RECORDS, Extreme
+from tests.kit import etcd
+from tests.kit.cluster import Cluster
+from tests.kit.server import Server
+from tests.kit.wait import until
 from tests.lab import EPOCH, RUN, Lab, policy
 from tests.ports import free_port
 

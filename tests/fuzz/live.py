@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit import leaks
-from tests.e2e.kit.agents import Launcher
-from tests.e2e.kit.gauges import rss_mib
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.pulse import live_run
-from tests.e2e.kit.server import Server
+from tests.kit import leaks
+from tests.kit.agents import Launcher
+from tests.kit.cluster import Cluster
+from tests.kit.gauges import rss_mib
+from tests.kit.live_run import live_run
+from tests.kit.processes import MARKER
+from tests.kit.server import Server
 
 ERRORS_SHOWN = 5
 

@@ -16,9 +16,9 @@ from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE, FrameTooLargeError
 from rdzv_proto.messages import Error, Goodbye, HelloWorker, Joined, Welcome
-from tests.e2e.kit.hostile import Raw, join
 from tests.fuzz.grammar import Grammar, Known
 from tests.fuzz.targets import some_store_bytes
+from tests.kit.peer import Peer, join
 
 ROLES = ("nobody", "node", "node", "worker", "worker", "admin", "bytes", "store")
 """Of the eight connections. `nobody` says no hello but what the grammar makes; `bytes` sends streams that were cut and
@@ -45,7 +45,7 @@ class Sender:
         self._known = Known()
         self._grammar = Grammar(rng, self._known, 0.15 if role in ("nobody", "bytes") else RUBBISH)
         self._run = f"fuzz{number}"
-        self._raw: Raw | None = None
+        self._raw: Peer | None = None
         self._in_life = 0
         self.sent = self.answered = self.opened = 0
         self.codes: Counter[str] = Counter()
@@ -78,9 +78,9 @@ class Sender:
 
     # --- inside -------------------------------------------------------------------------------
 
-    def _open(self) -> Raw:
+    def _open(self) -> Peer:
         self.opened += 1
-        raw = Raw(self._server)
+        raw = Peer(self._server)
         if self.role == "store":
             return raw
         if self.role in ("nobody", "bytes"):
@@ -101,15 +101,15 @@ class Sender:
                 return self._worker(raw, name, joined)
         return raw
 
-    def _joined(self, raw: Raw) -> Joined | None:
+    def _joined(self, raw: Peer) -> Joined | None:
         with contextlib.suppress(AssertionError, TimeoutError):
             reply = raw.ask(join(1), timeout_s=1.0)
             return reply if isinstance(reply, Joined) else None
         return None
 
-    def _worker(self, raw: Raw, name: str, joined: Joined) -> Raw:
+    def _worker(self, raw: Peer, name: str, joined: Joined) -> Peer:
         """A training process of the node; its agent's connection ends, its session lives on for a while."""
-        worker = Raw(self._server)
+        worker = Peer(self._server)
         worker.send(PREAMBLE)
         hello = HelloWorker(
             run=self._run, node_id=name, fence=joined.fence, rank=0, worker_token=joined.worker_token,
@@ -119,7 +119,7 @@ class Sender:
         raw.close()
         return worker
 
-    def _learn(self, raw: Raw, name: str, joined: Joined) -> None:
+    def _learn(self, raw: Peer, name: str, joined: Joined) -> None:
         fence = [joined.fence.epoch, joined.fence.generation]
         known = self._known.by_field
         known.clear()
@@ -140,7 +140,7 @@ class Sender:
             bytes(out[: self._rng.randrange(len(out))]) if self._rng.random() < 0.2 else bytes(out)
         )
 
-    def _read(self, raw: Raw) -> bool:
+    def _read(self, raw: Peer) -> bool:
         """False: it is over."""
         raw.sock.settimeout(READ_S)
         try:

@@ -8,10 +8,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.kit.nodes import Node
-from tests.e2e.kit.processes import MARKER, kill, kill_marked
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.nodes import Node
+from tests.kit.processes import MARKER, kill, kill_marked
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 SAFE = {
     "NCCL_NVLS_ENABLE": "0",

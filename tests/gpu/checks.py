@@ -4,10 +4,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tests.e2e.kit.nodes import Line, Node
-from tests.e2e.kit.processes import kill as kill_process
-from tests.e2e.kit.wait import until
 from tests.gpu.bench import Bench
+from tests.kit.nodes import Line, Node
+from tests.kit.processes import kill as kill_process
+from tests.kit.wait import until
 
 START_S = 60.0
 """Starting Python, torch and a CUDA context, on a machine that does it for the first time."""

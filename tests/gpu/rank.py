@@ -1,4 +1,4 @@
-"""A rank on a GPU, as a process: a raw node (`tests.e2e.kit.rawnode`) with one command more.
+"""A rank on a GPU, as a process: a raw node (`tests.kit.rawnode`) with one command more.
 
 `{"do": "comm", "nranks": 2, "n_ids": 1, "via": "ctypes"}` makes a communicator with an id from the server and
 checks an all-reduce; `loop` goes on reducing until somebody is lost, `blocking: false` makes an init that
@@ -17,8 +17,8 @@ from typing import Any
 from rdzv import RdzvError
 from rdzv.nccl import library
 from rdzv.nccl.communicator import NcclComm
-from tests.e2e.kit.rawnode import RawNode, say
 from tests.gpu.binding import Comm, Nccl, NcclError
+from tests.kit.rawnode import RawNode, say
 
 COUNT = 1 << 20
 """Numbers in an all-reduce: 4 MiB, so that more than one channel works."""

@@ -16,15 +16,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit import etcd
-from tests.e2e.kit.agents import Launcher
-from tests.e2e.kit.etcd import Etcd, Member
-from tests.e2e.kit.proxy import Proxy
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
 from tests.ha.load import Load
 from tests.ha.witness import Witness
+from tests.kit import etcd
+from tests.kit.agents import Launcher
+from tests.kit.cluster import Cluster
+from tests.kit.etcd import Etcd, Member
+from tests.kit.proxy import Proxy
+from tests.kit.server import Server
+from tests.kit.wait import until
 from tests.ports import free_port
 
 LEASE_S = 3

@@ -10,8 +10,8 @@ from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_proto.messages import Goodbye, HelloAdmin, Welcome
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.gauges import (
+from tests.kit.cluster import Cluster
+from tests.kit.gauges import (
     Share,
     descriptors,
     log_grows_slowly,
@@ -20,11 +20,11 @@ from tests.e2e.kit.gauges import (
     rss_peak_mib,
     rss_returns,
 )
-from tests.e2e.kit.hostile import Raw, many
-from tests.e2e.kit.pulse import live_run
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.swarm import Swarm
-from tests.e2e.kit.wait import stays, until
+from tests.kit.live_run import live_run
+from tests.kit.peer import Peer, many
+from tests.kit.server import Server
+from tests.kit.swarm import Swarm
+from tests.kit.wait import stays, until
 
 RESERVE = 64
 ACCEPTS_S = 1.0
@@ -36,14 +36,14 @@ def limited(soft: int, hard: int) -> Sequence[str]:
     return ("sh", "-c", f'ulimit -S -n {soft} && ulimit -H -n {hard} && exec "$@"', "sh")
 
 
-def hello(server: Server) -> Raw:
+def hello(server: Server) -> Peer:
     """A client that says hello at once, as real ones do; what becomes of it is read later."""
-    raw = Raw(server)
+    raw = Peer(server)
     raw.send(PREAMBLE + codec.encode(1, HelloAdmin()))
     return raw
 
 
-def fate(raw: Raw) -> Welcome | Goodbye | None:
+def fate(raw: Peer) -> Welcome | Goodbye | None:
     """Welcome, turned away with a reason, or closed without a word."""
     frame = raw.next(10)
     message = None if frame is None else frame[1]
@@ -107,7 +107,7 @@ def test_l9_openings_without_a_hello_never_take_the_last_descriptors(cluster: Cl
     count = 600 if cluster.full else 250
     with live_run(cluster, server, nodes=20, interval_s=0.1, at_least_s=2, lease_s=5) as pulse:
         before, started = rss_mib(server), descriptors(server)
-        with many(lambda: Raw(server), count):
+        with many(lambda: Peer(server), count):
             share = Share(server)
             most = started + 256 // 4 + 2
             stays(lambda: descriptors(server) <= most, 2, f"at most {most} descriptors")

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.attackers import Attack
-from tests.e2e.kit.pulse import live_run
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.swarm import Swarm
+from tests.kit.attackers import Attack
+from tests.kit.cluster import Cluster
+from tests.kit.live_run import live_run
+from tests.kit.server import Server
+from tests.kit.swarm import Swarm
 
 RATE = 5_000
 BURST = 10_000

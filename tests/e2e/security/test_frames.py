@@ -9,11 +9,11 @@ from rdzv_proto import codec, limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_proto.messages import Alive, Error, Goodbye, Heartbeat, KvSet, Leave
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.gauges import log_grows_slowly, rss_mib
-from tests.e2e.kit.hostile import Raw, many
-from tests.e2e.kit.pulse import live_run
-from tests.e2e.kit.server import Server
+from tests.kit.cluster import Cluster
+from tests.kit.gauges import log_grows_slowly, rss_mib
+from tests.kit.live_run import live_run
+from tests.kit.peer import Peer, many
+from tests.kit.server import Server
 
 C = ErrorCode
 
@@ -22,14 +22,14 @@ def length(claimed: int) -> bytes:
     return struct.pack(">I", claimed)
 
 
-def _opened(server: Server) -> Raw:
-    raw = Raw(server)
+def _opened(server: Server) -> Peer:
+    raw = Peer(server)
     raw.send(PREAMBLE)
     return raw
 
 
-def _welcome(server: Server) -> Raw:
-    return Raw(server).node("attack", "n")
+def _welcome(server: Server) -> Peer:
+    return Peer(server).node("attack", "n")
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def _welcome(server: Server) -> Raw:
     ids=["4 GiB first", "a hello too long", "4 GiB after the hello", "a value too long"],
 )
 def test_a_frame_is_refused_by_its_length_before_any_of_it_is_read(
-    cluster: Cluster, opening: Callable[[Server], Raw], claimed: int, limit: int
+    cluster: Cluster, opening: Callable[[Server], Peer], claimed: int, limit: int
 ) -> None:
     """T8"""
     server = cluster.server()
@@ -60,7 +60,7 @@ def test_a_frame_is_refused_by_its_length_before_any_of_it_is_read(
 def test_large_frames_are_for_values_only(cluster: Cluster) -> None:
     """T8"""
     server = cluster.server()
-    with Raw(server).node("attack", "n") as raw:
+    with Peer(server).node("attack", "n") as raw:
         padding = codec.encode(7, Leave(kind="failed"))[4:]
         # A leave with an unknown field of 128 KiB in it: a request without values, over 64 KiB.
         body = padding.replace(b"\x81\xa4kind", b"\x82\xa1x\xc6" + length(1 << 17) + b"x" * (1 << 17)
@@ -71,7 +71,7 @@ def test_large_frames_are_for_values_only(cluster: Cluster) -> None:
         assert isinstance(refused, Error)
         assert refused.code == ErrorCode.FRAME_TOO_LARGE
         assert str(limits.FRAME_BYTES_MAX_CONTROL) in refused.message
-        raw.good(Heartbeat(), Alive)  # the connection is none the worse
+        raw.expect(Heartbeat(), Alive)  # the connection is none the worse
         raw.refused(KvSet(key="k", value=b"x" * (limits.VALUE_BYTES_MAX + 1)))
 
 
@@ -164,7 +164,7 @@ LARGE_BOMBS: dict[str, bytes] = {
 """Bodies that fit after the hello only."""
 
 
-def _bomb(raw: Raw, body: bytes) -> None:
+def _bomb(raw: Peer, body: bytes) -> None:
     """Send it: the connection is closed, or the error has an address, and then it goes on."""
     raw.send(length(len(body)) + body)
     frame = raw.next()
@@ -199,11 +199,11 @@ def test_bombs_after_the_hello_are_refused_and_hold_nothing(cluster: Cluster) ->
     with live_run(cluster, server):
         for name, body in LARGE_BOMBS.items():
             assert len(body) <= limits.FRAME_BYTES_MAX, name
-            with Raw(server).node("attack", name) as raw:
+            with Peer(server).node("attack", name) as raw:
                 _bomb(raw, body)
         before = rss_mib(server)  # its buffers have their size now
         for body in LARGE_BOMBS.values():
-            with Raw(server).node("attack", "again") as raw:
+            with Peer(server).node("attack", "again") as raw:
                 for _ in range(3):
                     _bomb(raw, body)
         grown = rss_mib(server) - before
@@ -216,7 +216,7 @@ def test_a_field_that_comes_twice_and_a_field_that_nobody_knows_do_no_harm(
 ) -> None:
     """T9: the last one counts, and what is unknown is skipped (S34)."""
     server = cluster.server()
-    with Raw(server).node("twice", "n") as raw:
+    with Peer(server).node("twice", "n") as raw:
         body = SET_HEAD + b"\x84\xa3key\xa1a\xa3key\xa1b\xa1?\xc0\xa5value\xc4\x01v"
         raw.send(length(len(body)) + body)
         raw.answer(5)

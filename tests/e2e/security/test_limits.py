@@ -5,9 +5,9 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.hostile import Raw, join, world
-from tests.e2e.kit.swarm import Swarm
+from tests.kit.cluster import Cluster
+from tests.kit.peer import Peer, join, world
+from tests.kit.swarm import Swarm
 
 LONG = "n" * (limits.NAME_CHARS_MAX + 1)
 STRANGE = {
@@ -25,16 +25,16 @@ def test_names_that_are_too_long_or_hold_control_characters_open_no_session(
     server = cluster.server()
     empty = {} if field == "client" else {"empty": ""}
     for kind, text in (STRANGE | {"long": LONG} | empty).items():
-        with Raw(server) as raw:
-            reply = raw.hello("r", "n", **{field: text})  # type: ignore[arg-type]
+        with Peer(server) as raw:
+            reply = raw.hello("r", "n", **{field: text})
             assert isinstance(reply, msg.Error), kind
             assert reply.code == ErrorCode.MALFORMED
             assert field in reply.message
             assert len(reply.message) <= limits.TEXT_CHARS_MAX
     assert not server.runs()
     assert not server.log_lines("run_opened")
-    with Raw(server) as raw:
-        assert isinstance(raw.hello("r", "n", **{field: LONG[1:]}), msg.Welcome), "128 are fine"  # type: ignore[arg-type]
+    with Peer(server) as raw:
+        assert isinstance(raw.hello("r", "n", **{field: LONG[1:]}), msg.Welcome), "128 are fine"
 
 
 def test_names_inside_a_run_are_held_to_the_same(cluster: Cluster) -> None:
@@ -50,7 +50,7 @@ def test_names_inside_a_run_are_held_to_the_same(cluster: Cluster) -> None:
             node.refused(msg.KvSet(fence=told.fence, key=key, value=b"")).code
             == ErrorCode.MALFORMED
         )
-        node.good(msg.KvSet(fence=told.fence, key=key[1:], value=b""), msg.Done)
+        node.expect(msg.KvSet(fence=told.fence, key=key[1:], value=b""), msg.Done)
     assert server.generation("r") == 1
     assert server.inside("r").keys == 1
 
@@ -67,27 +67,27 @@ def test_keys_beyond_what_a_run_may_hold_are_refused_and_none_of_them_is_set(
     """T15: by number."""
     server = cluster.server()
     step = limits.KEYS_PER_REQUEST_MAX
-    with Raw(server).node("r", "n", lease_s=60) as node:
+    with Peer(server).node("r", "n", lease_s=60) as node:
         rounds, rest = divmod(limits.KV_KEYS_PER_RUN_MAX, step)
         for number in range(rounds):
             keys = [f"{number}/{i}" for i in range(step)]
-            node.good(msg.KvMultiSet(keys=keys, values=[b""] * step), msg.Done)
+            node.expect(msg.KvMultiSet(keys=keys, values=[b""] * step), msg.Done)
         keys = [f"last/{i}" for i in range(rest + 1)]
         refused = _limit(node.ask(msg.KvMultiSet(keys=keys, values=[b""] * len(keys))))
         assert str(limits.KV_KEYS_PER_RUN_MAX) in refused.message
-        assert node.good(msg.KvCount(), msg.KvNumber).value == rounds * step, "all or nothing"
-        node.good(msg.KvMultiSet(keys=keys[1:], values=[b""] * rest), msg.Done)
+        assert node.expect(msg.KvCount(), msg.KvNumber).value == rounds * step, "all or nothing"
+        node.expect(msg.KvMultiSet(keys=keys[1:], values=[b""] * rest), msg.Done)
         _limit(node.ask(msg.KvSet(key="one more", value=b"")))
-        node.good(msg.KvSet(key="last/1", value=b"changed"), msg.Done)
-    with Raw(server).node("other", "n") as node:
-        node.good(msg.KvSet(key="k", value=b"a run of its own"), msg.Done)
+        node.expect(msg.KvSet(key="last/1", value=b"changed"), msg.Done)
+    with Peer(server).node("other", "n") as node:
+        node.expect(msg.KvSet(key="k", value=b"a run of its own"), msg.Done)
 
 
 def test_bytes_beyond_what_a_run_may_hold_are_refused(cluster: Cluster) -> None:
     """T15: by size; and memory is bounded by what it may hold."""
     server = cluster.server()
     value = bytes(limits.VALUE_BYTES_MAX)
-    with Raw(server).node("r", "n", lease_s=60) as node:
+    with Peer(server).node("r", "n", lease_s=60) as node:
         kept = 0
         while isinstance(reply := node.ask(msg.KvSet(key=f"k{kept}", value=value)), msg.Done):
             kept += 1
@@ -95,7 +95,7 @@ def test_bytes_beyond_what_a_run_may_hold_are_refused(cluster: Cluster) -> None:
         refused = _limit(reply)
         assert str(limits.KV_BYTES_PER_RUN_MAX) in refused.message
         assert kept == limits.KV_BYTES_PER_RUN_MAX // len(value) - 1, "keys count too"
-        assert node.good(msg.KvCount(), msg.KvNumber).value == kept
+        assert node.expect(msg.KvCount(), msg.KvNumber).value == kept
     assert server.inside("r").value_bytes < limits.KV_BYTES_PER_RUN_MAX
 
 
@@ -125,12 +125,12 @@ def test_runs_beyond_their_number_are_refused_and_the_others_go_on(cluster: Clus
         told = swarm.go()
         assert not told["faults"], told["faults"][:3]
         assert told["ranks"] == [0] * limits.RUNS_MAX
-        with Raw(server).node("one-too-many", "n") as node:
+        with Peer(server).node("one-too-many", "n") as node:
             refused = _limit(node.ask(join(1)))
             assert str(limits.RUNS_MAX) in refused.message
             _limit(node.ask(msg.KvSet(key="k", value=b"")))
-        with Raw(server).node("many-0", "second") as node:
-            node.good(msg.KvSet(key="k", value=b""), msg.Done)
+        with Peer(server).node("many-0", "second") as node:
+            node.expect(msg.KvSet(key="k", value=b""), msg.Done)
         assert len(server.runs()) == limits.RUNS_MAX
         assert server.run("one-too-many") is None
 
@@ -141,7 +141,7 @@ def test_nodes_beyond_their_number_are_refused(cluster: Cluster) -> None:
     server = cluster.server()
     with Swarm(cluster, server, "large", limits.MEMBERS_PER_RUN_MAX) as swarm:
         swarm.formed()
-        with Raw(server).node("large", "one-too-many") as node:
+        with Peer(server).node("large", "one-too-many") as node:
             _limit(node.ask(join(limits.MEMBERS_PER_RUN_MAX)))
         assert server.generation("large") == 1
 
@@ -149,7 +149,7 @@ def test_nodes_beyond_their_number_are_refused(cluster: Cluster) -> None:
 def test_frames_after_a_refused_hello_open_nothing(cluster: Cluster) -> None:
     """T15: a refused hello leaves a connection that may do nothing."""
     server = cluster.server()
-    with Raw(server) as raw:
+    with Peer(server) as raw:
         raw.hello(LONG, "n")
         for message in (join(1), msg.KvSet(key="k", value=b"")):
             request_id = raw.post(message)

@@ -12,11 +12,11 @@ import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.gauges import UNSEEN, parsed
-from tests.e2e.kit.hostile import Raw, join
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.gauges import UNSEEN, parsed
+from tests.kit.peer import Peer, join
+from tests.kit.server import Server
+from tests.kit.wait import until
 from tests.unit.proto.tcpstore_bytes import HELLO as STORE_HELLO
 from tests.unit.proto.tcpstore_bytes import get, set_
 
@@ -44,7 +44,7 @@ EVIL = (
 EVENT = re.compile(r"[a-z][a-z0-9_]*")
 
 
-def _reply(raw: Raw, message: msg.Request) -> None:
+def _reply(raw: Peer, message: msg.Request) -> None:
     """Send it and wait for what comes of it, whatever that is."""
     with contextlib.suppress(AssertionError, TimeoutError):
         raw.ask(message, 0.5)
@@ -52,8 +52,8 @@ def _reply(raw: Raw, message: msg.Request) -> None:
 
 def _hello(field: str) -> Callable[[Server, str], None]:
     def send(server: Server, text: str) -> None:
-        with Raw(server) as raw:
-            raw.hello("r", "n", **{field: text})  # type: ignore[arg-type]
+        with Peer(server) as raw:
+            raw.hello("r", "n", **{field: text})
             _reply(raw, join(1))
             _reply(raw, msg.Leave(kind="failed"))
 
@@ -64,22 +64,22 @@ def _inside(make: Callable[[str, msg.Fence], msg.Request]) -> Callable[[Server, 
     """Something that a member of a generation sends."""
 
     def send(server: Server, text: str) -> None:
-        with Raw(server).node("inside", "n") as raw:
-            _reply(raw, make(text, raw.good(join(1), msg.Joined).fence))
+        with Peer(server).node("inside", "n") as raw:
+            _reply(raw, make(text, raw.expect(join(1), msg.Joined).fence))
 
     return send
 
 
 def _close(server: Server, text: str) -> None:
     """A member ends its run, with a reason; each time another run, since that one stays closed."""
-    with Raw(server).node(f"closed-{EVIL.index(text)}", "n") as raw:
-        raw.good(join(1), msg.Joined)
+    with Peer(server).node(f"closed-{EVIL.index(text)}", "n") as raw:
+        raw.expect(join(1), msg.Joined)
         _reply(raw, msg.CloseRun(run=f"closed-{EVIL.index(text)}", detail=text))
 
 
 def _policy(field: str) -> Callable[[Server, str], None]:
     def send(server: Server, text: str) -> None:
-        with Raw(server).node("none", "first") as first, Raw(server).node("none", "n") as raw:
+        with Peer(server).node("none", "first") as first, Peer(server).node("none", "n") as raw:
             first.post(join(2))
             policy: dict[str, Any] = {"min_nodes": 2, "max_nodes": 3, field: text}
             _reply(raw, msg.Join(policy=msg.Policy(**policy)))
@@ -89,9 +89,9 @@ def _policy(field: str) -> Callable[[Server, str], None]:
 
 def _bytes(make: Callable[[str], bytes]) -> Callable[[Server, str], None]:
     def send(server: Server, text: str) -> None:
-        with Raw(server) as raw:
+        with Peer(server) as raw:
             raw.send(make(text))
-            raw.end(10)
+            raw.read_to_end(10)
 
     return send
 
@@ -104,19 +104,19 @@ def _frame(text: str) -> bytes:
 
 
 def _tool(server: Server, text: str) -> None:
-    with Raw(server) as raw:
+    with Peer(server) as raw:
         raw.send(PREAMBLE)
         _reply(raw, msg.HelloAdmin(client=text))
-    with Raw(server).admin() as raw:
+    with Peer(server).admin() as raw:
         _reply(raw, msg.CloseRun(run=text, detail=text))
 
 
 def _store(server: Server, text: str) -> None:
     """A TCPStore client that asks for keys, and then for nonsense."""
     key = text.encode()
-    with Raw(server) as raw:
+    with Peer(server) as raw:
         raw.send(STORE_HELLO + set_(key, key) + get(key) + b"\xee" + key)
-        raw.end(10)
+        raw.read_to_end(10)
 
 
 FIELDS: dict[str, Callable[[Server, str], None]] = {
@@ -204,9 +204,9 @@ def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Clus
     """T16: tables of runs, members, barriers, communicators and keys, and errors that quote."""
     server = cluster.server()
     passing = "safe\u202egnirts\u2066\u200b\ufeffx"
-    with Raw(server).node(passing, passing, name=passing, client=passing) as raw:
+    with Peer(server).node(passing, passing, name=passing, client=passing) as raw:
         where = msg.Address(host=passing, port=1, explicit=True)
-        told = raw.good(join(1, address=where, expected_nodes=[passing]), msg.Joined)
+        told = raw.expect(join(1, address=where, expected_nodes=[passing]), msg.Joined)
         _reply(raw, msg.KvSet(key=passing, value=passing.encode()))
         _reply(raw, msg.KvSet(key="a\n\x1b[31m\x9b\u2028b", value=b"a\n\x1b[31m"))
         raw.post(msg.Barrier(name=passing, of="count", count=2, timeout_ms=60_000))

@@ -8,10 +8,10 @@ import pytest
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.hostile import Raw, join, world
-from tests.e2e.kit.pulse import RUN, live_run
-from tests.e2e.kit.server import Server
+from tests.kit.cluster import Cluster
+from tests.kit.live_run import RUN, live_run
+from tests.kit.peer import Peer, join, world
+from tests.kit.server import Server
 
 C = ErrorCode
 
@@ -19,7 +19,7 @@ WITNESS: dict[str, Any] = {"steady": False, "calm_s": 0.0, "at_least_s": 0.3}
 """Nobody may be lost and no generation end; how fast it is, is not the point."""
 
 
-def code(raw: Raw, message: msg.Request) -> ErrorCode:
+def code(raw: Peer, message: msg.Request) -> ErrorCode:
     return ErrorCode(raw.refused(message).code)
 
 
@@ -38,7 +38,7 @@ def test_a_node_of_one_run_cannot_touch_another_run(cluster: Cluster) -> None:
         assert fence.epoch == told[0].fence.epoch
         # The same numbers name a generation of either run: the session's own run is what counts.
         assert fence == told[0].fence
-        evil.good(msg.KvSet(fence=fence, key="k", value=b"1"), msg.Done)
+        evil.expect(msg.KvSet(fence=fence, key="k", value=b"1"), msg.Done)
         assert server.inside(RUN).keys == 0
         assert server.inside("mine").keys == 1
         assert code(evil, msg.CloseRun(run=RUN)) == C.UNKNOWN_RUN
@@ -57,20 +57,22 @@ def test_a_node_of_one_run_cannot_touch_another_run(cluster: Cluster) -> None:
             msg.ShowGeneration(run=RUN),
         ):
             assert code(evil, tool) == C.UNSUPPORTED
-        assert [row.key for row in evil.good(msg.KvList(fence=fence), msg.KvPage).entries] == ["k"]
+        assert [row.key for row in evil.expect(msg.KvList(fence=fence), msg.KvPage).entries] == [
+            "k"
+        ]
 
 
 def test_a_second_hello_does_not_change_who_a_connection_is(cluster: Cluster) -> None:
     """T22"""
     server = cluster.server()
-    with live_run(cluster, server, **WITNESS), Raw(server).node("mine", "n") as evil:
+    with live_run(cluster, server, **WITNESS), Peer(server).node("mine", "n") as evil:
         hello = evil.hello_sent
         assert hello is not None
         other = type(hello)(
             run=RUN, node_id="heart0", name="heart0", incarnation=bytes(16), lease_ms=1000
         )
         assert code(evil, other) == C.MALFORMED
-        with Raw(server).admin() as tool:
+        with Peer(server).admin() as tool:
             assert code(tool, other) == C.MALFORMED
             assert code(tool, msg.KvSet(key="k", value=b"")) == C.UNSUPPORTED
             assert code(tool, join(1)) == C.UNSUPPORTED
@@ -80,18 +82,18 @@ def test_guessed_session_tokens_resume_nothing(cluster: Cluster) -> None:
     """T5: a guess is UNAUTHENTICATED, and the session does not notice."""
     server = cluster.server()
     rng = random.Random(5)
-    with live_run(cluster, server, **WITNESS), Raw(server).node("mine", "n") as evil:
+    with live_run(cluster, server, **WITNESS), Peer(server).node("mine", "n") as evil:
         welcome = evil.welcome
         assert welcome is not None
         flipped = welcome.token[:-1] + bytes((welcome.token[-1] ^ 1,))
         guesses = [bytes(16), b"\xff" * 16, rng.randbytes(64), flipped, welcome.token]
         for token in guesses:  # each costs its delay, which grows
             resume = msg.Resume(epoch=welcome.epoch, session=1, token=token)
-            with Raw(server) as raw:
+            with Peer(server) as raw:
                 reply = raw.hello(RUN, "heart0", resume=resume)
                 assert isinstance(reply, msg.Error)
                 assert reply.code == C.UNAUTHENTICATED, reply
-        with Raw(server) as raw:
+        with Peer(server) as raw:
             own = msg.Resume(epoch=welcome.epoch, session=welcome.session, token=welcome.token)
             reply = raw.hello(RUN, "heart0", resume=own)
             assert isinstance(reply, msg.Error), "its own token is good for itself only"
@@ -110,7 +112,7 @@ def test_guessed_worker_tokens_attach_nobody(cluster: Cluster) -> None:
                  ("mine", "nobody", fence, own, C.STALE_GENERATION),
                  ("mine", "n0", fence, own[:-1] + bytes((own[-1] ^ 1,)), wrong)]  # fmt: skip
         for run, node, at, token, refusal in tries:
-            with Raw(server) as raw:
+            with Peer(server) as raw:
                 raw.send(PREAMBLE)
                 hello = msg.HelloWorker(
                     run=run, node_id=node, fence=at, rank=0, worker_token=token,
@@ -136,7 +138,7 @@ def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> Non
         assert code(evil, ask("two")) == C.NOT_A_MEMBER
         assert code(evil, ask("two", of="workers", count=3)) == C.NOT_A_MEMBER
         assert code(evil, ask("two", members=[7])) == C.MALFORMED
-        second.good(ask("two", members=[0, 1]), msg.Released)
+        second.expect(ask("two", members=[0, 1]), msg.Released)
         released = first.answer(waiting)
         assert isinstance(released, msg.Released)
         assert released.round == 1
@@ -163,7 +165,7 @@ def test_only_the_rank_that_was_told_to_can_give_an_id(cluster: Cluster) -> None
         def put(rank: int, fill: bytes) -> msg.NcclPut:
             return msg.NcclPut(fence=fence, group="g", attempt=0, rank=rank, index=0, id=fill * 128)
 
-        assert minter.good(get(0), msg.NcclIds).mint == [0]
+        assert minter.expect(get(0), msg.NcclIds).mint == [0]
         waiting = peer.post(get(1))
         for ask in (put(0, b"e"), put(1, b"e"), msg.NcclReady(fence=fence, group="g", attempt=0, rank=0),
                     msg.NcclReady(fence=fence, group="g", attempt=0, rank=1),
@@ -172,7 +174,7 @@ def test_only_the_rank_that_was_told_to_can_give_an_id(cluster: Cluster) -> None
             refused = evil.ask(ask)
             assert isinstance(refused, msg.Error), ask
         assert isinstance(peer.ask(put(1, b"p")), msg.Error), "the peer is not the minter"
-        minter.good(put(0, b"m"), msg.Done)
+        minter.expect(put(0, b"m"), msg.Done)
         ids = peer.answer(waiting)
         assert isinstance(ids, msg.NcclIds)
         assert ids.ids == [b"m" * 128]
@@ -189,14 +191,16 @@ def test_a_node_that_ends_generation_after_generation_harms_its_own_run_only(
     server = cluster.server()
     with live_run(cluster, server):
         for _ in range(200 if cluster.full else 60):
-            with Raw(server).node("mine", "n") as evil:
-                reply = evil.good(join(1), msg.Joined)
+            with Peer(server).node("mine", "n") as evil:
+                reply = evil.expect(join(1), msg.Joined)
                 if kind == "rejoin in a loop":
                     for _ in range(5):
-                        reply = evil.good(join(1, last=reply.fence), msg.Joined)
+                        reply = evil.expect(join(1, last=reply.fence), msg.Joined)
                 else:
-                    evil.good(msg.WorkersStarted(fence=reply.fence, ranks=[0], pids=[1]), msg.Done)
-                    evil.good(msg.Leave(kind="failed", detail="x" * 1000), msg.Done)
-        with Raw(server).node("other", "n") as other:
-            other.good(msg.KvSet(key="k", value=b""), msg.Done)
+                    evil.expect(
+                        msg.WorkersStarted(fence=reply.fence, ranks=[0], pids=[1]), msg.Done
+                    )
+                    evil.expect(msg.Leave(kind="failed", detail="x" * 1000), msg.Done)
+        with Peer(server).node("other", "n") as other:
+            other.expect(msg.KvSet(key="k", value=b""), msg.Done)
     assert max(len(line) for line in server.log.splitlines()) < 4096

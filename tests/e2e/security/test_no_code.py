@@ -18,9 +18,9 @@ from msgspec import inspect
 from rdzv import Client
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import REQUESTS, Barrier, Error, Goodbye, KvSet
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.hostile import Raw, world
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.peer import Peer, world
+from tests.kit.wait import until
 
 ROOT = Path(__file__).parents[3]
 PRODUCT = ("server", "client", "proto")
@@ -134,8 +134,8 @@ def test_b40c_a_pickle_is_no_name(cluster: Cluster, canary: Path) -> None:
     for data in pickles(canary):
         name = data.decode("latin-1")
         for field in ("run", "node_id", "name", "client"):
-            with Raw(server) as raw:
-                reply = raw.hello("r", "n", **{field: name})  # type: ignore[arg-type]
+            with Peer(server) as raw:
+                reply = raw.hello("r", "n", **{field: name})
                 assert isinstance(reply, Error), field
                 assert reply.code == ErrorCode.MALFORMED
         with world(server, f"p{len(data)}", 1) as ((node,), (told,)):
@@ -149,15 +149,15 @@ def test_a_pickle_instead_of_a_frame_is_no_message(cluster: Cluster, canary: Pat
     """T7: also on the port of TCPStore clients, as in the reports of others."""
     server = cluster.server("--tcpstore")
     for data in pickles(canary):
-        with Raw(server) as raw:
+        with Peer(server) as raw:
             raw.send(data)
-            assert not raw.end(10)
-        with Raw(server).admin() as raw:
+            assert not raw.read_to_end(10)
+        with Peer(server).admin() as raw:
             raw.send(len(data).to_bytes(4, "big") + data)
             said = raw.next()
             assert said is not None
             assert isinstance(said[1], Goodbye | Error)
-        with Raw(server) as raw:
+        with Peer(server) as raw:
             hello = b"\x00\xce\xf7\x85\x3c"
             size = len(data).to_bytes(8, "little")
             raw.send(hello + b"\x01" + size + data + size + data + b"\x03" + size + data)

@@ -3,9 +3,9 @@ and forgotten ones in `test_bad_links`; that a flapping node waits longer each t
 (`scale_up_delay`), tested in virtual time."""
 
 from rdzv_proto.messages import RunStatus
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.oneway import OneWayProxy, Way
-from tests.e2e.kit.wait import stays
+from tests.kit.cluster import Cluster
+from tests.kit.oneway import OneWayProxy, Way
+from tests.kit.wait import stays
 
 LEASE_S = 2.0
 WAYS: dict[str, Way] = {"client-to-server": "up", "server-to-client": "down"}

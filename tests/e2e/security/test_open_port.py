@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Cluster, need_root
-from tests.e2e.kit.netns import Net
-from tests.e2e.kit.processes import MARKER
+from tests.e2e.conftest import need_root
+from tests.kit.cluster import Cluster
+from tests.kit.netns import Net
+from tests.kit.processes import MARKER
 
 EXIT_USAGE = 2
 LISTENING = "0A"

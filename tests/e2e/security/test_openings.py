@@ -12,12 +12,12 @@ import pytest
 from rdzv_proto import codec
 from rdzv_proto.framing import PREAMBLE
 from rdzv_proto.messages import Heartbeat, HelloAdmin, Welcome
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.gauges import descriptors, log_grows_slowly, most_in_a_second, rss_mib
-from tests.e2e.kit.hostile import Raw, many
-from tests.e2e.kit.pulse import live_run
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import stays, until
+from tests.kit.cluster import Cluster
+from tests.kit.gauges import descriptors, log_grows_slowly, most_in_a_second, rss_mib
+from tests.kit.live_run import live_run
+from tests.kit.peer import Peer, many
+from tests.kit.server import Server
+from tests.kit.wait import stays, until
 
 HELLO_S = 5.0
 FRAME_S = 10.0
@@ -53,9 +53,9 @@ def test_foreign_protocols_are_closed_at_once_and_learn_nothing(cluster: Cluster
     """T10"""
     server = cluster.server()
     for kind, data in FOREIGN.items():
-        with Raw(server) as raw:
+        with Peer(server) as raw:
             raw.send(data)
-            said = raw.end(HELLO_S)
+            said = raw.read_to_end(HELLO_S)
         if kind in ("GET", "HEAD", "POST"):
             assert said.startswith(b"HTTP/1.1 400 "), kind
         else:
@@ -67,9 +67,9 @@ def test_foreign_protocols_are_closed_at_once_and_learn_nothing(cluster: Cluster
 def test_the_log_says_who_spoke_what_and_what_to_do(cluster: Cluster, kind: str) -> None:
     """T10"""
     server = cluster.server()
-    with Raw(server) as raw:
+    with Peer(server) as raw:
         raw.send(FOREIGN[kind])
-        raw.end(HELLO_S)
+        raw.read_to_end(HELLO_S)
     (line,) = server.log_lines("foreign_protocol")
     assert "level=warning" in line
     assert "peer=127.0.0.1:" in line
@@ -80,15 +80,15 @@ def _scan(server: Server, rounds: int) -> None:
     """What a port scanner does, again and again."""
     for number in range(rounds):
         for data in FOREIGN.values():
-            with Raw(server) as raw:
+            with Peer(server) as raw:
                 raw.send(data)
                 if number % 2:
-                    raw.end(HELLO_S)
-        Raw(server).close()  # connects, and says nothing
-        Raw(server).reset()
-        with Raw(server) as raw:
+                    raw.read_to_end(HELLO_S)
+        Peer(server).close()  # connects, and says nothing
+        Peer(server).reset()
+        with Peer(server) as raw:
             raw.send(PREAMBLE[:3])
-        with Raw(server) as raw:
+        with Peer(server) as raw:
             raw.send(PREAMBLE)
             raw.reset()
 
@@ -116,7 +116,7 @@ def test_bytes_that_belong_to_no_frame_are_not_collected(cluster: Cluster) -> No
     server = cluster.server()
     before = rss_mib(server)
     for head in (b"RDZX", b"GET ", b"\x16\x03"):
-        with Raw(server) as raw, contextlib.suppress(OSError):
+        with Peer(server) as raw, contextlib.suppress(OSError):
             raw.sock.settimeout(2)
             for _ in range(64):
                 raw.sock.sendall(head * (1 << 16))
@@ -154,10 +154,10 @@ class Ends:
     """When connections are closed, each with its own story."""
 
     def __init__(self) -> None:
-        self.open: dict[str, tuple[Raw, float]] = {}
+        self.open: dict[str, tuple[Peer, float]] = {}
         self.took: dict[str, float] = {}
 
-    def watch(self, name: str, raw: Raw) -> None:
+    def watch(self, name: str, raw: Peer) -> None:
         raw.sock.setblocking(False)
         self.open[name] = raw, time.monotonic()
 
@@ -196,7 +196,7 @@ def test_whoever_is_slow_to_say_hello_or_to_finish_a_frame_is_closed_however_ste
     server = cluster.server()
     ends = Ends()
     frame = codec.encode(2, Heartbeat())
-    with live_run(cluster, server, calm_s=0.5), many(lambda: Raw(server), 8) as raws:
+    with live_run(cluster, server, calm_s=0.5), many(lambda: Peer(server), 8) as raws:
         raws[1].send(PREAMBLE[:4])
         raws[2].send(PREAMBLE)
         raws[3].send(PREAMBLE + HELLO[:-1])
@@ -244,28 +244,28 @@ def test_openings_that_never_end_do_not_keep_honest_clients_out(
             until(lambda: descriptors(server) > open_before + 200, 10, "it holds many of them")
             most = descriptors(server)
             began = time.monotonic()
-            with Raw(server) as honest:
+            with Peer(server) as honest:
                 honest.sock.settimeout(HELLO_S + SLACK_S + 10)
                 honest.admin()
             print(f"{most} descriptors; the honest one waited {time.monotonic() - began:.2f} s")
             allowed = open_before + pulse.nodes + 256 + 8
             stays(lambda: descriptors(server) <= allowed, 1.0, "256 without a hello at most")
-        with Raw(server) as after:
+        with Peer(server) as after:
             after.sock.settimeout(10)
             after.admin()
 
 
 @contextlib.contextmanager
 def _idle(server: Server, count: int) -> Iterator[None]:
-    with many(lambda: Raw(server), count):
+    with many(lambda: Peer(server), count):
         yield
 
 
 def test_members_are_never_closed_to_make_room_for_openings(cluster: Cluster) -> None:
     """T11: whoever has said hello, and is silent within its lease, keeps its connection."""
     server = cluster.server()
-    with Raw(server).node("quiet", "member", lease_s=60) as member, Raw(server).admin() as tool:
-        with many(lambda: Raw(server), 300), Raw(server) as honest:
+    with Peer(server).node("quiet", "member", lease_s=60) as member, Peer(server).admin() as tool:
+        with many(lambda: Peer(server), 300), Peer(server) as honest:
             honest.sock.settimeout(20)
             honest.send(PREAMBLE)
             assert isinstance(honest.ask(HelloAdmin()), Welcome)

@@ -8,9 +8,9 @@ from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.hostile import Raw, join, world
-from tests.e2e.kit.server import Server
+from tests.kit.cluster import Cluster
+from tests.kit.peer import Peer, join, world
+from tests.kit.server import Server
 
 STALE: dict[str, Callable[[msg.Fence], msg.Request]] = {
     "set": lambda f: msg.KvSet(fence=f, key="k", value=b"stale"),
@@ -36,7 +36,7 @@ STALE: dict[str, Callable[[msg.Fence], msg.Request]] = {
 }
 
 
-def _again(nodes: list[Raw], fence: msg.Fence) -> msg.Fence:
+def _again(nodes: list[Peer], fence: msg.Fence) -> msg.Fence:
     """End the generation by a rejoin of all; the fence of the next one."""
     ids = [node.post(join(len(nodes), last=fence)) for node in nodes]
     told = [node.answer(number) for node, number in zip(nodes, ids, strict=True)]
@@ -51,8 +51,8 @@ def test_requests_with_a_fence_that_is_over_or_made_up_change_nothing(cluster: C
         old = told[0].fence
         new = _again(nodes, old)
         assert new > old
-        nodes[0].good(msg.KvSet(fence=new, key="k", value=b"good"), msg.Done)
-        before = nodes[0].good(msg.KvList(fence=new, values=True), msg.KvPage)
+        nodes[0].expect(msg.KvSet(fence=new, key="k", value=b"good"), msg.Done)
+        before = nodes[0].expect(msg.KvList(fence=new, values=True), msg.KvPage)
         made_up = (
             old, msg.Fence(new.epoch, new.generation + 1), msg.Fence(new.epoch + 1, new.generation),
             msg.Fence(new.epoch - 1, new.generation), msg.Fence(0, 0), msg.Fence(2**63 - 1, 2**63 - 1),
@@ -61,7 +61,7 @@ def test_requests_with_a_fence_that_is_over_or_made_up_change_nothing(cluster: C
             for name, make in STALE.items():
                 refused = nodes[1].refused(make(fence))
                 assert refused.code == ErrorCode.STALE_GENERATION, (name, fence, refused)
-        assert nodes[0].good(msg.KvList(fence=new, values=True), msg.KvPage) == before
+        assert nodes[0].expect(msg.KvList(fence=new, values=True), msg.KvPage) == before
         status = server.run("replay")
         assert status is not None
         assert (status.fence, status.phase, status.finished) == (new, "live", 0)
@@ -87,7 +87,7 @@ def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: C
         assert [type(reply) for reply in first] == [
             msg.KvNumber, msg.KvNumber, msg.KvSwapped, msg.Done, msg.Released, msg.KvNumber,
         ]  # fmt: skip
-        page = node.good(msg.KvList(fence=fence, values=True), msg.KvPage)
+        page = node.expect(msg.KvList(fence=fence, values=True), msg.KvPage)
         for _ in range(3):
             for (number, ask), reply in zip(sent, first, strict=True):
                 node.post(ask, number)
@@ -96,14 +96,16 @@ def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: C
             for (number, ask), reply in zip(sent, first, strict=True):
                 other.post(ask, number)
                 assert other.answer(number) == reply
-            assert other.good(msg.KvList(fence=fence, values=True), msg.KvPage) == page
-            released = other.good(msg.Barrier(fence=fence, name="b", timeout_ms=1000), msg.Released)
+            assert other.expect(msg.KvList(fence=fence, values=True), msg.KvPage) == page
+            released = other.expect(
+                msg.Barrier(fence=fence, name="b", timeout_ms=1000), msg.Released
+            )
             assert released.round == 2, "the replays were no arrivals"
 
 
-def _resumed(server: Server, node: Raw) -> Raw:
+def _resumed(server: Server, node: Peer) -> Peer:
     """Another connection of a node's session."""
-    other = Raw(server)
+    other = Peer(server)
     hello = node.hello_sent
     assert hello is not None
     reply = other.hello(
@@ -123,7 +125,7 @@ def test_a_recorded_connection_played_again_later_harms_nobody(cluster: Cluster,
         victim = nodes[0]
         hello = victim.hello_sent
         assert hello is not None
-        with Raw(server).node("replay", hello.node_id) as newer:
+        with Peer(server).node("replay", hello.node_id) as newer:
             again = [newer.post(join(2)), nodes[1].post(join(2, last=told[0].fence))]
             newer.answer(again[0])
             nodes[1].answer(again[1])
@@ -136,10 +138,10 @@ def test_a_recorded_connection_played_again_later_harms_nobody(cluster: Cluster,
                 + codec.encode(4, msg.Leave(kind=kind))  # type: ignore[arg-type]
                 + codec.encode(5, msg.CloseRun(run="replay"))
             )
-            with Raw(server) as replayer:
+            with Peer(server) as replayer:
                 replayer.send(recording)
                 replayer.answer(5)
             assert server.generation("replay") == generation
             assert newer.refused(msg.KvGet(key="k")).code == ErrorCode.WAIT_TIMEOUT
-            newer.good(msg.KvSet(key="mine", value=b"1"), msg.Done)
-            assert newer.good(msg.KvGet(key="mine"), msg.KvValue).value == b"1"
+            newer.expect(msg.KvSet(key="mine", value=b"1"), msg.Done)
+            assert newer.expect(msg.KvGet(key="mine"), msg.KvValue).value == b"1"

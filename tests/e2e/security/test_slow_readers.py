@@ -9,13 +9,13 @@ import pytest
 
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import Alive, Barrier, Heartbeat, KvGet, KvSet, Released
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.attackers import OPS, fill
-from tests.e2e.kit.gauges import MIB, descriptors, log_grows_slowly, rss_mib, rss_peak_mib
-from tests.e2e.kit.hostile import Raw, many, world
-from tests.e2e.kit.pulse import live_run
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.attackers import OPS, fill
+from tests.kit.cluster import Cluster
+from tests.kit.gauges import MIB, descriptors, log_grows_slowly, rss_mib, rss_peak_mib
+from tests.kit.live_run import live_run
+from tests.kit.peer import Peer, many, world
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 NO_PROGRESS_S = 5.0
 SLACK_S = 3.0
@@ -27,12 +27,12 @@ QUEUE_MIB = (limits.FRAME_BYTES_MAX_CLIENT + MIB) / MIB
 def deaf(server: Server, op: str, asks: int, count: int) -> Iterator[int]:
     """Sessions that ask for much and never read; gives the server's descriptors without them. That they
     were cut shows there only: what the kernel has still to deliver stands before the end of the stream."""
-    with Raw(server).node("deaf", "filler", lease_s=600) as filler:
+    with Peer(server).node("deaf", "filler", lease_s=600) as filler:
         fill(filler)
         before = descriptors(server)
 
-        def make() -> Raw:
-            raw = Raw(server, receive_bytes=4096).node("deaf", f"d{next(numbers)}", lease_s=600)
+        def make() -> Peer:
+            raw = Peer(server, receive_bytes=4096).node("deaf", f"d{next(numbers)}", lease_s=600)
             for _ in range(asks):
                 raw.post(OPS[op]())
             return raw
@@ -89,10 +89,10 @@ def test_one_small_write_of_many_requests_builds_no_more_answers_than_may_wait(
 ) -> None:
     """T13, T14: 3 KiB ask for 128 MiB. What is built before anything is sent counts as well."""
     server = cluster.server()
-    with Raw(server).node("deaf", "filler", lease_s=60) as filler:
+    with Peer(server).node("deaf", "filler", lease_s=60) as filler:
         fill(filler)
         before = rss_peak_mib(server)
-        with Raw(server, receive_bytes=4096).node("deaf", "d", lease_s=60) as raw:
+        with Peer(server, receive_bytes=4096).node("deaf", "d", lease_s=60) as raw:
             raw.send(b"".join(codec.encode(100 + i, OPS["get large"]()) for i in range(128)))
             until(lambda: server.log_lines("slow_reader"), NO_PROGRESS_S + SLACK_S, "it is cut")
         grown = rss_peak_mib(server) - before
@@ -130,14 +130,14 @@ def test_a_member_that_does_not_read_a_gather_holds_up_nobody_else(cluster: Clus
             lambda: server.log_lines("slow_reader"), NO_PROGRESS_S + SLACK_S, "the deaf one is cut"
         )
         for node in others:
-            node.good(Heartbeat(), Alive)
+            node.expect(Heartbeat(), Alive)
 
 
 @pytest.mark.full
 def test_a_client_that_reads_slowly_but_steadily_is_not_cut(cluster: Cluster) -> None:
     """T13: a megabyte every third of a second is progress, however long the whole takes."""
     server = cluster.server()
-    with Raw(server, receive_bytes=1 << 16).node("attack", "patient", lease_s=60) as raw:
+    with Peer(server, receive_bytes=1 << 16).node("attack", "patient", lease_s=60) as raw:
         raw.ask(KvSet(key="large", value=bytes(limits.VALUE_BYTES_MAX)))
         whole = 14 * limits.VALUE_BYTES_MAX
         for _ in range(14):

@@ -23,7 +23,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 
 R = TypeVar("R", bound=msg.AnyRequest)
 Answer = Callable[[Any], msg.AnyReply | None]

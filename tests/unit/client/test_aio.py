@@ -9,7 +9,7 @@ from rdzv import errors
 from rdzv.aio import AsyncClient
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
 
 LOST = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="node b was lost"))

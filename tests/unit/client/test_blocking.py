@@ -9,7 +9,7 @@ from rdzv import errors
 from rdzv.blocking import Client
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
 
 

@@ -13,7 +13,7 @@ from rdzv.generation import (
     participants,
 )
 from rdzv_proto.messages import Address, Ended, Fence, MemberStatus, View
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.driver import joined
 
 LOST = Ended(kind="lost", reason="node b was lost")

@@ -8,7 +8,7 @@ import pytest
 
 from rdzv_server import log
 from rdzv_server.log import Output
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 
 PATIENCE_S = 30.0
 

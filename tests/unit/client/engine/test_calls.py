@@ -6,7 +6,7 @@ from rdzv.engine.calls import Calls, Waiter
 from rdzv.errors import GenerationEnded, RequestTimeout
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Done, Error, KvGet, KvValue
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.fake_server import FENCE, FakeServer
 from tests.unit.client.inbox import engine_to
 

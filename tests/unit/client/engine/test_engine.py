@@ -9,7 +9,7 @@ import pytest
 from rdzv.engine.engine import Engine
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.driver import JOIN
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.inbox import Inbox, engine_to, new_engine

@@ -20,7 +20,7 @@ from rdzv.session.events import SessionState
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Authenticate, Error, HelloNode, Join, Joined, KvGet, KvValue
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.certificates import NAMES, Authority, digest, server_context
 from tests.unit.client.driver import FENCE, HELLO, JOIN
 from tests.unit.client.fake_server import PATIENCE_S, FakeServer

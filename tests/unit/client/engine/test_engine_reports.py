@@ -8,7 +8,7 @@ import pytest
 
 from rdzv.engine import reports
 from rdzv_proto import messages as msg
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.driver import JOIN
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.inbox import Inbox, engine_to

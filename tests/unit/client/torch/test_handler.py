@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_proto.errors import ErrorCode
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
 from tests.unit.client.inbox import signal_in_join
 from tests.unit.client.torch.agent import create, rank_0_server, with_master

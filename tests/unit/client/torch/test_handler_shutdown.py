@@ -11,7 +11,7 @@ import pytest
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, Finished, KvAdd, Leave
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.torch.agent import create, rank_0_server
 

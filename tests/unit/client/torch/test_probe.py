@@ -15,7 +15,7 @@ from rdzv.torch import probe, workers
 from rdzv.torch.probe import Judge, Outcome, Probe
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from tests.e2e.kit.wait import stays, until
+from tests.kit.wait import stays, until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 
 REACHED, REFUSED = Outcome(), Outcome("connection refused", refused=True)

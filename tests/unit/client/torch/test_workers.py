@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.torch import workers
-from tests.e2e.kit.wait import until
+from tests.kit.wait import until
 
 FENCE = "7.1"
 

@@ -1,4 +1,4 @@
-"""A server whose disk hangs while a file exists: `python -m tests.e2e.kit.hangingserver FILE FLAG …`.
+"""A server whose disk hangs while a file exists: `python -m tests.kit.hangingserver FILE FLAG …`.
 
 Commits of SQLite hang then, and so does reading the token file or the log level file. A really frozen file system
 would leave a process that nothing can kill if a test died.

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime
 
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 MIB = 1 << 20
 _TICKS = os.sysconf("SC_CLK_TCK")

@@ -11,8 +11,8 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.kit.processes import MARKER, kill
-from tests.e2e.kit.wait import until
+from tests.kit.processes import MARKER, kill
+from tests.kit.wait import until
 
 Line = dict[str, Any]
 
@@ -28,7 +28,7 @@ class Node:
         options: of `rdzv.Client`, and `rejoin`.
     """
 
-    module = "tests.e2e.kit.rawnode"
+    module = "tests.kit.rawnode"
     """What the process runs."""
 
     def __init__(self, folder: Path, marker: str, server: str, run: str, **options: Any) -> None:
@@ -161,10 +161,10 @@ class Node:
 class NcclNode(Node):
     """A raw node that takes part in NCCL communicators."""
 
-    module = "tests.e2e.kit.ncclrank"
+    module = "tests.kit.ncclrank"
 
 
 class NextNode(Node):
     """A raw node that speaks the next version of the protocol as well."""
 
-    module = "tests.e2e.kit.nextnode"
+    module = "tests.kit.nextnode"

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.kit.processes import MARKER, alive, kill, kill_marked, marked
-from tests.e2e.kit.wait import until
+from tests.kit.processes import MARKER, alive, kill, kill_marked, marked
+from tests.kit.wait import until
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 
 WORKER = Path(__file__).parent / "worker.py"
 AGENT_MARKER = "RDZV_TEST_AGENT"
@@ -44,7 +44,7 @@ class Launcher:
         self.log_path = folder / "launcher.log"
         with open(self.log_path, "w") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.e2e.kit.launcher"],
+                [sys.executable, "-m", "tests.kit.launcher"],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True,
             )  # fmt: skip
         self._numbers = itertools.count(1)

@@ -11,7 +11,7 @@ import hashlib
 import socket
 import struct
 
-from tests.e2e.kit import leaks
+from tests.kit import leaks
 
 HEADER = struct.Struct("<Qii")
 """magic, type, size of what follows."""

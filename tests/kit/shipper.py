@@ -6,7 +6,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from tests.e2e.kit.processes import MARKER
+from tests.kit.processes import MARKER
 
 PIPE_BYTES = 4096
 """The smallest pipe there is. Twenty lines fill it."""

@@ -7,7 +7,7 @@ from rdzv import Client
 from rdzv.cli.admin import Admin
 from rdzv.cli.show import server_lines
 from rdzv_proto.messages import Fence
-from tests.e2e.kit.server import Server
+from tests.kit.server import Server
 
 PATIENCE_S = 30.0
 

@@ -14,8 +14,8 @@ from rdzv.credentials import Credentials
 from rdzv.engine.calls import Calls
 from rdzv.errors import UnknownRun
 from rdzv_proto.messages import GenerationStatus, MemberStatus, RunStatus, ShowGeneration
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.wait import until
+from tests.kit.processes import MARKER
+from tests.kit.wait import until
 
 READY_S = 15.0
 

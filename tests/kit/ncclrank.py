@@ -1,4 +1,4 @@
-"""A raw node that takes part in NCCL communicators, as a process: `python -m tests.e2e.kit.ncclrank`.
+"""A raw node that takes part in NCCL communicators, as a process: `python -m tests.kit.ncclrank`.
 
 It obeys one command more than `rawnode`: `{"do": "comm", "group": "dp", "nranks": 4, …}`. That gets the
 ids through the server, prints their fingerprint (never an id), closes a ring of fake ranks with them, and says
@@ -21,8 +21,8 @@ from rdzv import RdzvError
 from rdzv.nccl import library
 from rdzv.nccl.communicator import NcclComm
 from rdzv_proto.messages import Done, NcclPut
-from tests.e2e.kit.fakerank import FakeRank, RingError
-from tests.e2e.kit.rawnode import RawNode, say
+from tests.kit.fakerank import FakeRank, RingError
+from tests.kit.rawnode import RawNode, say
 
 MINT_PATIENCE_S = 120.0
 

@@ -8,7 +8,7 @@ import time
 
 from rdzv import Client
 from rdzv.errors import BarrierBroken, SessionLost
-from tests.e2e.kit.worker import say
+from tests.kit.worker import say
 
 log = sys.argv[1]
 with Client.from_env() as worker:

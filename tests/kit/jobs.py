@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.wait import until
+from tests.kit.processes import MARKER
+from tests.kit.wait import until
 
 SCRIPT = Path(__file__).parent / "dist_worker.py"
 

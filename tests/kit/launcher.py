@@ -1,4 +1,4 @@
-"""Imports torch once and forks torchrun agents: `python -m tests.e2e.kit.launcher`, JSON lines.
+"""Imports torch once and forks torchrun agents: `python -m tests.kit.launcher`, JSON lines.
 
 `{"start": N, "argv": […], "env": {…}, "log": PATH}` forks agent N, which runs `torch.distributed.run`
 as the script `torchrun` would. `{"exited": N, "code": C}` is said when it ends (negative: signal).

@@ -1,4 +1,4 @@
-"""A node without torch, as a process of its own: `python -m tests.e2e.kit.rawnode`, driven by JSON lines.
+"""A node without torch, as a process of its own: `python -m tests.kit.rawnode`, driven by JSON lines.
 
 Options come as one JSON object on the command line. It joins at once, prints a line for everything
 that happens to it, rejoins when its generation ends (unless `rejoin` is false), and obeys commands on
@@ -21,7 +21,7 @@ from rdzv.blocking import Generation
 from rdzv.engine.calls import Calls
 from rdzv.kv import Kv
 from rdzv_proto.messages import Fence, Released
-from tests.e2e.kit import leaks
+from tests.kit import leaks
 
 _lock = threading.Lock()
 

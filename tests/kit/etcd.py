@@ -9,8 +9,8 @@ import urllib.request
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.wait import until
+from tests.kit.processes import MARKER
+from tests.kit.wait import until
 from tests.ports import free_ports
 
 READY_S = 30.0

@@ -1,4 +1,4 @@
-"""A server that speaks protocol versions 1 and 2: `python -m tests.e2e.kit.nextserver [--next-schema] …`.
+"""A server that speaks protocol versions 1 and 2: `python -m tests.kit.nextserver [--next-schema] …`.
 
 With the first flag it also keeps its state in the next schema. All others are those of rdzv-server.
 """

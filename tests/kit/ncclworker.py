@@ -4,8 +4,8 @@ import json
 import sys
 
 from rdzv import Client
-from tests.e2e.kit.fakerank import FakeRank
-from tests.e2e.kit.ncclrank import fingerprint
+from tests.kit.fakerank import FakeRank
+from tests.kit.ncclrank import fingerprint
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The nodes of a live run, in a process of their own: `python -m tests.e2e.kit.beating OPTIONS`.
+"""The nodes of a live run, in a process of their own: `python -m tests.kit.beating OPTIONS`.
 
 They form one generation and send heartbeats at fixed times, whether the ones before were answered or
 not, so that a server that stands still is charged with every heartbeat that it let wait. The end of a
@@ -22,7 +22,7 @@ from typing import Any
 
 from rdzv_proto import codec
 from rdzv_proto.messages import Alive, Goodbye, Heartbeat, Joined, ViewChanged
-from tests.e2e.kit.hostile import Raw, join
+from tests.kit.peer import Peer, join
 
 SO_TIMESTAMPNS = 35
 """The same number is the kind of the control message. Not in Python's socket module."""
@@ -73,7 +73,7 @@ class Timed:
 class Heart(Timed):
     """One node."""
 
-    def __init__(self, node: Raw, name: str, interval_s: float, first_at: float) -> None:
+    def __init__(self, node: Peer, name: str, interval_s: float, first_at: float) -> None:
         super().__init__(node.sock, interval_s, first_at)
         node.sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
         self.node, self.name, self.lost = node, name, False
@@ -146,11 +146,11 @@ def say(**fields: Any) -> None:
     sys.stdout.flush()
 
 
-def form(options: dict[str, Any]) -> list[Raw]:
+def form(options: dict[str, Any]) -> list[Peer]:
     """The nodes, in one generation."""
     where, count = (options["host"], options["port"]), options["nodes"]
     nodes = [
-        Raw(where).node(options["run"], f"heart{i}", lease_s=options["lease_s"])
+        Peer(where).node(options["run"], f"heart{i}", lease_s=options["lease_s"])
         for i in range(count)
     ]
     ids = [node.post(join(count)) for node in nodes]

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from tests.e2e.kit.worker import say
+from tests.kit.worker import say
 
 
 def all_reduce() -> bool:

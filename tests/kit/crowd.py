@@ -1,4 +1,4 @@
-"""Many short runs in one process: `python -m tests.e2e.kit.crowd`, told what to do by one JSON object.
+"""Many short runs in one process: `python -m tests.kit.crowd`, told what to do by one JSON object.
 
 Each run has two clients that form a world, set keys and meet at barriers; with `half` only one of the
 two comes, and waits. Then a line `ready` is printed. With `close` the clients leave before that in

@@ -1,5 +1,5 @@
 """Clients of one run that keep adding to counters and meeting at a barrier, whatever becomes of the
-server: `python -m tests.e2e.kit.herdload OPTIONS`, driven by lines on stdin.
+server: `python -m tests.kit.herdload OPTIONS`, driven by lines on stdin.
 
 Each client adds 1 to a key of the generation, `every` times, and once to a key of the run; then it meets
 all others. What a client carries to the barrier is how much it has added, so that a round that opens
@@ -19,9 +19,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from rdzv import Client, Generation, RdzvError
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.processes import MARKER, kill
-from tests.e2e.kit.server import Server
+from tests.kit.cluster import Cluster
+from tests.kit.processes import MARKER, kill
+from tests.kit.server import Server
 
 COUNT, RUN_COUNT, MEET = "count", "rounds", "meet"
 
@@ -177,7 +177,7 @@ class HerdLoad:
         self.log_path = cluster.folder / f"herd-{run}.log"
         with open(self.log_path, "w") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.e2e.kit.herdload", json.dumps(options)],
+                [sys.executable, "-m", "tests.kit.herdload", json.dumps(options)],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True,
                 env=os.environ | {MARKER: cluster.marker},
             )  # fmt: skip

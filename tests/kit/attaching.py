@@ -3,8 +3,8 @@
 import sys
 
 from rdzv import Client
-from tests.e2e.kit import leaks
-from tests.e2e.kit.worker import say
+from tests.kit import leaks
+from tests.kit.worker import say
 
 with Client.from_env() as worker:
     leaks.note(worker._engine.session.welcome.token)  # type: ignore[union-attr]

@@ -9,7 +9,7 @@ import trustme
 
 from rdzv.credentials import Credentials
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
-from tests.e2e.kit import leaks
+from tests.kit import leaks
 
 
 class Keys:

@@ -10,7 +10,7 @@ import time
 from datetime import timedelta
 from pathlib import Path
 
-from tests.e2e.kit.worker import say
+from tests.kit.worker import say
 
 SLOW_S = 4.0
 

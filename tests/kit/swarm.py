@@ -1,4 +1,4 @@
-"""Thousands of raw clients in one process that connect at once and join: `python -m tests.e2e.kit.swarm
+"""Thousands of raw clients in one process that connect at once and join: `python -m tests.kit.swarm
 OPTIONS`, driven by lines on stdin.
 
 Each line `go` is a round: all connect within a second, say hello, join, and are told their ranks. Prints one
@@ -17,9 +17,9 @@ from typing import Any
 from rdzv_proto import codec, limits
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
 from rdzv_proto.messages import Error, Goodbye, HelloNode, Join, Joined, Leave, Policy
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.server import Server
+from tests.kit.cluster import Cluster
+from tests.kit.processes import MARKER
+from tests.kit.server import Server
 
 CONNECT_S = 1.0
 """All connects of a round are begun within this time."""
@@ -159,7 +159,7 @@ class Swarm:
             "nice": nice,
         }  # fmt: skip
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.e2e.kit.swarm", json.dumps(options)],
+            [sys.executable, "-m", "tests.kit.swarm", json.dumps(options)],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
             env=os.environ | {MARKER: cluster.marker},
         )  # fmt: skip

@@ -1,4 +1,4 @@
-"""A raw node that speaks protocol versions 1 and 2: `python -m tests.e2e.kit.nextnode`, as `rawnode`.
+"""A raw node that speaks protocol versions 1 and 2: `python -m tests.kit.nextnode`, as `rawnode`.
 
 With the option `only_next` it speaks version 2 only.
 """
@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests import nextversion
-from tests.e2e.kit import rawnode
+from tests.kit import rawnode
 
 if __name__ == "__main__":
     options = json.loads(sys.argv[1])

@@ -1,8 +1,8 @@
 """One node that rendezvouses again and again and uses the workers' store each time, as case B36 wants.
 
-`python -m tests.e2e.kit.storejob ENDPOINT ROUNDS`: in each round the handler's rank 0 opens torch's store
+`python -m tests.kit.storejob ENDPOINT ROUNDS`: in each round the handler's rank 0 opens torch's store
 on MASTER_PORT as worker 0 would, the other one connects to it. Prints one JSON line a round. And
-`python -m tests.e2e.kit.storejob --squat SECONDS`: a process that keeps taking ports.
+`python -m tests.kit.storejob --squat SECONDS`: a process that keeps taking ports.
 """
 
 import json

@@ -1,5 +1,5 @@
 """Attacks that take processor time, each in a process of its own and of the lowest priority, bounded in
-rate and in time: `python -m tests.e2e.kit.attackers OPTIONS`. Prints one JSON line with what it saw.
+rate and in time: `python -m tests.kit.attackers OPTIONS`. Prints one JSON line with what it saw.
 
 `flood`: sessions that send one request over and over without waiting, as fast as they may or are read.
 `gather`: nodes of one world that meet at one barrier after the other, each with a large payload.
@@ -17,10 +17,10 @@ from typing import Any
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.framing import FrameBuffer
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.hostile import Raw, world
-from tests.e2e.kit.processes import MARKER
-from tests.e2e.kit.server import Server
+from tests.kit.cluster import Cluster
+from tests.kit.peer import Peer, world
+from tests.kit.processes import MARKER
+from tests.kit.server import Server
 
 KEYS = [f"{i:06d}" for i in range(limits.KEYS_PER_REQUEST_MAX)]
 CHUNK = 256
@@ -41,7 +41,7 @@ OPS: dict[str, Callable[[], msg.Request]] = {
 class Flooder:
     """One session."""
 
-    def __init__(self, raw: Raw, op: str, rate: float, seconds: float) -> None:
+    def __init__(self, raw: Peer, op: str, rate: float, seconds: float) -> None:
         self.raw, self.rate = raw, rate
         first = 1000  # ids of one length
         frames = [codec.encode(first + i, OPS[op]()) for i in range(CHUNK)]
@@ -90,12 +90,12 @@ class Flooder:
             self.errors += b"\xa5error" in body[:16]
 
 
-def _done(raw: Raw, message: msg.Request) -> None:
+def _done(raw: Peer, message: msg.Request) -> None:
     reply = raw.ask(message)
     assert not isinstance(reply, msg.Error), reply
 
 
-def fill(raw: Raw) -> None:
+def fill(raw: Peer) -> None:
     """Keys to ask for."""
     _done(raw, msg.KvMultiSet(keys=KEYS, values=[b"v"] * len(KEYS)))
     _done(raw, msg.KvSet(key="large", value=b"x" * limits.VALUE_BYTES_MAX))
@@ -103,7 +103,7 @@ def fill(raw: Raw) -> None:
 
 def flood(options: dict[str, Any], server: tuple[str, int]) -> dict[str, Any]:
     sessions = range(options["sessions"])
-    raws = [Raw(server).node(options["run"], f"flood{i}", lease_s=60) for i in sessions]
+    raws = [Peer(server).node(options["run"], f"flood{i}", lease_s=60) for i in sessions]
     if options["fill"]:
         fill(raws[0])
     began = time.monotonic()
@@ -154,7 +154,7 @@ class Attack:
     def __init__(self, cluster: Cluster, server: Server, kind: str, **options: Any) -> None:
         given = {"kind": kind, "host": server.host, "port": server.port, "run": "attack", **options}
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.e2e.kit.attackers", json.dumps(given)],
+            [sys.executable, "-m", "tests.kit.attackers", json.dumps(given)],
             stdout=subprocess.PIPE, text=True, env=os.environ | {MARKER: cluster.marker},
         )  # fmt: skip
 

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 
-from tests.e2e.kit.worker import say
+from tests.kit.worker import say
 
 
 def main() -> None:

@@ -29,11 +29,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.conftest import Cluster
-from tests.e2e.kit.gauges import Share, rss_mib, waited_s
-from tests.e2e.kit.processes import MARKER, kill
-from tests.e2e.kit.server import Server
-from tests.e2e.kit.wait import until
+from tests.kit.cluster import Cluster
+from tests.kit.gauges import Share, rss_mib, waited_s
+from tests.kit.processes import MARKER, kill
+from tests.kit.server import Server
+from tests.kit.wait import until
 
 P99_MS_MAX = 50.0
 NOISE_MS = 10.0
@@ -70,7 +70,7 @@ class Pulse:
         self.log_path = folder / f"pulse-{self.run}-{os.urandom(3).hex()}.log"
         with open(self.log_path, "w") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.e2e.kit.beating", json.dumps(options)],
+                [sys.executable, "-m", "tests.kit.beating", json.dumps(options)],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True,
                 env=os.environ | {MARKER: marker},
             )  # fmt: skip
