@@ -29,7 +29,7 @@ from rdzv_server.log import Lines
 from rdzv_server.net.accept import Acceptor
 from rdzv_server.net.auth import Gate
 from rdzv_server.net.server import Server
-from rdzv_server.net.standby import StandingBy
+from rdzv_server.net.standby import Standby
 from rdzv_server.net.tcpstore import StorePorts
 from rdzv_server.reload import Levels, Reloadable, Reloads
 from rdzv_server.startup import Resources, join_cluster
@@ -218,15 +218,23 @@ class Term:
 
     async def _stand_by(self, cluster: "Cluster") -> tuple[Stored, Lead] | None:
         """Until it is this server's turn; None if a signal came before that."""
-        standing_by = StandingBy(
-            cluster, self._opened, self._health, self._lines.tell, self._say_status
+        opened = self._opened
+        standby = Standby(
+            cluster,
+            opened.sockets,
+            opened.admission,
+            self._health,
+            self._lines.tell,
+            self._say_status,
+            tokens=opened.access.tokens,
+            certificate=opened.access.tls,
         )
-        turn = asyncio.create_task(standing_by.turn(lambda: self._listens(0)))
+        turn = asyncio.create_task(standby.turn(lambda: self._listens(0)))
         await first_of(turn, self._stop.wait())
         won = not self.stopped
         if not won:
             self._stopping()
-        await standing_by.over(leads=won and turn.exception() is None)
+        await standby.over(leads=won and turn.exception() is None)
         return turn.result() if won else None
 
     async def _serve(self, stored: Stored | None, lead: Lead) -> None:

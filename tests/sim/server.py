@@ -278,7 +278,7 @@ class SimServer:
                 break
 
     def _request(self, conn: int, request_id: int, message: AnyRequest) -> None:
-        reply = self.core.request(conn, request_id, message)
+        reply = self.core.request(conn, request_id, message, not self.ledger.clean)
         run_id = self.core.run_of(conn) or None  # a tick looks at all runs
         if isinstance(message, HelloNode):
             holder = self.core.tables.nodes.get((message.run, message.node_id))
@@ -296,7 +296,7 @@ class SimServer:
             self.monitor.check(self.core.tables, run_id)
             self._say(conn, request_id, reply)
         else:
-            self._apply([Send(conn, request_id, reply)], run_id)
+            self._apply([Send(conn, request_id, reply)], run_id, at_once=True)
 
     def _lost(self, conn: int, reason: str) -> None:
         """The core may have cut it before, and is told all the same: while commits are under way the shell does
@@ -340,7 +340,9 @@ class SimServer:
         else:
             self._apply(effects)
 
-    def _apply(self, effects: list[Effect], only: str | None = None) -> None:
+    def _apply(
+        self, effects: list[Effect], only: str | None = None, *, at_once: bool = False
+    ) -> None:
         tables = self.core.tables
         check_effects(tables, effects, only)
         self.monitor.check(tables, only)
@@ -349,7 +351,10 @@ class SimServer:
         for effect in effects:  # of now: until it is told, a newer process may hold the node id
             if isinstance(effect, Report) and effect.event == "node_lost":
                 self._lost_node(self._incarnations[effect.node])
-        self.ledger.take(effects)
+        if at_once:
+            self._do(effects)
+        else:
+            self.ledger.take(effects)
         self._steps += 1
         if self.disk is not None and self._steps % STORED_CHECK_EVERY == 0 and self.ledger.clean:
             check_stored(tables, self.disk.stored)

@@ -116,12 +116,18 @@ class Coordinator:
         """Read the clock, once for all requests that came in one piece."""
         self._enter(now)
 
-    def request(self, conn: int, request_id: int, message: msg.AnyRequest) -> msg.AnyReply | None:
-        """Take one request, at the time of `begin`. What else comes of it is in `outcome`.
+    def request(
+        self, conn: int, request_id: int, message: msg.AnyRequest, committing: bool = False
+    ) -> msg.AnyReply | None:
+        """Handle one request at the time of `begin`, and decide if its reply may be sent at once.
+
+        Args:
+            committing: earlier changes are not stored yet. Any reply but a heartbeat's could
+                reveal them, so it has to wait.
 
         Returns:
-            The reply, if nothing else comes of the request and it goes where the request came from:
-            most of the time. Otherwise None.
+            The reply, if the caller may send it now. Most requests end this way. Otherwise None,
+            and `outcome` has the effects, which go through the group commit.
         """
         tables = self.tables
         connection = tables.connections.get(conn)
@@ -137,13 +143,15 @@ class Coordinator:
             else:
                 sessions.heard(tables, session)
             if request_id in session.parked:
-                return waits.asked_again(session, request_id, message)
+                self._asked_again(conn, session, request_id, message)
+                return None
         keep = message.recorded
         try:
-            if session is None:
-                reply: msg.AnyReply | None = self._without_session(connection, message)
-            else:
-                reply = self._of_session(session, request_id, message)
+            reply = (
+                self._without_session(connection, message)
+                if session is None
+                else self._of_session(session, request_id, message)
+            )
         except Refused as refused:
             reply = refused.reply()
             keep = keep and refused.recorded
@@ -151,11 +159,15 @@ class Coordinator:
         if reply is None:
             return None
         saves = tables.saves
-        storing = saves is not None and (keep or saves.marked)  # comes before it is told
-        if (
-            storing or tables.effects or tables.dirty or type(reply) is msg.Welcome
-        ) and not self.looks(conn, message):
-            self._reply_among_others(connection, request_id, reply, keep=keep)
+        storing = saves is not None and (keep or saves.marked)
+        among_others = storing or tables.effects or tables.dirty or type(reply) is msg.Welcome
+        if (among_others or (committing and type(reply) is not msg.Alive)) and not (
+            tables.read_only and _inspects(connection, message)
+        ):
+            if among_others:
+                self._reply_among_others(connection, request_id, reply, keep=keep)
+            else:
+                tables.effects.append(events.Send(conn, request_id, reply))
             return None
         if keep and session is not None:
             if type(reply) in LARGE:
@@ -168,14 +180,10 @@ class Coordinator:
         """What came of the requests since the last call, their runs brought to rest."""
         tables = self.tables
         saves = tables.saves
-        more = tables.effects or tables.dirty or (saves is not None and saves.marked)
-        return self._leave() if more else []
-
-    def looks(self, conn: int, message: msg.AnyRequest) -> bool:
-        """A tool's look at a server that can store nothing now: it is answered at once, for it asks why."""
-        connection = self.tables.connections.get(conn)
-        admin = connection is not None and connection.role is Role.ADMIN
-        return admin and bool(self.tables.read_only) and type(message) is not msg.CloseRun
+        if tables.dirty or (saves is not None and saves.marked):
+            return self._leave()
+        effects, tables.effects = tables.effects, []
+        return effects
 
     def answers_look(self, send: events.Send) -> bool:
         """Whether this answers a tool that only looks, and so acknowledges nothing."""
@@ -269,6 +277,12 @@ class Coordinator:
         )
         tables.deadlines.set(("hello", event.conn, 0), tables.t + tables.settings.hello_timeout_s)
 
+    def _asked_again(
+        self, conn: int, session: Session, request_id: int, message: msg.AnyRequest
+    ) -> None:
+        if (error := waits.asked_again(session, request_id, message)) is not None:
+            self.tables.effects.append(events.Send(conn, request_id, error))
+
     def _reply_among_others(
         self, connection: ConnectionState, request_id: int, reply: msg.AnyReply, *, keep: bool
     ) -> None:
@@ -335,6 +349,11 @@ class Coordinator:
                 return membership.close_run(tables, connection.grant, message.run, who, message)
             case _:
                 raise AssertionError(f"{message.op} of somebody who has no session")
+
+
+def _inspects(connection: ConnectionState, message: msg.AnyRequest) -> bool:
+    """A tool that only reads must not wait for a failed storage: it is asking what is wrong."""
+    return connection.role is Role.ADMIN and type(message) is not msg.CloseRun
 
 
 def _not_allowed(role: Role | None, message: msg.AnyRequest) -> Refused:

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from rdzv_proto.auth import Grant
 from rdzv_proto.codec import Codec
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Alive as AliveReply
 from rdzv_proto.messages import AnyPush, AnyReply, AnyRequest, Error, Joined, ServerStatus, Welcome
 from rdzv_server import log
 from rdzv_server.core import events
@@ -231,24 +230,14 @@ class Server:
 
     def received(self, connection: Connection, request_id: int, message: AnyRequest) -> None:
         """A request came."""
-        reply = self._core.request(connection.conn, request_id, message)
+        reply = self._core.request(connection.conn, request_id, message, not self._ledger.clean)
         if reply is None:
             if effects := self._core.outcome():
                 if not connection.greeted and self.tables.read_only:
                     self._welcome_back(effects)
                 self._execute(effects)
-                if type(message) in PACED:
+                if type(message) in PACED or type(effects[0]) is events.Send:
                     self._charge(connection, effects)
-        elif not (
-            self._ledger.clean
-            or isinstance(reply, AliveReply)
-            or self._core.looks(connection.conn, message)
-        ):
-            effects = [events.Send(connection.conn, request_id, reply)]
-            if not connection.greeted and self.tables.read_only:
-                self._welcome_back(effects)
-            self._execute(effects)
-            self._charge(connection, effects)
         elif connection.greeted:  # most of the time
             connection.answer(request_id, reply)
         else:

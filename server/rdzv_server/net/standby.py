@@ -11,7 +11,8 @@ A server of a cluster, until it is its turn: clients are sent to the one that le
 import asyncio
 import random
 import secrets
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, cast
 
 from rdzv_proto import codec, limits
@@ -30,13 +31,12 @@ from rdzv_server.health import Health
 from rdzv_server.log import say_migrated
 from rdzv_server.net.accept import Acceptor, Reporter
 from rdzv_server.net.admission import Admission, Stage
-from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, wrong_proof
+from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook, wrong_proof
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.stream import CLOSE_S, End
 from rdzv_server.storage.base import Lead, Stored
 
 if TYPE_CHECKING:
-    from rdzv_server.startup import Resources
     from rdzv_server.storage.etcd.cluster import Cluster
 
 HELLO_S = 5.0
@@ -50,7 +50,7 @@ RETRY_AFTER_MS = 200
 """Where nobody leads, before the next attempt."""
 
 
-class Standby:
+class Redirector:
     """All connections of a server that stands by.
 
     Args:
@@ -166,7 +166,7 @@ class Waiting(End):
         standby: what it belongs to.
     """
 
-    def __init__(self, standby: Standby) -> None:
+    def __init__(self, standby: Redirector) -> None:
         self._standby = standby
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -286,7 +286,7 @@ NOBODY = "nobody"
 """Leads, where nobody does: for people and probes."""
 
 
-class StandingBy:
+class Standby:
     """The time until this server leads.
 
     Args:
@@ -300,20 +300,22 @@ class StandingBy:
     def __init__(
         self,
         cluster: "Cluster",
-        opened: "Resources",
+        sockets: Sequence[socket.socket],
+        admission: Admission,
         health: Health,
         report: Reporter,
         status: Callable[[str], None],
+        *,
+        tokens: TokenBook | None,
+        certificate: tls.ServerTls | None,
     ) -> None:
         self._cluster, self._health, self._status = cluster, health, status
-        tokens = opened.access.tokens
         gate = None if tokens is None else Gate(tokens)
-        self._standby = Standby(cluster.address, opened.admission, gate, report)
-        tls = opened.access.tls
+        self._standby = Redirector(cluster.address, admission, gate, report)
         # Others of the same sockets: those of the configuration stay open for the time after.
         self._acceptor = Acceptor(
-            [sock.dup() for sock in opened.sockets], self._standby.protocol, opened.admission, report,
-            tls=None if tls is None else lambda: tls.context,
+            [sock.dup() for sock in sockets], self._standby.protocol, admission, report,
+            tls=None if certificate is None else lambda: certificate.context,
         )  # fmt: skip
         self._leader: str | None = None
         self._trouble = ""

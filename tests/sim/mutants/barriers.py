@@ -39,12 +39,12 @@ def arrival_counted_twice(patch: Patch) -> None:
         extra = (id(barrier), barrier.round) in twice
         return barrier.terms is not None and len(barrier.arrivals) + extra >= barrier.terms.needed
 
-    def unguarded(core: Any, conn: int, request_id: int, message: Any) -> Any:
+    def unguarded(core: Any, conn: int, request_id: int, message: Any, *more: Any) -> Any:
         connection = core.tables.connections.get(conn)
         session = None if connection is None else connection.session
         if session is not None and message.op == "barrier":
             session.parked.pop(request_id, None)
-        return request(core, conn, request_id, message)
+        return request(core, conn, request_id, message, *more)
 
     patch(BarrierRounds, "enter", entering)
     patch(BarrierRounds, "complete", property(complete))

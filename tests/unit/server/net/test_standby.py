@@ -12,7 +12,7 @@ from rdzv_proto.framing import PREAMBLE, FrameBuffer
 from rdzv_proto.messages import Goodbye, HelloAdmin
 from rdzv_server.net import standby
 from rdzv_server.net.admission import UNLIMITED, Admission
-from rdzv_server.net.standby import Standby
+from rdzv_server.net.standby import Redirector
 from tests.unit.server.net.waiting import PATIENCE_S, pause, until
 
 HELLO = PREAMBLE + codec.encode(1, HelloAdmin(client="test"))
@@ -45,7 +45,7 @@ class Client:
 class House:
     def __init__(self, port: int) -> None:
         self.books = Admission(UNLIMITED, UNLIMITED)
-        self.standby = Standby("me:1", self.books)
+        self.standby = Redirector("me:1", self.books)
         self._port = port
         self._clients: list[Client] = []
 
