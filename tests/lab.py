@@ -15,8 +15,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto import tcpstore
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core import events
-from rdzv_server.core.coordinator import PER_STEP as DUE_PER_STEP
-from rdzv_server.core.coordinator import Coordinator
+from rdzv_server.core.coordinator import DUE_PER_STEP, Coordinator
 from rdzv_server.core.durable import contents
 from rdzv_server.core.durable.saving import image, read_off
 from rdzv_server.core.settings import Identity, Settings
@@ -60,6 +59,28 @@ def policy(
 def identity(epoch: int = EPOCH) -> Identity:
     """A server start; another epoch is another start."""
     return Identity("rdzv test", f"i{epoch}", epoch, hashlib.sha256(b"key").digest())
+
+
+def expect(kind: type[M], value: object) -> M:
+    """Assert that a value has this type, and return it."""
+    assert isinstance(value, kind), value
+    return value
+
+
+def refused(reply: object, expected: ErrorCode | None = None) -> msg.Error:
+    """Assert that a reply is an error, with the expected code if one is given, and return it."""
+    assert isinstance(reply, msg.Error), reply
+    assert expected is None or reply.code == expected, reply
+    return reply
+
+
+def code(reply: object) -> ErrorCode:
+    return ErrorCode(refused(reply).code)
+
+
+def value(reply: object) -> bytes | int:
+    assert isinstance(reply, msg.KvValue | msg.KvNumber), reply
+    return reply.value
 
 
 @dataclass
@@ -320,9 +341,10 @@ class Lab:
     def nodes(self, *names: str, **more: object) -> list["Node"]:
         return [self.node(name, **more) for name in names]
 
-    def world(self, *names: str, rules: msg.Policy, run: str = RUN) -> list["Node"]:
-        """Nodes in a live generation."""
-        nodes = [self.node(name, rules=rules, run=run) for name in names]
+    def world(self, *names: str, rules: msg.Policy | None = None, **more: object) -> list["Node"]:
+        """Form a generation of these nodes. By default the policy asks for exactly that many."""
+        rules = rules or policy(len(names))
+        nodes = self.nodes(*names, rules=rules, **more)
         for node in nodes:
             node.join()
         if nodes[0].joined is None:
@@ -462,10 +484,14 @@ class Node:
     def beat(self) -> None:
         self.ask(msg.Heartbeat())
 
+    def replies(self, request_id: int) -> list[msg.AnyReply | msg.AnyPush]:
+        """Return the answers to one request, from all connections that the node has had."""
+        return [m for wire in self.wires for m in wire.replies(request_id)]
+
     @property
     def answer(self) -> msg.AnyReply | msg.AnyPush | None:
         """To the newest join."""
-        replies = [m for wire in self.wires for m in wire.replies(self.join_id)]
+        replies = self.replies(self.join_id)
         return replies[-1] if replies else None
 
     @property

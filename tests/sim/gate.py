@@ -11,7 +11,7 @@ from rdzv_proto.messages import (
     Error,
     Welcome,
 )
-from rdzv_server.core.events import Identified
+from rdzv_server.core.events import Authenticated
 from rdzv_server.net.auth import Challenge, Gate, Hello, TokenBook
 
 
@@ -40,7 +40,7 @@ class SimGate:
 
     def admit(
         self, conn: int, message: AnyRequest, body: bytes
-    ) -> AnyRequest | Identified | Welcome | Error:
+    ) -> AnyRequest | Authenticated | Welcome | Error:
         """What becomes of a request: it goes on, or its sender proved who he is, or is asked, or turned away."""
         gate = self._gate
         if gate is None or conn in self._greeted:
@@ -57,7 +57,7 @@ class SimGate:
             return Error(code=ErrorCode.UNAUTHENTICATED, message="the token is not in force")
         self._hellos[conn], self._proofs[conn] = passed.hello, passed.proof
         grant: Grant = passed.grant
-        return Identified(conn, grant)
+        return Authenticated(conn, grant)
 
     def hello(self, conn: int) -> Hello:
         """Of a connection that was let in."""

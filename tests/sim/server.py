@@ -21,15 +21,14 @@ from rdzv_proto.messages import (
     Welcome,
 )
 from rdzv_server import log
-from rdzv_server.core.coordinator import PER_STEP as DUE_PER_STEP
-from rdzv_server.core.coordinator import Coordinator
+from rdzv_server.core.coordinator import DUE_PER_STEP, Coordinator
 from rdzv_server.core.events import (
     Agreed,
+    Authenticated,
     Broadcast,
     Close,
     CloseListener,
     Effect,
-    Identified,
     ListenerFailed,
     ListenerOpened,
     Lost,
@@ -267,7 +266,7 @@ class SimServer:
                 self.agreed[version] += 1
                 self._apply(self.core.handle(self._clock.now, Agreed(conn, version)))
             told = self._gate.admit(conn, message, body)
-            if isinstance(told, Identified):
+            if isinstance(told, Authenticated):
                 self._apply(self.core.handle(self._clock.now, told))
                 self._request(conn, request_id, self._gate.hello(conn))
             elif isinstance(told, Welcome | Error):

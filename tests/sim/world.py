@@ -47,7 +47,7 @@ LAST_CALLS_S = (0, 1, 2)
 
 FAULTS_PER_S = 0.7
 
-DUE_PER_STEP = (1, 3, coordinator.PER_STEP)
+DUE_PER_STEP = (1, 3, coordinator.DUE_PER_STEP)
 """Deadlines that a step sees to are one of these: as many as in the product are never due at once here."""
 
 WORKERS = 0.2

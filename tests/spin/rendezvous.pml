@@ -234,7 +234,7 @@ inline clear(x) {
 }
 
 inline end_generation() {
-    /* generations.end, waits.generation_over: who waits at the barrier learns it (S11, L3) */
+    /* generations.end, waits.fail_for_generation: who waits at the barrier learns it (S11, L3) */
     live = false;
     j = 0;
     do
@@ -246,7 +246,7 @@ inline end_generation() {
 }
 
 inline session_over(i) {
-    /* generations.session_over and session_replaced: a member's end is its generation's (S9) */
+    /* generations.session_expired and session_replaced: a member's end is its generation's (S9) */
     if
     :: live && IN_WORLD(i) && MUTANT != LOSS_NOT_TOLD -> end_generation()
     :: else

@@ -131,8 +131,8 @@ def departure_of_a_finished_node_is_a_loss() -> Any:
 
 def lease_is_half_a_second_longer() -> Any:
     """L2."""
-    right = sessions._over_at
-    return mock.patch.object(sessions, "_over_at", lambda *args: right(*args) + 0.5)
+    right = sessions._expires_at
+    return mock.patch.object(sessions, "_expires_at", lambda *args: right(*args) + 0.5)
 
 
 def stall_is_charged() -> Any:

@@ -55,7 +55,7 @@ class Coordinator:
     """
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
-        self.due_per_step = PER_STEP
+        self.due_per_step = DUE_PER_STEP
         self.tables = Tables(settings, identity)
         if durable:
             self.tables.keep_saves()
@@ -97,15 +97,15 @@ class Coordinator:
                 connection = self.tables.connections.get(event.conn)
                 if connection is not None:
                     sessions.connection_lost(self.tables, connection, event.reason)
-            case events.Condition():
+            case events.ProcessHealth():
                 self.tables.condition = event
             case (
-                events.Agreed()
-                | events.Identified()
-                | events.Denied()
-                | events.Alive()
+                events.VersionAgreed()
+                | events.Authenticated()
+                | events.AuthFailed()
+                | events.PeerActive()
                 | events.StorageTrouble()
-                | events.Behind()
+                | events.AcceptBacklog()
             ):
                 of_shell(self.tables, event)
             case _:
@@ -280,7 +280,7 @@ class Coordinator:
     def _asked_again(
         self, conn: int, session: Session, request_id: int, message: msg.AnyRequest
     ) -> None:
-        if (error := waits.asked_again(session, request_id, message)) is not None:
+        if (error := waits.check_retry(session, request_id, message)) is not None:
             self.tables.effects.append(events.Send(conn, request_id, error))
 
     def _reply_among_others(
@@ -314,7 +314,7 @@ class Coordinator:
                 request_id <= session.acknowledged
                 or len(session.replies) >= limits.REPLIES_RECORDED_MAX
             ):
-                raise replies.not_kept(session, request_id)
+                raise replies.cannot_record(session, request_id)
         return handler(tables, session, request_id, message)
 
     def _without_session(
@@ -368,7 +368,7 @@ def _not_allowed(role: Role | None, message: msg.AnyRequest) -> Refused:
     )
 
 
-PER_STEP = 256
+DUE_PER_STEP = 256
 """An expiry costs up to 40 µs, so such a step takes 10 ms. A switch may take thousands of nodes along, and the
 other runs are heard between their ends (L10)."""
 
@@ -391,7 +391,7 @@ def do(tables: Tables, kind: str, name: str | int, number: int) -> None:
         case "round", int(serial):
             barriers.time_over(tables, serial)
         case "wait", int(session_id) if session_id in tables.sessions:
-            requests.wait_over(tables, tables.sessions[session_id], number)
+            requests.time_out(tables, tables.sessions[session_id], number)
         case "nccl", str(run_id) if run_id in tables.runs:
             communicator_ends.due(tables, tables.runs[run_id], number)
         case "store", int(listener) if listener in tables.stores:
@@ -411,35 +411,35 @@ def do(tables: Tables, kind: str, name: str | int, number: int) -> None:
 
 def of_shell(
     tables: Tables,
-    event: events.Agreed
-    | events.Identified
-    | events.Denied
-    | events.Alive
+    event: events.VersionAgreed
+    | events.Authenticated
+    | events.AuthFailed
+    | events.PeerActive
     | events.StorageTrouble
-    | events.Behind,
+    | events.AcceptBacklog,
 ) -> None:
     """What the shell found out."""
     match event:
-        case events.Agreed(conn, version):
+        case events.VersionAgreed(conn, version):
             connection = tables.connections.get(conn)
             if connection is not None:
                 connection.protocol = version
-        case events.Identified(conn, grant, names):
+        case events.Authenticated(conn, grant, names):
             connection = tables.connections.get(conn)
             if connection is not None:
                 connection.grant, connection.names = grant, names
-        case events.Denied():
+        case events.AuthFailed():
             tables.denied += 1
-        case events.Alive(conn):
+        case events.PeerActive(conn):
             connection = tables.connections.get(conn)
             if connection is not None and connection.session is not None:
                 sessions.heard(tables, connection.session)
         case events.StorageTrouble(reason):
             tables.read_only = reason
             if not reason:
-                sessions.stored_again(tables)
-        case events.Behind(behind):
-            sessions.fell_behind(tables, behind)
+                sessions.storage_recovered(tables)
+        case events.AcceptBacklog(behind):
+            sessions.set_backlog(tables, behind)
 
 
 def of_stores(

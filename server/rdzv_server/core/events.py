@@ -23,7 +23,7 @@ class Opened:
 
 
 @dataclass(frozen=True, slots=True)
-class Agreed:
+class VersionAgreed:
     """Both sides of a connection speak this version of the protocol, before its hello is told. For status."""
 
     conn: int
@@ -31,7 +31,7 @@ class Agreed:
 
 
 @dataclass(frozen=True, slots=True)
-class Identified:
+class Authenticated:
     """The other end of a connection proved who it is, before its hello is told. Without this event it
     may do everything."""
 
@@ -43,12 +43,12 @@ class Identified:
 
 
 @dataclass(frozen=True, slots=True)
-class Denied:
+class AuthFailed:
     """Somebody could not prove who he is, and was turned away."""
 
 
 @dataclass(frozen=True, slots=True)
-class Alive:
+class PeerActive:
     """A peer takes what it is sent, though none of its requests is read meanwhile."""
 
     conn: int
@@ -62,7 +62,7 @@ class StorageTrouble:
 
 
 @dataclass(frozen=True, slots=True)
-class Condition:
+class ProcessHealth:
     """How the server's process is doing. The core only shows it in its status."""
 
     log_lost: int = 0
@@ -71,7 +71,7 @@ class Condition:
 
 
 @dataclass(frozen=True, slots=True)
-class Behind:
+class AcceptBacklog:
     """Connections wait to be accepted, or none does any more: who is not back yet may be among them."""
 
     behind: bool
@@ -138,7 +138,7 @@ class StoreLost:
 
 
 Event = (
-    Opened | Agreed | Identified | Denied | Alive | Behind | StorageTrouble | Condition | Received | Lost
+    Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | AcceptBacklog | StorageTrouble | ProcessHealth | Received | Lost
     | ListenerOpened | ListenerFailed | StoreOpened | StoreReceived | StoreLost
 )  # fmt: skip
 

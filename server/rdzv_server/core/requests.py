@@ -31,10 +31,10 @@ Handler = Callable[[Tables, Session, int, Any], msg.AnyReply | None]
 """Gives the answer, or None if the request waits; raises `Refused`."""
 
 
-def wait_over(tables: Tables, session: Session, request_id: int) -> None:
+def time_out(tables: Tables, session: Session, request_id: int) -> None:
     """The time of a request that waits for a generation, ids or keys is up."""
     if session.parked.get(request_id) is msg.Join:
-        forming.join_over(tables, session)
+        forming.time_out_join(tables, session)
     elif not communicator_ends.wait_over(tables, session, request_id):
         keys.wait_over(tables, session, request_id)
 

@@ -23,7 +23,7 @@ from rdzv_proto.framing import (
     sniff,
 )
 from rdzv_server import log, tls
-from rdzv_server.core.events import Agreed
+from rdzv_server.core.events import VersionAgreed
 from rdzv_server.core.state.tcpstore import SHARED
 from rdzv_server.net import read_only
 from rdzv_server.net.admission import Stage
@@ -369,7 +369,7 @@ class Connection(Framed):
             self._server.lost(self, "no protocol version in common")
             return False
         self.codec = found
-        self._server.handle(Agreed(self.conn, found.version))
+        self._server.handle(VersionAgreed(self.conn, found.version))
         return True
 
     def _no_version(self, theirs: str) -> None:

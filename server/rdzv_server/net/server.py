@@ -272,20 +272,20 @@ class Server:
         self, connection: Connection, grant: Grant, names: tuple[str, ...] | None
     ) -> None:
         """The sender of a hello proved who he is."""
-        self.handle(events.Identified(connection.conn, grant, names))
+        self.handle(events.Authenticated(connection.conn, grant, names))
 
     def behind(self, behind: bool) -> None:
         """Connections wait to be accepted, or none does any more."""
-        self.handle(events.Behind(behind))
+        self.handle(events.AcceptBacklog(behind))
         self._timer.arm()
 
     def alive(self, connection: Connection) -> None:
         """The peer takes what it is sent."""
-        self.handle(events.Alive(connection.conn))
+        self.handle(events.PeerActive(connection.conn))
 
     def denied(self) -> None:
         """Somebody could not."""
-        self.handle(events.Denied())
+        self.handle(events.AuthFailed())
 
     def delay_of_refusal_s(self, connection: Connection) -> float:
         """How late the next refusal of that address is."""
@@ -414,7 +414,7 @@ class Server:
         if self._leads(now):
             self._execute(self._core.tick(now))
             self._starvation.check(now)
-            condition = events.Condition(log.lost(), log.trouble(), self._starvation.warning)
+            condition = events.ProcessHealth(log.lost(), log.trouble(), self._starvation.warning)
             if condition != self.tables.condition:
                 self.handle(condition)
             self.flush()

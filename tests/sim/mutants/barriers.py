@@ -145,7 +145,7 @@ def lost_member_fails_no_round(patch: Patch) -> None:
                 tables.answer(session, request_id, refusal, keep=False)
         generation.kv.clear()
 
-    patch(waits, "generation_over", over)
+    patch(waits, "fail_for_generation", over)
 
 
 @mutant("S9")

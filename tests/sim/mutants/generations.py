@@ -111,7 +111,7 @@ def generation_not_fenced(patch: Patch) -> None:
         run = tables.runs[session.run_id]
         generation = run.generation
         assert generation is not None
-        return run, waits.usable(run, generation.fence)
+        return run, waits.usable_generation(run, generation.fence)
 
     patch(waits, "generation_of", of)
 
@@ -121,7 +121,7 @@ def keys_are_inherited(patch: Patch) -> None:
     """a generation begins with the keys of the one before"""
     form = generations.form
 
-    over = waits.generation_over
+    over = waits.fail_for_generation
     kept: dict[tuple[int, str], Any] = {}
 
     def forming_with(tables: Tables, run: Run, chosen: Any, reason: str) -> None:
@@ -135,7 +135,7 @@ def keys_are_inherited(patch: Patch) -> None:
             kept[id(tables), run.id] = generation.kv.page("", "", 1000)
         over(tables, run, generation)
 
-    patch(waits, "generation_over", keeping)
+    patch(waits, "fail_for_generation", keeping)
     patch(generations, "form", forming_with)
 
 
@@ -148,7 +148,7 @@ def keys_are_kept(patch: Patch) -> None:
 @mutant("S11")
 def waits_go_on(patch: Patch) -> None:
     """who waits for a key of a generation that ended is not told"""
-    patch(waits, "generation_over", lambda tables, run, generation: generation.kv.clear())
+    patch(waits, "fail_for_generation", lambda tables, run, generation: generation.kv.clear())
 
 
 @mutant("S12")

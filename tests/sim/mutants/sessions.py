@@ -135,10 +135,10 @@ def no_second_look(patch: Patch) -> None:
     """a session expires at the first tick that finds its time up"""
 
     def expire(tables: Tables, session: Session) -> None:
-        if sessions._over_at(tables, session) > tables.t:
+        if sessions._expires_at(tables, session) > tables.t:
             sessions._arm(tables, session)
             return
-        generations.session_over(tables, session)
+        generations.session_expired(tables, session)
         tables.remember_lost(session)
         sessions.remove(tables, session)
 
@@ -159,30 +159,30 @@ def stall_is_charged(patch: Patch) -> None:
 @mutant("S33")
 def lease_is_short(patch: Patch) -> None:
     """a lease ends a second and a half early"""
-    over_at = sessions._over_at
-    patch(sessions, "_over_at", lambda tables, session: over_at(tables, session) - 1.5)
+    over_at = sessions._expires_at
+    patch(sessions, "_expires_at", lambda tables, session: over_at(tables, session) - 1.5)
 
 
 @mutant("S33")
 def no_grace(patch: Patch) -> None:
     """a closed connection is a loss at once"""
-    over_at = sessions._over_at
+    over_at = sessions._expires_at
 
     def without(tables: Tables, session: Session) -> float:
         return over_at(tables, session) if session.dropped_at is None else session.dropped_at
 
-    patch(sessions, "_over_at", without)
+    patch(sessions, "_expires_at", without)
 
 
 @mutant("L2")
 def silence_is_free(patch: Patch) -> None:
     """a session with a connection never expires"""
-    over_at = sessions._over_at
+    over_at = sessions._expires_at
 
     def ever(tables: Tables, session: Session) -> float:
         return over_at(tables, session) if session.suspect else float("inf")
 
-    patch(sessions, "_over_at", ever)
+    patch(sessions, "_expires_at", ever)
 
 
 @mutant("S7")

@@ -3,7 +3,7 @@
 Who meets: the nodes of a generation by group rank, its training processes by rank, or (for shell
 scripts) any so many clients of a run. A round is decided once, for all alike: released, timed out,
 broken by the loss of a member, or refused because its members disagree. A stranger is turned away and
-harms nobody (S16). The end of the generation ends all its rounds (`waits.generation_over`).
+harms nobody (S16). The end of the generation ends all its rounds (`waits.fail_for_generation`).
 
 What is said of barriers: which one, who is there, and who has not come.
 """

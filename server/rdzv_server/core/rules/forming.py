@@ -32,7 +32,7 @@ def settle(tables: Tables, run: Run) -> None:
     ends_at: float | None = None
     wake: list[float] = []
     if run.forming:
-        _refuse_condemned(tables, run)
+        _refuse_if_too_few_left(tables, run)
         ends_at = _try_to_form(tables, run)
         # Over, and not acted on: the port for the workers' store is being opened. That it is (or is not) will be told;
         # a deadline in the past would be due again at once, before all others.
@@ -45,7 +45,7 @@ def settle(tables: Tables, run: Run) -> None:
         if announce_at is not None:
             wake.append(announce_at)
         elif not run.announced:
-            _tell_surplus(tables, run)
+            _warn_of_duplicate_agents(tables, run)
     _end_if_empty(tables, run)
     if not run.forming:
         tcpstore.give_back(tables, run)
@@ -67,7 +67,7 @@ def forget(tables: Tables, run: Run) -> None:
         tables.deadlines.set(("forget", run.id, 0), tables.t + tables.settings.run_keep_s)
 
 
-def join_over(tables: Tables, session: Session) -> None:
+def time_out_join(tables: Tables, session: Session) -> None:
     """The timeout of one join is over. Form now if there are enough nodes, or else refuse that join."""
     run, member = tables.runs[session.run_id], session.member
     assert member is not None, "a join without a member"
@@ -206,7 +206,7 @@ def _timeout_text(tables: Tables, run: Run, obstacle: str, waited_s: float) -> s
     return text
 
 
-def _refuse_condemned(tables: Tables, run: Run) -> None:
+def _refuse_if_too_few_left(tables: Tables, run: Run) -> None:
     """Nodes that failed or finished cannot come back; if too few are left, the rest must know."""
     policy = run.policy
     if not run.departed or policy is None or generations.possible_world(run):
@@ -280,7 +280,7 @@ def _set_announced(tables: Tables, run: Run, count: int) -> None:
     push_view(tables, run)
 
 
-def _tell_surplus(tables: Tables, run: Run) -> None:
+def _warn_of_duplicate_agents(tables: Tables, run: Run) -> None:
     """More nodes than have a place, and two agents of one node among them, in the world or standing
     by: most likely they were started twice by mistake (B29)."""
     generation = run.live

@@ -48,7 +48,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
     """Make the next generation of these nodes, in this order, and tell each its rank."""
     old = run.generation
     if old is not None:
-        waits.generation_over(tables, run, old)
+        waits.fail_for_generation(tables, run, old)
         tables.save_all(keys_of_generation(run, old))
     run.number += 1
     members = [run.members[c.node_id] for c in chosen]
@@ -151,7 +151,7 @@ def end(tables: Tables, run: Run, ended: Ended) -> None:
         run.reason = ended.reason
         _dismiss_standbys(tables, run)
     else:
-        waits.generation_over(tables, run, generation)
+        waits.fail_for_generation(tables, run, generation)
         move(tables, run, Cause.GENERATION_ENDED)
         for member in run.joins.values():  # standbys had no deadline while the generation lived
             if member.join is not None:
@@ -216,7 +216,7 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
             text = "its only node finished" if count == 1 else f"all {count} nodes finished"
             end(tables, run, Ended(kind="finished", reason=text))
     else:
-        _depart(run, f"{words.node(member, rank)} finished")
+        _note_departure(run, f"{words.node(member, rank)} finished")
         if run.forming and run.formed and all(m.finished for m in run.members.values()):
             run.kv_over = True  # The survivors finished the job without a new generation.
     tables.touch(run)
@@ -243,13 +243,13 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         tables.answer(session, join.request_id, gone, keep=True)
     if in_world and not member.finished:
         if failed:
-            _depart(run, ended.reason)
+            _note_departure(run, ended.reason)
             ended = msgspec.structs.replace(ended, reason=_with_shortfall(run, ended.reason))
         end(tables, run, ended)
     elif failed and not member.finished:
-        _depart(run, ended.reason)
+        _note_departure(run, ended.reason)
     barriers.session_over(tables, run, session, ended.reason)
-    waits.session_over(tables, session, gone)
+    waits.fail_for_session(tables, session, gone)
     tables.touch(run)
 
 
@@ -278,7 +278,7 @@ def _why_gone(run: Run, session: Session, ended: Ended) -> Error:
     return Refused(code, text).reply()
 
 
-def session_over(tables: Tables, session: Session) -> None:
+def session_expired(tables: Tables, session: Session) -> None:
     """A session expired: its connection did not come back, or it was silent for its lease."""
     run, member = tables.runs.get(session.run_id), session.member
     silent_s, why = tables.t - session.heard_at, _why_lost(tables, session)
@@ -319,7 +319,7 @@ def end_waits(tables: Tables, run: Run | None, session: Session, why: str) -> No
         communicator_ends.session_gone(tables, run, session, why)
         barriers.session_over(tables, run, session, why)
     lost = Refused(ErrorCode.SESSION_LOST, f"{words.node(session)} is gone: {why}")
-    waits.session_over(tables, session, lost.reply())
+    waits.fail_for_session(tables, session, lost.reply())
 
 
 def refuse_joins(
@@ -348,7 +348,7 @@ def possible_world(run: Run) -> int:
     return 0 if run.policy is None else seats(run.policy, run.counts.possible)
 
 
-def _depart(run: Run, text: str) -> None:
+def _note_departure(run: Run, text: str) -> None:
     if len(run.departed) < len(run.seats):  # one session can join and finish again and again
         run.departed.append(text)
     run.departed_order = run.arrivals
@@ -358,7 +358,7 @@ def _note_finished(run: Run, generation: Generation) -> None:
     """Nodes that finished in a generation that others must repeat cannot take part in that."""
     for rank, participant in enumerate(generation.participants):
         if participant.session_id in generation.finished:
-            _depart(run, f"{words.node(participant, rank)} finished")
+            _note_departure(run, f"{words.node(participant, rank)} finished")
 
 
 def _with_shortfall(run: Run, reason: str) -> str:

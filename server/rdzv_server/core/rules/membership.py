@@ -127,7 +127,7 @@ def close_run(tables: Tables, grant: Grant, run_id: str, who: str, ask: msg.Clos
     Raises:
         Refused: UNKNOWN_RUN.
     """
-    run = rights.run_seen(tables, grant, run_id)
+    run = rights.visible_run(tables, grant, run_id)
     if run.phase is Phase.CLOSED:
         return msg.Done()
     reason = f"run {run.id!r} was closed by {who}" + (f": {ask.detail}" if ask.detail else "")
@@ -212,7 +212,7 @@ def _check_open(tables: Tables, run: Run) -> None:
 def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:
     """The first join of a run's life fixes the policy; later ones must agree."""
     if run.phase in (Phase.ENDED, Phase.CLOSED) or run.policy is None:
-        _begin_life(tables, run, session, policy)
+        _begin_job(tables, run, session, policy)
         return
     fixed = run.policy
     compared = launches.MUST_AGREE + (("owner",) if run.id == DEFAULT_RUN_ID else ())
@@ -262,7 +262,7 @@ def _check_possible(policy: msg.Policy) -> None:
         )
 
 
-def _begin_life(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:
+def _begin_job(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:
     run.policy, run.policy_from = policy, words.node(session)
     keys.claim(tables, run, session)
     run.formed = run.renewals = run.announced = 0
@@ -379,7 +379,7 @@ def _park(
         refusal = Refused(ErrorCode.SUPERSEDED, "a newer join of this node took its place")
         tables.answer(session, member.join.request_id, refusal.reply(), keep=True)
     elif run.live is None:
-        _renew_patience(tables, run, member)
+        _renew_join_timeouts(tables, run, member)
     member.finished = member.gave_up = False
     member.join = PendingJoin(request_id, since, ask.address, ask.last, ask.launch)
     if ask.timeout_ms is not None:
@@ -413,7 +413,7 @@ def _remember(run: Run, node_id: str, expected: list[str]) -> None:
             run.expected_ready += name in run.ready_names
 
 
-def _renew_patience(tables: Tables, run: Run, member: Member) -> None:
+def _renew_join_timeouts(tables: Tables, run: Run, member: Member) -> None:
     """A node that this run had not met before gives all waiting joins a new deadline (B08).
 
     At most `max_nodes` times, so that a crowd of short-lived strangers cannot hold them for ever.

@@ -8,7 +8,7 @@ from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
 
 
-def not_kept(session: Session, request_id: int) -> RefusedUnread:
+def cannot_record(session: Session, request_id: int) -> RefusedUnread:
     """Why a request is not done whose reply could not be kept: MALFORMED (it was acknowledged), or LIMIT_EXCEEDED."""
     if request_id <= session.acknowledged:
         return RefusedUnread(

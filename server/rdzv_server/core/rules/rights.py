@@ -76,7 +76,7 @@ def check_admin(connection: ConnectionState, message: CloseRun) -> None:
         )
 
 
-def run_seen(tables: Tables, grant: Grant, run_id: str) -> Run:
+def visible_run(tables: Tables, grant: Grant, run_id: str) -> Run:
     """The run of that name, for somebody who asks from outside.
 
     Raises:

@@ -20,7 +20,7 @@ from rdzv_proto import limits
 from rdzv_proto.auth import Grant
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Fence, HelloAdmin, HelloNode, HelloWorker, Resume, Welcome
-from rdzv_server.core.rules import generations, launches, rights, waits, words
+from rdzv_server.core.rules import descriptors, generations, launches, rights, waits, words
 from rdzv_server.core.rules.roster import recount
 from rdzv_server.core.rules.views import view_of
 from rdzv_server.core.state.refusal import Refused
@@ -35,7 +35,7 @@ RETURN_ROUND_TRIPS = 4
 """A client needs half a round trip to learn of a break, one each for TCP, TLS and the challenge, and half a one
 for its proof."""
 
-LOST_TOLD_MAX = 16
+LOSSES_LOGGED_MAX = 16
 """Connections of one moment that the log names one by one; thousands would take longer to write than to lose."""
 
 READ_ONLY_S = 1.0
@@ -66,7 +66,7 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
         if _bound_to(session) != (Role.NODE, *key, hello.incarnation, None):
             raise Refused(ErrorCode.UNAUTHENTICATED, "the session belongs to another process")
     elif session is None:
-        check_room(tables, hello.run)
+        descriptors.check_room(tables, hello.run)
     elif session.incarnation != hello.incarnation:
         rights.check_replaceable(session)
         launches.check_takeover(tables, session, hello.script)
@@ -97,7 +97,7 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
         raise Refused(ErrorCode.UNKNOWN_RUN, f"there is no run {hello.run!r}")
     # Before the token: after a restart the server knows the tokens of the nodes that are still there, and a worker
     # that outlived its node must hear that its generation is over, and not that its token is wrong.
-    waits.usable(run, hello.fence)
+    waits.usable_generation(run, hello.fence)
     rights.check_worker_token(tables, hello)
     key = (hello.run, hello.node_id, hello.incarnation)
     session = tables.workers.get(key)
@@ -109,7 +109,7 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
             raise Refused(ErrorCode.UNAUTHENTICATED, "the session belongs to another process")
     resumed = session is not None
     if session is None:
-        check_room(tables, hello.run)
+        descriptors.check_room(tables, hello.run)
         session = _open(tables, Role.WORKER, hello.run, hello.node_id, hello)
         session.name = hello.node_id
         session.fence, session.rank = hello.fence, hello.rank
@@ -130,7 +130,7 @@ def hello_admin(tables: Tables, connection: ConnectionState, hello: HelloAdmin) 
     Raises:
         Refused: SERVER_BUSY.
     """
-    check_room(tables, connection.grant.run)
+    descriptors.check_room(tables, connection.grant.run)
     tables.tools[connection.grant.run] += 1
     connection.role = Role.ADMIN
     tables.deadlines.cancel(("hello", connection.id, 0))
@@ -171,9 +171,9 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
         return
     recount(run, member)
     tables.touch(run)
-    _judge_together(tables, run, session)
+    _detect_network_fault(tables, run, session)
     tables.report(
-        "connection_lost", level="info" if len(run.burst) <= LOST_TOLD_MAX else "debug",
+        "connection_lost", level="info" if len(run.burst) <= LOSSES_LOGGED_MAX else "debug",
         run=run.id, node=session.node_id, fence=run.fence, reason=reason,
         grace_s=round(grace_s(tables, session), 3),
     )  # fmt: skip
@@ -187,7 +187,7 @@ def expire(tables: Tables, session: Session) -> None:
     them. A mark from before a stall does not count (simulator, seed 20236): what came during the stall may
     be unread when the first tick after it fires.
     """
-    if _over_at(tables, session) > tables.t:
+    if _expires_at(tables, session) > tables.t:
         session.expiring_since = None
         _arm(tables, session)
         return
@@ -197,11 +197,11 @@ def expire(tables: Tables, session: Session) -> None:
         return
     if session.role is Role.NODE:  # one that had left, too: its process may live on
         tables.remember_lost(session)
-    generations.session_over(tables, session)
+    generations.session_expired(tables, session)
     remove(tables, session)
 
 
-def fell_behind(tables: Tables, behind: bool) -> None:
+def set_backlog(tables: Tables, behind: bool) -> None:
     """Nodes whose connection closed may wait where the server does not see them: as long as it does not
     come to accept everybody, and the usual grace after that, only silence counts as death."""
     tables.behind = behind
@@ -212,7 +212,7 @@ def fell_behind(tables: Tables, behind: bool) -> None:
                 _arm(tables, session)
 
 
-def stored_again(tables: Tables) -> None:
+def storage_recovered(tables: Tables) -> None:
     """The storage works again. Sessions that waited for it get a new lease, but only one for each silence:
     otherwise a disk that hangs every few seconds would keep dead nodes alive for ever."""
     for session in tables.sessions.values():
@@ -382,7 +382,7 @@ def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
     )
 
 
-def _judge_together(tables: Tables, run: Run, session: Session) -> None:
+def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
     """Most of the run's connections at once: the network or a proxy, not the nodes."""
     burst = run.burst
     burst.broke(session.id, tables.t)
@@ -404,7 +404,7 @@ def _judge_together(tables: Tables, run: Run, session: Session) -> None:
 
 def _arm(tables: Tables, session: Session) -> None:
     """Set the time at which this session is over if nothing is heard."""
-    tables.deadlines.set(("session", session.id, 0), _over_at(tables, session))
+    tables.deadlines.set(("session", session.id, 0), _expires_at(tables, session))
 
 
 def grace_s(tables: Tables, session: Session) -> float:
@@ -413,7 +413,7 @@ def grace_s(tables: Tables, session: Session) -> float:
     return tables.settings.reconnect_grace_s + travel_s
 
 
-def _over_at(tables: Tables, session: Session) -> float:
+def _expires_at(tables: Tables, session: Session) -> float:
     lease_end = session.heard_at + session.lease_s
     due = lease_end
     if session.dropped_at is not None:
@@ -424,48 +424,3 @@ def _over_at(tables: Tables, session: Session) -> float:
     if tables.read_only:  # nobody could be told; and who comes back is not answered, so cannot beat
         return max(due, tables.t + READ_ONLY_S)
     return max(due, session.stored_again_at + session.lease_s)
-
-
-HELD_PER_FREE = 7
-"""A run holds at most this many descriptors for each free one: seven eighths of what the others leave. A fixed
-share would waste most of a server that has only one job."""
-
-RETRY_AFTER_MS = 1_000
-"""Sessions of processes that have ended are gone after about this long."""
-
-
-def shortage(tables: Tables, run_id: str) -> str:
-    """Why a run may have no further connection; empty if it may.
-
-    Args:
-        run_id: for a tool, the run of its token. Tools with a token for all runs count as one more run.
-    """
-    settings = tables.settings
-    if not settings.guarded:
-        return ""
-    used = len(tables.sessions) + len(tables.stores) + len(tables.store_clients)
-    used += tables.tools.total()
-    most = HELD_PER_FREE * (settings.connections_max - used)
-    if used < most:
-        return ""
-    held = tables.tools[run_id]
-    held += sum(1 + len(s.clients) for s in tables.stores.values() if s.run_id == run_id)
-    if (account := tables.accounts.get(run_id)) is not None:
-        held += account.sessions.total()
-    if held < most:
-        return ""
-    who = f"run {run_id!r} holds" if run_id else "clients without a run hold"
-    return (
-        f"{who} {held} of the server's {settings.connections_max} connections, and the rest is in use or "
-        "kept for other runs; close unused clients, or raise the limit of open files of rdzv-server"
-    )
-
-
-def check_room(tables: Tables, run_id: str) -> None:
-    """Check that a run may have one more session or tool.
-
-    Raises:
-        Refused: SERVER_BUSY.
-    """
-    if why := shortage(tables, run_id):
-        raise Refused(ErrorCode.SERVER_BUSY, why, retry_after_ms=RETRY_AFTER_MS)

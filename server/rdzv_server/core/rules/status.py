@@ -68,7 +68,7 @@ def list_runs(tables: Tables, grant: Grant, ask: msg.ListRuns) -> msg.Runs:
         Refused: UNKNOWN_RUN if one run was asked for that is not there.
     """
     if ask.only:
-        return msg.Runs(runs=[_run_status(tables, rights.run_seen(tables, grant, ask.only))])
+        return msg.Runs(runs=[_run_status(tables, rights.visible_run(tables, grant, ask.only))])
     names = sorted(name for name in tables.runs if name > ask.after and grant.covers(name))
     page = names[: limits.RUNS_PER_PAGE_MAX]
     return msg.Runs(
@@ -83,7 +83,7 @@ def members(tables: Tables, grant: Grant, ask: msg.Members) -> msg.MemberPage:
     Raises:
         Refused: UNKNOWN_RUN, STALE_GENERATION.
     """
-    run = rights.run_seen(tables, grant, ask.run)
+    run = rights.visible_run(tables, grant, ask.run)
     if ask.fence is not None:
         return _participants(run, ask.fence, ask.offset)
     live = run.live
@@ -178,7 +178,7 @@ def show_generation(tables: Tables, grant: Grant, ask: msg.ShowGeneration) -> ms
     Raises:
         Refused: UNKNOWN_RUN.
     """
-    run = rights.run_seen(tables, grant, ask.run)
+    run = rights.visible_run(tables, grant, ask.run)
     generation = run.generation
     reply = msg.GenerationStatus(
         barriers=_barriers(tables, run),

@@ -23,7 +23,7 @@ from rdzv_proto.tcpstore import (
     Set,
 )
 from rdzv_server.core import events
-from rdzv_server.core.rules import sessions
+from rdzv_server.core.rules import descriptors
 from rdzv_server.core.state.quotas import Quota
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.tables import Tables
@@ -185,7 +185,7 @@ def opened(tables: Tables, event: events.StoreOpened) -> None:
         _report_refusal(tables, client, "its address is none of this generation's nodes")
         tables.effects.append(events.StoreClose(event.conn))
         return
-    if why := sessions.shortage(tables, store.run_id):
+    if why := descriptors.shortage(tables, store.run_id):
         _report_refusal(tables, client, why)
         tables.effects.append(events.StoreClose(event.conn))
         return

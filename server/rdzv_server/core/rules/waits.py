@@ -14,7 +14,7 @@ from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
 
 
-def usable(run: Run, fence: Fence) -> Generation:
+def usable_generation(run: Run, fence: Fence) -> Generation:
     """The run's generation if the fence names it and it still answers.
 
     Raises:
@@ -37,7 +37,7 @@ def generation_of(tables: Tables, session: Session, fence: Fence) -> tuple[Run, 
         raise Refused(ErrorCode.STALE_GENERATION, f"run {session.run_id!r} is over")
     generation = run.generation
     if generation is None or generation.ended is not None or generation.fence != fence:
-        generation = usable(run, fence)
+        generation = usable_generation(run, fence)
     if session.id not in generation.rank_of and not (
         session.role is Role.WORKER and session.fence == fence
     ):
@@ -49,7 +49,7 @@ def generation_of(tables: Tables, session: Session, fence: Fence) -> tuple[Run, 
 
 
 def park(session: Session, request_id: int, kind: type[AnyRequest]) -> None:
-    """Let a request wait that does not wait yet: one that does ends in `asked_again`.
+    """Let a request wait that does not wait yet: one that does ends in `check_retry`.
 
     Raises:
         Refused: LIMIT_EXCEEDED.
@@ -62,7 +62,7 @@ def park(session: Session, request_id: int, kind: type[AnyRequest]) -> None:
     session.parked[request_id] = kind
 
 
-def asked_again(session: Session, request_id: int, message: AnyRequest) -> Error | None:
+def check_retry(session: Session, request_id: int, message: AnyRequest) -> Error | None:
     """A retry of a request that waits: nothing is to be done. Another request under its id would end that wait
     for the session and not for what it waits for.
 
@@ -76,7 +76,7 @@ def asked_again(session: Session, request_id: int, message: AnyRequest) -> Error
     return Refused(ErrorCode.MALFORMED, text).reply()
 
 
-def generation_over(tables: Tables, run: Run, generation: Generation) -> None:
+def fail_for_generation(tables: Tables, run: Run, generation: Generation) -> None:
     """Everybody who waits for something of a generation learns that it is over, and its keys are gone
     (S11, L3)."""
     refusal = Refused(ErrorCode.STALE_GENERATION, stale_text(run, generation.fence)).reply()
@@ -93,7 +93,7 @@ def generation_over(tables: Tables, run: Run, generation: Generation) -> None:
     generation.kv.clear()
 
 
-def session_over(tables: Tables, session: Session, answer: Error) -> None:
+def fail_for_session(tables: Tables, session: Session, answer: Error) -> None:
     """End all keys waits and joins of one session with an error. Barriers and ids, which others share,
     are told by their own modules before."""
     run = tables.runs.get(session.run_id)

@@ -54,7 +54,7 @@ DeadlineKey = tuple[str, str | int, int]
 class Tables:
     """State and outbox of one server."""
 
-    condition = events.Condition()
+    condition = events.ProcessHealth()
     """What the shell last said about the process."""
 
     def __init__(self, settings: Settings, identity: Identity) -> None:

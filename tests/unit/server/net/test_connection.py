@@ -13,7 +13,7 @@ from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE
 from rdzv_server import log
-from rdzv_server.core.rules import sessions
+from rdzv_server.core.rules import descriptors
 from rdzv_server.core.settings import Settings
 from rdzv_server.net import auth as gate_module
 from rdzv_server.net.auth import Delays, Gate, TokenBook
@@ -328,7 +328,7 @@ async def test_tools_share_no_time_with_hellos_members_or_other_tenants(shell: S
 async def test_a_connection_above_its_quota_is_told_with_proof_and_closed(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sessions, "HELD_PER_FREE", 0)
+    monkeypatch.setattr(descriptors, "HELD_PER_FREE", 0)
     peer, reply = await enter(shell)
     assert isinstance(reply, msg.Error)
     assert reply.code == ErrorCode.SERVER_BUSY

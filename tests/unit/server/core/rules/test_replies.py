@@ -49,7 +49,7 @@ def test_a_request_whose_reply_cannot_be_kept_is_told_why() -> None:
     lab.world("a", rules=policy(1))
     session = lab.core.tables.nodes[("llama", "a")]
     replies.acknowledge(lab.core.tables, session, 7)
-    late, many = replies.not_kept(session, 7), replies.not_kept(session, 8)
+    late, many = replies.cannot_record(session, 7), replies.cannot_record(session, 8)
     assert (late.code, many.code) == (ErrorCode.MALFORMED, ErrorCode.LIMIT_EXCEEDED)
     assert "request 7 was acknowledged" in late.message
     assert (

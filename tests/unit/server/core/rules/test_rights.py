@@ -8,7 +8,7 @@ import pytest
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.events import Denied, Identified
+from rdzv_server.core.events import Authenticated, AuthFailed
 from rdzv_server.core.rules.rights import speaks_for
 from rdzv_server.core.settings import Settings
 from tests.lab import Lab, Wire, policy
@@ -28,7 +28,7 @@ class Guarded:
         peer: str = "10.0.0.9",
     ) -> Wire:
         wire = self.lab.connect(peer)
-        self.lab.apply(self.lab.core.handle(self.lab.now, Identified(wire.conn, grant, names)))
+        self.lab.apply(self.lab.core.handle(self.lab.now, Authenticated(wire.conn, grant, names)))
         return wire
 
     def hello(self, wire: Wire, run: str, node_id: str = "n") -> msg.Welcome | msg.Error:
@@ -203,7 +203,7 @@ def test_t5_every_guess_is_counted(guarded: Guarded) -> None:
     lab = guarded.lab
     before = lab.core.tables.denied
     guarded.hello(guarded.connect(EVERYTHING, ()), "a")
-    lab.apply(lab.core.handle(lab.now, Denied()))
+    lab.apply(lab.core.handle(lab.now, AuthFailed()))
     status = lab.send(lab.admin(), 2, msg.Status())
     assert isinstance(status, msg.ServerStatus)
     assert status.denied == before + 2

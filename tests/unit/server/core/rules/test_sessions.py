@@ -5,8 +5,7 @@ import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.events import Alive as TakesAnswers
-from rdzv_server.core.events import Behind, Lost, StorageTrouble
+from rdzv_server.core.events import AcceptBacklog, Lost, PeerActive, StorageTrouble
 from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
@@ -376,7 +375,7 @@ def test_connections_that_break_one_after_the_other_are_dead_nodes() -> None:
 
 
 def behind(lab: Lab, behind: bool) -> None:
-    lab.apply(lab.core.handle(lab.now, Behind(behind)))
+    lab.apply(lab.core.handle(lab.now, AcceptBacklog(behind)))
 
 
 def test_l10_a_node_that_may_wait_in_the_backlog_is_not_lost_by_its_grace() -> None:
@@ -623,9 +622,9 @@ def test_a_peer_that_takes_its_answers_is_alive_though_nothing_of_it_is_read() -
     a = lab.node("a", lease_s=2).join()
     for _ in range(5):
         lab.advance(1)
-        lab.apply(lab.core.handle(lab.now, TakesAnswers(a.wire.conn)))
+        lab.apply(lab.core.handle(lab.now, PeerActive(a.wire.conn)))
     assert "a" in lab.members()
-    lab.apply(lab.core.handle(lab.now, TakesAnswers(9_999)))  # gone meanwhile
+    lab.apply(lab.core.handle(lab.now, PeerActive(9_999)))  # gone meanwhile
     lab.advance(2.2)
     assert "a" not in lab.members()
 

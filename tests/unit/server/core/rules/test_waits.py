@@ -78,7 +78,7 @@ def test_the_text_of_a_generation_that_is_over_tells_how_it_ended() -> None:
     fence = a.live_fence()
     b.join()
     with pytest.raises(Refused, match=r"ended: b \(group rank 1\) rejoined"):
-        waits.usable(lab.run(), fence)
+        waits.usable_generation(lab.run(), fence)
 
 
 @pytest.mark.parametrize("other", [Heartbeat(), KvCheck(keys=["y"]), KvSet(key="z", value=b"")])

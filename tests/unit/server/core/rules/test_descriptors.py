@@ -7,7 +7,7 @@ import pytest
 from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import HelloAdmin, Welcome
-from rdzv_server.core.events import Identified
+from rdzv_server.core.events import Authenticated
 from rdzv_server.core.settings import Settings
 from tests.lab import RUN, Lab, Node, policy
 
@@ -16,7 +16,7 @@ SMALL = Settings(guarded=True, connections_max=32, admin_idle_s=1)
 
 def tool(lab: Lab, run: str = RUN) -> bool:
     wire = lab.connect()
-    lab.apply(lab.core.handle(lab.now, Identified(wire.conn, Grant(Scope.JOIN, run), None)))
+    lab.apply(lab.core.handle(lab.now, Authenticated(wire.conn, Grant(Scope.JOIN, run), None)))
     return isinstance(lab.send(wire, 1, HelloAdmin()), Welcome)
 
 
