@@ -17,7 +17,7 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_server.core import events
 from rdzv_server.core.coordinator import DUE_PER_STEP, Coordinator
 from rdzv_server.core.durable import contents
-from rdzv_server.core.durable.saving import image, read_off
+from rdzv_server.core.durable.saving import image, record_of
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.clock import TICK_S
 from rdzv_server.core.state.records import key_bytes
@@ -142,11 +142,11 @@ def save(stored: dict[bytes, bytes], changes: Mapping[bytes, bytes | None]) -> N
 
 def check_stored(tables: Tables, stored: Mapping[bytes, bytes]) -> None:
     """What was written piece by piece is what the whole state gives now (but for what can wait)."""
-    assert tables.saves is not None
-    assert not tables.saves.marked, "marked, and not written"
+    assert tables.marks is not None
+    assert not tables.marks.pending, "marked, and not written"
     now = dict(stored)
-    for key in tables.saves.later:
-        record = read_off(tables, key)
+    for key in tables.marks.deferred:
+        record = record_of(tables, key)
         save(now, {key_bytes(key): record})
         old = stored.get(key_bytes(key), b"")
         if old.startswith(contents.POINTER) and old not in now.values():
@@ -243,9 +243,9 @@ class Lab:
                     self._apply_store(effect)
         self.monitor.check(self.core.tables)
         self._steps += 1
-        if self.core.tables.saves is not None:
+        if self.core.tables.marks is not None:
             check_stored(self.core.tables, self.stored)
-        if self.core.tables.saves is not None and self._steps % RESTORE_EVERY == 0:
+        if self.core.tables.marks is not None and self._steps % RESTORE_EVERY == 0:
             check_restored(self.core.tables, self.stored, self.settings)
         for event in answers:
             self.apply(self.core.handle(self.now, event))

@@ -8,14 +8,14 @@ from rdzv_proto import limits
 from rdzv_proto.messages import NcclIds
 from rdzv_server.core.events import Effect, Release, Send
 from rdzv_server.core.state import communicators
-from rdzv_server.core.state.communicators import AttemptState, Record
+from rdzv_server.core.state.communicators import Attempt, AttemptState
 from rdzv_server.core.state.tables import Tables
 
 _digest = lru_cache(maxsize=64)(communicators.digest)
 """Asked of the same few ids after every step."""
 
 
-def check_record(tables: Tables, record: Record) -> None:
+def check_record(tables: Tables, record: Attempt) -> None:
     """One attempt to make one communicator."""
     state, ids, ranks = record.state, record.ids, record.ranks
     if state.over:
@@ -49,7 +49,7 @@ def check_record(tables: Tables, record: Record) -> None:
     assert record.unready == record.shape.nranks - ready > 0, f"{_name(record)} is spent, unnoticed"
 
 
-def _name(record: Record) -> str:
+def _name(record: Attempt) -> str:
     return f"{record.group!r} attempt {record.attempt}"
 
 
@@ -100,9 +100,9 @@ def _forms(raw: bytes) -> tuple[bytes, bytes, bytes]:
     return head, repr(head)[2:-1].encode(), head.hex().encode()
 
 
-def _active(tables: Tables) -> list[Record]:
-    found: list[Record] = []
+def _active(tables: Tables) -> list[Attempt]:
+    found: list[Attempt] = []
     for run in tables.runs.values():
         if run.generation is not None:
-            found += run.generation.ids.active()
+            found += run.generation.communicators.active()
     return found

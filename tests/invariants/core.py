@@ -45,10 +45,10 @@ def check(tables: Tables, only: str | None = None) -> None:
     for run in _runs(tables, only):
         try:
             check_run(tables, run)
-            for record in [] if run.generation is None else run.generation.ids.records():
+            for record in [] if run.generation is None else run.generation.communicators.records():
                 check_record(tables, record)
         except AssertionError as error:
-            raise AssertionError(f"run {run.id!r}: {error}; its story:\n{run.story}") from error
+            raise AssertionError(f"run {run.id!r}: {error}; its story:\n{run.history}") from error
     check_accounts(tables, only)
 
 
@@ -325,7 +325,7 @@ def _waits_of(run: Run) -> int:
     """Requests of a run that wait, but for its barriers."""
     waits = len(run.joins) + len(run.kv.waiters())
     if run.generation is not None:
-        waits += len(run.generation.kv.waiters()) + len(run.generation.ids.waiters())
+        waits += len(run.generation.kv.waiters()) + len(run.generation.communicators.waiters())
     return waits
 
 

@@ -4,7 +4,7 @@ from collections import Counter
 
 from rdzv_server.core.state.barriers import Barriers, arrival_bytes
 from rdzv_server.core.state.keys import wait_bytes
-from rdzv_server.core.state.quotas import Large, bytes_of
+from rdzv_server.core.state.quotas import LargeReply, bytes_of
 from rdzv_server.core.state.runs import Run
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
@@ -22,7 +22,9 @@ def check_accounts(tables: Tables, only: str | None) -> None:
         account = tables.accounts[run_id]
         roles = Counter(session.role.value for session in sessions)
         assert roles == account.sessions, f"S25: sessions are {roles}, not {account.sessions}"
-        large = {id(r): r for s in sessions for r in s.replies.values() if isinstance(r, Large)}
+        large = {
+            id(r): r for s in sessions for r in s.replies.values() if isinstance(r, LargeReply)
+        }
         _same("bytes of replies", account.reply_bytes, sum(map(bytes_of, large.values())))
 
 
@@ -40,7 +42,7 @@ def check_quotas(run: Run) -> None:
     _same("bytes of waits", run.quota.wait_bytes, waits)
     assert not any(b.had for b in run.barriers.all()), "S25: a barrier remembers past sessions"
     if generation is not None:
-        ids = generation.ids
+        ids = generation.communicators
         _same("bytes of communicators", ids.bytes_used, sum(g.size() for g in ids.groups.values()))
         reported = sum(map(len, generation.worker_pids.values()))
         _same("reported workers", generation.workers_reported, reported)

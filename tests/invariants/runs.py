@@ -123,8 +123,8 @@ def _check_generation_waits(tables: Tables, generation: Generation) -> None:
         assert not generation.kv.waiters(), "S11: waits in a dead generation"
         assert not len(generation.kv), "S11: keys of a dead generation"
     if not generation.live:
-        assert not generation.ids.active(), "S20: unique ids of a dead generation"
-    for session_id, request_id in generation.kv.waiters() + generation.ids.waiters():
+        assert not generation.communicators.active(), "S20: unique ids of a dead generation"
+    for session_id, request_id in generation.kv.waiters() + generation.communicators.waiters():
         session = tables.sessions.get(session_id)
         assert session is not None, "L3: a wait of a removed session"
         assert request_id in session.parked, "L3: a wait that nobody waits for"

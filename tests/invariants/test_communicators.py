@@ -6,42 +6,42 @@ import pytest
 
 from rdzv_proto.messages import Ended, Notice
 from rdzv_server.core.events import Broadcast, Report, Send
-from rdzv_server.core.state.communicators import AttemptState, Ids, Record
+from rdzv_server.core.state.communicators import Attempt, AttemptState, Communicators
 from rdzv_server.core.state.runs import Generation
 from tests.ids import processes, publish, unique_id
 from tests.invariants.core import check, check_effects
 from tests.lab import Lab
 
 
-def _two_slots(ids: Ids, record: Record) -> None:
-    other = Record("tp", 0, 0, record.shape, "rank 0", 0.0, 300.0)
+def _two_slots(ids: Communicators, record: Attempt) -> None:
+    other = Attempt("tp", 0, 0, record.shape, "rank 0", 0.0, 300.0)
     ids.open(other)
     ids.put(other, 0, record.ids[0], 1.0)
 
 
-def _overwritten(ids: Ids, record: Record) -> None:
+def _overwritten(ids: Communicators, record: Attempt) -> None:
     record.ids[0] = unique_id(7)
 
 
-def _short(ids: Ids, record: Record) -> None:
+def _short(ids: Communicators, record: Attempt) -> None:
     record.ids[0] = record.ids[0][:-1]
 
 
-def _kept(ids: Ids, record: Record) -> None:
+def _kept(ids: Communicators, record: Attempt) -> None:
     raw = list(record.ids)
     ids.close(record, AttemptState.SPENT, 1.0)
     record.ids = raw
 
 
-def _too_early(ids: Ids, record: Record) -> None:
+def _too_early(ids: Communicators, record: Attempt) -> None:
     record.state = AttemptState.MINTING
 
 
-def _lost_rank(ids: Ids, record: Record) -> None:
+def _lost_rank(ids: Communicators, record: Attempt) -> None:
     record.ranks[0].session_id = 99
 
 
-def _unnoticed(ids: Ids, record: Record) -> None:
+def _unnoticed(ids: Communicators, record: Attempt) -> None:
     for rank in record.ranks.values():
         rank.ready = True
     record.unready = 0
@@ -59,10 +59,12 @@ def _unnoticed(ids: Ids, record: Record) -> None:
         (_unnoticed, "spent, unnoticed"),
     ],
 )
-def test_a_breach_is_found_and_named(breach: Callable[[Ids, Record], None], rule: str) -> None:
+def test_a_breach_is_found_and_named(
+    breach: Callable[[Communicators, Attempt], None], rule: str
+) -> None:
     lab, generation, record = published()
     check(lab.core.tables)
-    breach(generation.ids, record)
+    breach(generation.communicators, record)
     with pytest.raises(AssertionError, match=rule):
         check(lab.core.tables)
 
@@ -89,10 +91,10 @@ def test_an_id_in_a_push_or_a_report_is_found() -> None:
             check_effects(lab.core.tables, [effect])
 
 
-def published() -> tuple[Lab, Generation, Record]:
+def published() -> tuple[Lab, Generation, Attempt]:
     lab = Lab()
     _, all_of = processes(lab)
     publish(all_of)
     generation = lab.run().generation
     assert generation is not None
-    return lab, generation, generation.ids.records()[0]
+    return lab, generation, generation.communicators.records()[0]

@@ -16,7 +16,7 @@ from tests.lab import RUN, Lab, policy
         "quota.wait_bytes",
         "barriers.usage.open_bytes",
         "generation.barriers.usage.history_bytes",
-        "generation.ids.bytes_used",
+        "generation.communicators.bytes_used",
         "generation.workers_reported",
         "reply_bytes",
     ],

@@ -20,7 +20,7 @@ from rdzv_server.core.rules import (
 )
 from rdzv_server.core.state import clock
 from rdzv_server.core.state.barriers import BarrierRounds
-from rdzv_server.core.state.keys import Namespace, keys_of
+from rdzv_server.core.state.keys import KeySpace, keys_of
 from rdzv_server.core.state.sessions import Kind
 from rdzv_server.core.state.tables import Tables
 from tests.invariants import runs
@@ -53,13 +53,13 @@ def add_is_done_again_when_it_is_sent_again() -> Any:
 
 def addition_starts_from_what_it_knew() -> Any:
     """S23: though something else was written there meanwhile."""
-    right = Namespace.put
+    right = KeySpace.put
 
     def put(self: Any, key: str, value: bytes, number: int | None = None) -> Any:
         entry = self.find(key)
         return right(self, key, value, entry.number if entry and number is None else number)
 
-    return mock.patch.object(Namespace, "put", put)
+    return mock.patch.object(KeySpace, "put", put)
 
 
 def old_assignment_is_repeated() -> Any:
@@ -108,12 +108,12 @@ def stale_fence_is_accepted() -> Any:
 
 def wait_does_not_see_a_delete() -> Any:
     """S24: it ends though its keys were never there together."""
-    right = Namespace._watch
+    right = KeySpace._watch
 
     def watch(self: Any, wait: Any) -> bool:
         return bool(self.missing(keys_of(wait.ask)[wait.at :])) and right(self, wait)
 
-    return mock.patch.object(Namespace, "_watch", watch)
+    return mock.patch.object(KeySpace, "_watch", watch)
 
 
 def departure_of_a_finished_node_is_a_loss() -> Any:

@@ -16,6 +16,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core import events, requests
 from rdzv_server.core.durable import restoring
+from rdzv_server.core.durable.saving import Saves
 from rdzv_server.core.rules import (
     barriers,
     communicator_ends,
@@ -29,7 +30,7 @@ from rdzv_server.core.rules import (
     waits,
 )
 from rdzv_server.core.settings import Identity, Settings
-from rdzv_server.core.state.quotas import LARGE
+from rdzv_server.core.state.quotas import LARGE_REPLIES
 from rdzv_server.core.state.refusal import Refused, RefusedUnread
 from rdzv_server.core.state.sessions import ConnectionState, Role, Session
 from rdzv_server.core.state.tables import Tables
@@ -56,9 +57,8 @@ class Coordinator:
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
         self.due_per_step = DUE_PER_STEP
-        self.tables = Tables(settings, identity)
-        if durable:
-            self.tables.keep_saves()
+        self.tables = Tables(settings, identity, durable=durable)
+        self._saves = Saves()
 
     def resume(self, now: float, records: Mapping[bytes, bytes]) -> list[events.Effect]:
         """Begin with the state of an earlier server process, of the epoch in this one's identity.
@@ -71,7 +71,7 @@ class Coordinator:
             UnreadableError: the records are none that this server understands.
         """
         self._enter(now)
-        restoring.restore(self.tables, records)
+        restoring.restore(self.tables, self._saves, records)
         sessions = len(self.tables.sessions)
         self.tables.report("resumed", runs=len(self.tables.runs), sessions=sessions)
         return self._leave()
@@ -158,8 +158,8 @@ class Coordinator:
             tables.denied += refused.code is ErrorCode.UNAUTHENTICATED
         if reply is None:
             return None
-        saves = tables.saves
-        storing = saves is not None and (keep or saves.marked)
+        marks = tables.marks
+        storing = marks is not None and (keep or marks.pending)
         among_others = storing or tables.effects or tables.dirty or type(reply) is msg.Welcome
         if (among_others or (committing and type(reply) is not msg.Alive)) and not (
             tables.read_only and _inspects(connection, message)
@@ -170,7 +170,7 @@ class Coordinator:
                 tables.effects.append(events.Send(conn, request_id, reply))
             return None
         if keep and session is not None:
-            if type(reply) in LARGE:
+            if type(reply) in LARGE_REPLIES:
                 session.record(request_id, reply)
             else:
                 session.replies[request_id] = reply  # as `record`, where nothing is stored
@@ -179,8 +179,8 @@ class Coordinator:
     def outcome(self) -> list[events.Effect]:
         """What came of the requests since the last call, their runs brought to rest."""
         tables = self.tables
-        saves = tables.saves
-        if tables.dirty or (saves is not None and saves.marked):
+        marks = tables.marks
+        if tables.dirty or (marks is not None and marks.pending):
             return self._leave()
         effects, tables.effects = tables.effects, []
         return effects
@@ -266,7 +266,7 @@ class Coordinator:
             if run is not None:
                 forming.settle(tables, run)
         effects, tables.effects = tables.effects, []
-        if tables.saves is not None and (changes := tables.saves.changes(tables)):
+        if tables.marks is not None and (changes := self._saves.changes(tables, tables.marks)):
             effects.insert(0, events.Persist(changes))
         return effects
 
@@ -294,7 +294,7 @@ class Coordinator:
         else:
             tables.answer(session, request_id, reply, keep=keep)
         if session is not None and isinstance(reply, msg.Welcome) and reply.resumed:
-            communicator_ends.resumed(tables, session)
+            communicator_ends.resend_revocations(tables, session)
 
     def _of_session(
         self, session: Session, request_id: int, message: msg.AnyRequest
@@ -389,15 +389,15 @@ def do(tables: Tables, kind: str, name: str | int, number: int) -> None:
         case "session", int(session_id) if session_id in tables.sessions:
             sessions.expire(tables, tables.sessions[session_id])
         case "round", int(serial):
-            barriers.time_over(tables, serial)
+            barriers.expire_round(tables, serial)
         case "wait", int(session_id) if session_id in tables.sessions:
             requests.time_out(tables, tables.sessions[session_id], number)
         case "nccl", str(run_id) if run_id in tables.runs:
-            communicator_ends.due(tables, tables.runs[run_id], number)
+            communicator_ends.expire_attempt(tables, tables.runs[run_id], number)
         case "store", int(listener) if listener in tables.stores:
             tcpstore.linger_over(tables, listener)
         case "greet", int(conn) if conn in tables.store_clients:
-            tcpstore.not_greeted(tables, conn)
+            tcpstore.hello_timed_out(tables, conn)
         case (("hello" | "idle"), int(conn)) if conn in tables.connections:
             text = (
                 f"no hello within {tables.settings.hello_timeout_s:g} s"

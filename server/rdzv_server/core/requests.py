@@ -35,8 +35,8 @@ def time_out(tables: Tables, session: Session, request_id: int) -> None:
     """The time of a request that waits for a generation, ids or keys is up."""
     if session.parked.get(request_id) is msg.Join:
         forming.time_out_join(tables, session)
-    elif not communicator_ends.wait_over(tables, session, request_id):
-        keys.wait_over(tables, session, request_id)
+    elif not communicator_ends.expire_wait(tables, session, request_id):
+        keys.expire_wait(tables, session, request_id)
 
 
 def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: msg.Heartbeat) -> msg.Alive:
@@ -45,7 +45,7 @@ def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: msg.Hear
         pending = set(ask.pending)
         replies.forget(tables, session, ask.settled, pending)
         for request_id in [i for i in session.parked if i <= ask.settled and i not in pending]:
-            keys.wait_over(tables, session, request_id)
+            keys.expire_wait(tables, session, request_id)
     session.round_trip_s = min(ask.round_trip_ms / 1000, ROUND_TRIP_S_MAX)
     return msg.Alive()
 
@@ -82,14 +82,14 @@ _OF_BOTH: dict[type[msg.AnyRequest], Handler] = {
     msg.Members: _members,
     msg.Barrier: barriers.arrive,
     msg.KvGet: keys.get,
-    **_each(keys.Several, keys.read),
+    **_each(keys.MultiRead, keys.read),
     msg.KvSet: keys.put,
     msg.KvAdd: keys.add,
-    msg.KvMultiSet: keys.put_several,
+    msg.KvMultiSet: keys.multi_set,
     msg.KvCas: keys.compare_and_set,
     msg.KvAppend: keys.append,
     msg.KvDelete: keys.delete,
-    **_each(keys.Looking, keys.look),
+    **_each(keys.Query, keys.query),
     **_each(communicators.Requests, communicators.handle),
 }
 

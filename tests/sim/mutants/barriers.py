@@ -128,7 +128,7 @@ def patience_renewed(patch: Patch) -> None:
 @mutant("L5")
 def no_deadline(patch: Patch) -> None:
     """a round has no time limit"""
-    patch(barriers, "time_over", lambda tables, serial: None)
+    patch(barriers, "expire_round", lambda tables, serial: None)
 
 
 @mutant("S9")

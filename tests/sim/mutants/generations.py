@@ -15,7 +15,7 @@ from rdzv_server.core.rules import (
     tcpstore,
     waits,
 )
-from rdzv_server.core.state.keys import Namespace
+from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.runs import Flaps, Generation, Run
 from rdzv_server.core.state.sessions import Member
 from rdzv_server.core.state.tables import Tables
@@ -142,7 +142,7 @@ def keys_are_inherited(patch: Patch) -> None:
 @mutant("S11")
 def keys_are_kept(patch: Patch) -> None:
     """the keys of a generation that ended stay"""
-    patch(Namespace, "clear", lambda space: None)
+    patch(KeySpace, "clear", lambda space: None)
 
 
 @mutant("S11")

@@ -5,7 +5,7 @@ from typing import Any
 from rdzv_proto.messages import Done
 from rdzv_server.core.rules import communicator_ends, communicators, generations
 from rdzv_server.core.state import communicators as unique_id
-from rdzv_server.core.state.communicators import Ids, Record, SeenIds, Shape
+from rdzv_server.core.state.communicators import Attempt, Communicators, SeenIds, Shape
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
@@ -29,10 +29,10 @@ def second_id_wins(patch: Patch) -> None:
     def putting(
         tables: Tables, run: Run, generation: Generation, session: Session, ask: Any
     ) -> Any:
-        record = generation.ids.find(ask.group, ask.attempt)
+        record = generation.communicators.find(ask.group, ask.attempt)
         there = b"" if record is None or record.state.over else record.digests[ask.index]
         if record is not None and there and there != unique_id.digest(ask.id):
-            generation.ids.put(record, ask.index, ask.id, tables.t)
+            generation.communicators.put(record, ask.index, ask.id, tables.t)
             return Done()
         return put(tables, run, generation, session, ask)
 
@@ -47,7 +47,7 @@ def anybody_mints(patch: Patch) -> None:
     def putting(
         tables: Tables, run: Run, generation: Generation, session: Session, ask: Any
     ) -> Any:
-        record = generation.ids.find(ask.group, ask.attempt)
+        record = generation.communicators.find(ask.group, ask.attempt)
         if record is not None and ask.rank != 0 and not record.state.over:
             return Done()
         return put(tables, run, generation, session, ask)
@@ -59,12 +59,14 @@ def anybody_mints(patch: Patch) -> None:
 def ids_are_inherited(patch: Patch) -> None:
     """a generation hands out the ids of the one before"""
     form = generations.form
-    kept: dict[tuple[int, str], Ids] = {}
+    kept: dict[tuple[int, str], Communicators] = {}
 
     def forming_with(tables: Tables, run: Run, chosen: Any, reason: str) -> None:
         form(tables, run, chosen, reason)
         assert run.generation is not None
-        run.generation.ids = kept.setdefault((id(tables), run.id), run.generation.ids)
+        run.generation.communicators = kept.setdefault(
+            (id(tables), run.id), run.generation.communicators
+        )
 
     patch(generations, "form", forming_with)
     patch(communicator_ends, "generation_over", lambda tables, run, generation, text: None)
@@ -80,9 +82,9 @@ def every_rank_mints(patch: Patch) -> None:
 def id_waits_for_ever(patch: Patch) -> None:
     """an id that comes wakes nobody, and waits for ids have no end"""
 
-    def published(tables: Tables, run: Run, generation: Generation, record: Record) -> None:
+    def published(tables: Tables, run: Run, generation: Generation, record: Attempt) -> None:
         for wait in list(record.waits.values()):
-            generation.ids.drop(wait.waiter)
+            generation.communicators.drop(wait.waiter)
             tables.deadlines.cancel(("wait", *wait.waiter))
 
     patch(communicators, "_published", published)
@@ -91,4 +93,4 @@ def id_waits_for_ever(patch: Patch) -> None:
 @mutant("S19")
 def spent_id_is_given_again(patch: Patch) -> None:
     """a rank that is ready does not move on to the next attempt"""
-    patch(Ids, "finish", lambda ids, record, number: None)
+    patch(Communicators, "finish", lambda ids, record, number: None)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rdzv_proto import messages
 from rdzv_proto.messages import KvCas, KvNumber, KvSwapped
 from rdzv_server.core.rules import keys, replies
-from rdzv_server.core.state.keys import KeyWait, Namespace
+from rdzv_server.core.state.keys import KeySpace, KeyWait
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
 from tests.sim.mutants.mutant import Collection, Patch
@@ -64,7 +64,7 @@ def failed_swap_tells_an_old_revision(patch: Patch) -> None:
     """a swap that finds another revision than the one it compares with tells the one before"""
     swap = keys._compare_and_set
 
-    def swapping(space: Namespace, ask: KvCas) -> tuple[KvSwapped, Sequence[KeyWait]]:
+    def swapping(space: KeySpace, ask: KvCas) -> tuple[KvSwapped, Sequence[KeyWait]]:
         reply, woken = swap(space, ask)
         wrong = not reply.swapped and reply.revision > 0
         return (replace(reply, revision=reply.revision - 1) if wrong else reply), woken
@@ -77,7 +77,7 @@ def swap_without_compare(patch: Patch) -> None:
     """a swap succeeds from any revision"""
     swap = keys._compare_and_set
 
-    def swapping(space: Namespace, ask: Any) -> Any:
+    def swapping(space: KeySpace, ask: Any) -> Any:
         entry = space.find(ask.key)
         return swap(space, replace(ask, revision=0 if entry is None else entry.revision))
 
@@ -87,38 +87,38 @@ def swap_without_compare(patch: Patch) -> None:
 @mutant("S23")
 def append_overwrites(patch: Patch) -> None:
     """two appends within one piece of input keep only the last"""
-    append = Namespace.append
+    append = KeySpace.append
 
-    def appending(space: Namespace, key: str, value: bytes) -> Any:
+    def appending(space: KeySpace, key: str, value: bytes) -> Any:
         entry = space.find(key)
         if entry is not None and len(entry.value) > 64:
             space.set((key,), (entry.value[:-8],))
         return append(space, key, value)
 
-    patch(Namespace, "append", appending)
+    patch(KeySpace, "append", appending)
 
 
 @mutant("S24")
 def wake_up_lost(patch: Patch) -> None:
     """only the first of those who wait for a key is woken"""
-    wake = Namespace._wake
+    wake = KeySpace._wake
 
-    def waking(space: Namespace, key: str) -> Iterator[KeyWait]:
+    def waking(space: KeySpace, key: str) -> Iterator[KeyWait]:
         yield from list(wake(space, key))[:1]
 
-    patch(Namespace, "_wake", waking)
+    patch(KeySpace, "_wake", waking)
 
 
 @mutant("S24")
 def set_wakes_nobody(patch: Patch) -> None:
     """a key that is set in a group wakes nobody"""
-    put = Namespace.set
+    put = KeySpace.set
 
-    def setting(space: Namespace, names: Any, values: Any) -> list[KeyWait]:
+    def setting(space: KeySpace, names: Any, values: Any) -> list[KeyWait]:
         woken = put(space, names, values)
         return [] if len(names) > 1 else woken
 
-    patch(Namespace, "set", setting)
+    patch(KeySpace, "set", setting)
 
 
 @mutant("S25")
@@ -130,11 +130,11 @@ def replies_keep_their_room(patch: Patch) -> None:
 @mutant("S25")
 def waits_keep_their_room(patch: Patch) -> None:
     """waits that are over still count against the run"""
-    drop = Namespace.drop
+    drop = KeySpace.drop
 
-    def dropping(space: Namespace, waiter: Any) -> KeyWait | None:
+    def dropping(space: KeySpace, waiter: Any) -> KeyWait | None:
         wait = drop(space, waiter)
         space._quota.wait_bytes += 0 if wait is None else wait.size
         return wait
 
-    patch(Namespace, "drop", dropping)
+    patch(KeySpace, "drop", dropping)

@@ -95,13 +95,13 @@ def fences_itself(patch: Patch) -> None:
 @mutant("S5")
 def fenced_may_return(patch: Patch) -> None:
     """superseded processes are not remembered"""
-    patch(Tables, "remember_fenced", lambda tables, session: None)
+    patch(Tables, "fence_session", lambda tables, session: None)
 
 
 @mutant("S5")
 def lost_may_take_over(patch: Patch) -> None:
     """a process that was lost and replaced fences the one that took its place"""
-    patch(Tables, "has_come", lambda tables, run_id, node_id, incarnation: None)
+    patch(Tables, "fence_lost_predecessor", lambda tables, run_id, node_id, incarnation: None)
 
 
 @mutant("S5")

@@ -19,13 +19,14 @@ from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyReply, Error, Released
 from rdzv_server.core.durable import contents
+from rdzv_server.core.durable.saving import Saves
 from rdzv_server.core.rules import roster
 from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state import records as stored
 from rdzv_server.core.state.barriers import BarrierRounds, Barriers, RoundResult, Terms
-from rdzv_server.core.state.communicators import AttemptState, Group, Record, Shape
-from rdzv_server.core.state.keys import Entry, Namespace
+from rdzv_server.core.state.communicators import Attempt, AttemptState, Group, Shape
+from rdzv_server.core.state.keys import Entry, KeySpace
 from rdzv_server.core.state.records import OF_RUN, Key, unpack
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Participant, Phase, Run, Seat
@@ -46,7 +47,7 @@ def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list
     for group in _groups(records):
         try:
             trial = Tables(Settings(), Identity("", "", epoch, b""))
-            restore(trial, changed(group, in_new_epoch(group, epoch)))
+            restore(trial, Saves(), changed(group, in_new_epoch(group, epoch)))
         except UnreadableError as error:
             reasons.append(str(error))
             bad |= group
@@ -141,7 +142,7 @@ def in_new_epoch(records: Mapping[bytes, bytes], epoch: int) -> dict[bytes, byte
     return changes
 
 
-def restore(tables: Tables, records: Mapping[bytes, bytes]) -> None:
+def restore(tables: Tables, saves: Saves, records: Mapping[bytes, bytes]) -> None:
     """Fill the tables of a server that has just begun, of the same epoch.
 
     Raises:
@@ -151,8 +152,7 @@ def restore(tables: Tables, records: Mapping[bytes, bytes]) -> None:
     for raw, data in sorted(records.items()):
         key = known_key(raw)
         by_kind.setdefault(str(key[0]), []).append((key, data))
-        if tables.saves is not None:
-            tables.saves.remember(key, data)
+        saves.remember(key, data)
     try:
         _fill(tables, by_kind)
     except (
@@ -200,7 +200,7 @@ def _fill(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
     _replies(tables, by_kind)
     _spaces(tables, by_kind)
     for key, data in by_kind.get("nccl", []):
-        ids = _generation_of(tables, str(key[1])).ids
+        ids = _generation_of(tables, str(key[1])).communicators
         name = str(key[2])
         ids.restore(name, _group(tables, name, _unpack(key, data, stored.StoredGroup)))
         tables.save(*key)
@@ -234,7 +234,7 @@ def _run(tables: Tables, run_id: str, record: stored.StoredRun) -> None:
     run.reason, run.kv_over = record.reason, record.kv_over
     run.kv_abandoned = record.kv_abandoned
     run.forming_at = run.renewed_at = run.used_at = tables.t
-    run.story.tell(tables.t, "the server resumed this run after a restart")
+    run.history.add(tables.t, "the server resumed this run after a restart")
 
 
 def _generation(tables: Tables, run: Run, record: stored.StoredGeneration) -> Generation:
@@ -251,7 +251,7 @@ def _generation(tables: Tables, run: Run, record: stored.StoredGeneration) -> Ge
         master=record.master,
         master_reason=record.master_reason,
         formed_at=tables.t,
-        kv=Namespace(run.quota),
+        kv=KeySpace(run.quota),
         seats=tuple(Seat(p.node_id, p.name) for p in participants),
         served=record.served,
         launches=record.launches,
@@ -348,7 +348,7 @@ def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
     group = Group(next=dict(record.next), floor=record.floor)
     for old in record.attempts:
         shape = Shape(old.nranks, old.n_ids, old.minter)
-        attempt = Record(name, old.attempt, 0, shape, old.by, tables.t, 0.0, since=tables.t)
+        attempt = Attempt(name, old.attempt, 0, shape, old.by, tables.t, 0.0, since=tables.t)
         attempt.state = (
             AttemptState.SPENT if old.state == AttemptState.SPENT.value else AttemptState.FAILED
         )
@@ -368,7 +368,7 @@ def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
     return group
 
 
-def _space(tables: Tables, key: Key) -> tuple[Namespace, Barriers]:
+def _space(tables: Tables, key: Key) -> tuple[KeySpace, Barriers]:
     run_id, scope = str(key[1]), key[2]
     owner = tables.runs[run_id] if scope == OF_RUN else _generation_of(tables, run_id)
     return owner.kv, owner.barriers

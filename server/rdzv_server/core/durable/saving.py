@@ -6,41 +6,35 @@ the tests compare it after every step with what was written piece by piece.
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from rdzv_proto import codec
 from rdzv_server.core.durable import contents
 from rdzv_server.core.state import records
-from rdzv_server.core.state.communicators import AttemptState, Group, Record
+from rdzv_server.core.state.communicators import Attempt, AttemptState, Group
 from rdzv_server.core.state.records import OF_RUN, Key, pack
 from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import Session
-
-if TYPE_CHECKING:
-    from rdzv_server.core.state.tables import Tables
+from rdzv_server.core.state.tables import Marks, Tables
 
 
 class Saves:
     """What has to be written, and what was written last of small records."""
 
     def __init__(self) -> None:
-        self.marked: dict[Key, None] = {}
-        self.later: dict[Key, None] = {}
-        """Written with the next thing that has to be: it frees room, and is harmless until then."""
         self._written: dict[Key, int] = {}
         """Hashes of small records, so that what did not change is not written again."""
         self._contents = contents.Contents()
 
-    def changes(self, tables: "Tables") -> dict[bytes, bytes | None]:
+    def changes(self, tables: Tables, marks: Marks) -> dict[bytes, bytes | None]:
         """Records that differ from what was written before; empty if none does."""
         changes: dict[bytes, bytes | None] = {}
-        for key in self.marked:
+        for key in marks.pending:
             self._add(tables, key, changes)
-        self.marked.clear()
-        if changes and self.later:
-            for key in self.later:
+        marks.pending.clear()
+        if changes and marks.deferred:
+            for key in marks.deferred:
                 self._add(tables, key, changes)
-            self.later.clear()
+            marks.deferred.clear()
         return changes
 
     def remember(self, key: Key, record: bytes) -> None:
@@ -50,8 +44,8 @@ class Saves:
         elif key[0] == "reply":
             self._contents.add(key, record)
 
-    def _add(self, tables: "Tables", key: Key, changes: dict[bytes, bytes | None]) -> None:
-        record = read_off(tables, key)
+    def _add(self, tables: Tables, key: Key, changes: dict[bytes, bytes | None]) -> None:
+        record = record_of(tables, key)
         if key[0] in _COMPARED:
             if record is None:
                 if self._written.pop(key, None) is None:
@@ -67,7 +61,7 @@ class Saves:
         changes[records.key_bytes(key)] = record
 
 
-def _content(tables: "Tables", key: Key, pointer: bytes) -> dict[bytes, bytes]:
+def _content(tables: Tables, key: Key, pointer: bytes) -> dict[bytes, bytes]:
     """The record that the record of a reply points to."""
     reply = tables.sessions[int(key[1])].replies[int(key[2])]
     return {records.key_bytes(contents.target(pointer)): codec.encode_tail(reply)}
@@ -78,12 +72,12 @@ _COMPARED = frozenset(
 )
 
 
-def image(tables: "Tables") -> dict[bytes, bytes]:
+def image(tables: Tables) -> dict[bytes, bytes]:
     """All records of the present state."""
     found = {}
     pointers = contents.Contents()
     for key in _keys(tables):
-        record = read_off(tables, key)
+        record = record_of(tables, key)
         if record is not None:
             found[records.key_bytes(key)] = record
             if key[0] == "reply" and pointers.add(key, record):
@@ -91,7 +85,7 @@ def image(tables: "Tables") -> dict[bytes, bytes]:
     return found
 
 
-def read_off(tables: "Tables", key: Key) -> bytes | None:
+def record_of(tables: Tables, key: Key) -> bytes | None:
     """The record of one part of the state; None if it is not there."""
     match key:
         case ("meta",):
@@ -126,7 +120,7 @@ def read_off(tables: "Tables", key: Key) -> bytes | None:
             raise AssertionError(f"no such record: {key}")
 
 
-def _keys(tables: "Tables") -> Iterator[Key]:
+def _keys(tables: Tables) -> Iterator[Key]:
     yield ("meta",)
     for session in tables.sessions.values():
         yield ("session", session.id)
@@ -149,7 +143,7 @@ def _of_run(run: Run, kind: str, rest: list[str | int]) -> bytes | None:
             return None
         return pack(_generation(generation) if kind == "generation" else _end(generation))
     if kind == "nccl":
-        group = None if generation is None else generation.ids.groups.get(str(rest[0]))
+        group = None if generation is None else generation.communicators.groups.get(str(rest[0]))
         return None if group is None else pack(_group(group))
     owner = run if rest[0] == OF_RUN else generation
     if owner is None:
@@ -263,7 +257,7 @@ def _group(group: Group) -> records.StoredGroup:
     )
 
 
-def _attempt(record: Record) -> records.StoredAttempt:
+def _attempt(record: Attempt) -> records.StoredAttempt:
     over = record.state.over
     why = record.failure
     ranks = [] if over else sorted(record.ranks.items())

@@ -72,7 +72,7 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
     return None
 
 
-def time_over(tables: Tables, serial: int) -> None:
+def expire_round(tables: Tables, serial: int) -> None:
     """A round's time is up: say who is missing, to all of its members alike."""
     place = tables.rounds.get(serial)
     if place is None:
@@ -92,7 +92,7 @@ def time_over(tables: Tables, serial: int) -> None:
     _fail(tables, barrier, ErrorCode.BARRIER_TIMEOUT, text)
 
 
-def session_over(tables: Tables, run: Run, session: Session, why: str) -> None:
+def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> None:
     """A session is gone. Where anybody may come, its arrival is withdrawn; where it is needed, the
     round is broken."""
     for barrier in run.barriers.waiting():

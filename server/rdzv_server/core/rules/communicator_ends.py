@@ -14,18 +14,20 @@ from itertools import islice
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import CommunicatorStatus, Error, NcclIds, NcclRevoked
 from rdzv_server.core.rules import words
-from rdzv_server.core.state.communicators import AttemptState, IdWait, Record
+from rdzv_server.core.state.communicators import Attempt, AttemptState, IdWait
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
 
 
-def wait_over(tables: Tables, session: Session, request_id: int) -> bool:
+def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
     """A wait's time is up: say whose id it waited for. False if it is none of these waits."""
     run = tables.runs.get(session.run_id)
     generation = None if run is None else run.generation
-    dropped = None if generation is None else generation.ids.drop((session.id, request_id))
+    dropped = (
+        None if generation is None else generation.communicators.drop((session.id, request_id))
+    )
     if run is None or generation is None or dropped is None:
         return False
     refusal = no_id(tables, run, generation, *dropped)
@@ -33,10 +35,10 @@ def wait_over(tables: Tables, session: Session, request_id: int) -> bool:
     return True
 
 
-def due(tables: Tables, run: Run, serial: int) -> None:
+def expire_attempt(tables: Tables, run: Run, serial: int) -> None:
     """The ids are there for long and not all ranks are ready."""
     generation = run.generation
-    record = None if generation is None else generation.ids.by_serial(serial)
+    record = None if generation is None else generation.communicators.by_serial(serial)
     if generation is None or record is None or record.state is not AttemptState.PUBLISHED:
         return
     text = f"not all ranks got ready within {words.seconds(record.init_timeout_s)}; "
@@ -48,7 +50,7 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
     generation = run.generation
     if generation is None:
         return
-    for record in list(generation.ids.of_session(session.id)):
+    for record in list(generation.communicators.of_session(session.id)):
         numbers = record.of_session[session.id]
         who = f"rank {numbers[0]} ({process(session)})"
         if record.state is AttemptState.PUBLISHED:
@@ -59,23 +61,23 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
             fail(tables, run, generation, record, ErrorCode.MINTER_LOST, text, but=session.id)
         else:
             for waiter in [w for w in record.waits if w[0] == session.id]:
-                generation.ids.drop(waiter)
+                generation.communicators.drop(waiter)
                 tables.deadlines.cancel(("wait", *waiter))
-            generation.ids.release(record, session.id, why)
+            generation.communicators.release(record, session.id, why)
             tables.save("nccl", run.id, record.group)
 
 
 def generation_over(tables: Tables, run: Run, generation: Generation, text: str) -> None:
     """Nothing of a generation's ids survives it (S11, S20)."""
-    for record in generation.ids.active():
+    for record in generation.communicators.active():
         fail(tables, run, generation, record, ErrorCode.STALE_GENERATION, text, quiet=True)
 
 
-def resumed(tables: Tables, session: Session) -> None:
+def resend_revocations(tables: Tables, session: Session) -> None:
     """A push may have been lost while its session had no connection: tell it again."""
     run = tables.runs.get(session.run_id)
     generation = None if run is None else run.generation
-    for record in [] if generation is None else generation.ids.records():
+    for record in [] if generation is None else generation.communicators.records():
         if generation is not None and session.id in record.revoked:
             tables.push(session, _revocation(generation, record))
 
@@ -84,7 +86,7 @@ def fail(
     tables: Tables,
     run: Run,
     generation: Generation,
-    record: Record,
+    record: Attempt,
     code: ErrorCode,
     text: str,
     *,
@@ -103,9 +105,9 @@ def fail(
     tables.save("nccl", run.id, record.group)
     holders = {r.session_id for r in record.ranks.values() if r.fetched} - {but}
     tables.deadlines.cancel(("nccl", run.id, record.serial))
-    waits = generation.ids.close(record, AttemptState.FAILED, tables.t, why)
+    waits = generation.communicators.close(record, AttemptState.FAILED, tables.t, why)
     for wait in waits:
-        generation.ids.finish(record, wait.rank)
+        generation.communicators.finish(record, wait.rank)
     answer(tables, waits, why.reply())
     if quiet:
         return
@@ -116,17 +118,17 @@ def fail(
     told = [tables.sessions[i] for i in sorted(holders) if i in tables.sessions]
     for number, rank in record.ranks.items():
         if rank.session_id in holders:
-            generation.ids.finish(record, number)
+            generation.communicators.finish(record, number)
     record.revoked = {session.id for session in told}
     tables.broadcast(told, _revocation(generation, record))
 
 
 def over(
-    tables: Tables, generation: Generation, record: Record, number: int, session: Session
+    tables: Tables, generation: Generation, record: Attempt, number: int, session: Session
 ) -> Refused:
     """What somebody is told who comes to an attempt that is over."""
     record.revoked.discard(session.id)
-    generation.ids.finish(record, number)
+    generation.communicators.finish(record, number)
     age = words.seconds(tables.t - record.since)
     if record.failure is not None:
         why = record.failure
@@ -138,7 +140,7 @@ def over(
     )
 
 
-def _revocation(generation: Generation, record: Record) -> NcclRevoked:
+def _revocation(generation: Generation, record: Attempt) -> NcclRevoked:
     why = record.failure
     return NcclRevoked(
         fence=generation.fence,
@@ -150,7 +152,7 @@ def _revocation(generation: Generation, record: Record) -> NcclRevoked:
 
 
 def no_id(
-    tables: Tables, run: Run, generation: Generation, record: Record, wait: IdWait
+    tables: Tables, run: Run, generation: Generation, record: Attempt, wait: IdWait
 ) -> Refused:
     """A rank's patience is at its end: who owes it the id, and how that process is."""
     state = minters(tables, run, generation, record)
@@ -161,7 +163,7 @@ def no_id(
     )
 
 
-def ids_of(record: Record) -> NcclIds:
+def ids_of(record: Attempt) -> NcclIds:
     """The ids, for a rank that asked for them."""
     return NcclIds(attempt=record.attempt, ids=list(record.ids), version=record.version)
 
@@ -191,7 +193,7 @@ def process(session: Session) -> str:
     return words.node(session)
 
 
-def communicator_name(run: Run, generation: Generation, record: Record) -> str:
+def communicator_name(run: Run, generation: Generation, record: Attempt) -> str:
     """What it is about."""
     return (
         f"{words.place(run.id, generation.fence)}: communicator {record.group!r}"
@@ -205,13 +207,13 @@ def version(code: int) -> str:
     return f"{code // major}.{code % major // 100}.{code % 100}"
 
 
-def rank_name(record: Record, number: int) -> str:
+def rank_name(record: Attempt, number: int) -> str:
     """A rank, with its process if it asked."""
     known = record.ranks.get(number)
     return f"rank {number}" if known is None else f"rank {number} ({known.who})"
 
 
-def minters(tables: Tables, run: Run, generation: Generation, record: Record) -> str:
+def minters(tables: Tables, run: Run, generation: Generation, record: Attempt) -> str:
     """Who has not minted yet, and how that process is."""
     indices = record.to_mint
     leaders = list(dict.fromkeys(record.shape.leader(i) for i in indices))
@@ -220,7 +222,7 @@ def minters(tables: Tables, run: Run, generation: Generation, record: Record) ->
     return "; ".join(told) + (f"; and {more} more" if more > 0 else "")
 
 
-def three_lists(record: Record) -> str:
+def three_lists(record: Attempt) -> str:
     """Who fetched, who never asked, who never got ready."""
     fetched = [n for n, at in sorted(record.ranks.items()) if at.fetched]
     parts = [
@@ -234,12 +236,12 @@ def three_lists(record: Record) -> str:
 def show(tables: Tables, run: Run) -> list[CommunicatorStatus]:
     """The communicators of a run's generation; never an id."""
     generation = run.generation
-    records = [] if generation is None else generation.ids.records()
+    records = [] if generation is None else generation.communicators.records()
     records.sort(key=lambda r: (r.state.over, -r.serial))
     return [_status(tables, record) for record in records[:SHOWN_MAX]]
 
 
-def _status(tables: Tables, record: Record) -> CommunicatorStatus:
+def _status(tables: Tables, record: Attempt) -> CommunicatorStatus:
     nranks = record.shape.nranks
     spent = record.state is AttemptState.SPENT
     fetched, ready = record.count("fetched"), record.count("ready")
@@ -263,18 +265,18 @@ def _status(tables: Tables, record: Record) -> CommunicatorStatus:
     )
 
 
-def _missing(record: Record, number: int) -> str:
+def _missing(record: Attempt, number: int) -> str:
     gone = record.gone.get(number)
     return rank_name(record, number) if gone is None else f"rank {number} (lost: {gone})"
 
 
-def _ranks(record: Record, numbers: list[int], count: int) -> str:
+def _ranks(record: Attempt, numbers: list[int], count: int) -> str:
     names = [_missing(record, n) for n in numbers[: words.NAMES_SHOWN_MAX]]
     more = count - len(names)
     return (", ".join(names) or "none") + (f" and {more} more" if more > 0 else "")
 
 
-def _minter(tables: Tables, run: Run, generation: Generation, record: Record, number: int) -> str:
+def _minter(tables: Tables, run: Run, generation: Generation, record: Attempt, number: int) -> str:
     known = record.ranks.get(number)
     if known is None:
         likely = _likely(tables, run, generation, record, number)
@@ -296,7 +298,7 @@ def _health(tables: Tables, session: Session) -> str:
 
 
 def _likely(
-    tables: Tables, run: Run, generation: Generation, record: Record, number: int
+    tables: Tables, run: Run, generation: Generation, record: Attempt, number: int
 ) -> Session | None:
     """The process that should have a rank, if the others have in the communicator the rank that they
     have in the generation."""

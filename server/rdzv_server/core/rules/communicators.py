@@ -11,7 +11,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import communicator_ends, waits, words
 from rdzv_server.core.state import communicators
-from rdzv_server.core.state.communicators import AttemptState, IdWait, Rank, Record, Shape
+from rdzv_server.core.state.communicators import Attempt, AttemptState, IdWait, Rank, Shape
 from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.records import StoredSeen
 from rdzv_server.core.state.refusal import Refused
@@ -33,7 +33,7 @@ def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> 
         raise Refused(ErrorCode.STALE_GENERATION, waits.stale_text(run, ask.fence))
     try:
         if _needs_room(generation, ask):
-            generation.ids.reserve(ask.group)
+            generation.communicators.reserve(ask.group)
         match ask:
             case msg.NcclGet():
                 return _get(tables, run, generation, session, request_id, ask)
@@ -44,16 +44,16 @@ def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> 
             case msg.NcclFail():
                 return _fail_by_rank(tables, run, generation, session, ask)
     finally:  # a refusal may be what tells a rank that it is done with an attempt
-        for group in (ask.group, *generation.ids.dropped):
+        for group in (ask.group, *generation.communicators.dropped):
             tables.save("nccl", run.id, group)
-        generation.ids.dropped.clear()
+        generation.communicators.dropped.clear()
 
 
 def _needs_room(generation: Generation, ask: Requests) -> bool:
     """A rank that is in an attempt can always bring it to an end, which frees room."""
     if isinstance(ask, msg.NcclGet):
         return True
-    record = generation.ids.find(ask.group, ask.attempt)
+    record = generation.communicators.find(ask.group, ask.attempt)
     return record is not None and ask.rank not in record.ranks
 
 
@@ -67,7 +67,7 @@ def _get(
 ) -> msg.AnyReply | None:
     """Raises ID_MISMATCH, NCCL_VERSION_MISMATCH, DUPLICATE_RANK, ALREADY_USED, ID_TIMEOUT,
     LIMIT_EXCEEDED, and with what an attempt failed."""
-    ids = generation.ids
+    ids = generation.communicators
     waiter = (session.id, request_id)
     if ids.waiting(waiter):
         return None  # sent again after a reconnect
@@ -90,7 +90,7 @@ def _get(
     who = communicator_ends.process(session)
     if record is None:
         record = ids.open(
-            Record(
+            Attempt(
                 ask.group,
                 attempt,
                 0,
@@ -131,7 +131,7 @@ def _park(
     run: Run,
     generation: Generation,
     session: Session,
-    record: Record,
+    record: Attempt,
     waiter: Waiter,
     ask: msg.NcclGet,
 ) -> None:
@@ -140,7 +140,7 @@ def _park(
         wait = IdWait(waiter, ask.rank, 0.0)
         raise communicator_ends.no_id(tables, run, generation, record, wait)
     waits.park(session, request_id, msg.NcclGet)
-    generation.ids.wait(record, IdWait(waiter, ask.rank, ask.timeout_ms / 1000))
+    generation.communicators.wait(record, IdWait(waiter, ask.rank, ask.timeout_ms / 1000))
     tables.deadlines.set(("wait", *waiter), tables.t + ask.timeout_ms / 1000)
 
 
@@ -191,7 +191,7 @@ def _put(
     tables.remember_id(
         StoredSeen(digest, run.id, communicator_ends.communicator_name(run, generation, record))
     )
-    if generation.ids.put(record, ask.index, ask.id, tables.t):
+    if generation.communicators.put(record, ask.index, ask.id, tables.t):
         _check_reachable(tables, run, generation, record)
         _published(tables, run, generation, record)
     return msg.Done()
@@ -212,10 +212,10 @@ def _ready(
             ErrorCode.MALFORMED,
             f"rank {ask.rank} of communicator {record.group!r} is ready without having its ids",
         )
-    if generation.ids.ready(record, ask.rank):
+    if generation.communicators.ready(record, ask.rank):
         tables.deadlines.cancel(("nccl", run.id, record.serial))
         took_s = round(tables.t - record.since, 3)
-        generation.ids.close(record, AttemptState.SPENT, tables.t)
+        generation.communicators.close(record, AttemptState.SPENT, tables.t)
         tables.report(
             "nccl_ready", run=run.id, fence=generation.fence, group=record.group,
             attempt=record.attempt, ranks=record.shape.nranks, took_s=took_s,
@@ -231,7 +231,7 @@ def _fail_by_rank(
     if record.state.over:
         return msg.Done()
     rank = _own_rank(record, session, ask.rank)
-    generation.ids.finish(record, ask.rank)
+    generation.communicators.finish(record, ask.rank)
     reason = ask.reason or "no reason given"
     if record.state is AttemptState.PUBLISHED:
         code, what = ErrorCode.ID_FAILED, "could not make its communicator"
@@ -257,7 +257,7 @@ def host_of(session: Session) -> str:
     return "" if beside or peer == session.local_host else peer
 
 
-def _check_agreement(record: Record, shape: Shape, ask: msg.NcclGet, who: str) -> None:
+def _check_agreement(record: Attempt, shape: Shape, ask: msg.NcclGet, who: str) -> None:
     """NCCL itself would hang where these differ. Only the one who disagrees is told."""
     if shape != record.shape:
         raise Refused(
@@ -274,7 +274,7 @@ def _check_agreement(record: Record, shape: Shape, ask: msg.NcclGet, who: str) -
         )
 
 
-def _published(tables: Tables, run: Run, generation: Generation, record: Record) -> None:
+def _published(tables: Tables, run: Run, generation: Generation, record: Attempt) -> None:
     tables.deadlines.set(("nccl", run.id, record.serial), tables.t + record.init_timeout_s)
     tables.report(
         "nccl_published", run=run.id, fence=generation.fence, group=record.group,
@@ -284,12 +284,12 @@ def _published(tables: Tables, run: Run, generation: Generation, record: Record)
     )  # fmt: skip
     waiting = list(record.waits.values())
     for wait in waiting:
-        generation.ids.drop(wait.waiter)
+        generation.communicators.drop(wait.waiter)
         record.ranks[wait.rank].fetched = True
     communicator_ends.answer(tables, waiting, communicator_ends.ids_of(record))
 
 
-def _check_loopback(run: Run, generation: Generation, record: Record, root: str) -> None:
+def _check_loopback(run: Run, generation: Generation, record: Attempt, root: str) -> None:
     if root and len(record.hosts) > 1:
         raise Refused(
             ErrorCode.UNROUTABLE_ROOT,
@@ -298,7 +298,7 @@ def _check_loopback(run: Run, generation: Generation, record: Record, root: str)
         )
 
 
-def _check_reachable(tables: Tables, run: Run, generation: Generation, record: Record) -> None:
+def _check_reachable(tables: Tables, run: Run, generation: Generation, record: Attempt) -> None:
     """A rank on another host came after a root on loopback was published: nobody's init completes."""
     try:
         _check_loopback(run, generation, record, record.loopback)
@@ -308,7 +308,7 @@ def _check_reachable(tables: Tables, run: Run, generation: Generation, record: R
 
 
 def _attempt(generation: Generation, ask: msg.NcclGet) -> int:
-    ids = generation.ids
+    ids = generation.communicators
     attempt = ids.attempt_of(ask.group, ask.rank) if ask.attempt is None else ask.attempt
     if attempt >= limits.GENERATION_MAX:  # the number of the next one would not fit a message
         text = f"communicator {ask.group!r}: attempts must stay below {limits.GENERATION_MAX}"
@@ -316,10 +316,10 @@ def _attempt(generation: Generation, ask: msg.NcclGet) -> int:
     return attempt
 
 
-def _record(generation: Generation, group: str, attempt: int) -> Record:
-    record = generation.ids.find(group, attempt)
+def _record(generation: Generation, group: str, attempt: int) -> Attempt:
+    record = generation.communicators.find(group, attempt)
     if record is None:
-        over = generation.ids.forgotten(group, attempt)
+        over = generation.communicators.forgotten(group, attempt)
         raise Refused(
             ErrorCode.ALREADY_USED if over else ErrorCode.MALFORMED,
             f"attempt {attempt} of communicator {group!r} is over for long"
@@ -329,7 +329,7 @@ def _record(generation: Generation, group: str, attempt: int) -> Record:
     return record
 
 
-def _own_rank(record: Record, session: Session, number: int) -> Rank:
+def _own_rank(record: Attempt, session: Session, number: int) -> Rank:
     rank = record.ranks.get(number)
     if rank is None or rank.session_id != session.id:
         holder = "nobody" if rank is None else rank.who

@@ -48,7 +48,7 @@ def settle(tables: Tables, run: Run) -> None:
             _warn_of_duplicate_agents(tables, run)
     _end_if_empty(tables, run)
     if not run.forming:
-        tcpstore.give_back(tables, run)
+        tcpstore.close_unused(tables, run)
     progress(tables, run, ends_at)
     if run.progress_at is not None:
         wake.append(run.progress_at)
@@ -60,7 +60,7 @@ def settle(tables: Tables, run: Run) -> None:
 
 def forget(tables: Tables, run: Run) -> None:
     """The keep time of an ended or closed run is over."""
-    if run.phase in (Phase.ENDED, Phase.CLOSED) and not run.members and not run.awaited:
+    if run.phase in (Phase.ENDED, Phase.CLOSED) and not run.members and not run.has_waiters:
         tables.report("run_forgotten", run=run.id, fence=run.fence)
         tables.forget_run(run)
     elif run.phase in (Phase.ENDED, Phase.CLOSED):

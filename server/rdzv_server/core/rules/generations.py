@@ -25,7 +25,7 @@ from rdzv_server.core.rules import (
 from rdzv_server.core.rules.phases import Cause, move
 from rdzv_server.core.rules.quorum import Candidate, seats
 from rdzv_server.core.rules.views import push_view
-from rdzv_server.core.state.keys import Namespace
+from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Participant, Run, Seat, keys_of_generation
 from rdzv_server.core.state.sessions import Member, Session
@@ -67,7 +67,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
         master=master,
         master_reason=master_reason,
         formed_at=tables.t,
-        kv=Namespace(run.quota),
+        kv=KeySpace(run.quota),
         seats=tuple(Seat(p.node_id, p.name) for p in participants),
         store=tcpstore.adopt(tables, run, fence),
         launches=launches.of_members(members),
@@ -248,7 +248,7 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         end(tables, run, ended)
     elif failed and not member.finished:
         _note_departure(run, ended.reason)
-    barriers.session_over(tables, run, session, ended.reason)
+    barriers.withdraw_session(tables, run, session, ended.reason)
     waits.fail_for_session(tables, session, gone)
     tables.touch(run)
 
@@ -317,7 +317,7 @@ def end_waits(tables: Tables, run: Run | None, session: Session, why: str) -> No
     """A session without a part in the membership is over: a worker, or a visitor of the run."""
     if run is not None:
         communicator_ends.session_gone(tables, run, session, why)
-        barriers.session_over(tables, run, session, why)
+        barriers.withdraw_session(tables, run, session, why)
     lost = Refused(ErrorCode.SESSION_LOST, f"{words.node(session)} is gone: {why}")
     waits.fail_for_session(tables, session, lost.reply())
 

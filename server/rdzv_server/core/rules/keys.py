@@ -15,17 +15,17 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import waits, words
 from rdzv_server.core.rules.waits import generation_of
-from rdzv_server.core.state.keys import Entry, KeyWait, Namespace, Reading, keys_of
+from rdzv_server.core.state.keys import Entry, KeySpace, KeyWait, Reading, keys_of
 from rdzv_server.core.state.records import OF_GENERATION, OF_RUN
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Run, keys_of_space
 from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
 
-Several = msg.KvWait | msg.KvMultiGet
+MultiRead = msg.KvWait | msg.KvMultiGet
 """Requests for several keys that may wait for them."""
 
-Looking = msg.KvCheck | msg.KvCount | msg.KvList
+Query = msg.KvCheck | msg.KvCount | msg.KvList
 """Requests that are answered at once and change nothing."""
 
 _REPLY_BYTES_MAX = limits.FRAME_BYTES_MAX_CLIENT - limits.FRAME_BYTES_MAX_CONTROL
@@ -45,7 +45,7 @@ def get(tables: Tables, session: Session, request_id: int, ask: msg.KvGet) -> ms
     return None
 
 
-def read(tables: Tables, session: Session, request_id: int, ask: Several) -> msg.AnyReply | None:
+def read(tables: Tables, session: Session, request_id: int, ask: MultiRead) -> msg.AnyReply | None:
     """Answer when all keys are there, at once or later (None).
 
     Raises:
@@ -59,7 +59,7 @@ def read(tables: Tables, session: Session, request_id: int, ask: Several) -> msg
     return None
 
 
-def look(tables: Tables, session: Session, _request_id: int, ask: Looking) -> msg.AnyReply:
+def query(tables: Tables, session: Session, _request_id: int, ask: Query) -> msg.AnyReply:
     """Say what is there.
 
     Raises:
@@ -102,13 +102,13 @@ def claim(tables: Tables, run: Run, session: Session) -> None:
     drop_old(tables, run)
 
 
-def wait_over(tables: Tables, session: Session, request_id: int) -> None:
+def expire_wait(tables: Tables, session: Session, request_id: int) -> None:
     """A wait's time is up: say which keys are missing."""
     run = tables.runs.get(session.run_id)
     if run is None:
         return
     generation = run.generation
-    spaces: list[tuple[Namespace, msg.Fence | None]] = [(run.kv, None)]
+    spaces: list[tuple[KeySpace, msg.Fence | None]] = [(run.kv, None)]
     if generation is not None:
         spaces.append((generation.kv, generation.fence))
     for space, fence in spaces:
@@ -121,7 +121,7 @@ def wait_over(tables: Tables, session: Session, request_id: int) -> None:
 
 def _space_to_read(
     tables: Tables, session: Session, fence: msg.Fence | None, *, make: bool
-) -> tuple[Run, Namespace]:
+) -> tuple[Run, KeySpace]:
     """The key space that a request means: of a generation it is in, or of its run. A run that is not
     there is made only by those who wait (or write: `key_writes`), so that a wrong name is noticed."""
     if fence is not None:
@@ -138,7 +138,7 @@ def _space_to_read(
 
 
 def _wait(
-    tables: Tables, session: Session, request_id: int, ask: Reading, run: Run, space: Namespace
+    tables: Tables, session: Session, request_id: int, ask: Reading, run: Run, space: KeySpace
 ) -> None:
     """Park a read until its keys are there, if it gives them time."""
     if ask.timeout_ms == 0:
@@ -153,7 +153,7 @@ def _wait(
     tables.deadlines.set(("wait", *waiter), tables.t + ask.timeout_ms / 1000)
 
 
-def _page(space: Namespace, ask: msg.KvList) -> msg.KvPage:
+def _page(space: KeySpace, ask: msg.KvList) -> msg.KvPage:
     found = space.page(ask.prefix, ask.after, limits.KEYS_PER_PAGE_MAX + 1)
     entries: list[msg.KvEntry] = []
     room = limits.PAGE_BYTES_MAX
@@ -173,7 +173,7 @@ def _page(space: Namespace, ask: msg.KvList) -> msg.KvPage:
     return msg.KvPage(entries=entries, more=len(entries) < len(found), revision=space.revision)
 
 
-def answer_woken(tables: Tables, space: Namespace, woken: Iterable[KeyWait]) -> None:
+def answer_woken(tables: Tables, space: KeySpace, woken: Iterable[KeyWait]) -> None:
     """These waits are over: their keys are there."""
     sent: Counter[int] = Counter()
     for wait in woken:
@@ -229,7 +229,7 @@ def put(tables: Tables, session: Session, _request_id: int, ask: msg.KvSet) -> m
     fence = ask.fence
     space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
     woken = space.put(ask.key, ask.value)
-    if woken or tables.saves is not None:
+    if woken or tables.marks is not None:
         _written(tables, session, fence, space, (ask.key,), woken)
     return msg.Done(revision=space.revision)
 
@@ -239,14 +239,12 @@ def add(tables: Tables, session: Session, _request_id: int, ask: msg.KvAdd) -> m
     fence = ask.fence
     space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
     total, woken = space.add(ask.key, ask.delta)
-    if woken or tables.saves is not None:
+    if woken or tables.marks is not None:
         _written(tables, session, fence, space, (ask.key,), woken)
     return msg.KvNumber(value=total, revision=space.revision)
 
 
-def put_several(
-    tables: Tables, session: Session, _request_id: int, ask: msg.KvMultiSet
-) -> msg.Done:
+def multi_set(tables: Tables, session: Session, _request_id: int, ask: msg.KvMultiSet) -> msg.Done:
     """Set several keys in one change; MALFORMED if a value is missing."""
     space = _space_to_write(tables, session, ask.fence)
     if len(ask.keys) != len(ask.values):
@@ -284,12 +282,12 @@ def delete(tables: Tables, session: Session, _request_id: int, ask: msg.KvDelete
     return msg.KvNumber(value=found, revision=space.revision)
 
 
-def _space_to_write(tables: Tables, session: Session, fence: msg.Fence | None) -> Namespace:
+def _space_to_write(tables: Tables, session: Session, fence: msg.Fence | None) -> KeySpace:
     """The key space that a write means. `put` and `add`, which are most of all writes, have this line themselves."""
     return _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
 
 
-def _own(tables: Tables, session: Session) -> Namespace:
+def _own(tables: Tables, session: Session) -> KeySpace:
     """The key space of the run itself, of this life of it."""
     run = tables.use_run(session.run_id)
     of_the_job = session.member is not None or (session.role is Role.WORKER and bool(run.members))
@@ -298,7 +296,7 @@ def _own(tables: Tables, session: Session) -> Namespace:
     return run.kv
 
 
-def _compare_and_set(space: Namespace, ask: msg.KvCas) -> tuple[msg.KvSwapped, Sequence[KeyWait]]:
+def _compare_and_set(space: KeySpace, ask: msg.KvCas) -> tuple[msg.KvSwapped, Sequence[KeyWait]]:
     entry = space.find(ask.key)
     if ask.revision is not None:
         good = ask.revision == (0 if entry is None else entry.revision)
@@ -316,13 +314,13 @@ def _written(
     tables: Tables,
     session: Session,
     fence: msg.Fence | None,
-    space: Namespace,
+    space: KeySpace,
     changed: Sequence[str],
     woken: Sequence[KeyWait],
 ) -> None:
     """Keys may have changed, and these waits are over. `put` and `add`, which are most of all writes, ask first whether
     there is anything to do: a call costs them a fiftieth."""
-    if tables.saves is not None:
+    if tables.marks is not None:
         scope = OF_RUN if fence is None else OF_GENERATION
         for key in changed:
             tables.save("key", session.run_id, scope, key)

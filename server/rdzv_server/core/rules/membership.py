@@ -152,7 +152,7 @@ def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: msg.
         generations.refuse_join(tables, run, member, refusal.reply())
         generations.turn_away(tables, run, member)
     move(tables, run, Cause.EMPTIED)
-    tcpstore.give_back(tables, run)
+    tcpstore.close_unused(tables, run)
     tables.touch(run)
 
 

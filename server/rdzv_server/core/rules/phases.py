@@ -59,9 +59,9 @@ def move(tables: Tables, run: Run, cause: Cause) -> None:
     after = TRANSITIONS.get((run.phase, cause))
     if after is None:
         raise InvalidTransitionError(
-            f"run {run.id!r}: {cause.name} in phase {run.phase.name}; its story:\n{run.story}"
+            f"run {run.id!r}: {cause.name} in phase {run.phase.name}; its story:\n{run.history}"
         )
-    run.story.tell(tables.t, f"{run.phase.name} -> {after.name} ({cause.name})")
+    run.history.add(tables.t, f"{run.phase.name} -> {after.name} ({cause.name})")
     run.phase, run.phase_at = after, tables.t
     tables.save("run", run.id)
     if cause in (Cause.COMPLETED, Cause.CLOSED):

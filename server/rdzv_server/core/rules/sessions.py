@@ -75,7 +75,7 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
     resumed = session is not None
     if session is None:
         session = _open(tables, Role.NODE, hello.run, hello.node_id, hello)
-        tables.has_come(*key, hello.incarnation)
+        tables.fence_lost_predecessor(*key, hello.incarnation)
         session.name = hello.name
         tables.nodes[key] = session
     _attach(tables, session, connection, hello.attempt)
@@ -173,7 +173,7 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
     tables.touch(run)
     _detect_network_fault(tables, run, session)
     tables.report(
-        "connection_lost", level="info" if len(run.burst) <= LOSSES_LOGGED_MAX else "debug",
+        "connection_lost", level="info" if len(run.disconnects) <= LOSSES_LOGGED_MAX else "debug",
         run=run.id, node=session.node_id, fence=run.fence, reason=reason,
         grace_s=round(grace_s(tables, session), 3),
     )  # fmt: skip
@@ -229,7 +229,7 @@ def supersede(tables: Tables, session: Session) -> None:
         "node_superseded", level="warning", run=session.run_id, node=session.node_id,
         age_s=round(tables.t - session.opened_at, 3),
     )  # fmt: skip
-    tables.remember_fenced(session)
+    tables.fence_session(session)
     generations.session_replaced(tables, session)
     if session.connection is not None:
         tables.close(
@@ -248,7 +248,7 @@ def remove(tables: Tables, session: Session) -> None:
     tables.deadlines.cancel(("session", session.id, 0))
     run = tables.runs.get(session.run_id)
     if run is not None:
-        run.burst.back(session.id)
+        run.disconnects.remove(session.id)
     if session.role is Role.NODE:
         key = (session.run_id, session.node_id)
         if tables.nodes.get(key) is session:
@@ -316,12 +316,12 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     heard(tables, session)
     run = tables.runs.get(session.run_id)
     if run is not None:
-        run.burst.back(session.id)
+        run.disconnects.remove(session.id)
     if was_suspect_since is not None and run is not None and session.member is not None:
         recount(run, session.member)
         tables.touch(run)
         tables.report(
-            "node_resumed", level="debug" if run.burst.told else "info",
+            "node_resumed", level="debug" if run.disconnects.reported else "info",
             run=run.id, node=session.node_id, fence=run.fence,
             away_s=round(tables.t - was_suspect_since, 3),
         )  # fmt: skip
@@ -384,17 +384,17 @@ def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
 
 def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
     """Most of the run's connections at once: the network or a proxy, not the nodes."""
-    burst = run.burst
-    burst.broke(session.id, tables.t)
+    burst = run.disconnects
+    burst.add(session.id, tables.t)
     if not burst.is_network(len(run.members)):
         return
-    for one in burst.judge():
+    for one in burst.take_new():
         other = tables.sessions[one]
         recovery_s = max(other.lease_s, len(run.members) * RECOVERY_S_PER_NODE)
         other.recover_until = (other.dropped_at or tables.t) + recovery_s
         _arm(tables, other)
-    if not burst.told:
-        burst.told = True
+    if not burst.reported:
+        burst.reported = True
         tables.report(
             "connections_lost_together", level="warning", run=run.id, fence=run.fence,
             lost=len(burst.away), members=len(run.members),

@@ -29,10 +29,10 @@ from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.tables import Tables
 from rdzv_server.core.state.tcpstore import (
     SHARED,
-    KeySpace,
     Store,
     StoreClient,
     StoreFullError,
+    StoreKeys,
     StoreStage,
     rank_told_by,
 )
@@ -56,7 +56,7 @@ def obstacle(tables: Tables, run: Run) -> str:
     if store is None:
         tables.listener_last += 1
         quota = run.store_quota = run.store_quota or new_quota(tables)
-        store = Store(tables.listener_last, run.id, KeySpace(quota), quota)
+        store = Store(tables.listener_last, run.id, StoreKeys(quota), quota)
         run.store = tables.stores[store.listener] = store
         tables.effects.append(events.OpenListener(store.listener))
     elif store.stage is StoreStage.FAILED and tables.t >= store.retry_at:
@@ -133,7 +133,7 @@ def retire(tables: Tables, generation: Generation) -> None:
         discard(tables, store)
 
 
-def give_back(tables: Tables, run: Run) -> None:
+def close_unused(tables: Tables, run: Run) -> None:
     """No generation will form now: the port that waited for one is closed."""
     store, run.store = run.store, None
     if store is None:
@@ -220,7 +220,7 @@ def lost(tables: Tables, event: events.StoreLost) -> None:
         _forget(tables, client)
 
 
-def not_greeted(tables: Tables, conn: int) -> None:
+def hello_timed_out(tables: Tables, conn: int) -> None:
     """The time for a hello is over."""
     client = tables.store_clients[conn]
     _refuse(tables, client, f"no hello within {tables.settings.hello_timeout_s:g} s")
@@ -241,7 +241,7 @@ def _open_shared(tables: Tables) -> Store:
     """The store at the main port lives while it has clients, so that no job finds the keys of an
     earlier one."""
     quota = new_quota(tables)
-    store = Store(SHARED, "-", KeySpace(quota), quota, stage=StoreStage.OPEN)
+    store = Store(SHARED, "-", StoreKeys(quota), quota, stage=StoreStage.OPEN)
     tables.stores[SHARED] = store
     tables.report("tcpstore_opened", text="first TCPStore client at the main port")
     return store

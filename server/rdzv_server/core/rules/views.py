@@ -37,7 +37,7 @@ def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
     """
     policy = run.policy
     if not run.joins or policy is None:
-        run.progress_at = run.progress_told = None
+        run.progress_at = run.progress_sent = None
         return
     if run.progress_at is None:
         run.progress_at = tables.t + PROGRESS_S
@@ -56,8 +56,8 @@ def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
         standby=standby,
     )
     told = (message.joined, tuple(message.waiting_for), message.reason, standby, len(run.joins))
-    if told != run.progress_told:
-        run.progress_told = told
+    if told != run.progress_sent:
+        run.progress_sent = told
         tables.broadcast([m.session for m in run.joins.values()], message)
 
 

@@ -10,16 +10,13 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from rdzv_proto import limits
 from rdzv_proto.messages import Error, Released
 from rdzv_server.core.state.quotas import bytes_of
-
-if TYPE_CHECKING:
-    from rdzv_server.core.state.sessions import Session
+from rdzv_server.core.state.sessions import Session
 
 ARRIVAL_BYTES = 400
 DECISION_BYTES = 500
@@ -67,7 +64,7 @@ class Arrival(msgspec.Struct, frozen=True):
 
     member: int
     """Its rank; its session id with `count`."""
-    session: "Session"
+    session: Session
     request_id: int
     payload: bytes | None
     vote: bool | None

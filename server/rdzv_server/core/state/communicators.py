@@ -1,7 +1,7 @@
 """The unique ids of one generation's communicators: who asked, who mints, what was handed out.
 
 A record is one attempt to make one communicator. It goes OPEN → MINTING → PUBLISHED → SPENT, or to
-FAILED from anywhere before the end. Ids are held only until it is over, and never again after that:
+FAILED from anywhere before the end. Communicators are held only until it is over, and never again after that:
 a spent or failed record keeps names and counts. The requests on it are in `nccl`.
 
 What can be seen of a NCCL unique id from outside: its size, its root's address, its fingerprint.
@@ -23,7 +23,7 @@ from itertools import islice
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.state.keys import Waiter
-from rdzv_server.core.state.quotas import Remembered
+from rdzv_server.core.state.quotas import BoundedTable
 from rdzv_server.core.state.records import StoredSeen
 from rdzv_server.core.state.refusal import Refused
 
@@ -217,7 +217,7 @@ class IdWait:
 
 
 @dataclass(slots=True, eq=False)
-class Record:
+class Attempt:
     """One attempt to make one communicator."""
 
     group: str
@@ -286,7 +286,7 @@ class Record:
 class Group:
     """One communicator's attempts."""
 
-    records: dict[int, Record] = field(default_factory=dict)
+    records: dict[int, Attempt] = field(default_factory=dict)
     next: dict[int, int] = field(default_factory=dict)
     """By rank: the attempt that it has not finished yet."""
     floor: int = 0
@@ -297,15 +297,15 @@ class Group:
         return NEXT_BYTES * len(self.next) + sum(record.size() for record in self.records.values())
 
 
-class Ids:
+class Communicators:
     """All records of one generation."""
 
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
         self.dropped: list[str] = []
         """Groups that made way, for whoever keeps records of them."""
-        self._active: dict[int, Record] = {}
-        self._waits: dict[Waiter, Record] = {}
+        self._active: dict[int, Attempt] = {}
+        self._waits: dict[Waiter, Attempt] = {}
         self._serial = 0
         self.bytes_used = 0
 
@@ -314,19 +314,19 @@ class Ids:
 
     # --- looking ------------------------------------------------------------------------------
 
-    def records(self) -> list[Record]:
+    def records(self) -> list[Attempt]:
         """All that are remembered, oldest group first."""
         return [r for group in self.groups.values() for r in group.records.values()]
 
-    def active(self) -> list[Record]:
+    def active(self) -> list[Attempt]:
         """Those that are not over, oldest first."""
         return list(self._active.values())
 
-    def by_serial(self, serial: int) -> Record | None:
+    def by_serial(self, serial: int) -> Attempt | None:
         """The active record of a deadline."""
         return self._active.get(serial)
 
-    def find(self, group: str, attempt: int) -> Record | None:
+    def find(self, group: str, attempt: int) -> Attempt | None:
         """One record, over or not."""
         known = self.groups.get(group)
         return None if known is None else known.records.get(attempt)
@@ -341,7 +341,7 @@ class Ids:
         known = self.groups.get(group)
         return known is not None and attempt < known.floor
 
-    def of_session(self, session_id: int) -> Iterator[Record]:
+    def of_session(self, session_id: int) -> Iterator[Attempt]:
         """Active records with ranks of a session."""
         return (r for r in self.active() if session_id in r.of_session)
 
@@ -367,7 +367,7 @@ class Ids:
                     "Make fewer communicators at a time.",
                 )
 
-    def open(self, record: Record) -> Record:
+    def open(self, record: Attempt) -> Attempt:
         """Enter a new record.
 
         Raises:
@@ -395,7 +395,7 @@ class Ids:
             group.floor = max(group.floor, attempt + 1)
         return record
 
-    def enter(self, record: Record, number: int, rank: Rank) -> Rank:
+    def enter(self, record: Attempt, number: int, rank: Rank) -> Rank:
         """A rank asks, for the first time or again.
 
         Raises:
@@ -417,7 +417,7 @@ class Ids:
             )
         return known
 
-    def wait(self, record: Record, wait: IdWait) -> None:
+    def wait(self, record: Attempt, wait: IdWait) -> None:
         """Enter a request that waits."""
         record.waits[wait.waiter] = wait
         self._waits[wait.waiter] = record
@@ -431,7 +431,7 @@ class Ids:
         """All requests that wait."""
         return list(self._waits)
 
-    def drop(self, waiter: Waiter) -> tuple[Record, IdWait] | None:
+    def drop(self, waiter: Waiter) -> tuple[Attempt, IdWait] | None:
         """Remove a request that waits, if it is there."""
         record = self._waits.pop(waiter, None)
         if record is None:
@@ -439,7 +439,7 @@ class Ids:
         self.bytes_used -= WAIT_BYTES
         return record, record.waits.pop(waiter)
 
-    def put(self, record: Record, index: int, raw: bytes, at: float) -> bool:
+    def put(self, record: Attempt, index: int, raw: bytes, at: float) -> bool:
         """An id is there; True if it was the last one that was missing."""
         record.ids[index], record.digests[index] = raw, digest(raw)
         root = root_of(raw)
@@ -450,7 +450,7 @@ class Ids:
         record.state, record.since = AttemptState.PUBLISHED, at
         return True
 
-    def release(self, record: Record, session_id: int, why: str) -> None:
+    def release(self, record: Attempt, session_id: int, why: str) -> None:
         """A process is lost that the communicator can still do without: another may take its place."""
         for number in record.of_session.pop(session_id, ()):
             rank = record.ranks.pop(number)
@@ -459,7 +459,7 @@ class Ids:
             if not record.hosts[rank.host]:
                 del record.hosts[rank.host]
 
-    def ready(self, record: Record, number: int) -> bool:
+    def ready(self, record: Attempt, number: int) -> bool:
         """A rank's communicator stands; True if it was the last one."""
         rank = record.ranks[number]
         record.unready -= not rank.ready
@@ -467,7 +467,7 @@ class Ids:
         self.finish(record, number)
         return not record.unready
 
-    def finish(self, record: Record, number: int) -> None:
+    def finish(self, record: Attempt, number: int) -> None:
         """A rank is done with an attempt: it got ready, or learned that it failed."""
         group = self.groups[record.group]
         if number not in group.next:
@@ -475,7 +475,7 @@ class Ids:
         group.next[number] = max(group.next.get(number, 0), record.attempt + 1)
 
     def close(
-        self, record: Record, state: AttemptState, at: float, why: Refused | None = None
+        self, record: Attempt, state: AttemptState, at: float, why: Refused | None = None
     ) -> list[IdWait]:
         """The record is over; its ids are forgotten. Returns the requests that still waited."""
         record.state, record.since, record.failure = state, at, why
@@ -513,7 +513,7 @@ class SeenIds:
     """Fingerprints in the order of their coming, each under a number that names its record."""
 
     def __init__(self) -> None:
-        self.by_number: Remembered[int, StoredSeen] = Remembered()
+        self.by_number: BoundedTable[int, StoredSeen] = BoundedTable()
         self._last = 0
         self._numbers: dict[bytes, int] = {}
 

@@ -75,7 +75,7 @@ def keys_of(ask: Reading) -> list[str]:
     return [ask.key] if isinstance(ask, KvGet) else ask.keys
 
 
-class Namespace:
+class KeySpace:
     """Keys and values, and who waits for which key.
 
     Args:

@@ -45,23 +45,23 @@ class Quota:
         assert self.keys_used >= 0, "more keys given back than taken"
 
 
-Large = KvSwapped | Released
+LargeReply = KvSwapped | Released
 """Recorded replies that can carry values. The others are small, so the limit on their number bounds them."""
 
-LARGE = frozenset(Large.__args__)
+LARGE_REPLIES = frozenset(LargeReply.__args__)
 
 ITEM_BYTES = 50
 """Memory of one rank or payload in the lists of a reply, without the payload's own bytes."""
 
 
-def has_content(reply: Large) -> bool:
+def has_content(reply: LargeReply) -> bool:
     """Whether `bytes_of` is above 0. Most barriers carry nothing, and their members skip the accounting."""
     if isinstance(reply, KvSwapped):
         return bool(reply.value)
     return bool(reply.payloads or reply.members or reply.against)
 
 
-def bytes_of(reply: Large | Error) -> int:
+def bytes_of(reply: LargeReply | Error) -> int:
     """The memory that the variable parts of a reply take."""
     if isinstance(reply, KvSwapped):
         return len(reply.value or b"")
@@ -84,14 +84,14 @@ class Account:
         self.pointers: dict[int, bytes] = {}
         """By the same identity: a cache for `durable.contents`, so that a shared reply is hashed once."""
 
-    def hold(self, reply: Large) -> None:
+    def hold(self, reply: LargeReply) -> None:
         """A session has recorded this reply."""
         holders = self._holders.get(id(reply), 0)
         self._holders[id(reply)] = holders + 1
         if not holders:
             self.reply_bytes += bytes_of(reply)
 
-    def release(self, reply: Large) -> None:
+    def release(self, reply: LargeReply) -> None:
         """A session has forgotten this reply."""
         holders = self._holders.pop(id(reply)) - 1
         if holders:
@@ -122,7 +122,7 @@ SHARES = 2
 """The table is this many times what one run may have, so a run can push out at most its older half."""
 
 
-class Remembered(Mapping[K, V]):
+class BoundedTable(Mapping[K, V]):
     """Entries in the order of their arrival. A run that is at its limit replaces its own oldest entry."""
 
     def __init__(self) -> None:

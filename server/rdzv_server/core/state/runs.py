@@ -23,8 +23,8 @@ from msgspec import Struct
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.state.barriers import Barriers
-from rdzv_server.core.state.communicators import Ids
-from rdzv_server.core.state.keys import Namespace
+from rdzv_server.core.state.communicators import Communicators
+from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.quotas import Quota
 from rdzv_server.core.state.records import OF_GENERATION, OF_RUN, Key
 from rdzv_server.core.state.sessions import (
@@ -34,19 +34,19 @@ from rdzv_server.core.state.sessions import (
 )
 from rdzv_server.core.state.tcpstore import Store
 
-STORY_LINES_MAX = 64
+HISTORY_LINES_MAX = 64
 """Enough for several generations; a run's memory must not grow with its age."""
 
 
-class Story:
+class History:
     """A bounded list of (running time, sentence)."""
 
     __slots__ = ("_lines",)
 
     def __init__(self) -> None:
-        self._lines: deque[tuple[float, str]] = deque(maxlen=STORY_LINES_MAX)
+        self._lines: deque[tuple[float, str]] = deque(maxlen=HISTORY_LINES_MAX)
 
-    def tell(self, t: float, line: str) -> None:
+    def add(self, t: float, line: str) -> None:
         """Add a transition."""
         self._lines.append((t, line))
 
@@ -66,14 +66,14 @@ TOGETHER_MIN = 3
 
 
 @dataclass(slots=True)
-class Burst:
+class Disconnects:
     """The last ones."""
 
     _began: float = float("-inf")
     _last: float = float("-inf")
     _away: dict[int, None] = field(default_factory=dict)
-    _unjudged: dict[int, None] = field(default_factory=dict)
-    told: bool = False
+    _new: dict[int, None] = field(default_factory=dict)
+    reported: bool = False
     """It was found to be the network, and that was reported."""
 
     def __len__(self) -> int:
@@ -85,25 +85,25 @@ class Burst:
         """Session ids, those that are back left out."""
         return list(self._away)
 
-    def broke(self, session_id: int, now: float) -> None:
+    def add(self, session_id: int, now: float) -> None:
         """A connection broke."""
         if now - self._began > TOGETHER_S and now - self._last > NEXT_S:
-            self._began, self.told = now, False
+            self._began, self.reported = now, False
             self._away.clear()
-            self._unjudged.clear()
+            self._new.clear()
         self._last = now
-        self._away[session_id] = self._unjudged[session_id] = None
+        self._away[session_id] = self._new[session_id] = None
 
-    def back(self, session_id: int) -> None:
+    def remove(self, session_id: int) -> None:
         """The session has a connection again, or is over."""
         self._away.pop(session_id, None)
-        self._unjudged.pop(session_id, None)
+        self._new.pop(session_id, None)
 
-    def judge(self) -> list[int]:
+    def take_new(self) -> list[int]:
         """It is the network: session ids of those who are away and were not found to be so before. There may be
         some from a moment in between in which too few were away."""
-        found = list(self._unjudged)
-        self._unjudged.clear()
+        found = list(self._new)
+        self._new.clear()
         return found
 
     def is_network(self, members: int) -> bool:
@@ -224,7 +224,7 @@ class Generation:
     master: msg.Address
     master_reason: str
     formed_at: float
-    kv: Namespace
+    kv: KeySpace
     barriers: Barriers = field(default_factory=Barriers)
     seats: tuple[Seat, ...] = ()
     """Who sat where, for the next world's ranks."""
@@ -245,7 +245,7 @@ class Generation:
     worker_world: int = 0
     """Number of workers of all nodes together; 0: no node has told."""
     ended: msg.Ended | None = None
-    ids: Ids = field(default_factory=Ids)
+    communicators: Communicators = field(default_factory=Communicators)
     """Unique ids of its communicators."""
 
     @property
@@ -319,7 +319,7 @@ class Run:
     """Sentences about nodes of the last generation that cannot come back (failed or finished)."""
     departed_order: int = 0
     """Members that arrived up to here share the fate of the run if too few are left."""
-    burst: Burst = field(default_factory=Burst)
+    disconnects: Disconnects = field(default_factory=Disconnects)
     """Connections that broke within the last moments."""
     newcomer_at: float | None = None
     """When the first newcomer to the live generation came."""
@@ -333,9 +333,9 @@ class Run:
     """Of the last decision, or how the run ended."""
     reason_at: float = 0.0
     progress_at: float | None = None
-    progress_told: object = None
+    progress_sent: object = None
     warned: set[str] = field(default_factory=set)
-    story: Story = field(default_factory=Story)
+    history: History = field(default_factory=History)
     store_quota: Quota | None = None
     """Of the workers' stores of all its generations; made with the first one."""
     quota: Quota = field(
@@ -344,7 +344,7 @@ class Run:
     """What all key spaces of the run may hold together."""
     spares: dict[str, Member] = field(default_factory=dict)
     """Members that have joined as spares, so that counting them does not visit all members."""
-    kv: Namespace = field(init=False)
+    kv: KeySpace = field(init=False)
     """The keys of the run itself: they outlive its generations, and end with the job (`keys.drop_old`)."""
     kv_over: bool = False
     """The job finished or was closed. Its keys last only while its nodes are still there."""
@@ -356,7 +356,7 @@ class Run:
     """When its keys or barriers were last asked for."""
 
     def __post_init__(self) -> None:
-        self.kv = Namespace(self.quota)
+        self.kv = KeySpace(self.quota)
 
     @property
     def counts(self) -> Tally:
@@ -381,7 +381,7 @@ class Run:
                 del self.workers_by_rank[key]
 
     @property
-    def awaited(self) -> bool:
+    def has_waiters(self) -> bool:
         """Somebody waits for a key or at a barrier: of the run itself, or of a generation that ended well."""
         generation = self.generation
         inside = generation is not None and (
@@ -424,11 +424,11 @@ def keys_of_generation(run: Run, generation: Generation) -> Iterator[Key]:
     yield ("generation", run.id)
     yield ("end", run.id)
     yield from keys_of_space(run.id, OF_GENERATION, generation.kv, generation.barriers)
-    for name in generation.ids.groups:
+    for name in generation.communicators.groups:
         yield ("nccl", run.id, name)
 
 
-def keys_of_space(run_id: str, scope: int, kv: Namespace, barriers: Barriers) -> Iterator[Key]:
+def keys_of_space(run_id: str, scope: int, kv: KeySpace, barriers: Barriers) -> Iterator[Key]:
     """Keys and barriers of a run or of its generation."""
     yield ("revision", run_id, scope)
     for name in kv.names():

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from rdzv_proto import PROTOCOL_VERSION
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant
-from rdzv_server.core.state.quotas import Account, Large, has_content
+from rdzv_server.core.state.quotas import Account, LargeReply, has_content
 
 
 class Role(enum.Enum):
@@ -84,7 +84,7 @@ class Session:
     transient: set[int] = field(default_factory=set)
     """Of these, the ones that are not stored: assignments, which are made anew, and decisions of barriers, which are
     stored with the barrier."""
-    large: dict[int, Large] = field(default_factory=dict)
+    large: dict[int, LargeReply] = field(default_factory=dict)
     """The recorded replies whose bytes count against the account."""
     account: Account = field(init=False)
     """Shared by all sessions of the run; set by `Tables.add_session`."""
@@ -109,7 +109,7 @@ class Session:
             self.transient.add(request_id)
         if request_id in self.large:
             self.account.release(self.large.pop(request_id))
-        if isinstance(reply, Large) and has_content(reply):
+        if isinstance(reply, LargeReply) and has_content(reply):
             self.large[request_id] = reply
             self.account.hold(reply)
 

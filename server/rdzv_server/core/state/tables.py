@@ -15,13 +15,12 @@ from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyPush, AnyReply, Fence, Goodbye
 from rdzv_server.core import events
-from rdzv_server.core.durable.saving import Saves
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state import records
 from rdzv_server.core.state.barriers import BarrierRounds
 from rdzv_server.core.state.clock import Deadlines, RunClock
 from rdzv_server.core.state.communicators import SeenIds
-from rdzv_server.core.state.quotas import Account, Remembered
+from rdzv_server.core.state.quotas import Account, BoundedTable
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
@@ -51,13 +50,22 @@ DeadlineKey = tuple[str, str | int, int]
 ("greet", store client's connection, 0), ("nccl", run id, number of a record)."""
 
 
+@dataclass(slots=True)
+class Marks:
+    """The keys of the records that may have changed. `durable.saving` turns them into writes."""
+
+    pending: dict[records.Key, None] = field(default_factory=dict)
+    deferred: dict[records.Key, None] = field(default_factory=dict)
+    """These changes only free space, so they wait until something else must be written."""
+
+
 class Tables:
     """State and outbox of one server."""
 
     condition = events.ProcessHealth()
     """What the shell last said about the process."""
 
-    def __init__(self, settings: Settings, identity: Identity) -> None:
+    def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
         self.settings = settings
         self.identity = identity
         self.clock = RunClock()
@@ -74,9 +82,9 @@ class Tables:
         self.nodes: dict[tuple[str, str], Session] = {}
         """The one live session of each (run, node) (S5)."""
         self.workers: dict[tuple[str, str, bytes], Session] = {}
-        self.fenced: Remembered[int, records.StoredFenced] = Remembered()
+        self.fenced: BoundedTable[int, records.StoredFenced] = BoundedTable()
         """Superseded sessions by their id."""
-        self.lost: Remembered[tuple[str, str], records.StoredLost] = Remembered()
+        self.lost: BoundedTable[tuple[str, str], records.StoredLost] = BoundedTable()
         """The last process of a node, if its session is over (it was lost, or had left) and nobody has come since."""
         self.superseded: OrderedDict[tuple[str, str, bytes], None] = OrderedDict()
         """(run, node, incarnation) that may never come back."""
@@ -97,7 +105,7 @@ class Tables:
         self.dirty: dict[str, None] = {}
         self.effects: list[events.Effect] = []
         self.shutting_down = False
-        self.saves: Saves | None = None
+        self.marks = Marks(pending={("meta",): None}) if durable else None
         """What must be written; None: nothing survives a restart."""
         self.read_only = ""
         """Why nothing can be stored now."""
@@ -111,29 +119,24 @@ class Tables:
 
     # --- what survives a restart --------------------------------------------------------------
 
-    def keep_saves(self) -> None:
-        """From now on changes are noted."""
-        self.saves = Saves()
-        self.save("meta")
-
     def save(self, *key: str | int) -> None:
         """This record may have changed: see `durable.saving`."""
-        if self.saves is not None:
-            self.saves.marked[key] = None
+        if self.marks is not None:
+            self.marks.pending[key] = None
 
     def save_all(self, keys: Iterable[records.Key]) -> None:
         """So may these."""
-        if self.saves is not None:
-            self.saves.marked.update(dict.fromkeys(keys))
+        if self.marks is not None:
+            self.marks.pending.update(dict.fromkeys(keys))
 
     def save_later(self, keys: Iterable[records.Key]) -> None:
         """So may these, and they can wait for something else to be written."""
-        if self.saves is not None:
-            self.saves.later.update(dict.fromkeys(keys))
+        if self.marks is not None:
+            self.marks.deferred.update(dict.fromkeys(keys))
 
     def save_hints(self, run: Run, member: Member) -> None:
         """A member changes, and with it who waits for its rank hint."""
-        if self.saves is not None:
+        if self.marks is not None:
             self.save("session", member.session.id)
             for other in run.rivals.values():
                 self.save("session", other.session.id)
@@ -242,7 +245,7 @@ class Tables:
         )
         known = self.runs.get(run)
         if known is not None:
-            known.story.tell(self.t, f"{event} node={node} {fields}")
+            known.history.add(self.t, f"{event} node={node} {fields}")
 
     # --- tokens -----------------------------------------------------------------------------
 
@@ -328,7 +331,7 @@ class Tables:
         """Forget the unused run that is missed least: an ended job, else a run that only has keys, else a closed one."""
         unused = [
             r for r in self.runs.values()
-            if r.phase in (Phase.ENDED, Phase.CLOSED) and not r.members and not r.awaited
+            if r.phase in (Phase.ENDED, Phase.CLOSED) and not r.members and not r.has_waiters
             and (r.policy is not None or r.id not in self.accounts)
         ]  # fmt: skip
         if not unused:
@@ -354,7 +357,7 @@ class Tables:
         self.dirty[run.id] = None
         self.save("run", run.id)
 
-    def remember_fenced(self, session: Session) -> None:
+    def fence_session(self, session: Session) -> None:
         """A superseded process may never act again, nor come back under its old incarnation."""
         lost = records.StoredLost(session.id, session.incarnation, session.token_hash)
         self._fence(session.run_id, session.node_id, lost)
@@ -368,7 +371,7 @@ class Tables:
         for oldest, _ in self.lost.trim(session.run_id, FENCED_KEPT_MAX):
             self.save("lost", *oldest)
 
-    def has_come(self, run_id: str, node_id: str, incarnation: bytes) -> None:
+    def fence_lost_predecessor(self, run_id: str, node_id: str, incarnation: bytes) -> None:
         """A process opens a node's session: one that was lost before is superseded, or it is back."""
         lost = self.lost.remove((run_id, node_id))
         if lost is not None:

@@ -83,7 +83,7 @@ class StoreFullError(BadRequestError):
         )
 
 
-class KeySpace(Generic[C]):
+class StoreKeys(Generic[C]):
     """Keys, queues and waits of one store.
 
     Args:
@@ -527,7 +527,7 @@ class Store:
 
     listener: int
     run_id: str
-    keys: KeySpace[StoreClient]
+    keys: StoreKeys[StoreClient]
     quota: Quota
     """Of its run."""
     stage: StoreStage = StoreStage.OPENING

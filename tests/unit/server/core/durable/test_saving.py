@@ -5,12 +5,13 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.durable import saving
-from rdzv_server.core.durable.saving import Saves, image, read_off
+from rdzv_server.core.durable.saving import Saves, image, record_of
 from rdzv_server.core.events import Effect, Persist, Received
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
 from rdzv_server.core.state.records import Key, StoredRun, StoredSession, key_bytes, key_of, unpack
 from rdzv_server.core.state.runs import keys_of_run
+from rdzv_server.core.state.tables import Marks
 from tests.lab import RUN, Lab, Node, beat_all, policy
 
 
@@ -39,8 +40,12 @@ def lab() -> Watched:
     return Watched()
 
 
-def saves_of(lab: Lab) -> Saves:
-    saves = lab.core.tables.saves
+def changes_of(lab: Lab) -> dict[bytes, bytes | None]:
+    return lab.core._saves.changes(lab.core.tables, marks_of(lab))
+
+
+def marks_of(lab: Lab) -> Marks:
+    saves = lab.core.tables.marks
     assert saves is not None
     return saves
 
@@ -175,7 +180,7 @@ def test_a_server_without_a_store_notes_nothing() -> None:
     (a,) = lab.world("a", rules=policy(1))
     a.set("k")
     a.leave()
-    assert lab.core.tables.saves is None
+    assert lab.core.tables.marks is None
     assert lab.stored == {}
 
 
@@ -184,58 +189,58 @@ def test_a_server_without_a_store_notes_nothing() -> None:
 
 def test_a_mark_without_a_change_writes_nothing(lab: Watched) -> None:
     (a,) = lab.world("a", rules=policy(1))
-    saves, state = saves_of(lab), lab.core.tables
+    saves, state = marks_of(lab), lab.core.tables
     keys: list[Key] = [("meta",), ("run", RUN), ("session", session_of(a)), ("generation", RUN)]
     for key in keys:
         state.save(*key)
-    assert saves.changes(state) == {}
-    assert not saves.marked
+    assert changes_of(lab) == {}
+    assert not saves.pending
 
 
 def test_changes_are_given_out_once(lab: Watched) -> None:
     (a,) = lab.world("a", rules=policy(1))
-    saves, state = saves_of(lab), lab.core.tables
+    _saves, state = marks_of(lab), lab.core.tables
     lab.run().reason = "unlike"
     lab.run().formed += 1
     state.save("run", RUN)
     state.save("run", RUN)
-    first = saves.changes(state)
+    first = changes_of(lab)
     assert list(first) == [key_bytes(("run", RUN))]
     state.save("run", RUN)
-    assert saves.changes(state) == {}
+    assert changes_of(lab) == {}
     assert a.joined is not None
 
 
 def test_a_record_is_read_off_at_the_end_of_the_step(lab: Watched) -> None:
     (a,) = lab.world("a", rules=policy(1))
-    saves, state = saves_of(lab), lab.core.tables
+    _saves, state = marks_of(lab), lab.core.tables
     state.save("session", session_of(a))
     state.sessions[session_of(a)].client = "changed after the mark"
-    record = saves.changes(state)[key_bytes(("session", session_of(a)))]
+    record = changes_of(lab)[key_bytes(("session", session_of(a)))]
     assert record is not None
     assert unpack(record, StoredSession).client == "changed after the mark"
 
 
 def test_a_part_that_is_gone_becomes_none_once(lab: Watched) -> None:
     (a,) = lab.world("a", rules=policy(1))
-    saves, state = saves_of(lab), lab.core.tables
+    _saves, state = marks_of(lab), lab.core.tables
     number = session_of(a)
     session = state.sessions.pop(number)
     state.save("session", number)
-    assert saves.changes(state) == {key_bytes(("session", number)): None}
+    assert changes_of(lab) == {key_bytes(("session", number)): None}
     state.save("session", number)
-    assert saves.changes(state) == {}
+    assert changes_of(lab) == {}
     state.sessions[number] = session
     state.save("session", number)
-    assert list(saves.changes(state)) == [key_bytes(("session", number))]
+    assert list(changes_of(lab)) == [key_bytes(("session", number))]
 
 
 def test_what_came_and_went_within_a_step_leaves_nothing_behind(lab: Watched) -> None:
-    saves, state = saves_of(lab), lab.core.tables
+    _saves, state = marks_of(lab), lab.core.tables
     state.save("session", 4_000)
     state.save("run", "never")
     state.save("barrier", "never", 0, "b")
-    assert saves.changes(state) == {}
+    assert changes_of(lab) == {}
 
 
 def test_what_can_wait_goes_along_with_something_else_only(lab: Watched) -> None:
@@ -254,29 +259,30 @@ def test_what_can_wait_goes_along_with_something_else_only(lab: Watched) -> None
     assert raw not in lab.stored
     record = unpack(lab.stored[key_bytes(("session", int(session)))], StoredSession)
     assert record.acknowledged == request
-    assert not saves_of(lab).later
+    assert not marks_of(lab).deferred
 
 
 def test_a_record_that_is_marked_and_can_wait_is_written_once(lab: Watched) -> None:
     (a,) = lab.world("a", rules=policy(1))
-    saves, state = saves_of(lab), lab.core.tables
+    saves, state = marks_of(lab), lab.core.tables
     state.sessions[session_of(a)].client = "new"
     state.save_later([("session", session_of(a))])
     state.save("session", session_of(a))
-    assert list(saves.changes(state)) == [key_bytes(("session", session_of(a)))]
-    assert not saves.later
+    assert list(changes_of(lab)) == [key_bytes(("session", session_of(a)))]
+    assert not saves.deferred
 
 
 def test_a_record_that_is_known_to_be_stored_is_not_written_again(lab: Watched) -> None:
     lab.world("a", rules=policy(1))
     state = lab.core.tables
-    state.keep_saves()
-    saves = saves_of(lab)
+    lab.core._saves = Saves()
+    state.save("meta")
+    marks_of(lab)
     for raw, record in lab.stored.items():
-        saves.remember(key_of(raw), record)
+        lab.core._saves.remember(key_of(raw), record)
     for raw in lab.stored:
         state.save(*key_of(raw))
-    assert saves.changes(state) == {}
+    assert changes_of(lab) == {}
 
 
 def test_a_key_of_no_kind_is_a_fault_of_the_server(lab: Watched) -> None:
@@ -284,7 +290,7 @@ def test_a_key_of_no_kind_is_a_fault_of_the_server(lab: Watched) -> None:
     keys: list[Key] = [("nothing",), ("nothing", 3), ("nothing", RUN, 0, "x")]
     for key in keys:
         with pytest.raises(AssertionError, match="no such record"):
-            read_off(lab.core.tables, key)
+            record_of(lab.core.tables, key)
 
 
 # --- what is in the records -------------------------------------------------------------------
@@ -311,7 +317,7 @@ def test_every_record_of_an_image_can_be_read_off_by_its_name(lab: Watched) -> N
     everything(lab)
     found = image(lab.core.tables)
     for raw, record in found.items():
-        assert read_off(lab.core.tables, key_of(raw)) == record
+        assert record_of(lab.core.tables, key_of(raw)) == record
     assert {key_bytes(key) for key in keys_of_run(lab.run())} >= {
         raw for raw in found if key_of(raw)[1:2] == (RUN,) and key_of(raw)[0] != "tomb"
     }

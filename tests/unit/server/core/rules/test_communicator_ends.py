@@ -288,7 +288,7 @@ def test_s20_waits_end_with_the_generation_however_it_ends(kind: str) -> None:
     assert b.answer is not None
     generation = lab.run().generation
     assert generation is not None
-    assert generation.ids.waiters() == []
+    assert generation.communicators.waiters() == []
 
 
 def test_a_session_that_goes_leaves_no_wait_behind() -> None:
@@ -300,7 +300,7 @@ def test_a_session_that_goes_leaves_no_wait_behind() -> None:
     lab.advance(2)
     generation = lab.run().generation
     assert generation is not None
-    assert generation.ids.waiters() == []
+    assert generation.communicators.waiters() == []
     (shown,) = communicator_ends.show(lab.core.tables, lab.run())
     assert shown.missing[0].startswith("rank 1 (lost: worker 1 of n1: its connection closed")
 
@@ -311,7 +311,7 @@ def test_a_session_that_goes_leaves_no_wait_behind() -> None:
 def everything_said(lab: Lab) -> str:
     told = [repr(m) for w in lab.wires.values() for _, m in w.got if not isinstance(m, NcclIds)]
     reports = [repr(r) for r in lab.reports if isinstance(r, Report)]
-    return "\n".join([*told, *reports, str(lab.run().story), repr(lab.run())])
+    return "\n".join([*told, *reports, str(lab.run().history), repr(lab.run())])
 
 
 def test_s22_no_id_is_in_a_report_a_story_an_error_or_a_repr() -> None:

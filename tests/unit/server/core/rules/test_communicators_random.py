@@ -89,7 +89,7 @@ def test_l3_s18_s20_whatever_happens_ids_agree_and_waits_end(
     play.pass_time(WAIT_S + 1)
     generation = play.lab.run().generation
     assert generation is not None
-    assert generation.ids.waiters() == []
+    assert generation.communicators.waiters() == []
     for process in play.processes:
         session = play.lab.wires[process.wire.conn]
         assert session.closed or process.wire.replies(process.last) or process.last == 0

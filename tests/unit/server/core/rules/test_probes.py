@@ -41,7 +41,7 @@ def test_a_node_that_cannot_reach_the_master_is_a_warning_and_part_of_the_story(
     assert probe(nodes[3], "timed out") == msg.Done()
     text = "node-3 cannot reach 10.0.0.1:43211 (timed out)"
     assert reports(lab, "master_unreachable") == [("warning", text)]
-    assert text in str(lab.core.tables.runs[RUN].story)
+    assert text in str(lab.core.tables.runs[RUN].history)
     (report,) = [r for r in lab.reports if r.event == "master_unreachable"]
     assert (report.node, report.fence) == ("node-3", str(nodes[3].live_fence()))
     assert report.fields["after_s"] == 6.0

@@ -57,7 +57,7 @@ def test_l3_a_visitor_that_is_replaced_or_lost_leaves_no_wait_behind() -> None:
     lab.node("v", incarnation=2)
     run = lab.run()
     assert not run.kv.waiters()
-    assert not run.awaited
+    assert not run.has_waiters
     wait_for_run_key(other, "x", 900)
     other.lose()
     lab.advance(1.4)

@@ -3,7 +3,7 @@
 import pytest
 
 from rdzv_server.core.rules import words
-from rdzv_server.core.state.runs import STORY_LINES_MAX, Story
+from rdzv_server.core.state.runs import HISTORY_LINES_MAX, History
 from tests.lab import Lab, policy
 
 
@@ -40,8 +40,8 @@ def test_a_node_is_called_by_its_id_and_by_its_name_where_that_does_not_tell_it(
 
 
 def test_a_story_keeps_its_last_lines() -> None:
-    story = Story()
-    for i in range(STORY_LINES_MAX + 5):
-        story.tell(float(i), f"line {i}")
+    story = History()
+    for i in range(HISTORY_LINES_MAX + 5):
+        story.add(float(i), f"line {i}")
     assert "line 4" not in str(story).split("\n")[0]
-    assert len(str(story).split("\n")) == STORY_LINES_MAX
+    assert len(str(story).split("\n")) == HISTORY_LINES_MAX

@@ -11,11 +11,11 @@ from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.state.communicators import (
     ATTEMPTS_KEPT,
+    Attempt,
     AttemptState,
-    Ids,
+    Communicators,
     IdWait,
     Rank,
-    Record,
     Shape,
 )
 from rdzv_server.core.state.refusal import Refused
@@ -23,17 +23,17 @@ from tests import ids as made_up
 
 
 def record(
-    ids: Ids, group: str = "dp", attempt: int = 0, nranks: int = 2, n_ids: int = 1
-) -> Record:
+    ids: Communicators, group: str = "dp", attempt: int = 0, nranks: int = 2, n_ids: int = 1
+) -> Attempt:
     shape = Shape.of(nranks, n_ids, None)
-    return ids.open(Record(group, attempt, 0, shape, "rank 0", 0.0, 300.0))
+    return ids.open(Attempt(group, attempt, 0, shape, "rank 0", 0.0, 300.0))
 
 
 def rank(session_id: int, host: str = "10.0.0.1") -> Rank:
     return Rank(session_id, f"node {session_id}", host, 0.0)
 
 
-def published(ids: Ids, number: int = 1, **more: Any) -> Record:
+def published(ids: Communicators, number: int = 1, **more: Any) -> Attempt:
     one = record(ids, **more)
     assert ids.put(one, 0, made_up.unique_id(number), 1.0)
     return one
@@ -83,7 +83,7 @@ def test_numbers_that_no_communicator_can_have_are_refused(
 
 
 def test_s19_published_when_the_last_id_is_there() -> None:
-    ids = Ids()
+    ids = Communicators()
     one = record(ids, nranks=4, n_ids=2)
     assert not ids.put(one, 1, made_up.unique_id(1), 1.0)
     assert one.to_mint == [0]
@@ -92,7 +92,7 @@ def test_s19_published_when_the_last_id_is_there() -> None:
 
 
 def test_s22_ids_are_gone_when_the_attempt_is_over_and_never_in_a_repr() -> None:
-    ids = Ids()
+    ids = Communicators()
     one = published(ids)
     raw = made_up.unique_id()
     assert repr(raw)[2:12] not in repr(one) + repr(ids)
@@ -103,7 +103,7 @@ def test_s22_ids_are_gone_when_the_attempt_is_over_and_never_in_a_repr() -> None
 
 
 def test_a_rank_of_another_process_is_taken() -> None:
-    ids = Ids()
+    ids = Communicators()
     one = record(ids)
     ids.enter(one, 0, rank(1))
     assert ids.enter(one, 0, rank(1)) is one.ranks[0]
@@ -115,7 +115,7 @@ def test_a_rank_of_another_process_is_taken() -> None:
 
 
 def test_the_default_attempt_counts_what_a_rank_has_finished() -> None:
-    ids = Ids()
+    ids = Communicators()
     one = record(ids)
     assert ids.attempt_of("dp", 0) == 0
     ids.finish(one, 0)
@@ -125,7 +125,7 @@ def test_the_default_attempt_counts_what_a_rank_has_finished() -> None:
 
 
 def test_a_place_of_a_lost_process_can_be_taken_again() -> None:
-    ids = Ids()
+    ids = Communicators()
     one = record(ids, nranks=3)
     ids.enter(one, 2, rank(7, "10.0.0.7"))
     ids.release(one, 7, "its connection closed")
@@ -136,7 +136,7 @@ def test_a_place_of_a_lost_process_can_be_taken_again() -> None:
 
 
 def test_all_ranks_ready() -> None:
-    ids = Ids()
+    ids = Communicators()
     one = published(ids)
     for number in (0, 1):
         ids.enter(one, number, rank(number))
@@ -146,14 +146,14 @@ def test_all_ranks_ready() -> None:
 
 
 def test_who_lacks_what_is_counted_and_the_first_are_named() -> None:
-    ids = Ids()
+    ids = Communicators()
     one = record(ids, nranks=1000)
     ids.enter(one, 1, rank(1))
     assert one.without("asked") == ([0, *range(2, 9)], 999)
 
 
 def test_waits_end_with_their_record() -> None:
-    ids = Ids()
+    ids = Communicators()
     one = record(ids)
     ids.wait(one, IdWait((1, 10), 0, 5.0))
     ids.wait(one, IdWait((2, 20), 1, 5.0))
@@ -164,7 +164,7 @@ def test_waits_end_with_their_record() -> None:
 
 
 def test_finished_attempts_are_forgotten_but_never_open_again() -> None:
-    ids = Ids()
+    ids = Communicators()
     for attempt in range(ATTEMPTS_KEPT + 3):
         ids.close(record(ids, attempt=attempt), AttemptState.SPENT, 1.0)
     kept = [r.attempt for r in ids.records()]
@@ -178,7 +178,7 @@ def test_s25_a_communicator_that_is_over_makes_way_and_one_in_the_making_does_no
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "NCCL_GROUPS_MAX", 3)
-    ids = Ids()
+    ids = Communicators()
     names = (f"step {n}" for n in itertools.count())
     for _ in range(5):
         ids.close(record(ids, next(names)), AttemptState.SPENT, 1.0)

@@ -5,18 +5,18 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Fence, KvMultiGet, KvWait
-from rdzv_server.core.state.keys import Namespace, keys_of
+from rdzv_server.core.state.keys import KeySpace, keys_of
 from rdzv_server.core.state.quotas import Quota
 from rdzv_server.core.state.refusal import Refused
 
 FENCE = Fence(1, 1)
 
 
-def space(bytes_max: int = limits.KV_BYTES_PER_RUN_MAX, keys_max: int = 1000) -> Namespace:
-    return Namespace(Quota(bytes_max, keys_max))
+def space(bytes_max: int = limits.KV_BYTES_PER_RUN_MAX, keys_max: int = 1000) -> KeySpace:
+    return KeySpace(Quota(bytes_max, keys_max))
 
 
-def values(kv: Namespace, *keys: str) -> list[bytes]:
+def values(kv: KeySpace, *keys: str) -> list[bytes]:
     entries = kv.get(keys)
     assert entries is not None
     return [entry.value for entry in entries]
@@ -134,7 +134,7 @@ def test_s25_limits_refuse_without_side_effect() -> None:
 
 def test_s25_a_value_may_always_shrink_or_stay_when_another_space_used_up_the_room() -> None:
     quota = Quota(10, 10)
-    one, other = Namespace(quota), Namespace(quota)
+    one, other = KeySpace(quota), KeySpace(quota)
     one.set(("a",), (b"1234",))
     other.set(("b",), (b"1234",))
     with pytest.raises(Refused):
@@ -146,7 +146,7 @@ def test_s25_a_value_may_always_shrink_or_stay_when_another_space_used_up_the_ro
 
 def test_clearing_gives_the_room_back_and_keeps_the_waits() -> None:
     quota = Quota(10, 10)
-    kv = Namespace(quota)
+    kv = KeySpace(quota)
     kv.set(("a",), (b"123456789",))
     kv.wait((1, 1), wait_for("a", "b"))
     kv.clear()

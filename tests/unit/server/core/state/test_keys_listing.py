@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_server.core.state.keys import Namespace
+from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.quotas import Quota
 
 TEXTS = st.text("ab\U0010ffff", max_size=3)
@@ -12,7 +12,7 @@ STEPS = st.tuples(st.sampled_from(("put", "set", "delete", "list")), TEXTS, TEXT
 
 @given(st.lists(STEPS, min_size=15, max_size=40))
 def test_pages_and_counts_follow_the_writes(steps: list[tuple[str, str, str]]) -> None:
-    kv = Namespace(Quota(1 << 20, 1000))
+    kv = KeySpace(Quota(1 << 20, 1000))
     for step, one, other in steps:
         if step == "put":
             kv.put(one, b"")
@@ -40,7 +40,7 @@ def test_a_page_does_not_look_at_all_keys() -> None:
             compared.append(self)
             return super().__gt__(other)
 
-    kv = Namespace(Quota(1 << 20, 20_000))
+    kv = KeySpace(Quota(1 << 20, 20_000))
     for i in range(10_000):
         kv.put(Key(f"k{i}"), b"")
     kv.page("k", "", 10)

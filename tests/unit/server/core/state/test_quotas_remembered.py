@@ -1,10 +1,10 @@
 """The table of the past that all runs share."""
 
-from rdzv_server.core.state.quotas import Remembered
+from rdzv_server.core.state.quotas import BoundedTable
 
 
 def test_a_run_replaces_its_own_entries_and_a_full_table_its_oldest() -> None:
-    table: Remembered[int, str] = Remembered()
+    table: BoundedTable[int, str] = BoundedTable()
     gone = []
     for key, run in enumerate("abbbbcd"):
         table.add(run, key, run)

@@ -1,12 +1,12 @@
 import pytest
 
-from rdzv_server.core.state.runs import NEXT_S, TOGETHER_MIN, TOGETHER_S, Burst
+from rdzv_server.core.state.runs import NEXT_S, TOGETHER_MIN, TOGETHER_S, Disconnects
 
 
-def broken(*times: float) -> Burst:
-    burst = Burst()
+def broken(*times: float) -> Disconnects:
+    burst = Disconnects()
     for number, at in enumerate(times):
-        burst.broke(number, at)
+        burst.add(number, at)
     return burst
 
 
@@ -33,15 +33,15 @@ def test_ends_that_the_server_reads_one_by_one_belong_together_however_many() ->
 
 def test_a_pause_begins_a_new_moment() -> None:
     burst = broken(0, 0.01, 0.02)
-    burst.broke(9, 0.02 + TOGETHER_S + 0.01)
+    burst.add(9, 0.02 + TOGETHER_S + 0.01)
     assert burst.away == [9]
     assert not burst.is_network(1)
 
 
 def test_those_who_are_back_do_not_count() -> None:
     burst = broken(*[0.0] * TOGETHER_MIN)
-    burst.back(0)
-    burst.back(77)
+    burst.remove(0)
+    burst.remove(77)
     assert not burst.is_network(TOGETHER_MIN)
-    burst.broke(0, 0.05)
+    burst.add(0, 0.05)
     assert burst.is_network(TOGETHER_MIN)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from rdzv_proto import tcpstore
 from rdzv_server.core.state.quotas import Quota
-from rdzv_server.core.state.tcpstore import KeySpace
+from rdzv_server.core.state.tcpstore import StoreKeys
 from tests.unit.proto.tcpstore_bytes import NO, YES, blob, number
 
 CLOSED = "closed"
@@ -24,7 +24,7 @@ class Play:
 
     def __init__(self, quota: Quota | None = None) -> None:
         self.quota = quota or Quota(ROOM, 1000)
-        self.space: KeySpace[str] = KeySpace(self.quota)
+        self.space: StoreKeys[str] = StoreKeys(self.quota)
         self.unread: dict[str, bytes] = {}
 
     def step(self, client: str, ask: tcpstore.AnyRequest | None) -> bytes | str:
