@@ -77,11 +77,11 @@ class AsyncGeneration(AsyncNcclGeneration):
         def wake() -> None:
             _call_soon(loop, over.set)
 
-        waiting = self.standing.ended.then(wake)
+        waiting = self.lifetime.ended.then(wake)
         try:
             await over.wait()
         finally:
-            self.standing.ended.cancel(waiting)
+            self.lifetime.ended.cancel(waiting)
         return self.ended.reason
 
 
@@ -129,7 +129,7 @@ class AsyncClient:
         generation.kv = AsyncKv(self._calls, generation.fence)
         generation._calls = self._calls
         self.generation = generation
-        self._follower.standing = self.generation.standing
+        self._follower.lifetime = self.generation.lifetime
         self._follower.keep_open = self._calls
         self._engine.tell_view()
         return generation
@@ -198,7 +198,7 @@ class AsyncClient:
         if is_success(error):
             error = None
         try:
-            if self._engine.session.welcome is None or self._engine.closed:
+            if self._engine.welcome is None or self._engine.closed:
                 pass  # The server never knew this node, or the program has closed the client.
             elif error is None:
                 await self.leave("finished")

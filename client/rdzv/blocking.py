@@ -138,11 +138,6 @@ class Client:
         """
         return Worker(WorkerEnvironment.read())
 
-    @property
-    def engine(self) -> Engine:
-        """The connection, for the torch plug-in."""
-        return self._engine
-
     def connect(self, timeout: float | None = None) -> None:
         """Wait until the server has welcomed this node. `join` does so by itself.
 
@@ -192,7 +187,7 @@ class Client:
         finally:
             self._engine.progress_over()
         self.generation = _generation(self._calls, **fields_of(self.options.run, joined))
-        self._follower.standing = self.generation.standing
+        self._follower.lifetime = self.generation.lifetime
         self._follower.keep_open = self._calls
         self._engine.tell_view()
         return self.generation
@@ -275,7 +270,7 @@ class Client:
         if is_success(error):
             error = None
         try:
-            if self._engine.session.welcome is None or self._engine.closed:
+            if self._engine.welcome is None or self._engine.closed:
                 pass  # The server never knew this node, or the program has closed the client.
             elif error is None:
                 self.leave("finished")
@@ -313,7 +308,7 @@ class Worker:
             fence=environment.fence,
             barrier_kind="workers",
         )
-        follower.standing = self.generation.standing
+        follower.lifetime = self.generation.lifetime
         self._engine.stop_with(calls)
         self.kv = Kv(calls, None)
         """The keys of the run."""

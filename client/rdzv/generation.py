@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from rdzv import arguments
 from rdzv.engine import engine
 from rdzv.engine.dispatch import call_listener, start_listener
-from rdzv.engine.once import Once
+from rdzv.engine.latch import Latch
 from rdzv.operations import BarrierKind
 from rdzv_proto.messages import Address, Ended, Fence, Joined, MemberStatus, View
 from rdzv_proto.text import visible
 
 
-class Standing:
+class Lifetime:
     """What the server has said about one generation.
 
     The engine's thread refers to this and not to the generation, so a client that the program has dropped
@@ -28,8 +28,8 @@ class Standing:
     def __init__(self, fence: Fence, *, joins: bool) -> None:
         self._fence, self._joins = fence, joins
         self.waiting = 0
-        self.ended: Once[Ended] = Once()
-        self.over: Once[Ended] = Once()
+        self.ended: Latch[Ended] = Latch()
+        self.over: Latch[Ended] = Latch()
         engine.tell(self)
 
     def see(self, view: View) -> None:
@@ -63,16 +63,16 @@ class Follower:
     """Passes the views of an engine to the client's newest generation."""
 
     def __init__(self) -> None:
-        self.standing: Standing | None = None
+        self.lifetime: Lifetime | None = None
         self.keep_open: object = None
         """Keeps a participant's client from being collected, which would end the generation for all."""
 
     def see(self, view: View) -> None:
         """Take a view."""
-        standing = self.standing
-        if standing is not None:
-            standing.see(view)
-            if standing.over.is_set() and standing is self.standing:
+        lifetime = self.lifetime
+        if lifetime is not None:
+            lifetime.see(view)
+            if lifetime.over.is_set() and lifetime is self.lifetime:
                 self.keep_open = None
 
 
@@ -86,8 +86,8 @@ class EndedFlag:
         owner: stays alive as long as the flag is in use, and keeps the client open.
     """
 
-    def __init__(self, end: Once[Ended] | None = None, owner: object = None) -> None:
-        self._end: Once[Ended] = end or Once()
+    def __init__(self, end: Latch[Ended] | None = None, owner: object = None) -> None:
+        self._end: Latch[Ended] = end or Latch()
         self._owner = owner
 
     def __bool__(self) -> bool:
@@ -165,23 +165,23 @@ class GenerationState:
     """Whom this member meets at barriers: other nodes, or other workers."""
 
     def __post_init__(self) -> None:
-        self.standing = Standing(self.fence, joins=self.barrier_kind == "nodes")
+        self.lifetime = Lifetime(self.fence, joins=self.barrier_kind == "nodes")
         self._members: tuple[Member, ...] = ()
 
     @property
     def ended(self) -> EndedFlag:
         """Is set when it is time to join again: the generation is `over`, or newcomers want in."""
-        return EndedFlag(self.standing.ended, self)
+        return EndedFlag(self.lifetime.ended, self)
 
     @property
     def over(self) -> EndedFlag:
         """Is set when the server has ended the generation. Newcomers who wait do not set it."""
-        return EndedFlag(self.standing.over, self)
+        return EndedFlag(self.lifetime.over, self)
 
     @property
     def waiting(self) -> int:
         """Nodes that would be admitted if the participants rejoined now; positive after an end."""
-        return self.standing.waiting
+        return self.lifetime.waiting
 
     @property
     def number(self) -> int:

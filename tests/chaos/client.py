@@ -178,7 +178,7 @@ class Life:
             op = "put"
         args, ask, kind = self._request(op, fence, key)
         place = {"epoch": self._epoch} if fence is None else _place(g)
-        connected = self._client.engine.session.connected_now
+        connected = self._client._engine.connected
         number = self._recorder.begin(op, key, args, connected=connected, **place)
         try:
             reply, epoch = self._ask(ask, kind)
@@ -226,7 +226,7 @@ class Life:
         Raises:
             RdzvError: it refused, or did not answer.
         """
-        engine, gate = self._client.engine, threading.Semaphore(0)
+        engine, gate = self._client._engine, threading.Semaphore(0)
         told: list[tuple[msg.AnyReply, int]] = []
 
         def take(reply: msg.AnyReply) -> None:
@@ -242,7 +242,7 @@ class Life:
 
     @property
     def _epoch(self) -> int:
-        welcome = self._client.engine.session.welcome
+        welcome = self._client._engine.welcome
         return 0 if welcome is None else welcome.epoch
 
     def _failed(self, number: int, error: RdzvError) -> None:

@@ -328,7 +328,7 @@ def test_b13d_l12_sigterm_ends_at_once_tells_the_clients_and_their_waits_outlive
         ]
         until(lambda: server.arrived("b13d", "meet") == len(ranks) - 1, 10, "they wait")
         for i in waiting:  # behind the wait on the same connection: so the server has that as well
-            flight = clients[i].engine.session._in_flight
+            flight = clients[i]._engine.session._in_flight
             until(lambda flight=flight: len(list(flight)) == 1, 5, "it waits")  # type: ignore[misc]
             worlds[i].kv.check(["x"])
 

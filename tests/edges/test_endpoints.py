@@ -18,7 +18,7 @@ PATIENCE_S = 30.0
 def test_unrelated_servers_in_one_list_are_refused(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rdzv.engine.survey.PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr("rdzv.engine.epochs.TIMEOUT_S", PATIENCE_S)
     a, b = cluster.server(), cluster.server()
     with (
         pytest.raises(RdzvError, match=f"{a.endpoint} .* and {b.endpoint} .* share no state"),

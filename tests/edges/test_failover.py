@@ -37,8 +37,8 @@ def test_a_job_outlasts_a_full_etcd_and_everybody_is_told_why(cluster: Cluster) 
         first, second = (server(cluster, store, "--http-port", "0") for _ in range(2))
         with Client(f"{first.endpoint},{second.endpoint}", run="r", min_nodes=1) as client:
             world = client.join(timeout=PATIENCE_S)
-            again = client.engine.session.reconnect
-            usual_s = again.patience_s
+            again = client._engine.session.reconnect
+            usual_s = again.timeout_s
             put = subprocess.run(
                 [*ctl, "put", "x"],
                 input=b"x" * 1_100_000,
@@ -48,7 +48,7 @@ def test_a_job_outlasts_a_full_etcd_and_everybody_is_told_why(cluster: Cluster) 
             )
             assert b"space exceeded" in put.stderr
             first.stop()
-            until(lambda: again.patience_s > usual_s, PATIENCE_S, "the client waits longer")
+            until(lambda: again.timeout_s > usual_s, PATIENCE_S, "the client waits longer")
             assert "space exceeded" in again.remark
             with pytest.raises(urllib.error.HTTPError) as caught:
                 urllib.request.urlopen(

@@ -7,6 +7,6 @@ from tests.kit import leaks
 from tests.kit.worker import say
 
 with Client.from_env() as worker:
-    leaks.note(worker._engine.session.welcome.token)  # type: ignore[union-attr]
+    leaks.note(worker._engine.welcome.token)  # type: ignore[union-attr]
     meeting = worker.generation.barrier("start", payload=b"here", timeout=60)
     say(sys.argv[1], "met", met=len(meeting.payloads))

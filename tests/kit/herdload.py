@@ -85,7 +85,7 @@ class Hand:
 
     def at(self, instance: str) -> bool:
         """It is welcome at this instance of the server."""
-        session = self.client.engine.session
+        session = self.client._engine.session
         welcome = session.welcome
         there = session.connected_now and welcome is not None and welcome.instance == instance
         if there:
@@ -132,7 +132,7 @@ class Hands:
             run_counter=first.client.kv.add(RUN_COUNT, 0),
             faults=[fault for hand in self.hands for fault in hand.faults],
             ended=[h.generation.ended.reason for h in self.hands if h.generation and h.generation.ended],
-            fences=sorted({str(h.client.engine.view.fence) for h in self.hands}),
+            fences=sorted({str(h.client._engine.view.fence) for h in self.hands}),
         )  # fmt: skip
 
 

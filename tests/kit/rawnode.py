@@ -18,7 +18,6 @@ from typing import Any
 
 from rdzv import Client, RdzvError, operations
 from rdzv.blocking import Generation
-from rdzv.engine.calls import Calls
 from rdzv.kv import Kv
 from rdzv_proto.messages import Fence, Released
 from tests.kit import leaks
@@ -53,7 +52,7 @@ class RawNode:
             return
         finally:
             self._joining.release()
-        welcome = self._client.engine.session.welcome
+        welcome = self._client._engine.welcome
         assert welcome is not None
         leaks.note(generation.worker_token, welcome.token)
         say(
@@ -120,7 +119,7 @@ class RawNode:
             case "count_and_meet":
                 self._count_and_meet(**arguments)
             case "garbage":
-                connection = self._client.engine._connection
+                connection = self._client._engine._connection
                 assert connection is not None
                 connection.send(b"\xff" * 64)
             case "exit":
@@ -148,7 +147,7 @@ class RawNode:
             Fence(int(epoch), int(number)), name, "nodes", members=None, count=0, payload=None,
             vote=None, round=None, timeout_s=timeout,
         )  # fmt: skip
-        reply = Calls(self._client.engine).ask(ask, Released, timeout)
+        reply = self._client._calls.ask(ask, Released, timeout)
         return _told(operations.meeting(reply))
 
     def _count_and_meet(self, key: str, name: str, times: int, every: int) -> None:

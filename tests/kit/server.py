@@ -11,7 +11,6 @@ from pathlib import Path
 
 from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
-from rdzv.engine.calls import Calls
 from rdzv.errors import UnknownRun
 from rdzv_proto.messages import GenerationStatus, MemberStatus, RunStatus, ShowGeneration
 from tests.kit.processes import MARKER
@@ -187,7 +186,7 @@ class Server:
     def inside(self, run: str) -> GenerationStatus:
         """Barriers and keys of a run."""
         ask = ShowGeneration(run=run)
-        shown = self._ask(lambda admin: Calls(admin._engine).ask(ask, GenerationStatus, 5))
+        shown = self._ask(lambda admin: admin._calls.ask(ask, GenerationStatus, 5))
         assert isinstance(shown, GenerationStatus)
         return shown
 

@@ -191,7 +191,7 @@ class Agent:
 
     def _join(self) -> None:
         self.stage, self.asked_at = Stage.JOINING, self._clock.now
-        ask = Join(policy=self.policy, last=self.client.session.watch.view.fence)
+        ask = Join(policy=self.policy, last=self.client.session.cache.view.fence)
         self.ask(ask, self._join_answered)
 
     def _join_answered(self, reply: AnyReply) -> None:
@@ -241,7 +241,7 @@ class Agent:
     def _poll(self) -> None:
         if not self.alive:
             return
-        waiting = self.client.session.watch.view.waiting
+        waiting = self.client.session.cache.view.waiting
         if waiting and not self.client.frozen and self.stage is Stage.RUNNING:
             self._stop_workers()
         self._clock.after(POLL_S, self._poll)

@@ -74,7 +74,7 @@ class Rules:
         if last is not None and self._state(told.fence) == self._state(last) and told.fence <= last:
             raise ViolationError(f"S3: {agent.label} was told {told.fence} after {last}")
         self._last[agent.process] = told.fence
-        believes = agent.client.session.watch.view.fence
+        believes = agent.client.session.cache.view.fence
         if believes is None or believes.epoch != told.fence.epoch:
             raise ViolationError(f"S31: {agent.label} was told {told.fence} and sees {believes}")
         epochs = self._epochs.setdefault(agent.process, [])
@@ -187,7 +187,7 @@ class Rules:
             raise ViolationError(f"L4: {agent.label} lives and its run does not")
         live = run.live
         if agent.stage is Stage.RUNNING:
-            view = agent.client.session.watch.view
+            view = agent.client.session.cache.view
             if live is None or agent.joined is None or agent.joined.fence != live.fence:
                 raise ViolationError(f"L4: {agent.label} runs in a dead generation ({view})")
         elif agent.stage is Stage.JOINING:

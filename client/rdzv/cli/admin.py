@@ -60,14 +60,14 @@ class Admin:
     @property
     def welcome(self) -> msg.Welcome:
         """What the server said of itself."""
-        welcome = self._engine.session.welcome
+        welcome = self._engine.welcome
         assert welcome is not None, "connected without a welcome"
         return welcome
 
     @property
     def protocol(self) -> int:
         """The version of the protocol that is spoken with the server."""
-        return self._engine.session.wire.version
+        return self._engine.protocol_version
 
     def status(self) -> tuple[msg.ServerStatus, float]:
         """How the server is, and the round trip time in seconds."""

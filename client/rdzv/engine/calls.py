@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from rdzv import operations
 from rdzv.engine.engine import Engine
-from rdzv.engine.once import acquire
+from rdzv.engine.latch import acquire
 from rdzv.operations import expect, overtime_s, unanswered
 from rdzv_proto import messages as msg
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from rdzv.engine.once import Once
+from rdzv.engine.latch import Latch
 from rdzv.engine.reports import Reports
 from rdzv.engine.revocations import Revocations
 from rdzv.engine.server_list import ServerList
@@ -104,7 +104,7 @@ class Handout:
     ) -> None:
         self.callbacks: dict[int, Callback] = {}
         self.revocations = Revocations()
-        self.met: Once[bool] = Once()
+        self.met: Latch[bool] = Latch()
         self.on_view, self.reports = on_view, reports
         self._targets = targets
 

@@ -26,9 +26,9 @@ from typing import Protocol
 from rdzv import endpoint
 from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint
-from rdzv.engine import survey, tls, transport
+from rdzv.engine import epochs, tls, transport
 from rdzv.engine.dispatch import BackgroundLog, Callback, Handout
-from rdzv.engine.once import Once
+from rdzv.engine.latch import Latch
 from rdzv.engine.reports import Reports
 from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import ClientAccess, DistrustError
@@ -39,7 +39,7 @@ from rdzv.session.session import ClientSession
 from rdzv.session.wire import Hello
 from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import AnyRequest, Error, HelloAdmin, HelloNode, View
+from rdzv_proto.messages import AnyRequest, Error, HelloAdmin, HelloNode, View, Welcome
 
 ACTION = "Make a new client in this process."
 
@@ -146,11 +146,11 @@ class Engine:
         self._survey_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
         self._epochs: dict[Endpoint, int] = {}
         """What the survey found."""
-        self._closed: Once[Error] = Once()
+        self._closed: Latch[Error] = Latch()
         """Why this process has closed the client."""
         self._ended = False
         """The thread hands out nothing any more."""
-        self._owner: Once[threading.Thread | object] = Once()
+        self._owner: Latch[threading.Thread | object] = Latch()
         """Who drives the session: the first thread that was started, or a `stop` that came before it."""
         self._turned_at = self._due_at = float("inf")
         """When the last turn of the thread began, and when the next one must begin."""
@@ -202,7 +202,29 @@ class Engine:
     @property
     def view(self) -> View:
         """The newest view; reading it costs nothing and never blocks."""
-        return self.session.watch.view
+        return self.session.cache.view
+
+    @property
+    def where(self) -> str:
+        """The endpoint, for messages."""
+        return self.session.where
+
+    @property
+    def welcome(self) -> Welcome | None:
+        """The latest welcome, or None if no server has admitted this client yet."""
+        return self.session.welcome
+
+    @property
+    def connected(self) -> bool:
+        return self.session.connected_now
+
+    @property
+    def lease_s(self) -> float:
+        return self.session.lease_s
+
+    @property
+    def protocol_version(self) -> int:
+        return self.session.wire.version
 
     def tell_view(self) -> None:
         """Call the listener with the newest view: for a generation that was made just now. Again, if there is a newer
@@ -250,7 +272,7 @@ class Engine:
         The process may be about to exit, so this waits until a connection has taken the request.
         """
         message = self.session.check(message)
-        written: Once[bool] = Once()
+        written: Latch[bool] = Latch()
 
         def write() -> None:
             if self.session.welcome is not None:
@@ -421,10 +443,10 @@ class Engine:
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch
             )
         elif self._survey_due:
-            self._epochs = found = survey.epochs(self.endpoints, self._access)
+            self._epochs = found = epochs.fetch(self.endpoints, self._access)
             self._survey_due = not found
-            if conflict := survey.conflict(found):
-                self.session.close(conflict, survey.ACTION)
+            if conflict := epochs.conflict(found):
+                self.session.close(conflict, epochs.ACTION)
                 return
         to = self._targets.next(self.session.reconnect)
         patience_s = self.session.reconnect.attempt_s

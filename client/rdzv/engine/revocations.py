@@ -9,7 +9,7 @@ import logging
 import threading
 from collections.abc import Callable
 
-from rdzv.engine.once import Once
+from rdzv.engine.latch import Latch
 from rdzv_proto.messages import Fence, NcclRevoked
 
 log = logging.getLogger("rdzv")
@@ -62,7 +62,7 @@ class RevokedFlag:
 
     def __init__(self, run: Callable[[Callable[[], None]], None]) -> None:
         self._run = run
-        self._why: Once[str] = Once()
+        self._why: Latch[str] = Latch()
 
     @property
     def reason(self) -> str:

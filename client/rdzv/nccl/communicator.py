@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from rdzv import arguments
-from rdzv.engine.once import Once
+from rdzv.engine.latch import Latch
 from rdzv.engine.revocations import Listener, RevokedFlag, on_a_thread
 from rdzv.generation import GenerationState
 from rdzv.nccl import flow as nccl_flow
@@ -116,7 +116,7 @@ class _Comm:
 
     def __init__(self, generation: GenerationState, engine: "Engine", wanted: Wanted) -> None:
         self._generation, self._engine, self._wanted = generation, engine, wanted
-        self._made: Once[bool] = Once()
+        self._made: Latch[bool] = Latch()
         self.revoked = RevokedFlag(on_a_thread)
         """True once the ids lead nowhere; `revoked.reason` says why."""
 
@@ -132,7 +132,7 @@ class _Comm:
     def _watch(self, ids: _Ids) -> None:
         key = (self._generation.fence, self._wanted.group, ids.attempt)
         self._engine.handout.revocations.listen(key, self.revoked.set)
-        over = self._generation.standing.over
+        over = self._generation.lifetime.over
 
         def revoke() -> None:
             if over.value is not None:

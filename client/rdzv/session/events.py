@@ -53,7 +53,7 @@ class ServerUnreachable:
 Event = Answered | StateChanged | ServerUnreachable | View | Progress | Notice | NcclRevoked
 
 
-class Watch:
+class ViewCache:
     """Holds the newest view.
 
     Attributes:

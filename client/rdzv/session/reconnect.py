@@ -112,14 +112,14 @@ class Reconnect:
         self.complain_at = now + COMPLAIN_S
 
     @property
-    def patience_s(self) -> float:
+    def timeout_s(self) -> float:
         """How long the server may be away."""
         return self._reconnect_timeout_s + self._excused_s if self._met else self._connect_timeout_s
 
     @property
     def give_up_at(self) -> float:
         """When patience ends."""
-        return self.away_since + self.patience_s
+        return self.away_since + self.timeout_s
 
     @property
     def attempt_s(self) -> float:
@@ -159,7 +159,7 @@ class Reconnect:
         contact = "lost contact with" if self._met else "cannot reach"
         text = (
             f"{contact} rdzv-server at {where} for {now - self.away_since:.1f} s (limit "
-            f"{self.patience_s:g} s); last error: {self.explained(last_error)}"
+            f"{self.timeout_s:g} s); last error: {self.explained(last_error)}"
         )
         code = ErrorCode.CONNECTION_LOST
         return Error(code=code, message=text, action=info(code).action)

@@ -22,7 +22,7 @@ from rdzv.session.events import (
     ServerUnreachable,
     SessionState,
     StateChanged,
-    Watch,
+    ViewCache,
 )
 from rdzv.session.inflight import Heartbeats, InFlight
 from rdzv.session.reconnect import Reconnect, hello_s
@@ -65,7 +65,7 @@ class ClientSession:
     ) -> None:
         self._hello, self._rng, self.where = hello, rng, where
         self.reconnect = Reconnect(now, rng, connect_timeout_s, reconnect_timeout_s)
-        self.watch = Watch()
+        self.cache = ViewCache()
         self.state = SessionState.SUSPENDED
         self.welcome: msg.Welcome | None = None
         self.last_error = "no attempt yet"
@@ -260,7 +260,7 @@ class ClientSession:
                 again.complained(now)
                 elapsed = now - again.away_since
                 self._events.append(
-                    ServerUnreachable(elapsed, again.patience_s, again.explained(self.last_error))
+                    ServerUnreachable(elapsed, again.timeout_s, again.explained(self.last_error))
                 )
 
     # --- inside -------------------------------------------------------------------------------
@@ -307,7 +307,7 @@ class ClientSession:
             case msg.Goodbye():
                 self._goodbye(now, message)
             case msg.ViewChanged(view=view):
-                self._note(self.watch.take(view))
+                self._note(self.cache.take(view))
             case msg.Progress() | msg.Notice() | msg.NcclRevoked():
                 self._events.append(message)
             case _ if request_id == self._hello_id:
@@ -352,7 +352,7 @@ class ClientSession:
 
     def _answered(self, now: float, request_id: int, reply: msg.AnyReply) -> None:
         if isinstance(reply, msg.Joined):
-            self._note(self.watch.joined(reply.fence))
+            self._note(self.cache.joined(reply.fence))
         self._events.append(Answered(request_id, reply))
         if self._in_flight.acknowledgement_due and self._resume is not None:
             self._beat(now)
@@ -407,7 +407,7 @@ class ClientSession:
     def _welcomed(self, now: float, welcome: msg.Welcome) -> None:
         before, self.welcome, self._hello_until = self.welcome, welcome, None
         if before is not None and before.epoch != welcome.epoch:
-            self.watch.new_epoch()
+            self.cache.new_epoch()
         if welcome.session:
             self._resume = msg.Resume(welcome.epoch, welcome.session, welcome.token)
             self._beats.start(now, self.lease_s, self._rng)
@@ -419,7 +419,7 @@ class ClientSession:
         self.reconnect.met()
         self._events.append(StateChanged(SessionState.CONNECTED, welcome.server, away_s))
         if welcome.view is not None:
-            self._note(self.watch.catch_up(welcome.view))
+            self._note(self.cache.catch_up(welcome.view))
         if welcome.resumed and self._in_flight.server_may_be_full:
             self._acknowledge()
         for request_id, message in self._in_flight:
@@ -442,9 +442,9 @@ class ClientSession:
         if stall is not None and why.code == ErrorCode.SESSION_LOST:
             why = replace(why, message=f"{why.message}; {stall[1]}")
         if why.code == ErrorCode.UNKNOWN_EPOCH:
-            self._note(self.watch.end("server_restarted", why.message))
+            self._note(self.cache.end("server_restarted", why.message))
         elif not isinstance(self._hello, msg.HelloWorker):
-            self._note(self.watch.end("session_lost", why.message))
+            self._note(self.cache.end("session_lost", why.message))
         for request_id, message in self._in_flight:
             if isinstance(message, msg.Leave | msg.Finished):
                 self._settle(request_id, msg.Done())
@@ -453,7 +453,7 @@ class ClientSession:
 
     def _note(self, changed: bool) -> None:
         if changed:
-            self._events.append(self.watch.view)
+            self._events.append(self.cache.view)
 
     def _settle(self, request_id: int, reply: msg.AnyReply) -> None:
         self._in_flight.take(request_id)
@@ -478,7 +478,7 @@ class ClientSession:
         self._beats.stop()
         self._out.clear()
         kind = "fenced" if why.code == ErrorCode.FENCED else "disconnected"
-        self._note(self.watch.end(kind, why.message))
+        self._note(self.cache.end(kind, why.message))
         for request_id, _ in self._in_flight:
             self._settle(request_id, self._in_flight.without_answer(request_id, why))
         self._events.append(StateChanged(SessionState.OVER, why.message))

@@ -32,7 +32,7 @@ class WorkerExport:
         self._removed = False
         os.environ.update(
             {
-                endpoint.VARIABLE: endpoint.show(client.engine.endpoints),
+                endpoint.VARIABLE: endpoint.show(client._engine.endpoints),
                 worker.RUN: client.options.run,
                 worker.NODE_ID: client.options.node_id,
                 worker.FENCE: "",  # not in a generation yet
@@ -51,7 +51,7 @@ class WorkerExport:
         if self._removed:
             return  # the agent is ending
         os.environ[worker.FENCE] = str(generation.fence)
-        os.environ[worker.LEASE] = str(round(self._client.engine.session.lease_s * 1000))
+        os.environ[worker.LEASE] = str(round(self._client._engine.lease_s * 1000))
         if not os.path.exists(self._path):
             with contextlib.suppress(OSError):  # Without a new file the old descriptor serves.
                 old = self._file

@@ -36,7 +36,6 @@ from torch.distributed.elastic.rendezvous import (
 from rdzv import endpoint, operations
 from rdzv import options as names
 from rdzv.blocking import Client, Generation
-from rdzv.engine.calls import Calls
 from rdzv.errors import RdzvError, RunFinished
 from rdzv.operations import LeaveKind
 from rdzv.torch import conf, logs
@@ -181,7 +180,7 @@ class RdzvHandler(RendezvousHandler):
 
     def is_closed(self) -> bool:
         """True once the run was closed on purpose."""
-        ended = self._client.engine.view.ended
+        ended = self._client._engine.view.ended
         return ended is not None and ended.kind == "closed"
 
     def set_closed(self) -> None:
@@ -190,7 +189,7 @@ class RdzvHandler(RendezvousHandler):
 
     def num_nodes_waiting(self) -> int:
         """Above 0: stop the workers and rendezvous again. Kept current by pushes."""
-        return self._client.engine.view.waiting
+        return self._client._engine.view.waiting
 
     def next_rendezvous(self) -> RendezvousInfo:
         """Block until this node is in a formed generation.
@@ -235,7 +234,7 @@ class RdzvHandler(RendezvousHandler):
 
     def _join(self) -> Generation:
         self._client.connect()
-        host = self._local_addr or self._client.engine.local_host
+        host = self._local_addr or self._client._engine.local_host
         self._reserve_port()
         port = 0 if self._next_port is None else self._next_port.port
         address = Address(host=host, port=port, explicit=bool(self._local_addr))
@@ -292,7 +291,7 @@ class RdzvHandler(RendezvousHandler):
             generation.reason,
         )  # fmt: skip
         host, port = self._store_address(generation)
-        generation.standing.over.then(lambda: self._note_end(generation))
+        generation.lifetime.over.then(lambda: self._note_end(generation))
         self._export.publish(generation)
         self._probe_master(generation, host, port)
         return RendezvousInfo(
@@ -321,11 +320,11 @@ class RdzvHandler(RendezvousHandler):
 
     def _server_address(self, generation: Generation) -> tuple[str, int]:
         """The address at which this very node reaches the server: nodes may have different ones."""
-        host, port = self._client.engine.remote_host, generation.store_port
+        host, port = self._client._engine.remote_host, generation.store_port
         if not port:
             raise api.RendezvousStateError(
                 f"rdzv[{generation.run}] worker_store=server: the server at "
-                f"{self._client.engine.session.where} serves no workers' stores; update it, or use "
+                f"{self._client._engine.where} serves no workers' stores; update it, or use "
                 "worker_store=rank0"
             )
         log.info(
@@ -339,12 +338,12 @@ class RdzvHandler(RendezvousHandler):
         if self._probe is not None:
             self._probe.cancel()
         where = endpoint.Endpoint(host, port)
-        self._probe = Probe(generation, where, self._client.engine, self._client.options.name)
+        self._probe = Probe(generation, where, self._client._engine, self._client.options.name)
 
     def _note_end(self, generation: Generation) -> None:
         if self._over:  # this node is leaving, and has said why
             return
-        self._client.engine.log.log(
+        self._client._engine.log.log(
             logging.INFO if generation.over.kind == "finished" else logging.WARNING,
             "rdzv[%s] generation %d ended: %s",
             generation.run, generation.number, generation.over.reason,
@@ -356,14 +355,14 @@ class RdzvHandler(RendezvousHandler):
         # Spares wait this long for a server that is down. Without this message they would run the job again.
         patience_s = max(operations.OPERATION_S, self._client.options.reconnect_timeout_s)
         try:
-            Calls(self._client.engine).ask(Finished(fence=generation.fence), Done, patience_s)
+            self._client._calls.ask(Finished(fence=generation.fence), Done, patience_s)
         except RdzvError as error:
             log.info("rdzv[%s] %s", generation.run, error.message)
 
     def _warn_of_nat(self) -> None:
         """The server sees another address than this node has: others may not reach this one."""
-        engine = self._client.engine
-        welcome = engine.session.welcome
+        engine = self._client._engine
+        welcome = engine.welcome
         if self._local_addr or self._nat_warned or welcome is None:
             return
         if welcome.observed_host and welcome.observed_host != engine.local_host:
@@ -418,10 +417,10 @@ class RdzvHandler(RendezvousHandler):
         self, kind: LeaveKind, detail: str, limit_s: float, exit_code: int | None = None
     ) -> None:
         """Tell the server, within a limit; nothing to tell it if there never was a contact."""
-        session = self._client.engine.session
-        if session.welcome is None:
+        engine = self._client._engine
+        if engine.welcome is None:
             return
-        if not session.connected_now:
+        if not engine.connected:
             limit_s = min(limit_s, LAST_WORDS_S)
         try:
             self._client.leave(kind, detail, exit_code=exit_code, timeout=limit_s)

@@ -155,10 +155,10 @@ class ProcessNode:
         self._over = True
         if self._probe is not None:
             self._probe.cancel()
-        session = self._client.engine.session
-        limit_s = self.target.close_timeout_s if session.connected_now else LAST_WORDS_S
+        engine = self._client._engine
+        limit_s = self.target.close_timeout_s if engine.connected else LAST_WORDS_S
         try:
-            if session.welcome is not None:
+            if engine.welcome is not None:
                 self._client.leave(kind, detail, exit_code=exit_code, timeout=limit_s)
         except RdzvError as error:
             log.warning("rdzv[%s] left without telling the server: %s", self.target.run, error)
@@ -177,7 +177,7 @@ class ProcessNode:
         self._client.connect(max(timeout_s, CONNECT_S))
         port = ReservedPort()
         address = Address(
-            host=self.target.local_addr or self._client.engine.local_host,
+            host=self.target.local_addr or self._client._engine.local_host,
             port=port.port,
             explicit=bool(self.target.local_addr),
         )
@@ -192,7 +192,7 @@ class ProcessNode:
         if self._port is not None:
             self._port.release()
         self._port = port
-        generation.standing.over.then(lambda: self._note_end(generation))
+        generation.lifetime.over.then(lambda: self._note_end(generation))
         log.info(
             "rdzv[%s] generation %d: rank %d of %d (%s)",
             generation.run, generation.number, generation.rank, generation.world_size,
@@ -211,14 +211,14 @@ class ProcessNode:
 
     def _open_store(self, generation: Generation, timeout: timedelta) -> Store:
         """Rank 0 serves the store, or the server does; everybody else is its client."""
-        engine = self._client.engine
+        engine = self._client._engine
         server_store = self._client.options.worker_store == "server"
         master = Endpoint(generation.master.host, generation.master.port)
         if server_store:
             master = Endpoint(engine.remote_host, generation.store_port)
             if not master.port:
                 raise RuntimeError(
-                    f"worker_store=server: the server at {engine.session.where} serves no workers' "
+                    f"worker_store=server: the server at {engine.where} serves no workers' "
                     "stores; update it, or use worker_store=rank0"
                 )
         here = Workers({os.getpid(): generation.rank}, 1, generation.world_size)
@@ -236,7 +236,7 @@ class ProcessNode:
 
     def _note_end(self, generation: Generation) -> None:
         if not self._over:
-            self._client.engine.log.log(
+            self._client._engine.log.log(
                 logging.INFO if generation.over.kind == "finished" else logging.WARNING,
                 "rdzv[%s] generation %d ended: %s",
                 generation.run, generation.number, generation.over.reason,

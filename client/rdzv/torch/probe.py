@@ -119,7 +119,7 @@ class Probe:
         self._wake_out, self._wake_in = socket.socketpair()
         self._thread = threading.Thread(target=self._main, name="rdzv-probe", daemon=True)
         self._thread.start()
-        generation.standing.over.then(self.cancel)
+        generation.lifetime.over.then(self.cancel)
 
     def cancel(self) -> None:
         """Let the thread end soon. Never blocks; safe to call twice and from any thread."""

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from rdzv.session.events import Watch
+from rdzv.session.events import ViewCache
 from rdzv.session.inflight import InFlight
 from rdzv.session.reconnect import Reconnect
 from rdzv.session.session import ClientSession
@@ -43,18 +43,18 @@ def pause_after_an_unanswered_hello(patch: Patch) -> None:
 def older_view_believed(patch: Patch) -> None:
     """the view of a welcome is believed, however old it is"""
 
-    def take(watch: Watch, view: View) -> bool:
+    def take(watch: ViewCache, view: View) -> bool:
         changed, watch.view = view != watch.view, view
         return changed
 
-    patch(Watch, "take", take)
-    patch(Watch, "catch_up", take)
+    patch(ViewCache, "take", take)
+    patch(ViewCache, "catch_up", take)
 
 
 @mutant("S29", Mode.CRASHES)
 def end_not_noticed(patch: Patch) -> None:
     """a client whose session is gone believes in its generation"""
-    patch(Watch, "end", lambda watch, kind, reason: False)
+    patch(ViewCache, "end", lambda watch, kind, reason: False)
 
 
 @mutant("L4")
@@ -98,20 +98,20 @@ def nothing_sent_again(patch: Patch) -> None:
 @mutant("S31", Mode.CRASHES)
 def epochs_are_compared(patch: Patch) -> None:
     """a generation of a server whose clock is behind is taken for an old one"""
-    patch(Watch, "_older", lambda watch, fence, mine: fence < mine)
+    patch(ViewCache, "_older", lambda watch, fence, mine: fence < mine)
 
 
 @mutant("S31", Mode.CRASHES)
 def new_epoch_only_when_refused(patch: Patch) -> None:
     """a session that was lost before the server restarted does not notice the new epoch"""
-    new_epoch = Watch.new_epoch
+    new_epoch = ViewCache.new_epoch
 
-    def noticed(watch: Watch) -> None:
+    def noticed(watch: ViewCache) -> None:
         ended = watch.view.ended
         if ended is not None and ended.kind == "server_restarted":
             new_epoch(watch)
 
-    patch(Watch, "new_epoch", noticed)
+    patch(ViewCache, "new_epoch", noticed)
 
 
 @mutant("S34")

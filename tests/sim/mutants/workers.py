@@ -25,7 +25,7 @@ def session_ends_generation(patch: Patch) -> None:
 
     def ended(session: ClientSession, why: Error) -> None:
         gone(session, why)
-        session._note(session.watch.end("session_lost", why.message))
+        session._note(session.cache.end("session_lost", why.message))
 
     patch(ClientSession, "_session_gone", ended)
 

@@ -139,7 +139,7 @@ def test_finished_leave_and_close_run_are_told_to_the_server(
 
 def test_connect_waits_for_the_welcome_only(server: FakeServer, client: Client) -> None:
     client.connect()
-    assert client.engine.session.connected_now
+    assert client._engine.connected
     assert server.all(msg.Join) == []
 
 

@@ -32,7 +32,7 @@ client.join()
 child = os.fork()
 if child == 0:
     answers = []
-    client.engine.submit(Heartbeat(), answers.append)
+    client._engine.submit(Heartbeat(), answers.append)
     os._exit(0 if answers else 3)
 status = os.waitpid(child, 0)[1]
 client.close()
@@ -119,7 +119,7 @@ DIALLING = """
 import os, sys
 from rdzv import Client
 client = Client(sys.argv[1], run="llama")
-client.engine.start()
+client._engine.start()
 sys.stdin.readline()
 if os.fork() == 0:
     sys.stdin.read()

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv.session.events import Watch
+from rdzv.session.events import ViewCache
 from rdzv_proto import limits
 from rdzv_proto.messages import Ended, Fence, View
 from tests.unit.proto.strategies import often
@@ -12,18 +12,18 @@ OLD, NOW, NEXT = Fence(7, 1), Fence(7, 2), Fence(8, 1)
 LOST = Ended(kind="lost", reason="b was lost")
 
 
-def at(view: View) -> Watch:
-    watch = Watch()
+def at(view: View) -> ViewCache:
+    watch = ViewCache()
     watch.take(view)
     return watch
 
 
 def test_at_first_there_is_no_generation() -> None:
-    assert Watch().view == View()
+    assert ViewCache().view == View()
 
 
 def test_a_view_is_taken_and_says_whether_it_changed_anything() -> None:
-    watch = Watch()
+    watch = ViewCache()
     assert watch.take(View(fence=NOW))
     assert not watch.take(View(fence=NOW))
     assert watch.take(View(fence=NOW, waiting=2))
@@ -92,7 +92,7 @@ def test_the_first_end_is_the_only_one() -> None:
 
 
 def test_there_is_no_end_without_a_generation() -> None:
-    watch = Watch()
+    watch = ViewCache()
     assert not watch.end("disconnected", "no server")
     assert watch.view == View()
 
@@ -113,7 +113,7 @@ def test_a_welcome_brings_the_same_generation_up_to_date() -> None:
 
 
 def test_a_welcome_is_the_first_view_of_a_session_without_one() -> None:
-    watch = Watch()
+    watch = ViewCache()
     assert watch.catch_up(View(fence=NOW, waiting=1))
     assert watch.view == View(fence=NOW, waiting=1)
 
@@ -144,7 +144,7 @@ VIEWS = st.builds(
 def test_the_fence_never_falls_and_an_end_is_never_taken_back(
     steps: list[View | tuple[View] | str],
 ) -> None:
-    watch = Watch()
+    watch = ViewCache()
     for step in steps:
         before = watch.view
         match step:
@@ -187,7 +187,7 @@ def test_s31_a_view_of_an_older_generation_of_the_epoch_that_is_over_is_none() -
 
 
 def test_s31_for_whoever_was_in_no_generation_a_new_epoch_changes_nothing() -> None:
-    watch = Watch()
+    watch = ViewCache()
     watch.new_epoch()
     assert watch.joined(OLD)
     assert not watch.take(View(fence=Fence(6, 1)))

@@ -138,7 +138,7 @@ def test_a_new_contact_makes_the_next_break_quick_again() -> None:
 
 def test_patience_is_that_for_connecting_until_the_first_contact() -> None:
     reconnect = new()
-    assert (reconnect.patience_s, reconnect.give_up_at) == (60.0, START + 60)
+    assert (reconnect.timeout_s, reconnect.give_up_at) == (60.0, START + 60)
     reconnect.failed(START + 50)
     assert reconnect.give_up_at == START + 60
 
@@ -146,7 +146,7 @@ def test_patience_is_that_for_connecting_until_the_first_contact() -> None:
 def test_patience_is_that_for_reconnecting_after_it_counted_from_the_break() -> None:
     reconnect = met()
     reconnect.broke(START + 500)
-    assert (reconnect.patience_s, reconnect.give_up_at) == (30.0, START + 530)
+    assert (reconnect.timeout_s, reconnect.give_up_at) == (30.0, START + 530)
     reconnect.failed(START + 510)
     assert reconnect.give_up_at == START + 530
 

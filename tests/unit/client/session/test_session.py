@@ -109,7 +109,7 @@ def test_a_view_is_an_event_only_when_it_changes_something() -> None:
     for _ in range(2):
         driver.say(0, msg.ViewChanged(view=view))
     assert driver.events() == [view]
-    assert driver.session.watch.view == view
+    assert driver.session.cache.view == view
 
 
 def test_an_assignment_is_the_first_view_of_its_generation() -> None:
@@ -128,7 +128,7 @@ def test_a_replayed_assignment_does_not_hide_an_end_that_was_pushed_before() -> 
     ended = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="b is gone"))
     driver.say(0, msg.ViewChanged(view=ended))
     driver.say(request_id, joined())
-    assert driver.session.watch.view == ended
+    assert driver.session.cache.view == ended
     assert driver.answers() == {request_id: joined()}
 
 

@@ -186,12 +186,12 @@ def test_what_is_said_before_the_proof_is_not_believed(push: msg.AnyPush) -> Non
     driver = Guarded()
     get = driver.ask(msg.KvGet(fence=FENCE, key="k", timeout_ms=1))
     ((hello_id, _),) = driver.connect()
-    before = driver.session.watch.view
+    before = driver.session.cache.view
     for request_id in (0, hello_id):
         driver.say(request_id, push)
     driver.say(get, msg.Done())
     assert driver.events() == []
-    assert driver.session.watch.view == before
+    assert driver.session.cache.view == before
     request_id, answer = driver.challenged(hello_id)
     driver.say(get, msg.Done())
     assert driver.events() == []

@@ -125,7 +125,7 @@ def test_the_generation_after_a_lost_session_is_seen() -> None:
     driver.greet(hello_id, session=9, view=msg.View())
     later = joined(msg.Fence(7, 2))
     driver.say(join, later)
-    assert driver.session.watch.view == msg.View(fence=later.fence)
+    assert driver.session.cache.view == msg.View(fence=later.fence)
     assert driver.answers()[join] == later
 
 
@@ -151,7 +151,7 @@ def test_s31_after_a_lost_session_a_server_whose_clock_is_behind_is_believed(
     driver.greet(hello_id, session=1, epoch=FENCE.epoch - 1, resumed=resumed, view=msg.View())
     behind = joined(msg.Fence(FENCE.epoch - 1, 1))
     driver.say(join, behind)
-    assert driver.session.watch.view == msg.View(fence=behind.fence)
+    assert driver.session.cache.view == msg.View(fence=behind.fence)
 
 
 LOST = msg.Ended(kind="lost", reason="node-2 was lost")
@@ -173,11 +173,11 @@ def test_s9_a_worker_that_lost_its_session_is_told_by_the_welcome_whether_its_ge
     why = error(ErrorCode.SESSION_LOST, "session 3 is over")
     driver.say(hello_id, why)
     assert driver.answers() == {get: why}
-    assert driver.session.watch.view == msg.View(fence=FENCE)
+    assert driver.session.cache.view == msg.View(fence=FENCE)
     ((hello_id, _),) = driver.sent()
     view = msg.View(fence=FENCE, waiting=0 if ended is None else 1, ended=ended)
     driver.greet(hello_id, session=9, view=view)
-    assert driver.session.watch.view == view
+    assert driver.session.cache.view == view
 
 
 def test_a_worker_of_a_server_that_forgot_everything_is_in_a_dead_generation() -> None:
@@ -186,7 +186,7 @@ def test_a_worker_of_a_server_that_forgot_everything_is_in_a_dead_generation() -
     driver.drop()
     ((hello_id, _),) = driver.connect()
     driver.say(hello_id, error(ErrorCode.UNKNOWN_EPOCH))
-    ended = driver.session.watch.view.ended
+    ended = driver.session.cache.view.ended
     assert ended is not None
     assert ended.kind == "server_restarted"
 
@@ -198,7 +198,7 @@ def test_s2_a_session_that_is_resumed_believes_in_no_older_generation() -> None:
     ((hello_id, _),) = driver.connect()
     driver.greet(hello_id, resumed=True, view=msg.View(fence=FENCE))
     driver.say(0, msg.ViewChanged(view=msg.View(fence=msg.Fence(FENCE.epoch - 1, 1))))
-    assert driver.session.watch.view == msg.View(fence=FENCE)
+    assert driver.session.cache.view == msg.View(fence=FENCE)
 
 
 def test_a_first_hello_refused_like_a_lost_session_is_not_repeated_for_ever() -> None:

@@ -166,7 +166,7 @@ def test_after_a_contact_it_gives_up_after_reconnect_timeout() -> None:
         "lost contact with rdzv-server at host:29500 for 30.0 s (limit 30 s); last error: "
         "reset by peer"
     )
-    view = driver.session.watch.view
+    view = driver.session.cache.view
     assert view.ended is not None
     assert view.ended.kind == "disconnected"
 
@@ -255,7 +255,7 @@ def test_only_a_running_job_waits_on_and_only_while_no_server_can_lead(
     if running:
         driver.in_generation()
         driver.drop()
-    patience_s = driver.session.reconnect.patience_s
+    patience_s = driver.session.reconnect.timeout_s
     for _ in range(2):
         driver.connect()
         driver.say(

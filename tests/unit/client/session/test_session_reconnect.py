@@ -127,7 +127,7 @@ def test_a_newcomer_announced_while_the_assignment_was_lost_is_not_forgotten() -
     later = msg.Fence(7, 2)
     driver.welcome(resumed=True, view=msg.View(fence=later, waiting=1))
     driver.say(rejoin, joined(later))
-    assert driver.session.watch.view == msg.View(fence=later, waiting=1)
+    assert driver.session.cache.view == msg.View(fence=later, waiting=1)
 
 
 def test_a_worker_resumes_too_and_an_admin_never_does() -> None:

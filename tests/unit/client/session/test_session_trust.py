@@ -28,7 +28,7 @@ def after(messages: list[Any], *, challenged: bool, to_request: bool = False) ->
     for message in messages:
         driver.say(0 if message.op in PUSHES else waiting if to_request else request_id, message)
     driver.drop()
-    seen = session.state, session.watch.view, session.welcome, driver.events()
+    seen = session.state, session.cache.view, session.welcome, driver.events()
     plan = session.reconnect.attempt_at, session.reconnect.give_up_at, session.reconnect.leader
     ((hello_id, hello),) = driver.connect()
     request_id, answer = driver.challenged(hello_id)

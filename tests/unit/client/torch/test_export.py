@@ -83,7 +83,7 @@ def test_every_variable_is_there_before_the_client_has_a_thread_and_later_only_v
         export = WorkerExport(client)
         there = list(os.environ)
         assert set(NAMES) <= set(there)
-        assert not client.engine.running
+        assert not client._engine.running
         with pytest.raises(ValueError, match="RDZV_FENCE is not set"):
             WorkerEnvironment.read()
         export.publish(client.join())

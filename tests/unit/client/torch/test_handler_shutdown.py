@@ -192,7 +192,7 @@ def test_shutdown_neither_raises_nor_waits_long_when_the_server_is_gone(
     handler.next_rendezvous()
     server.stop_listening()
     server.peers[-1].cut()
-    session = handler._client.engine.session
+    session = handler._client._engine.session
     until(lambda: not session.connected_now, PATIENCE_S, "the break")
     assert handler.shutdown() is True
     assert "left without telling the server" in caplog.text

@@ -158,7 +158,7 @@ def start(client: Client) -> Iterator[Start]:
 
     def begin(where: Endpoint) -> tuple[Generation, Probe]:
         generation = client.join()
-        made.append(Probe(generation, where, client.engine, client.options.name))
+        made.append(Probe(generation, where, client._engine, client.options.name))
         return generation, made[-1]
 
     yield begin

@@ -19,7 +19,7 @@ def acquire(lock: threading.Lock, timeout_s: float | None) -> bool:
     return lock.acquire(True, min(max(0.0, timeout_s), threading.TIMEOUT_MAX))
 
 
-class Once(Generic[T]):
+class Latch(Generic[T]):
     """Holds the first value that it is given."""
 
     def __init__(self) -> None:

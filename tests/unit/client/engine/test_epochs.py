@@ -7,7 +7,7 @@ import pytest
 
 from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint, parse
-from rdzv.engine import survey
+from rdzv.engine import epochs
 from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import ClientAccess
 from rdzv.session.reconnect import Reconnect
@@ -16,15 +16,15 @@ from rdzv_proto.auth import EVERYTHING
 
 def test_only_different_epochs_are_a_conflict() -> None:
     a, b = parse("a,b")
-    assert not survey.conflict({})
-    assert not survey.conflict({a: 7, b: 7})
-    assert "a:29500 (epoch 7) and b:29500 (epoch 8)" in survey.conflict({a: 7, b: 8})
+    assert not epochs.conflict({})
+    assert not epochs.conflict({a: 7, b: 7})
+    assert "a:29500 (epoch 7) and b:29500 (epoch 8)" in epochs.conflict({a: 7, b: 8})
 
 
 def test_a_silent_server_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(survey, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(epochs, "TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        assert not survey.epochs(
+        assert not epochs.fetch(
             [Endpoint(*silent.getsockname())], ClientAccess(Credentials(), EVERYTHING)
         )
 

@@ -18,7 +18,7 @@ from rdzv.engine.transport import READ_BYTES
 from rdzv.session.session import ClientSession
 from rdzv_proto.messages import HelloAdmin
 
-PATIENCE_S = 1.0
+TIMEOUT_S = 1.0
 """For each server. A list exists because one may be down, and that one must not hold up the start for long."""
 
 ACTION = (
@@ -26,7 +26,7 @@ ACTION = (
 )
 
 
-def epochs(endpoints: Sequence[Endpoint], access: ClientAccess) -> dict[Endpoint, int]:
+def fetch(endpoints: Sequence[Endpoint], access: ClientAccess) -> dict[Endpoint, int]:
     """The epoch of each server that answers. A standby has the epoch of the leader that it names."""
     greet = functools.cache(lambda to: _greet(to, access))
     found = {}
@@ -54,11 +54,11 @@ def _greet(to: Endpoint, access: ClientAccess) -> ClientSession:
     # The real attempt meets the same errors, and reports them.
     with (
         contextlib.suppress(OSError, ValueError),
-        transport.connect(to, PATIENCE_S, access.tls, PATIENCE_S) as sock,
+        transport.connect(to, TIMEOUT_S, access.tls, TIMEOUT_S) as sock,
     ):
         session.connected(began, access.prover(access.token(), sock))
         while session.welcome is None and not session.wants_disconnect:
-            left_s = began + PATIENCE_S - time.monotonic()
+            left_s = began + TIMEOUT_S - time.monotonic()
             if left_s <= 0:
                 break
             sock.settimeout(left_s)

@@ -2,11 +2,11 @@
 
 import pytest
 
-from rdzv.engine.once import Once
+from rdzv.engine.latch import Latch
 
 
 def test_the_first_value_stays_and_each_callback_runs_once() -> None:
-    once: Once[int] = Once()
+    once: Latch[int] = Latch()
     heard: list[str] = []
     once.then(lambda: heard.append("early"))
     once.cancel(once.then(lambda: heard.append("cancelled")))
@@ -19,6 +19,6 @@ def test_the_first_value_stays_and_each_callback_runs_once() -> None:
 
 @pytest.mark.parametrize("timeout_s", [0, -1, 0.001])
 def test_a_wait_that_timed_out_leaves_nothing_behind(timeout_s: float) -> None:
-    once: Once[int] = Once()
+    once: Latch[int] = Latch()
     assert not once.wait(timeout_s)
     assert not once._callbacks
