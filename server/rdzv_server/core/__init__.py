@@ -1,4 +1,5 @@
-"""The server as a pure function of its inputs: no IO, no clock, no randomness.
+"""The server's state machine. It does no I/O, reads no clock and draws no random numbers.
 
-Start at `coordinator.py`; `model.py` holds the data, `quorum.py` the one decision.
+Start reading at `coordinator`. It passes `requests` to the functions in `rules/`, which change the
+data in `state/`. `durable/` converts that data to stored records and back.
 """

@@ -1,12 +1,10 @@
-"""The way into the core: one event or tick in, a list of effects out.
+"""The entry to the core: an event or a tick goes in, and a list of effects comes out.
 
-Called from one place, never re-entered, never waiting. Who may send what is a table: an operation
-that is not in it for a role is refused. The rules themselves are in `sessions`, `membership`,
-`forming`, `generations` and `keys`.
+Every step has three parts. It advances the clock, lets one rule change the tables, and settles the
+runs that the rule touched. A step never blocks and is never re-entered.
 
-What is done when a time is up: one place for all kinds of deadlines.
-
-Events that are no requests: what the shell found out, and what comes from the workers' stores.
+`handle` and `tick` each perform a whole step. For speed, the server calls the parts separately for
+requests: `begin` once for a batch of input, then `request` and `outcome`.
 """
 
 from collections.abc import Mapping
@@ -47,12 +45,9 @@ WITHOUT_SESSION: Mapping[Role | None, frozenset[type[msg.AnyRequest]]] = {
 
 
 class Coordinator:
-    """One server's state machine.
+    """The state machine of one server. `now` is always in monotonic seconds.
 
-    Args:
-        settings: what the operator set.
-        identity: what makes this start of the server unlike any other.
-        durable: what must survive a restart is told (`Persist`).
+    If it is `durable`, it emits `Persist` for every change that must survive a restart.
     """
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
@@ -61,15 +56,7 @@ class Coordinator:
         self._saves = Saves()
 
     def resume(self, now: float, records: Mapping[bytes, bytes]) -> list[events.Effect]:
-        """Begin with the state of an earlier server process, of the epoch in this one's identity.
-
-        Args:
-            now: monotonic seconds.
-            records: everything that process said to keep.
-
-        Raises:
-            UnreadableError: the records are none that this server understands.
-        """
+        """Restore the state that an earlier server process stored, or raise `UnreadableError`."""
         self._enter(now)
         restoring.restore(self.tables, self._saves, records)
         sessions = len(self.tables.sessions)
@@ -77,14 +64,7 @@ class Coordinator:
         return self._leave()
 
     def handle(self, now: float, event: events.Event) -> list[events.Effect]:
-        """Take one event.
-
-        Args:
-            now: monotonic seconds.
-
-        Returns:
-            Effects, to be executed in this order.
-        """
+        """Handle one event. The caller must execute the effects in order."""
         self._enter(now)
         match event:
             case events.Opened():
@@ -132,14 +112,14 @@ class Coordinator:
         tables = self.tables
         connection = tables.connections.get(conn)
         if connection is None:
-            return None  # cut in this very batch of input; its session is no longer listening
+            return None  # The core closed this connection earlier in the same batch.
         session = connection.session
         if session is None:
             if connection.role is Role.ADMIN:
                 sessions.admin_heard(tables, connection)
         else:
             if session.expiring_since is None and session.dropped_at is None:
-                session.heard_at = tables.t  # its deadline is early now: `expire` looks once more
+                session.heard_at = tables.t  # `sessions.expire` moves the deadline later.
             else:
                 sessions.heard(tables, session)
             if request_id in session.parked:
@@ -173,11 +153,11 @@ class Coordinator:
             if type(reply) in LARGE_REPLIES:
                 session.record(request_id, reply)
             else:
-                session.replies[request_id] = reply  # as `record`, where nothing is stored
+                session.replies[request_id] = reply  # This is `record`, inlined for speed.
         return reply
 
     def outcome(self) -> list[events.Effect]:
-        """What came of the requests since the last call, their runs brought to rest."""
+        """Finish the step, and return the effects of the requests since the last call."""
         tables = self.tables
         marks = tables.marks
         if tables.dirty or (marks is not None and marks.pending):
@@ -186,52 +166,58 @@ class Coordinator:
         return effects
 
     def answers_look(self, send: events.Send) -> bool:
-        """Whether this answers a tool that only looks, and so acknowledges nothing."""
+        """Return True if this answers a tool's query, and therefore acknowledges no change."""
         connection = self.tables.connections.get(send.conn)
         admin = connection is not None and connection.role is Role.ADMIN
         return admin and isinstance(send.message, _SHOWN)
 
     def run_of(self, conn: int) -> str:
-        """Which run a connection belongs to; empty for an admin."""
+        """Return the run id of a connection, or an empty string if it has no session."""
         connection = self.tables.connections.get(conn)
         session = None if connection is None else connection.session
         return "" if session is None else session.run_id
 
     def payer(self, conn: int) -> str | None:
-        """Whose share of the server's time a connection uses; None until its hello is accepted."""
+        """Return the account that pays for a connection's time, or None before its hello."""
         connection = self.tables.connections.get(conn)
         if connection is None or connection.role is None:
             return None
-        # Tools are apart from their run, so that a dashboard delays no heartbeat. No run id has a tab.
+        # Tools have their own account, so that a dashboard cannot delay a run's heartbeats. A run
+        # id cannot contain a tab.
         return self.run_of(conn) or f"tools\t{connection.grant.run}"
 
     def store_greeted(self, conn: int) -> bool:
-        """A TCPStore client has said its hello."""
+        """Return True if this TCPStore client has sent its hello."""
         client = self.tables.store_clients.get(conn)
         return client is not None and client.parser.greeted
 
     def quiet_until(self, at: float) -> bool:
-        """True if `next_deadline` is certainly not before a time, in monotonic seconds."""
+        """Return True if no deadline can fall before `at`. This is cheaper than `next_deadline`."""
         tables = self.tables
         return tables.deadlines.none_before(at - tables.clock.stalled_s)
 
     def tick(self, now: float) -> list[events.Effect]:
-        """Do what is due, up to a step's part. Called at least once per `TICK_S`, and at `next_deadline`."""
+        """Handle the deadlines that are due, at most `due_per_step` of them.
+
+        Call this at `next_deadline`, and at least once every `TICK_S`.
+        """
         self._enter(now)
         for kind, name, number in self.tables.deadlines.pop_due(self.tables.t, self.due_per_step):
             do(self.tables, kind, name, number)
         return self._leave()
 
     def next_deadline(self) -> float | None:
-        """When `tick` should be called next, in monotonic seconds; None if nothing is pending."""
+        """Return when `tick` should be called next, or None if there is no deadline."""
         due = self.tables.deadlines.next()
         if due is None:
             return None
         return self.tables.clock.monotonic(max(due, self.tables.t + sessions.SOCKET_POLL_S))
 
     def shut_down(self, now: float, retry_after_ms: int) -> list[events.Effect]:
-        """Tell everyone that the server is going away. Who comes after that is refused; what a session still
-        asks gets no answer: it is asked again of the next server, and not failed."""
+        """Say goodbye on every connection, and refuse new clients from now on.
+
+        Later requests of existing sessions get no reply, so clients retry them on the next server.
+        """
         self._enter(now)
         tables = self.tables
         tables.shutting_down = True
@@ -243,8 +229,6 @@ class Coordinator:
         tables.report("shutting_down", connections=len(tables.connections))
         tables.effects.append(events.Broadcast(tuple(tables.connections), goodbye))
         return self._leave()
-
-    # --- one step ---------------------------------------------------------------------------
 
     def _enter(self, now: float) -> None:
         tables = self.tables
@@ -299,7 +283,7 @@ class Coordinator:
     def _of_session(
         self, session: Session, request_id: int, message: msg.AnyRequest
     ) -> msg.AnyReply | None:
-        """The answer to a node or a training process; None if it waits, or will be had from the next server."""
+        """Return the reply to a node or worker, or None if the request has to wait."""
         tables = self.tables
         handler = requests.HANDLERS[session.role].get(type(message))
         if handler is None:

@@ -1,6 +1,6 @@
-"""What goes into the core and what comes out of it. All of it: there is no other way in or out.
+"""Events go into the core, and effects come out of it.
 
-The shell turns bytes into events and executes effects in the order given. It never looks inside.
+The network layer turns bytes into events and executes the effects in the order given.
 """
 
 from dataclasses import dataclass, field
@@ -12,19 +12,18 @@ from rdzv_proto.messages import AnyPush, AnyReply, AnyRequest, Goodbye
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A connection was accepted and sent a good preamble."""
+    """A connection was accepted and sent a valid preamble."""
 
     conn: int
-    """Given by the shell, never reused."""
+    """The network layer assigns this id and never reuses it."""
     peer_host: str = ""
-    """Address of the other end."""
     local_host: str = ""
     """The server's own address on this connection."""
 
 
 @dataclass(frozen=True, slots=True)
 class VersionAgreed:
-    """Both sides of a connection speak this version of the protocol, before its hello is told. For status."""
+    """A connection has agreed on a protocol version. This comes before its hello."""
 
     conn: int
     version: int
@@ -32,38 +31,39 @@ class VersionAgreed:
 
 @dataclass(frozen=True, slots=True)
 class Authenticated:
-    """The other end of a connection proved who it is, before its hello is told. Without this event it
-    may do everything."""
+    """A client has proved its identity. This comes before its hello.
+
+    A connection that never gets this event has all rights.
+    """
 
     conn: int
     grant: Grant
-    """What its token allows."""
     names: tuple[str, ...] | None = None
-    """Whom its certificate is for; none: it was not asked for one."""
+    """The names in the client's certificate, or None if no certificate was required."""
 
 
 @dataclass(frozen=True, slots=True)
 class AuthFailed:
-    """Somebody could not prove who he is, and was turned away."""
+    """A client failed authentication."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerActive:
-    """A peer takes what it is sent, though none of its requests is read meanwhile."""
+    """A peer whose input is paused has read some output, which shows that it is alive."""
 
     conn: int
 
 
 @dataclass(frozen=True, slots=True)
 class StorageTrouble:
-    """Nothing can be stored, for this reason; or it can be again (an empty one)."""
+    """The storage cannot be written. An empty reason means that it has recovered."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessHealth:
-    """How the server's process is doing. The core only shows it in its status."""
+    """Problems of the server process. The core only shows them in its status."""
 
     log_lost: int = 0
     log_trouble: str = ""
@@ -72,7 +72,7 @@ class ProcessHealth:
 
 @dataclass(frozen=True, slots=True)
 class AcceptBacklog:
-    """Connections wait to be accepted, or none does any more: who is not back yet may be among them."""
+    """The server fell behind with accepting connections, or caught up."""
 
     behind: bool
 
@@ -88,7 +88,7 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The connection is gone: end of stream, reset, or cut by the shell."""
+    """A connection was closed by the peer or by the network layer."""
 
     conn: int
     reason: str = "connection closed"
@@ -96,7 +96,7 @@ class Lost:
 
 @dataclass(frozen=True, slots=True)
 class ListenerOpened:
-    """The port that was asked for is there."""
+    """An `OpenListener` succeeded."""
 
     listener: int
     port: int
@@ -104,27 +104,26 @@ class ListenerOpened:
 
 @dataclass(frozen=True, slots=True)
 class ListenerFailed:
-    """The port that was asked for could not be had."""
+    """An `OpenListener` failed."""
 
     listener: int
     reason: str
-    """For people."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreOpened:
-    """A TCPStore client connected to a store's port, or said its hello at the main port."""
+    """A TCPStore client connected to a store's port, or sent its hello to the main port."""
 
     conn: int
-    """Given by the shell, never reused; one row of numbers with the other connections."""
+    """It comes from the same sequence as `Opened.conn`."""
     listener: int
-    """0: the main port."""
+    """The main port is listener 0."""
     peer_host: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreReceived:
-    """Bytes of a TCPStore client."""
+    """A TCPStore client sent data."""
 
     conn: int
     data: bytes = field(repr=False)
@@ -132,7 +131,7 @@ class StoreReceived:
 
 @dataclass(frozen=True, slots=True)
 class StoreLost:
-    """A TCPStore client is gone."""
+    """A TCPStore client disconnected."""
 
     conn: int
 
@@ -162,7 +161,7 @@ class Broadcast:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Send the same reply to many requests; it is encoded once and framed with each request's id."""
+    """Send the same reply to many waiting requests; it is encoded once."""
 
     to: tuple[tuple[int, int], ...]
     """(connection, request id), in the order in which they are written."""
@@ -171,7 +170,7 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """Cut a connection. With a goodbye, that is sent first."""
+    """Close a connection, after sending the goodbye if there is one."""
 
     conn: int
     goodbye: Goodbye | None = None
@@ -179,16 +178,15 @@ class Close:
 
 @dataclass(frozen=True, slots=True)
 class OpenListener:
-    """Listen on a port for a workers' store; answered at once by `ListenerOpened` or
-    `ListenerFailed`."""
+    """Open a port for a workers' store, and answer with `ListenerOpened` or `ListenerFailed`."""
 
     listener: int
-    """Given by the core, never reused; after a failure it is asked for again."""
+    """The core assigns one id to each store, and asks with it again after a failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class CloseListener:
-    """Take no new connections there; the present ones stay."""
+    """Stop accepting on a store's port. Open connections stay open."""
 
     listener: int
 
@@ -203,17 +201,17 @@ class StoreSend:
 
 @dataclass(frozen=True, slots=True)
 class StoreClose:
-    """Close a TCPStore client's connection, after what it was sent."""
+    """Flush and close a TCPStore client's connection."""
 
     conn: int
 
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Records that must be safe before any later effect is done (S26)."""
+    """Store these records durably before executing any later effect."""
 
     changes: dict[bytes, bytes | None] = field(repr=False)
-    """By key; None: it is gone."""
+    """A value of None deletes the record."""
 
 
 Level = Literal["debug", "info", "warning", "error"]
@@ -221,7 +219,7 @@ Level = Literal["debug", "info", "warning", "error"]
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Something the operator should read: one line in the log."""
+    """Write one line to the log."""
 
     event: str
     level: Level = "info"

@@ -1,6 +1,7 @@
-"""Which function answers what a session asks, and so what it may ask at all: a table for each role.
+"""Maps each request to the function that handles it.
 
-Tables, and no chain of cases: most of what a server does comes through here.
+Each role has a table, and a request that is not in the table is refused. To add a request, write
+its rule in `rules/` and enter it here.
 """
 
 from collections.abc import Callable, Mapping
@@ -24,15 +25,16 @@ from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
 
 ROUND_TRIP_S_MAX = 2.0
-"""The longest round trip that a client is believed: three times that of a geostationary link. The claim keeps a
-session without a connection alive."""
+"""The longest round trip that a client may claim: three times that of a geostationary link. It
+needs a limit because the claim keeps a disconnected session alive.
+"""
 
 Handler = Callable[[Tables, Session, int, Any], msg.AnyReply | None]
-"""Gives the answer, or None if the request waits; raises `Refused`."""
+"""A handler returns the reply, returns None if the request waits, or raises `Refused`."""
 
 
 def time_out(tables: Tables, session: Session, request_id: int) -> None:
-    """The time of a request that waits for a generation, ids or keys is up."""
+    """Handle the timeout of a request that waits for a generation, NCCL ids or keys."""
     if session.parked.get(request_id) is msg.Join:
         forming.time_out_join(tables, session)
     elif not communicator_ends.expire_wait(tables, session, request_id):
@@ -73,7 +75,7 @@ def _each(kinds: Any, handler: Handler) -> dict[type[msg.AnyRequest], Handler]:
 
 
 def _at_once(answer: Callable[[Tables, Session, Any], msg.AnyReply]) -> Handler:
-    """Of a function that never lets a request wait, and so need not know its id."""
+    """Adapt a rule that always replies at once and so does not need the request id."""
     return lambda tables, session, _, message: answer(tables, session, message)
 
 
@@ -104,4 +106,3 @@ HANDLERS: Mapping[Role, Mapping[type[msg.AnyRequest], Handler]] = {
     },
     Role.WORKER: _OF_BOTH,
 }
-"""What is not in the table of its role is refused."""

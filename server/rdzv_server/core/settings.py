@@ -1,45 +1,50 @@
-"""What an operator may set on the server's core. Units are last in each name."""
+"""The settings and the identity with which the core is started."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Durations in seconds. Invalid combinations raise ValueError."""
+    """The operator's settings. Invalid values raise ValueError."""
 
     reconnect_grace_s: float = 1.0
-    """How long a node whose connection closed may take to come back before it counts as lost.
-    One lost SYN is retried after a second; the client itself tries at 0, 0.1, 0.3 and 0.6 s."""
+    """A node whose connection closed is lost if it does not reconnect within this time. TCP retries
+    a lost SYN after a second. The client itself tries after 0, 0.1, 0.3 and 0.6 s.
+    """
     scale_up_delay_s: float = 1.0
-    """Newcomers to a live generation are announced after this long without a further one.
-    Doubles with each scale-up within ten minutes."""
+    """Newcomers are announced to a live generation once no more have arrived for this long. The
+    delay doubles with each scale-up within ten minutes.
+    """
     scale_up_wait_s_max: float = 5.0
     """The first newcomer waits at most this long for the announcement (or one delay, if longer)."""
     flap_window_s: float = 600.0
-    """After three newcomers came and went within this time, the next ones wait this long (`flapping`).
-    0 turns the rule off."""
+    """If three newcomers come and go within this time, the next ones wait this long. 0 turns the
+    rule off.
+    """
     run_keep_s: float = 600.0
     """How long an ended run stays in the status, and a closed one refuses joins."""
     hello_timeout_s: float = 5.0
-    """From the first byte to a good hello. A scan or a dead peer must not hold a descriptor."""
+    """The time allowed for a valid hello. A port scan or a dead peer must not hold a descriptor."""
     admin_idle_s: float = 60.0
     """An admin connection without requests is closed after this long."""
     guarded: bool = False
-    """A token is in force. TCPStore clients cannot have one, so only addresses of the generation's nodes
-    may connect to its workers' store."""
+    """Clients need a token. TCPStore clients cannot send one, so a workers' store then accepts only
+    the addresses of its generation's nodes.
+    """
     connections_max: int = 1 << 20
-    """What the limit of open files allows. The shell sets it, and `descriptors` shares it among runs."""
+    """Derived from the limit on open files. `rules.descriptors` shares it among runs."""
     state: str = "memory"
-    """Where state is kept, for people."""
+    """The location of the state, as shown in the status."""
     leader: str = ""
-    """Own address, where servers of a cluster take turns; for people too."""
+    """This server's address in a cluster, as shown in the status."""
     store_mib: int = 256
-    """What the workers' stores of one run may hold. Each gloo group of N workers sets 8 N² bytes, so this is room
-    for one group of 5,700 workers, or for three of 3,300."""
+    """The size limit for the workers' stores of one run. A gloo group of N workers sets 8 N² bytes,
+    so the default fits one group of 5,700 workers or three of 3,300.
+    """
     lease_s_min: float = 0.2
-    """Below this a lease is shorter than two ticks and an ordinary hiccup costs a restart."""
+    """With a lease shorter than two ticks, an ordinary hiccup would restart the job."""
     lease_s_max: float = 3600.0
-    """A silent node holds its world for at most an hour."""
+    """A silent node blocks its job for at most an hour."""
 
     def __post_init__(self) -> None:
         for name in (
@@ -57,15 +62,14 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What makes this server start unlike any other. Handed in: the core draws no random bits."""
+    """Identifies one start of the server. The caller supplies it, since it is partly random."""
 
     version: str
-    """Software version, for people."""
     instance: str
-    """Random hex; tells two servers at one address apart."""
+    """Random hex digits that distinguish two servers at the same address."""
     epoch: int
     """Larger than that of every earlier start that could not resume its state."""
     key: bytes
     """32 secret random bytes; session and worker tokens are derived from it."""
     fresh_epoch: int = 0
-    """Larger than the epoch of every fence of earlier starts, whatever the stored state says."""
+    """Larger than the epoch of every earlier fence, even if the stored state is an old copy."""

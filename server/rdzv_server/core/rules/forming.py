@@ -1,7 +1,7 @@
-"""Bringing a run to rest after each step: form, wait, refuse, announce, forget.
+"""Moves a run forward: forms generations, times out joins and announces newcomers.
 
-`settle` runs once for each run that a step touched and whenever one of the run's times is up. It asks
-the one quorum decision (`quorum.decide`) and acts on the answer.
+`settle` runs at the end of a step, once for each run that the step touched or whose deadline
+passed. It calls `quorum.decide` and acts on the answer.
 """
 
 from rdzv_proto.auth import ALL_RUNS
@@ -17,25 +17,25 @@ from rdzv_server.core.state.sessions import Member, Session
 from rdzv_server.core.state.tables import Tables
 
 RUNS_NAMED_MAX = 3
-"""Other forming runs that a join timeout names."""
+"""A join timeout names up to this many other forming runs, in case the run id has a typo."""
 
 NAMED_IN_TIMEOUT_MAX = 256
-"""In larger runs the timeout of one join only counts the nodes. Naming them for each join costs N² steps."""
+"""In larger runs, a join's own timeout only counts nodes. Naming them would take N² steps."""
 
 HURRY_S = 0.2
-"""Time for a generation to form after a timeout has ended its last call: a port may have to be opened."""
+"""When a timeout cuts the last call short, this leaves time to open the store's port."""
 
 
 def settle(tables: Tables, run: Run) -> None:
-    """Do everything that is due for a run now, and set the time of the next visit."""
+    """Do everything that is due for a run, and set its next deadline."""
     _settle_rivals(tables, run)
     ends_at: float | None = None
     wake: list[float] = []
     if run.forming:
         _refuse_if_too_few_left(tables, run)
         ends_at = _try_to_form(tables, run)
-        # Over, and not acted on: the port for the workers' store is being opened. That it is (or is not) will be told;
-        # a deadline in the past would be due again at once, before all others.
+        # The wait can be over while the store's port is still being opened. That event will settle
+        # the run again. A deadline in the past would fire nonstop and starve the others.
         if ends_at is not None and ends_at > tables.t:
             wake.append(ends_at)
     if run.phase is Phase.LIVE:
@@ -59,7 +59,7 @@ def settle(tables: Tables, run: Run) -> None:
 
 
 def forget(tables: Tables, run: Run) -> None:
-    """The keep time of an ended or closed run is over."""
+    """Drop an ended or closed run after its keep time, unless it is still in use."""
     if run.phase in (Phase.ENDED, Phase.CLOSED) and not run.members and not run.has_waiters:
         tables.report("run_forgotten", run=run.id, fence=run.fence)
         tables.forget_run(run)
@@ -68,7 +68,7 @@ def forget(tables: Tables, run: Run) -> None:
 
 
 def time_out_join(tables: Tables, session: Session) -> None:
-    """The timeout of one join is over. Form now if there are enough nodes, or else refuse that join."""
+    """Handle a join's own timeout. Form now if there are enough nodes, or else refuse the join."""
     run, member = tables.runs[session.run_id], session.member
     assert member is not None, "a join without a member"
     join, policy = member.join, run.policy
@@ -106,7 +106,7 @@ def time_out_join(tables: Tables, session: Session) -> None:
 
 
 def _try_to_form(tables: Tables, run: Run) -> float | None:
-    """Ask for the decision and act on it; returns when the present wait ends."""
+    """Act on the quorum decision. Return when the current wait ends, if there is one."""
     policy = run.policy
     assert policy is not None, "a forming run without a policy"
     _note_min(tables, run, policy)
@@ -128,7 +128,7 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
 
 
 def _note_min(tables: Tables, run: Run, policy: Policy) -> None:
-    """Whether the minimum is there is what tells the two phases of forming apart."""
+    """Start the last call when the minimum is met, and cancel it when it no longer is."""
     if not roster.min_met(run, policy):
         if run.phase is Phase.LAST_CALL:
             run.min_met_at = None
@@ -139,7 +139,7 @@ def _note_min(tables: Tables, run: Run, policy: Policy) -> None:
 
 
 def _joins_end_at(run: Run) -> float:
-    """When the patience of the join that has waited longest ends. Joins are kept in order."""
+    """Return when the oldest join times out. `run.joins` is ordered by age."""
     policy = run.policy
     first = next(iter(run.joins.values()), None)
     if policy is None or first is None or first.join is None:
@@ -148,7 +148,7 @@ def _joins_end_at(run: Run) -> float:
 
 
 def _refuse_late(tables: Tables, run: Run, obstacle: str) -> None:
-    """Joins whose patience is over learn who is missing."""
+    """Refuse the joins that have reached the run's join timeout."""
     policy = run.policy
     if policy is None or _joins_end_at(run) > tables.t:
         return
@@ -197,7 +197,7 @@ def _timeout_text(tables: Tables, run: Run, obstacle: str, waited_s: float) -> s
     if run.generation is not None and run.generation.ended is not None and run.formed:
         text += f" The last generation ended: {run.generation.ended.reason}."
     others = [r for r in tables.runs.values() if r is not run and r.joins and r.live is None]
-    # Everybody who waits gets this text: only if all of them may know of other runs.
+    # Every waiting node gets this text, so all of them must be allowed to see other runs.
     if others and all(m.session.grant.run == ALL_RUNS for m in run.joins.values()):
         named = ", ".join(
             f"{r.id!r} ({words.nodes(len(r.joins))})" for r in others[:RUNS_NAMED_MAX]
@@ -207,7 +207,7 @@ def _timeout_text(tables: Tables, run: Run, obstacle: str, waited_s: float) -> s
 
 
 def _refuse_if_too_few_left(tables: Tables, run: Run) -> None:
-    """Nodes that failed or finished cannot come back; if too few are left, the rest must know."""
+    """Fail the waiting joins if too few nodes are left after others failed or finished."""
     policy = run.policy
     if not run.departed or policy is None or generations.possible_world(run):
         return
@@ -219,7 +219,7 @@ def _refuse_if_too_few_left(tables: Tables, run: Run) -> None:
 
 
 def _settle_rivals(tables: Tables, run: Run) -> None:
-    """Joins with a rank hint that a suspect holds: it came back, so they are refused."""
+    """Refuse joins that wait for the rank hint of a node that has since reconnected."""
     for member in list(run.rivals.values()):
         rival = member.rival
         if rival is not None and not rival.session.suspect:
@@ -228,7 +228,7 @@ def _settle_rivals(tables: Tables, run: Run) -> None:
 
 
 def _announce(tables: Tables, run: Run) -> float | None:
-    """Tell the participants of newcomers, together; returns when to look again."""
+    """Announce newcomers to the participants in batches. Return when to check again."""
     generation, policy = run.live, run.policy
     assert generation is not None, "a live run without a generation"
     assert policy is not None, "a live run without a policy"
@@ -236,7 +236,7 @@ def _announce(tables: Tables, run: Run) -> float | None:
     size = seats(policy, world + run.counts.ready_new)
     admissible = max(0, size - world)
     if generation.finished:
-        admissible = 0  # the work is nearly done: nobody is restarted for a newcomer
+        admissible = 0  # The job is nearly done, so a restart is not worth it.
     if admissible == 0 or run.flaps.holds(tables.t):
         run.newcomer_at = None
         _set_announced(tables, run, 0)
@@ -253,7 +253,7 @@ def _announce(tables: Tables, run: Run) -> float | None:
 
 
 def _scale_up_delay(tables: Tables, run: Run) -> float:
-    """Doubles with each recent scale-up, so that pods trickling in do not restart a job for ever."""
+    """Double the delay with each recent scale-up, so that a trickle of pods causes few restarts."""
     while run.scale_ups and run.scale_ups[0] < tables.t - generations.SCALE_UP_MEMORY_S:
         run.scale_ups.popleft()
     base = tables.settings.scale_up_delay_s
@@ -268,7 +268,7 @@ def _set_announced(tables: Tables, run: Run, count: int) -> None:
     generation = run.live
     if generation is not None and count:
         ready = [m for m in run.joins.values() if m.ready]
-        for member in ready[:count]:  # agents stop their workers now, even if it never gets a rank
+        for member in ready[:count]:  # Agents restart for it, even if it never gets a rank.
             member.admitted_at = tables.t
         new = [words.node(m) for m in ready]
         wants = "wants" if len(new) == 1 else "want"
@@ -281,8 +281,7 @@ def _set_announced(tables: Tables, run: Run, count: int) -> None:
 
 
 def _warn_of_duplicate_agents(tables: Tables, run: Run) -> None:
-    """More nodes than have a place, and two agents of one node among them, in the world or standing
-    by: most likely they were started twice by mistake (B29)."""
+    """Warn once if nodes stand by while one host has two agents, which is usually a mistake."""
     generation = run.live
     if generation is None or not run.joins or "same_node" in run.warned:
         return
@@ -311,7 +310,7 @@ def _warn_of_duplicate_agents(tables: Tables, run: Run) -> None:
 
 
 def _end_if_empty(tables: Tables, run: Run) -> None:
-    """Without unfinished members a forming run is over; ended runs are forgotten later."""
+    """End a forming run that has no unfinished member, and schedule an empty run for removal."""
     if run.forming:
         if any(not m.finished for m in run.members.values()):
             return

@@ -1,7 +1,7 @@
-"""A generation begins, ends once with one reason, and members leave it.
+"""Forms and ends generations, and removes members from them.
 
-Everything that can end a generation comes through `end`: loss, leave, replacement, a rejoin, a
-scale-up, the end of the run. The first reason is the only one (S9).
+Every cause goes through `end`: a loss, a leave, a replacement, a rejoin, a scale-up, or the end of
+the run. A generation ends only once, so all of its members see the same reason.
 """
 
 import hashlib
@@ -35,17 +35,18 @@ SCALE_UP_MEMORY_S = 600.0
 """Scale-ups within this time lengthen the delay before the next one."""
 
 WORKER_TOKENS_KEPT = 4
-"""Of one node: a generation may have two (one from before a restart of the server), and workers of an older one
-learn that it is over."""
+"""Tokens kept for each node. A generation can have two if the server restarted, and workers of an
+older generation should learn that it has ended.
+"""
 
 _GONE = {"lost": ErrorCode.SESSION_LOST, "replaced": ErrorCode.FENCED}
-"""By the kind of an end: what a member's waiting requests are told, unless it left of its own accord."""
+"""The error for a removed member's waiting requests. A member that left gets NOT_A_MEMBER."""
 
 _digest_of = msgspec.msgpack.Encoder().encode
 
 
 def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> None:
-    """Make the next generation of these nodes, in this order, and tell each its rank."""
+    """Form the next generation from these nodes, in rank order, and answer their joins."""
     old = run.generation
     if old is not None:
         waits.fail_for_generation(tables, run, old)
@@ -101,7 +102,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
 
 
 def joined(tables: Tables, run: Run, session: Session) -> Joined:
-    """The assignment of one participant of the run's generation."""
+    """Build a participant's reply to its join, and remember the worker token in it."""
     generation = run.generation
     assert generation is not None, "no generation to assign"
     token = tables.worker_token(run.id, session.node_id, generation.fence)
@@ -123,7 +124,7 @@ def joined(tables: Tables, run: Run, session: Session) -> Joined:
 
 
 def end(tables: Tables, run: Run, ended: Ended) -> None:
-    """End the live generation, once, and tell everyone in it why."""
+    """End the live generation, if there is one, and push the reason to its members."""
     generation = run.live
     if generation is None:
         return
@@ -153,7 +154,7 @@ def end(tables: Tables, run: Run, ended: Ended) -> None:
     else:
         waits.fail_for_generation(tables, run, generation)
         move(tables, run, Cause.GENERATION_ENDED)
-        for member in run.joins.values():  # standbys had no deadline while the generation lived
+        for member in run.joins.values():  # Standbys had no deadline until now.
             if member.join is not None:
                 member.join.since = tables.t
         _note_finished(run, generation)
@@ -162,7 +163,7 @@ def end(tables: Tables, run: Run, ended: Ended) -> None:
 
 
 def _release_successors(tables: Tables, run: Run, generation: Generation, ended: Ended) -> None:
-    """If the job has to start again, successors with its command are replacements. The others fail."""
+    """If the job restarts, use successors with its command as replacements and fail the rest."""
     for member in [m for m in run.members.values() if m.successor]:
         member.successor = False
         tables.save("session", member.session.id)
@@ -181,7 +182,7 @@ def _release_successors(tables: Tables, run: Run, generation: Generation, ended:
 
 
 def turn_away(tables: Tables, run: Run, member: Member) -> None:
-    """Remove a node whose join was refused, so that nobody waits for it."""
+    """Remove a node whose join was refused, so that the run does not wait for it."""
     if member.session.member is member:
         roster.leave(run, member)
         member.session.member = None
@@ -197,7 +198,7 @@ def _dismiss_standbys(tables: Tables, run: Run) -> None:
 
 
 def finish(tables: Tables, run: Run, member: Member) -> None:
-    """The node's work is done: its departure is no loss, and it is no candidate any more."""
+    """Mark a node's work as done. It may now leave without ending the generation."""
     generation = run.generation
     if member.finished or generation is None:
         return
@@ -223,7 +224,7 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
 
 
 def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
-    """A member is gone. If it was an unfinished participant, its generation ends with `ended`."""
+    """Remove a member. If it is an unfinished participant, end its generation with `ended`."""
     session = member.session
     generation = run.live
     in_world = generation is not None and session.id in generation.rank_of
@@ -237,7 +238,7 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     session.member = None
     note_flap(tables, run, member)
     gone = _why_gone(run, session, ended)
-    if join is not None and ended.kind == "lost":  # its client asks again in a new session
+    if join is not None and ended.kind == "lost":  # The client joins again in a new session.
         tables.settle(session, join.request_id, gone, keep=False)
     elif join is not None:
         tables.answer(session, join.request_id, gone, keep=True)
@@ -270,7 +271,7 @@ def note_flap(tables: Tables, run: Run, member: Member) -> None:
 
 
 def _why_gone(run: Run, session: Session, ended: Ended) -> Error:
-    """What requests that still wait are told when their node is no member any more."""
+    """Return the error for the waiting requests of a removed member."""
     code = _GONE.get(ended.kind, ErrorCode.NOT_A_MEMBER)
     text = ended.reason
     if code is ErrorCode.NOT_A_MEMBER:
@@ -279,7 +280,7 @@ def _why_gone(run: Run, session: Session, ended: Ended) -> Error:
 
 
 def session_expired(tables: Tables, session: Session) -> None:
-    """A session expired: its connection did not come back, or it was silent for its lease."""
+    """Handle a session that did not reconnect in time, or was silent for its whole lease."""
     run, member = tables.runs.get(session.run_id), session.member
     silent_s, why = tables.t - session.heard_at, _why_lost(tables, session)
     if run is None or member is None:
@@ -303,7 +304,7 @@ def _why_lost(tables: Tables, session: Session) -> str:
 
 
 def session_replaced(tables: Tables, session: Session) -> None:
-    """A new process took the session's node id."""
+    """Handle a session whose node id was taken over by a new process."""
     run, member = tables.runs.get(session.run_id), session.member
     if run is None or member is None:
         end_waits(tables, run, session, "a new process has taken over its node id")
@@ -314,7 +315,7 @@ def session_replaced(tables: Tables, session: Session) -> None:
 
 
 def end_waits(tables: Tables, run: Run | None, session: Session, why: str) -> None:
-    """A session without a part in the membership is over: a worker, or a visitor of the run."""
+    """Fail the waiting requests of a session that is not a member, such as a worker."""
     if run is not None:
         communicator_ends.session_gone(tables, run, session, why)
         barriers.withdraw_session(tables, run, session, why)
@@ -325,7 +326,7 @@ def end_waits(tables: Tables, run: Run | None, session: Session, why: str) -> No
 def refuse_joins(
     tables: Tables, run: Run, code: ErrorCode, text: str, *, up_to: int | None = None
 ) -> None:
-    """Answer waiting joins with an error: all, or those of members that arrived up to an order."""
+    """Refuse all waiting joins, or only those whose `Member.order` is at most `up_to`."""
     refusal = Refused(code, text).reply()
     for member in list(run.joins.values()):
         if member.join is not None and (up_to is None or member.order <= up_to):
@@ -333,7 +334,6 @@ def refuse_joins(
 
 
 def refuse_join(tables: Tables, run: Run, member: Member, refusal: Error) -> None:
-    """Answer one waiting join with an error."""
     join, member.join = member.join, None
     run.joins.pop(member.node_id, None)
     tables.save_hints(run, member)
@@ -344,18 +344,18 @@ def refuse_join(tables: Tables, run: Run, member: Member, refusal: Error) -> Non
 
 
 def possible_world(run: Run) -> int:
-    """Size of the world that the living, unfinished nodes can form; 0 if they are too few."""
+    """Return the world size that the living, unfinished nodes can form, or 0 if they are too few."""
     return 0 if run.policy is None else seats(run.policy, run.counts.possible)
 
 
 def _note_departure(run: Run, text: str) -> None:
-    if len(run.departed) < len(run.seats):  # one session can join and finish again and again
+    if len(run.departed) < len(run.seats):  # One session can join and finish repeatedly.
         run.departed.append(text)
     run.departed_order = run.arrivals
 
 
 def _note_finished(run: Run, generation: Generation) -> None:
-    """Nodes that finished in a generation that others must repeat cannot take part in that."""
+    """Note the nodes that already finished, since they will not join the restart."""
     for rank, participant in enumerate(generation.participants):
         if participant.session_id in generation.finished:
             _note_departure(run, f"{words.node(participant, rank)} finished")
@@ -378,11 +378,11 @@ def _participant(member: Member) -> Participant:
 
 
 def _epoch(tables: Tables, old: Generation | None, members: Sequence[Member]) -> int:
-    """The epoch of a run's next fence.
+    """Choose the epoch of a run's next fence.
 
-    The stored state may be an old copy, such as a volume snapshot, and then the next number has been given out before.
-    Only the nodes can know. So a run keeps its epoch if the newest generation that they name is the one on record.
-    Every other run continues in the epoch of this start.
+    The stored state may be an old copy, such as a volume snapshot. Then the next generation number
+    has been used before, and only the nodes know that. So a run keeps its epoch only if the newest
+    generation that they name is the one on record. Otherwise it moves to the epoch of this start.
     """
     named = (m.join.last for m in members if m.join is not None and m.join.last is not None)
     if old is not None and max(named, default=None) == old.fence:
@@ -401,7 +401,7 @@ def _digest(fence: Fence, participants: Sequence[Participant]) -> bytes:
 
 
 def _master(members: Sequence[Member]) -> tuple[Address, str]:
-    """MASTER_ADDR and MASTER_PORT of a generation, and why."""
+    """Choose MASTER_ADDR and MASTER_PORT for a generation, and explain the choice."""
     first, others = members[0], members[1:]
     address = Address() if first.join is None else first.join.address
     if address.explicit:
@@ -422,4 +422,4 @@ def _loopback(host: str) -> bool:
     try:
         return ipaddress.ip_address(host.partition("%")[0]).is_loopback
     except ValueError:
-        return host in ("", "localhost")  # an unknown peer tells nothing
+        return host in ("", "localhost")  # An unknown address is not known to be remote.

@@ -1,7 +1,7 @@
-"""Tells the spare nodes of a job from the nodes of another job that uses the same run id.
+"""Distinguishes a job's spare nodes from the nodes of another job with the same run id.
 
-A run id that somebody gave admits every launch while there are places, because a replacement may have
-other arguments. A node without a place is compared with the launches of the participants.
+An explicit run id admits any launch while there are free places, because a replacement may have
+different arguments. A node without a place is compared with the launches of the participants.
 """
 
 import itertools
@@ -19,16 +19,16 @@ from rdzv_server.core.state.sessions import Member, Session
 from rdzv_server.core.state.tables import Tables
 
 LAUNCHES_KEPT_MAX = 16
-"""A generation usually has one launch. This bounds its record where each node has other arguments."""
+"""A generation usually has one launch. This bounds its record if arguments differ by node."""
 
 MUST_AGREE = ("min_nodes", "max_nodes", "node_unit", "worker_store")
-"""The fields of the policy that all nodes of a job share."""
+"""All nodes of a job must agree on these fields of the policy."""
 
 _OWN_ID = "Give each job its own --rdzv-id (or PET_RDZV_ID, if the launcher has no such flag)."
 
 
 def of_members(members: Iterable[Member]) -> tuple[Launch, ...]:
-    """The different launches of the members that form a generation."""
+    """Return the distinct launches in the joins of these members."""
     found = dict.fromkeys(m.join.launch for m in members if m.join and m.join.launch)
     return tuple(found)[:LAUNCHES_KEPT_MAX]
 
@@ -45,11 +45,11 @@ class _Finished(Refused):
 
 
 def dismissal(run: Run, session: Session, launch: Launch | None, last: Fence | None) -> Refused:
-    """Tells a node that the run finished without it, and whether that was certainly its own launch."""
+    """Tell a node that the run finished without it, and whether that was surely its own launch."""
     generation = run.generation
     assert generation is not None, "a finished run without a generation"
     assert generation.ended is not None, "a finished run with a live generation"
-    if generation.ended.kind != "finished":  # Nobody has done the lost node's part.
+    if generation.ended.kind != "finished":  # The lost node's part was never done.
         text = f"run {run.id!r}: {generation.ended.reason}; all other nodes finished"
         return _Finished(text, same_launch=False)
     others = generation.launches
@@ -70,7 +70,7 @@ def dismissal(run: Run, session: Session, launch: Launch | None, last: Fence | N
 
 
 def comes_too_late(run: Run, session: Session, ask: Join) -> bool:
-    """Whether this node's job has finished without it, so that its join would run the job again."""
+    """Return True if this node's job finished without it, so that its join would repeat the job."""
     generation, launch = run.generation, ask.launch
     if launch is None or generation is None or generation.ended is None:
         return False
@@ -89,7 +89,7 @@ def comes_too_late(run: Run, session: Session, ask: Join) -> bool:
 
 
 def mixture(generation: Generation) -> str:
-    """A warning if the participants come from different launches, or else an empty text."""
+    """Return a warning if the participants come from different launches, or an empty string."""
     for one, other in itertools.combinations(generation.launches, 2):
         if (one.spare or other.spare) and _same_command(one, other):
             continue  # A spare often has a scheduler job of its own.
@@ -105,7 +105,6 @@ def mixture(generation: Generation) -> str:
 
 
 def warn_of_mixture(tables: Tables, run: Run, generation: Generation) -> None:
-    """Tell the log and the participants if a new generation mixes launches."""
     if text := mixture(generation):
         tables.report(
             "launches_mixed", level="warning", run=run.id, fence=generation.fence, text=text
@@ -115,11 +114,7 @@ def warn_of_mixture(tables: Tables, run: Run, generation: Generation) -> None:
 
 
 def check_takeover(tables: Tables, holder: Session, script: str) -> None:
-    """An inherited node id must not let another script fence a healthy node.
-
-    Raises:
-        Refused: FENCED.
-    """
+    """Keep a different script that inherited a node id from fencing the healthy node."""
     run, member = tables.runs.get(holder.run_id), holder.member
     if not script or run is None or member is None or member.finished or holder.suspect:
         return
@@ -136,9 +131,9 @@ def check_takeover(tables: Tables, holder: Session, script: str) -> None:
 
 
 def is_successor(run: Run, session: Session, launch: Launch | None) -> bool:
-    """Whether a join is the next job of a host whose part of the live generation is done.
+    """Return True if a join is the next job of a host that has finished its part of this one.
 
-    Each participant that finished and left has at most one successor. A node that stood by before is none.
+    Each participant that finished and left has at most one successor. A standby never becomes one.
     """
     generation = run.live
     if session.member is not None:
@@ -161,9 +156,9 @@ def is_successor(run: Run, session: Session, launch: Launch | None) -> bool:
 
 
 def is_restart(run: Run, launch: Launch | None) -> bool:
-    """Whether a successor is only the same agent again.
+    """Return True if an apparent successor is really the same agent, restarted.
 
-    Agents wait for each other in the exit barrier. So one that comes back earlier was killed there.
+    Agents wait for each other in the exit barrier, so one that comes back early was killed there.
     """
     if launch is None or launch.opaque or run.live is None:
         return False
@@ -171,7 +166,7 @@ def is_restart(run: Run, launch: Launch | None) -> bool:
 
 
 def can_replace(run: Run, generation: Generation, ask: Join) -> bool:
-    """Whether a successor fits into the present job, whose generation ended unfinished."""
+    """Return True if a successor fits into the current job, whose generation ended unfinished."""
     if not _same_policy(run, ask.policy) or ask.rank_hint in run.hints:
         return False
     if ask.launch is None:
@@ -182,7 +177,7 @@ def can_replace(run: Run, generation: Generation, ask: Join) -> bool:
 def foreign_spares(
     tables: Tables, run: Run, launch: Launch, policy: Policy
 ) -> list[tuple[Member, Refused]]:
-    """The waiting spares that do not belong to the job which this launch starts."""
+    """Return the waiting spares that do not belong to the job that this launch starts."""
     refused, agrees = [], _same_policy(run, policy)
     for member in run.joins.values():
         if member.join is None or (spare := member.join.launch) is None:
@@ -198,11 +193,7 @@ def foreign_spares(
 
 
 def check_exclusive(tables: Tables, run: Run, session: Session, launch: Launch | None) -> None:
-    """A run id that nobody gave is good for one command, since one allocation may hold several jobs.
-
-    Raises:
-        Refused: POLICY_MISMATCH.
-    """
+    """Allow only one command under a derived run id, since an allocation may hold several jobs."""
     if launch is None or not launch.exclusive or launch.spare:
         return
     last = run.generation.launches if run.formed and run.generation is not None else ()
@@ -216,7 +207,7 @@ def check_exclusive(tables: Tables, run: Run, session: Session, launch: Launch |
 
 
 def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
-    """The waiting nodes of other launches for which the live generation has no place."""
+    """Return the waiting nodes of other launches for which the live generation has no place."""
     generation = run.live
     if generation is None or not generation.launches or not run.joins:
         return []
@@ -264,7 +255,7 @@ def _same_start(one: Launch, other: Launch) -> bool:
 
 
 def _possibly_same(launch: Launch, other: Launch) -> bool:
-    if launch.job and other.job:  # A job may give each of its nodes other arguments.
+    if launch.job and other.job:  # A job may give each node different arguments.
         return (launch.job, launch.script) == (other.job, other.script)
     return _same_command(launch, other)
 

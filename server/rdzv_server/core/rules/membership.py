@@ -1,8 +1,4 @@
-"""What nodes ask for: join, finish, leave, close. Each function does one request.
-
-A request is answered at once by its return value, or later: a join returns None and its answer comes
-when a generation forms.
-"""
+"""Handles the requests that change a run's membership: join, finished, leave and close."""
 
 from msgspec.structs import replace
 
@@ -19,20 +15,16 @@ from rdzv_server.core.state.sessions import Member, PendingJoin, Session
 from rdzv_server.core.state.tables import Tables
 
 DEFAULT_RUN_ID = "none"
-"""torchrun's default for --rdzv-id: jobs that name no id would otherwise meet each other."""
+"""This is torchrun's default for --rdzv-id, so unrelated jobs can meet under it."""
 
 _MAY_DIFFER = ("join_timeout_ms", "last_call_timeout_ms", "below_min")
 
 
 def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> msg.Joined | None:
-    """Take part in the run's next generation.
+    """Join the run's next generation.
 
-    Returns:
-        None when the join now waits; the live generation when the caller is in it already and does
-        not know it yet.
-
-    Raises:
-        Refused: RUN_CLOSED, RUN_FINISHED, POLICY_MISMATCH, DUPLICATE_RANK, MALFORMED, LIMIT_EXCEEDED.
+    The join normally waits, and `generations.form` answers it. It is answered at once only if the
+    node is already in the live generation and has missed that reply.
     """
     _check_possible(ask.policy)
     run = tables.open_run(session.run_id)
@@ -50,7 +42,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
     live = run.live
     ahead = live is not None and _ahead_of_copy(tables, live.fence, ask.last)
     if live is not None and session.id in live.rank_of and not ahead:
-        # An epoch that is not ours is over, however large its number: it came from another clock.
+        # Ignore a fence of another epoch, even a larger one. It came from another clock.
         last = ask.last if ask.last is not None and ask.last.epoch == live.fence.epoch else None
         if last is None or last < live.fence:
             if live.store is not None or not live.served:
@@ -69,11 +61,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
 
 
 def finished(tables: Tables, session: Session, ask: msg.Finished) -> msg.Done:
-    """The node's work in this generation is done; also accepted just after its end.
-
-    Raises:
-        Refused: NOT_A_MEMBER, STALE_GENERATION.
-    """
+    """Mark the node's work as done. This is also accepted just after the generation has ended."""
     run, member = _membership(tables, session)
     generation = run.generation
     if generation is None or generation.fence != ask.fence:
@@ -122,11 +110,7 @@ def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
 
 
 def close_run(tables: Tables, grant: Grant, run_id: str, who: str, ask: msg.CloseRun) -> msg.Done:
-    """End the run for everybody; it refuses joins for its keep time.
-
-    Raises:
-        Refused: UNKNOWN_RUN.
-    """
+    """End the run for all nodes. It then refuses joins for its keep time."""
     run = rights.visible_run(tables, grant, run_id)
     if run.phase is Phase.CLOSED:
         return msg.Done()
@@ -141,7 +125,7 @@ def close_run(tables: Tables, grant: Grant, run_id: str, who: str, ask: msg.Clos
 
 
 def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
-    """Where only spares wait, a new node starts its job as if it had come first."""
+    """If only spares are waiting, let a new node start its job as if it had come first."""
     if ask.launch is None or ask.launch.spare or ask.last is not None or session.member is not None:
         return
     if not run.forming or not run.joins or run.counts.awaited_prior:
@@ -157,7 +141,7 @@ def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: msg.
 
 
 def _defer(tables: Tables, run: Run, session: Session, request_id: int, ask: msg.Join) -> None:
-    """Let a successor wait. Its policy, launch and rank hint have nothing to do with the present job."""
+    """Park a successor's join without applying its policy, launch or rank hint to this job."""
     member = session.member or _enter(tables, run, session)
     member.successor = True
     _park(
@@ -178,7 +162,7 @@ def _defer(tables: Tables, run: Run, session: Session, request_id: int, ask: msg
 
 
 def _admit_successors(tables: Tables, run: Run) -> None:
-    """If the job has finished, treat the deferred joins as if they came now. Their own deadlines stay."""
+    """Once the job has finished, replay the deferred joins. They keep their own deadlines."""
     if run.phase is not Phase.ENDED:
         return
     waiting = [
@@ -201,7 +185,7 @@ def _admit_successors(tables: Tables, run: Run) -> None:
 def _check_open(tables: Tables, run: Run) -> None:
     ago_s = tables.t - run.phase_at
     left_s = tables.settings.run_keep_s - ago_s
-    if run.phase is Phase.CLOSED and left_s > 0:  # not longer, whoever still uses its keys
+    if run.phase is Phase.CLOSED and left_s > 0:  # Using its keys does not extend this time.
         raise Refused(
             ErrorCode.RUN_CLOSED,
             f"{run.reason} {words.seconds(ago_s)} ago; it refuses joins for another "
@@ -210,7 +194,7 @@ def _check_open(tables: Tables, run: Run) -> None:
 
 
 def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:
-    """The first join of a run's life fixes the policy; later ones must agree."""
+    """The first join of a job sets the policy, and later joins must agree with it."""
     if run.phase in (Phase.ENDED, Phase.CLOSED) or run.policy is None:
         _begin_job(tables, run, session, policy)
         return
@@ -312,7 +296,7 @@ def _enter(tables: Tables, run: Run, session: Session) -> Member:
 
 
 def _rank_rival(tables: Tables, run: Run, member: Member, hint: int | None) -> Member | None:
-    """A suspect that holds the same rank hint; a living one is a refusal."""
+    """Return the disconnected member that holds this rank hint. Refuse if a connected one does."""
     holder = None if hint is None else run.hints.get(hint)
     if holder is None or holder is member:
         return None
@@ -330,7 +314,7 @@ def _leave(tables: Tables, run: Run, member: Member) -> None:
 
 
 def _end_without_store(tables: Tables, run: Run, generation: Generation) -> None:
-    """Its workers' store ended with an earlier server process: who has not begun in it cannot any more."""
+    """End a generation whose store was lost in a restart, since no worker can start in it."""
     text = (
         f"the workers' store of generation {generation.fence} ended with the server that served it"
     )
@@ -338,7 +322,6 @@ def _end_without_store(tables: Tables, run: Run, generation: Generation) -> None
 
 
 def duplicate_rank(run: Run, member: Member, holder: Member, hint: int | None) -> Refused:
-    """Two living nodes with one rank hint: both are named."""
     return Refused(
         ErrorCode.DUPLICATE_RANK,
         f"run {run.id!r}: {words.node(member)} asks for rank hint {hint}, which "
@@ -347,8 +330,10 @@ def duplicate_rank(run: Run, member: Member, holder: Member, hint: int | None) -
 
 
 def _ahead_of_copy(tables: Tables, live: msg.Fence, last: msg.Fence | None) -> bool:
-    """Whether a node knows a later generation from before this start. Then the state was put back from a copy, and
-    the run has to form again, in the epoch of this start."""
+    """Return True if a node knows a later generation from before this start.
+
+    The state was then restored from an old copy, and the run has to form again in a new epoch.
+    """
     return last is not None and last > live and last.epoch < tables.identity.fresh_epoch
 
 
@@ -360,7 +345,7 @@ def _rejoined(tables: Tables, run: Run, member: Member) -> msg.Ended:
         text = f"{words.names(new)} came: scale-up from {count} to {count + run.announced} nodes"
         return msg.Ended(kind="scale_up", reason=text, node_id=member.node_id)
     text = f"{who} rejoined: it restarts its workers"
-    # Workers often die of a broken collective before anybody knows for sure which node is gone.
+    # Workers often die of a broken collective before the failed node is declared lost.
     gone = [m for m in run.members.values() if m.seat is not None and m.session.suspect]
     if gone:
         since_s = tables.t - min(m.session.dropped_at or tables.t for m in gone)
@@ -403,7 +388,7 @@ def _park(
 
 
 def _remember(run: Run, node_id: str, expected: list[str]) -> None:
-    """Whom the run has met and whom it waits for; neither grows without end."""
+    """Add to the bounded sets of nodes that the run has seen and that it expects."""
     run.seen[node_id] = None
     if len(run.seen) > limits.MEMBERS_PER_RUN_MAX:
         del run.seen[next(iter(run.seen))]
@@ -414,9 +399,9 @@ def _remember(run: Run, node_id: str, expected: list[str]) -> None:
 
 
 def _renew_join_timeouts(tables: Tables, run: Run, member: Member) -> None:
-    """A node that this run had not met before gives all waiting joins a new deadline (B08).
+    """Restart the timeout of all waiting joins when a node arrives for the first time.
 
-    At most `max_nodes` times, so that a crowd of short-lived strangers cannot hold them for ever.
+    This happens at most `max_nodes` times, so that short-lived nodes cannot extend it forever.
     """
     policy = run.policy
     if policy is not None and member.node_id not in run.seen and run.renewals < policy.max_nodes:

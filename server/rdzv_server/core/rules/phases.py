@@ -14,10 +14,10 @@ from rdzv_server.core.state.tables import Tables
 
 
 class Cause(enum.Enum):
-    """What moves a run from one phase to the next."""
+    """The event that moves a run to its next phase."""
 
     JOINED = "joined"
-    """The first join of a life of the run."""
+    """The first node of a job joined."""
     MIN_MET = "min_met"
     MIN_UNMET = "min_unmet"
     FORMED = "formed"
@@ -47,15 +47,10 @@ TRANSITIONS: dict[tuple[Phase, Cause], Phase] = {
 
 
 class InvalidTransitionError(AssertionError):
-    """The server's own fault. The text holds the run's story, which reproduces it."""
+    """A bug in the server. The message includes the run's history to help reproduce it."""
 
 
 def move(tables: Tables, run: Run, cause: Cause) -> None:
-    """Take a run to its next phase.
-
-    Raises:
-        InvalidTransitionError: if the pair is not in the table.
-    """
     after = TRANSITIONS.get((run.phase, cause))
     if after is None:
         raise InvalidTransitionError(

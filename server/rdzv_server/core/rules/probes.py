@@ -1,8 +1,8 @@
-"""What agents report of a generation: who reaches MASTER_ADDR:MASTER_PORT, and their workers.
+"""Records what agents report: their probes of MASTER_ADDR:MASTER_PORT, and their workers.
 
-Workers that cannot reach that address hang in `init_process_group` until their own timeout, and say
-nothing that names the network. The agents' probes turn it into a sentence, here and in
-`rdzv status`. The process ids of the workers let a store connection be told by its rank.
+Workers that cannot reach that address hang in `init_process_group` and never mention the network.
+The probes make the cause visible in the log and in `rdzv status`. The workers' process ids map
+store connections to ranks.
 """
 
 from itertools import islice
@@ -18,19 +18,14 @@ from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
 
 Reports = MasterProbe | WorkersStarted
-"""What agents send; all of it is taken here."""
 
 WARNINGS_MAX = 8
-"""Of one generation. When a firewall cuts all nodes off, the log and the story need not have a line
-for each; `rdzv status` does."""
+"""Warnings for each generation. A firewall that blocks every node must not flood the log. `rdzv
+status` still lists the nodes.
+"""
 
 
 def take(tables: Tables, session: Session, report: Reports) -> Done:
-    """Note what a participant reports of its generation.
-
-    Raises:
-        Refused: STALE_GENERATION, NOT_A_MEMBER, MALFORMED, LIMIT_EXCEEDED.
-    """
     run, generation = waits.generation_of(tables, session, report.fence)
     match report:
         case MasterProbe():
@@ -41,7 +36,7 @@ def take(tables: Tables, session: Session, report: Reports) -> Done:
 
 
 def show(generation: Generation) -> list[ProbeStatus]:
-    """What the nodes said last, by group rank; those that cannot reach it first."""
+    """Return each node's latest probe, failures first and then by group rank."""
     rows = [
         (not probe.error, generation.rank_of[session_id], probe)
         for session_id, probe in generation.probes.items()

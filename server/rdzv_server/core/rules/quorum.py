@@ -1,18 +1,13 @@
-"""The one decision of the server: may the run's next generation form now, with whom, and why.
+"""Decides if a run's next generation can form, with which nodes, and in which rank order.
 
-`decide` is pure. The server, `rdzv status`, the simulator and the tests all call this function, and
-its reason is the sentence that users read. The answers have three forms: form now, wait until a
-time, wait for an event.
+Everything here is a pure function. The reason that `decide` returns is the sentence users read.
 
-Rules: everybody there → at once. Enough there → a last call: the first world waits
-`last_call_timeout` for anybody, later worlds only for nodes known to be alive that have not rejoined
-(survivors for at least `REJOIN_S`). Places of survivors are kept for them during that time. A world's size is a multiple of `node_unit`,
-and the minimum is tested on the rounded size.
+A full world forms at once. Meeting the minimum starts a last call. The first generation waits
+`last_call_timeout` for any node. Later ones wait only for nodes that are known to be alive, and
+keep the survivors' places free meanwhile.
 
-Who takes part and with which group rank: pure functions over the nodes that have joined.
-
-Rules: hints or natural order of names decide the first world, history the later ones.
-Survivors keep their order. Rank 0 never goes to a newcomer while a survivor is there.
+Rank hints and names order the first generation. After that, survivors keep their order and one of
+them gets rank 0, unless every node has a hint.
 """
 
 import re
@@ -36,7 +31,7 @@ class Candidate(Struct, frozen=True, gc=False):
     node_id: str
     name: str
     order: int
-    """Arrival in the run; smaller came earlier."""
+    """The node's position in the order of arrival."""
     seat: int | None = None
     """Group rank in the run's last generation; None for newcomers and standbys."""
     hint: int | None = None
@@ -46,14 +41,14 @@ class Candidate(Struct, frozen=True, gc=False):
 
 @lru_cache(maxsize=32_768)
 def natural_key(text: str) -> tuple[str | int, ...]:
-    """Sort key under which node7 comes before node66."""
+    """Return a sort key that puts node7 before node66."""
     parts = _DIGITS.split(text)  # Texts and numbers alternate, so like is compared with like.
     parts[1::2] = map(int, parts[1::2])
     return tuple(parts)
 
 
 def choose(candidates: Sequence[Candidate], size: int) -> list[Candidate]:
-    """The `size` candidates that get a place: survivors by rank first, then first come."""
+    """Choose `size` candidates: survivors by rank, then newcomers by arrival, then spares."""
     ranked = sorted(
         candidates,
         key=lambda c: (c.seat is None, c.spare, c.order if c.seat is None else c.seat),
@@ -62,12 +57,7 @@ def choose(candidates: Sequence[Candidate], size: int) -> list[Candidate]:
 
 
 def arrange(chosen: Sequence[Candidate], last: Sequence[Seat]) -> list[Candidate]:
-    """The chosen candidates in the order of their group ranks.
-
-    Args:
-        chosen: who takes part.
-        last: places of the run's last generation by group rank; empty before the first.
-    """
+    """Sort the chosen candidates by their new group ranks. `last` is the previous generation."""
     if all(c.hint is not None for c in chosen) or not any(c.seat is not None for c in chosen):
         return sorted(chosen, key=_first_world_key)
     survivors = sorted((c for c in chosen if c.seat is not None), key=lambda c: c.seat or 0)
@@ -81,12 +71,12 @@ def arrange(chosen: Sequence[Candidate], last: Sequence[Seat]) -> list[Candidate
 
 
 def _first_world_key(c: Candidate) -> tuple[object, ...]:
-    # A hint is a wished order, not a number: hinted nodes first, then the natural order of names.
+    # A hint only sets an order. It is not the rank itself.
     return (c.hint is None, c.hint or 0, natural_key(c.name), natural_key(c.node_id))
 
 
 def _fill(places: dict[int, Candidate], newcomers: list[Candidate], last: Sequence[Seat]) -> None:
-    """Give vacated places to newcomers: first who sat there, then its host, then first come."""
+    """Give each vacant place to the same node id, else to the same host, else to the earliest."""
     waiting = dict(enumerate(newcomers))
     keys: tuple[Callable[[Candidate | Seat], str], ...] = (
         lambda node: node.node_id,
@@ -106,10 +96,10 @@ def _fill(places: dict[int, Candidate], newcomers: list[Candidate], last: Sequen
 
 
 REJOIN_S = 35.0
-"""Survivors are waited for at least this long, however short the last call. torch gives workers 30 s
-to stop (`--shutdown-timeout`) before their agent rejoins; a world that forms without such an agent
-is torn down again as soon as it comes, and with a last call below the stopping time that never ends
-(found by the simulator, seed 9)."""
+"""The shortest wait for survivors, however short the last call is. torch gives workers 30 s to stop
+(`--shutdown-timeout`) before their agent rejoins. A world that formed without that agent would be
+torn down when it arrives, and this could repeat forever.
+"""
 
 ONLY_SPARES = "only spares have joined, and a job needs a node without spare=yes to start"
 
@@ -118,66 +108,51 @@ ONLY_SPARES = "only spares have joined, and a job needs a node without spare=yes
 class Roster:
     """The nodes of a forming run, as `decide` sees them.
 
-    Counting is O(1) and asked for with every join; the candidates themselves are only asked for when
-    the world forms, so that N joins cost O(N), not O(N²).
+    Every join needs the counts, but the candidates are listed only when the world forms. That keeps
+    N joins at O(N) instead of O(N²).
     """
 
     tally: Tally
     candidates: Callable[[], Sequence[Candidate]]
-    """All ready nodes."""
+    """Lists the ready nodes."""
     first: bool
-    """No generation of this run's life has formed yet."""
+    """This job has not formed a generation yet."""
     min_met_at: float | None
-    """Since when, without a break, there are enough nodes."""
+    """The minimum has been met continuously since this time."""
     joins_end_at: float
-    """When the earliest join's patience ends; the last call never stretches beyond it."""
+    """The oldest join times out then. The last call never lasts longer."""
     expected_missing: int | None = None
-    """Of the names in `expected_nodes`; None if there are none."""
+    """The number of `expected_nodes` that are missing, or None if none are expected."""
     last: Sequence[Seat] = ()
-    """Places of the last generation."""
     newcomers_held: bool = False
-    """Nodes came and went too often (`flapping`): newcomers count only if the survivors are too few."""
+    """Nodes came and went too often, so newcomers count only if the survivors are too few."""
     spares: int = 0
-    """Ready spares before the first world. They get the places that are free after the last call."""
+    """The ready spares before the first world. They get the places left after the last call."""
     spares_resume: bool = False
-    """They continue an unfinished job, so they need no other node."""
+    """The spares continue an unfinished job, so they need no other node."""
 
 
 class Decision(NamedTuple):
-    """The answer. Exactly one of `participants` and waiting holds."""
+    """The decision to form a generation or to wait."""
 
     participants: tuple[Candidate, ...] | None
-    """In the order of their group ranks, or None: wait."""
+    """The participants in rank order, or None to wait."""
     reason: str
     retry_at: float | None = None
-    """Decide again then, if nothing happens before; None: only an event can change the answer."""
+    """The time to decide again, or None if only an event can change the answer."""
 
 
 def seats(policy: Policy, nodes: int) -> int:
-    """The size of the world that `nodes` nodes can form; 0 if they are too few.
-
-    The same function serves the test and the assignment: rounding to `node_unit` comes first, and
-    the minimum is tested on the result.
-    """
+    """Return the world size that this many nodes can form, or 0 if they are too few."""
     size = min(nodes, policy.max_nodes)
     size -= size % policy.node_unit
     return size if size >= policy.min_nodes else 0
 
 
 def decide(now: float, roster: Roster, policy: Policy) -> Decision:
-    """May the next generation form?
-
-    Args:
-        now: running seconds.
-        roster: who is there.
-        policy: what the run's nodes agreed on.
-
-    Returns:
-        The participants in rank order, or the reason to wait and until when.
-    """
     tally = roster.tally
     if roster.newcomers_held and seats(policy, tally.ready_prior):
-        tally = tally._replace(ready_new=0, awaited_new=0)  # `choose` takes survivors first
+        tally = tally._replace(ready_new=0, awaited_new=0)  # `choose` takes survivors first.
     if 0 < roster.spares == tally.ready and not roster.spares_resume:
         return Decision(None, ONLY_SPARES)
     size = seats(policy, tally.ready)
@@ -200,7 +175,7 @@ def decide(now: float, roster: Roster, policy: Policy) -> Decision:
 
 
 def _complete(tally: Tally, roster: Roster, policy: Policy, size: int) -> str | None:
-    """Why nobody else needs to be waited for, or None."""
+    """Return why there is no need to wait for more nodes, or None if there is."""
     full = size == seats(policy, policy.max_nodes)
     if roster.first:
         if full and tally.ready - roster.spares >= size:

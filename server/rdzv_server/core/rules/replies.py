@@ -1,4 +1,4 @@
-"""The replies that a session has on record: a repeated request gets the same one, and is not done twice."""
+"""Manages a session's recorded replies, which keep a retried request from being applied twice."""
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
@@ -9,7 +9,7 @@ from rdzv_server.core.state.tables import Tables
 
 
 def cannot_record(session: Session, request_id: int) -> RefusedUnread:
-    """Why a request is not done whose reply could not be kept: MALFORMED (it was acknowledged), or LIMIT_EXCEEDED."""
+    """Return the refusal for a request whose reply could not be recorded."""
     if request_id <= session.acknowledged:
         return RefusedUnread(
             ErrorCode.MALFORMED, f"the reply to request {request_id} was acknowledged before"
@@ -21,11 +21,11 @@ def cannot_record(session: Session, request_id: int) -> RefusedUnread:
 
 
 def acknowledge(tables: Tables, session: Session, up_to: int) -> None:
-    """The client has all replies up to this request: forget them."""
+    """Forget all replies up to this request id, because the client has them."""
     if up_to > session.acknowledged:
         session.acknowledged = up_to
         done = list(session.replies)
-        if max(done, default=0) <= up_to:  # mostly, and there may be a thousand
+        if max(done, default=0) <= up_to:  # This is the usual case, so it is kept fast.
             session.replies.clear()
             session.transient.clear()
         else:
@@ -39,10 +39,10 @@ def acknowledge(tables: Tables, session: Session, up_to: int) -> None:
 
 
 def forget(tables: Tables, session: Session, up_to: int, pending: set[int]) -> None:
-    """Forget the replies up to a request, except those that the client still waits for.
+    """Forget the replies up to a request id, except those that the client still waits for.
 
-    Nothing needs to remember them. The client does not repeat these requests, and an earlier copy cannot
-    arrive late: a session has one connection at a time, and that keeps the order.
+    The client does not retry these requests. An earlier copy cannot arrive late either, because a
+    session has only one connection at a time.
     """
     done = [i for i in session.replies if i <= up_to and i not in pending]
     for request_id in done:
@@ -53,7 +53,7 @@ def forget(tables: Tables, session: Session, up_to: int, pending: set[int]) -> N
 
 
 def outdated(tables: Tables, session: Session, recorded: AnyReply) -> bool:
-    """A recorded "you are in" is only repeated while it is true (S8); else the join waits anew."""
+    """Drop a recorded `Joined` whose generation has ended, and return True if it was dropped."""
     run = tables.runs.get(session.run_id)
     live = None if run is None else run.live
     if not isinstance(recorded, Joined) or (live is not None and live.fence == recorded.fence):

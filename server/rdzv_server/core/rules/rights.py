@@ -1,6 +1,6 @@
-"""What a connection may do and see: by the scope and run of its token, and by its certificate.
+"""Checks what a connection may do and see, based on its token and its certificate.
 
-What somebody may not see does not exist for him: the refusal is the same, word for word (T3).
+A run that a client may not see gets exactly the same refusal as a run that does not exist.
 """
 
 import hmac
@@ -15,15 +15,11 @@ from rdzv_server.core.state.sessions import ConnectionState, Session
 from rdzv_server.core.state.tables import Tables, hash_of
 
 _MADE_UP = re.compile(r"-\d+-[0-9a-f]{6}")
-"""What clients append to a host name where nobody chose a node id: process id and random digits."""
+"""A generated node id is the host name, followed by the process id and random digits."""
 
 
 def check_hello(connection: ConnectionState, hello: HelloNode | HelloWorker) -> None:
-    """Whether this connection may speak for that node of that run.
-
-    Raises:
-        Refused: NOT_PERMITTED, UNAUTHENTICATED.
-    """
+    """Check that this connection may act as that node of that run."""
     grant = connection.grant
     if not grant.scope.includes(Scope.JOIN):
         raise Refused(
@@ -48,11 +44,10 @@ def check_hello(connection: ConnectionState, hello: HelloNode | HelloWorker) -> 
 
 
 def check_replaceable(holder: Session) -> None:
-    """Whether another process may take this node's place. A restarted node comes back under the id that its
-    user chose. An id that the library made up is never used twice, so whoever claims it is somebody else.
+    """Check that another process may take this node's place.
 
-    Raises:
-        Refused: NOT_PERMITTED.
+    A restarted node comes back under the id that its user chose. A generated id is never used
+    twice, so a second process that claims one is an impostor.
     """
     if holder.node_id.endswith(node_id_suffix(holder.incarnation)):
         raise Refused(
@@ -63,11 +58,6 @@ def check_replaceable(holder: Session) -> None:
 
 
 def check_admin(connection: ConnectionState, message: CloseRun) -> None:
-    """Whether this connection may act on runs from outside.
-
-    Raises:
-        Refused: NOT_PERMITTED.
-    """
     scope = connection.grant.scope
     if not scope.includes(Scope.ADMIN):
         raise Refused(
@@ -77,11 +67,6 @@ def check_admin(connection: ConnectionState, message: CloseRun) -> None:
 
 
 def visible_run(tables: Tables, grant: Grant, run_id: str) -> Run:
-    """The run of that name, for somebody who asks from outside.
-
-    Raises:
-        Refused: UNKNOWN_RUN: it is not there, or it is none of his business.
-    """
     run = tables.runs.get(run_id)
     if run is None or not grant.covers(run_id):
         raise Refused(ErrorCode.UNKNOWN_RUN, f"there is no run {run_id!r} on this server")
@@ -89,8 +74,10 @@ def visible_run(tables: Tables, grant: Grant, run_id: str) -> Run:
 
 
 def speaks_for(names: tuple[str, ...], node_id: str) -> bool:
-    """Whether a certificate for these names may act as a node: its id is one of them, or was made up
-    by the client library from one. Wildcards speak for nobody."""
+    """Return True if the node id is one of a certificate's names, or was generated from one.
+
+    Wildcard names match nothing.
+    """
     node_id = node_id.lower()
     for name in (name.lower() for name in names):
         if node_id.startswith(name):
@@ -101,11 +88,7 @@ def speaks_for(names: tuple[str, ...], node_id: str) -> bool:
 
 
 def check_worker_token(tables: Tables, hello: HelloWorker) -> None:
-    """A training process has the token that its agent got for it: of this server process, or of one before.
-
-    Raises:
-        Refused: UNAUTHENTICATED; STALE_GENERATION, where nobody is left who could vouch for it.
-    """
+    """Check that a worker has its agent's token, which may predate a restart of the server."""
     expected = tables.worker_token(hello.run, hello.node_id, hello.fence)
     if hmac.compare_digest(expected, hello.worker_token):
         return

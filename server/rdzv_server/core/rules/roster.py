@@ -1,4 +1,4 @@
-"""Counting: which member is of which kind, kept in step at each change, so that asking is O(1)."""
+"""Keeps a run's member counts and rank hints up to date, so that reading them is O(1)."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,6 @@ from rdzv_server.core.state.sessions import Kind, Member
 
 
 def kind_of(member: Member) -> Kind:
-    """What a member is to the quorum decision."""
     if member.finished or member.gave_up or member.rival is not None:
         return Kind.ASIDE
     if member.join is not None and not member.session.suspect:
@@ -18,7 +17,6 @@ def kind_of(member: Member) -> Kind:
 
 
 def enter(run: Run, member: Member) -> None:
-    """A new member of the run."""
     run.members[member.node_id] = member
     member.kind = kind_of(member)
     _count(run, member, 1)
@@ -28,7 +26,7 @@ def enter(run: Run, member: Member) -> None:
 
 
 def recount(run: Run, member: Member) -> None:
-    """Something about the member changed."""
+    """Update the counts after a member has changed."""
     kind = kind_of(member)
     if kind is not member.kind:
         _count(run, member, -1)
@@ -37,7 +35,7 @@ def recount(run: Run, member: Member) -> None:
 
 
 def seated(run: Run, members: Sequence[Member]) -> None:
-    """These ready members have formed a world. One count for all of them is quicker than a recount of each."""
+    """Recount the run after these members formed a world. This is faster than one by one."""
     kind = Kind.AWAITED_PRIOR
     for member in members:
         member.kind = kind
@@ -63,7 +61,6 @@ def _count(run: Run, member: Member, change: int) -> None:
 
 
 def leave(run: Run, member: Member) -> None:
-    """The member is gone."""
     release_hint(run, member)
     _count(run, member, -1)
     del run.members[member.node_id]
@@ -72,7 +69,7 @@ def leave(run: Run, member: Member) -> None:
 
 
 def take_hint(run: Run, member: Member, hint: int | None, rival: Member | None) -> None:
-    """Note the rank hint of a join; with a rival it only counts once that one is gone."""
+    """Record a join's rank hint. If a rival holds it, it takes effect once the rival is gone."""
     release_hint(run, member)
     member.hint, member.rival = hint, rival
     if rival is not None:
@@ -82,7 +79,7 @@ def take_hint(run: Run, member: Member, hint: int | None, rival: Member | None) 
 
 
 def release_hint(run: Run, member: Member) -> None:
-    """The member holds or claims its rank hint no longer; who waited for it gets it."""
+    """Give up a member's rank hint, and pass it to the first member that waits for it."""
     run.rivals.pop(member.node_id, None)
     member.rival = None
     hint, member.hint = member.hint, None
@@ -99,23 +96,23 @@ def release_hint(run: Run, member: Member) -> None:
 
 
 def expected_missing(run: Run) -> list[str]:
-    """Names from `expected_nodes` that no ready member bears."""
+    """Return the names in `expected_nodes` that match no ready member."""
     return [name for name in run.expected if name not in run.ready_names]
 
 
 def is_unused_spare(member: Member) -> bool:
-    """It waits with `spare=yes` and has never been in a world."""
+    """Return True if the member waits with `spare=yes` and has never been in a world."""
     join = member.join
     return join is not None and join.last is None and join.launch is not None and join.launch.spare
 
 
 def early_spares(run: Run) -> int:
-    """How many of the ready nodes are spares of a job that has not started yet."""
+    """Count the ready spares of a job that has not started yet."""
     return 0 if run.formed else sum(m.ready and is_unused_spare(m) for m in run.spares.values())
 
 
 def spares_resume(run: Run) -> bool:
-    """Whether the last job lost all its nodes unfinished, and a spare with its script is here."""
+    """Return True if the last job lost all nodes unfinished, and a spare has its script."""
     last = run.generation
     if run.formed or last is None or last.finished or (last.ended and last.ended.kind == "closed"):
         return False
@@ -125,13 +122,12 @@ def spares_resume(run: Run) -> bool:
 
 
 def min_met(run: Run, policy: Policy) -> bool:
-    """Whether the ready nodes could form a world. Spares alone never start a new job."""
+    """Return True if the ready nodes could form a world. Spares alone never start a new job."""
     ready = run.counts.ready
     return seats(policy, ready) > 0 and (ready > early_spares(run) or spares_resume(run))
 
 
 def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
-    """The run as the quorum decision sees it."""
     tally = run.counts
     enough = run.policy is not None and tally.ready >= run.policy.min_nodes
     return Roster(

@@ -1,17 +1,12 @@
-"""Opening, resuming, suspecting and ending sessions.
+"""Opens, resumes and expires sessions.
 
-A session outlives its connections. A connection that breaks makes it a suspect; it is lost after
-`reconnect_grace`, or a whole lease after that when the connection broke together with most of the run's
-(then it is the network, not the nodes). Silence on a living connection costs the lease. While nothing can
-be stored nobody is lost, and everybody has a lease from when it can be again (S28). Every expiry is
-two-phase (S33): a session whose time is up at one tick is given one more poll of the sockets and
-expires at the next. Events are keyed by session, never by node, so that the late end of an old
-process cannot hurt its successor (S6).
+A session outlives its connections. While it is connected, it expires after a lease of silence. When
+its connection closes it becomes a suspect, and it expires after `reconnect_grace`. If most of a run
+disconnects at once, the network is the likely cause, and each session gets at least a lease to
+return. No session expires while the storage is failing.
 
-No run may take all of the server's descriptors, or members of other runs could not come back.
-
-A session counts with or without its connection, so resuming one needs no room and is never refused here. The rule
-holds only where a token is in force: without one, anybody can use any number of run ids.
+Events are keyed by session and never by node, so that the late end of an old process cannot hurt
+its replacement.
 """
 
 import hmac
@@ -29,29 +24,25 @@ from rdzv_server.core.state.sessions import ConnectionState, Role, Session
 from rdzv_server.core.state.tables import Tables, hash_of
 
 RECOVERY_S_PER_NODE = 0.002
-"""A TLS handshake for each, and room: ten thousand come back through one core (SEMANTICS D5, L7)."""
+"""Time for one TLS handshake, with a margin. Ten thousand nodes may reconnect through one core."""
 
 RETURN_ROUND_TRIPS = 4
-"""A client needs half a round trip to learn of a break, one each for TCP, TLS and the challenge, and half a one
-for its proof."""
+"""A client needs half a round trip to notice a break, one each for TCP, TLS and the challenge, and
+another half for its proof.
+"""
 
 LOSSES_LOGGED_MAX = 16
-"""Connections of one moment that the log names one by one; thousands would take longer to write than to lose."""
+"""Further simultaneous disconnects are logged at debug level. Thousands of lines would be slow."""
 
 READ_ONLY_S = 1.0
-"""While nothing can be stored, expiries are looked at again this often: as often as storing is tried."""
+"""While the storage fails, expiries are checked at the interval at which writes are retried."""
 
 SOCKET_POLL_S = 0.001
-"""Between the two phases of an expiry: long enough for one more poll of all ready sockets."""
+"""The pause between the two phases of an expiry. It allows one more poll of the sockets."""
 
 
 def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) -> Welcome:
-    """Open or resume a node's session.
-
-    Raises:
-        Refused: FENCED, UNKNOWN_EPOCH, UNAUTHENTICATED, NOT_PERMITTED, SESSION_LOST, SUPERSEDED,
-            LIMIT_EXCEEDED, SERVER_BUSY.
-    """
+    """Open or resume a node's session."""
     rights.check_hello(connection, hello)
     key = (hello.run, hello.node_id)
     if (*key, hello.incarnation) in tables.superseded:
@@ -83,11 +74,7 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
 
 
 def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker) -> Welcome:
-    """Attach a training process to its agent's node and generation.
-
-    Raises:
-        Refused: UNAUTHENTICATED, NOT_PERMITTED, STALE_GENERATION, UNKNOWN_RUN, SERVER_BUSY, and those of a resume.
-    """
+    """Attach a training process to its agent's node and generation."""
     rights.check_hello(connection, hello)
     first = tables.identity.epoch
     if not first <= hello.fence.epoch <= max(first, tables.later_epoch):
@@ -95,8 +82,8 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
     run = tables.runs.get(hello.run)
     if run is None:
         raise Refused(ErrorCode.UNKNOWN_RUN, f"there is no run {hello.run!r}")
-    # Before the token: after a restart the server knows the tokens of the nodes that are still there, and a worker
-    # that outlived its node must hear that its generation is over, and not that its token is wrong.
+    # Check the generation before the token. A restarted server knows only the tokens of living
+    # nodes. A worker that outlived its node should hear that its generation has ended.
     waits.usable_generation(run, hello.fence)
     rights.check_worker_token(tables, hello)
     key = (hello.run, hello.node_id, hello.incarnation)
@@ -120,16 +107,12 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
 
 
 def _bound_to(session: Session) -> tuple[Role, str, str, bytes, Fence | None]:
-    """What a session is for, and for nothing else (T5): one process, in its part."""
+    """Return the identity of the only process that may resume this session."""
     return session.role, session.run_id, session.node_id, session.incarnation, session.fence
 
 
 def hello_admin(tables: Tables, connection: ConnectionState, hello: HelloAdmin) -> Welcome:
-    """Let a tool look at the server.
-
-    Raises:
-        Refused: SERVER_BUSY.
-    """
+    """Admit a tool such as `rdzv status`. Tools have no session."""
     descriptors.check_room(tables, connection.grant.run)
     tables.tools[connection.grant.run] += 1
     connection.role = Role.ADMIN
@@ -145,19 +128,19 @@ def hello_admin(tables: Tables, connection: ConnectionState, hello: HelloAdmin) 
 
 
 def admin_heard(tables: Tables, connection: ConnectionState) -> None:
-    """An admin connection without requests is closed after a while."""
+    """Restart the idle timeout of a tool's connection."""
     tables.deadlines.set(("idle", connection.id, 0), tables.t + tables.settings.admin_idle_s)
 
 
 def heard(tables: Tables, session: Session) -> None:
-    """A frame of this session arrived: its lease starts anew."""
+    """Renew the session's lease."""
     session.heard_at = tables.t
     session.expiring_since = None
     _arm(tables, session)
 
 
 def connection_lost(tables: Tables, connection: ConnectionState, reason: str) -> None:
-    """End of stream. Changes nothing unless this is the session's present connection (S6)."""
+    """Forget a closed connection. If its session was still using it, start the grace period."""
     session = connection.session
     current = session is not None and session.connection is connection
     tables.forget_connection(connection)
@@ -181,11 +164,11 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
 
 
 def expire(tables: Tables, session: Session) -> None:
-    """Its time is up: at the first tick it is only marked, at the next one it is over.
+    """Handle a session's deadline. Requests do not move the deadline, so it may be out of date.
 
-    It may have been heard since its deadline was set: requests do not move it, there are too many of
-    them. A mark from before a stall does not count (simulator, seed 20236): what came during the stall may
-    be unread when the first tick after it fires.
+    Expiry has two phases, because a heartbeat may be waiting unread in a socket. The first tick
+    only marks the session, and the next one removes it. For the same reason, a mark from before a
+    stall of the server does not count.
     """
     if _expires_at(tables, session) > tables.t:
         session.expiring_since = None
@@ -195,15 +178,18 @@ def expire(tables: Tables, session: Session) -> None:
         session.expiring_since = tables.t
         tables.deadlines.set(("session", session.id, 0), tables.t + SOCKET_POLL_S)
         return
-    if session.role is Role.NODE:  # one that had left, too: its process may live on
+    if session.role is Role.NODE:  # Even a node that left may still have a process.
         tables.remember_lost(session)
     generations.session_expired(tables, session)
     remove(tables, session)
 
 
 def set_backlog(tables: Tables, behind: bool) -> None:
-    """Nodes whose connection closed may wait where the server does not see them: as long as it does not
-    come to accept everybody, and the usual grace after that, only silence counts as death."""
+    """Note that the server is behind with accepting connections, or has caught up.
+
+    A disconnected node may be waiting in the backlog. So it keeps its lease while the server is
+    behind, and its grace period starts again afterward.
+    """
     tables.behind = behind
     if not behind:
         tables.caught_up_at = tables.t
@@ -213,18 +199,20 @@ def set_backlog(tables: Tables, behind: bool) -> None:
 
 
 def storage_recovered(tables: Tables) -> None:
-    """The storage works again. Sessions that waited for it get a new lease, but only one for each silence:
-    otherwise a disk that hangs every few seconds would keep dead nodes alive for ever."""
+    """Give each session a new lease after a storage failure, but only one for each silence.
+
+    Otherwise a disk that hangs every few seconds would keep dead nodes alive forever.
+    """
     for session in tables.sessions.values():
         if session.heard_at >= session.stored_again_at:
             session.stored_again_at = tables.t
-        else:  # if that lease ran out meanwhile, it ends now
+        else:  # If that lease has run out, it ends now.
             session.stored_again_at = max(session.stored_again_at, tables.t - session.lease_s)
             _arm(tables, session)
 
 
 def supersede(tables: Tables, session: Session) -> None:
-    """A new process with this node id came: the old one is fenced for ever (S5)."""
+    """Fence a session permanently, because a new process has taken its node id."""
     tables.report(
         "node_superseded", level="warning", run=session.run_id, node=session.node_id,
         age_s=round(tables.t - session.opened_at, 3),
@@ -241,7 +229,7 @@ def supersede(tables: Tables, session: Session) -> None:
 
 
 def remove(tables: Tables, session: Session) -> None:
-    """Forget a session. Its run has been told before."""
+    """Forget a session. The caller has already removed it from the run's members."""
     tables.save("session", session.id)
     tables.save_all(("reply", session.id, request_id) for request_id in session.replies)
     tables.drop_session(session)
@@ -294,7 +282,7 @@ def _open(
 
 
 def _attach(tables: Tables, session: Session, connection: ConnectionState, attempt: int) -> None:
-    """Make this the session's connection; the older one is cut, a still newer one wins."""
+    """Move the session to this connection, unless a newer attempt got there first."""
     if attempt < session.attempt:
         raise Refused(
             ErrorCode.SUPERSEDED,
@@ -312,7 +300,7 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     session.grant, session.protocol = connection.grant, connection.protocol
     tables.deadlines.cancel(("hello", connection.id, 0))
     was_suspect_since, session.dropped_at = session.dropped_at, None
-    session.recover_until = 0.0  # it is back, so the next break has the usual grace
+    session.recover_until = 0.0  # The next disconnect gets the usual grace period.
     heard(tables, session)
     run = tables.runs.get(session.run_id)
     if run is not None:
@@ -329,7 +317,7 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
 
 def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: bool) -> Welcome:
     run = tables.runs.get(session.run_id)
-    # Whoever proved the session keeps its secret: the one that would be made now is another one after a restart.
+    # A resumed session keeps its token. A restarted server would derive a different one.
     token = (
         resume.token
         if resume is not None
@@ -352,15 +340,15 @@ def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: b
 
 
 def _proven(tables: Tables, grant: Grant, resume: Resume, incarnation: bytes, what: str) -> Session:
-    """The session that a resume proves to own; `what` it belongs to, for the text of a refusal."""
+    """Return the session that a resume proves to own. `what` names its kind in a refusal."""
     if resume.epoch != tables.identity.epoch:
         raise _unknown_epoch(tables, resume.epoch)
     session = tables.sessions.get(resume.session)
     known = session or tables.fenced.get(resume.session)
     if known and not grant.covers(known.run_id if isinstance(known, Session) else known.run):
-        known = None  # a token for one run must not learn which sessions of other runs are alive
+        known = None  # A token for one run must not reveal the sessions of other runs.
     proved = known is not None and hmac.compare_digest(known.token_hash, hash_of(resume.token))
-    # State that was put back from a copy gives out session ids again, so another process may have this one now.
+    # State restored from an old copy reuses session ids, so another process may have this one.
     maybe_copy = tables.identity.fresh_epoch > tables.identity.epoch
     if known is None or (maybe_copy and not proved and known.incarnation != incarnation):
         raise Refused(
@@ -383,7 +371,7 @@ def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
 
 
 def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
-    """Most of the run's connections at once: the network or a proxy, not the nodes."""
+    """If most of a run disconnects at once, blame the network and allow more time to return."""
     burst = run.disconnects
     burst.add(session.id, tables.t)
     if not burst.is_network(len(run.members)):
@@ -403,12 +391,11 @@ def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
 
 
 def _arm(tables: Tables, session: Session) -> None:
-    """Set the time at which this session is over if nothing is heard."""
     tables.deadlines.set(("session", session.id, 0), _expires_at(tables, session))
 
 
 def grace_s(tables: Tables, session: Session) -> float:
-    """How long a session may take to come back after its connection closed. A slow link adds a lease at most."""
+    """Return the time allowed for reconnecting. A slow link adds at most one lease."""
     travel_s = min(RETURN_ROUND_TRIPS * session.round_trip_s, session.lease_s)
     return tables.settings.reconnect_grace_s + travel_s
 
@@ -421,6 +408,6 @@ def _expires_at(tables: Tables, session: Session) -> float:
         due = max(since + grace_s(tables, session), session.recover_until)
         if tables.behind:
             due = max(due, lease_end)
-    if tables.read_only:  # nobody could be told; and who comes back is not answered, so cannot beat
+    if tables.read_only:  # A loss cannot be stored, and returning nodes may be kept waiting.
         return max(due, tables.t + READ_ONLY_S)
     return max(due, session.stored_again_at + session.lease_s)

@@ -1,4 +1,4 @@
-"""What members are told unasked: their view of the generation, and how the forming goes on."""
+"""Builds the pushes that members get: their view of the generation, and progress while forming."""
 
 from rdzv_proto.messages import Progress, View, ViewChanged
 from rdzv_server.core.rules import words
@@ -9,11 +9,11 @@ from rdzv_server.core.state.sessions import Kind, Session
 from rdzv_server.core.state.tables import Tables
 
 PROGRESS_S = 1.0
-"""Progress goes to every waiting node, so N joins could cost N² pushes; once a second they do not."""
+"""Progress goes to every waiting node. Without this interval, N joins would cost N² pushes."""
 
 
 def view_of(run: Run, session: Session) -> View:
-    """The view of one session: of the generation it is in, or of the one it was in last."""
+    """Return a session's view of the run's latest generation. It is empty for an outsider."""
     generation = run.generation
     if generation is None or not _belongs(generation, session):
         return View()
@@ -21,7 +21,7 @@ def view_of(run: Run, session: Session) -> View:
 
 
 def push_view(tables: Tables, run: Run) -> None:
-    """Tell everyone who belongs to the run's generation how it stands."""
+    """Push the current view to the generation's nodes and workers."""
     generation = run.generation
     assert generation is not None, "a view of a generation that never was"
     sessions = [m.session for m in run.members.values() if m.session.id in generation.rank_of]
@@ -30,11 +30,7 @@ def push_view(tables: Tables, run: Run) -> None:
 
 
 def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
-    """Tell all waiting joins how far the forming is, if that changed and a second has passed.
-
-    Args:
-        ends_at: when the wait ends one way or the other; None for no limit.
-    """
+    """Push changed progress to the waiting nodes. The wait lasts until `ends_at`, if given."""
     policy = run.policy
     if not run.joins or policy is None:
         run.progress_at = run.progress_sent = None
@@ -62,14 +58,14 @@ def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
 
 
 def reason_of(tables: Tables, run: Run) -> str:
-    """Why the run is as it is, for those who wait and for `rdzv status`."""
+    """Explain the run's state to waiting nodes and to `rdzv status`."""
     if run.phase is Phase.LIVE and run.flaps.holds(tables.t):
         return run.flaps.explain(tables.t)
     return run.reason
 
 
 def missing_names(run: Run) -> list[str]:
-    """Nodes that a forming run waits for, as far as their names are known."""
+    """Return the known names of the nodes that a forming run waits for."""
     found: dict[str, None] = {}
     for member in run.members.values():
         if member.kind in (Kind.AWAITED_PRIOR, Kind.AWAITED_NEW):

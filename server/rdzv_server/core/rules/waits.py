@@ -1,7 +1,7 @@
-"""Requests that wait inside a run: who may ask, how they are parked, and how they all come to an end.
+"""Rules that keys, barriers and NCCL ids share: checking the fence, and parking a request.
 
-A waiting request is an entry in a table and an id in its session's `parked`. It ends by what it waits
-for, by its deadline, by the end of its generation (S11), or with its session; whichever comes first.
+A parked request is an entry in a table and an id in `Session.parked`. It ends when its condition is
+met, its deadline passes, its generation ends or its session ends.
 """
 
 from rdzv_proto import limits
@@ -15,11 +15,7 @@ from rdzv_server.core.state.tables import Tables
 
 
 def usable_generation(run: Run, fence: Fence) -> Generation:
-    """The run's generation if the fence names it and it still answers.
-
-    Raises:
-        Refused: STALE_GENERATION, with how that generation ended.
-    """
+    """Return the generation that the fence names, or refuse if it no longer answers requests."""
     generation = run.generation
     if generation is None or generation.fence != fence or not generation.usable:
         raise Refused(ErrorCode.STALE_GENERATION, stale_text(run, fence))
@@ -27,11 +23,7 @@ def usable_generation(run: Run, fence: Fence) -> Generation:
 
 
 def generation_of(tables: Tables, session: Session, fence: Fence) -> tuple[Run, Generation]:
-    """The generation that a request of this session names.
-
-    Raises:
-        Refused: STALE_GENERATION, NOT_A_MEMBER.
-    """
+    """Return the run and generation of a request, or refuse if the session is not part of them."""
     run = tables.runs.get(session.run_id)
     if run is None:
         raise Refused(ErrorCode.STALE_GENERATION, f"run {session.run_id!r} is over")
@@ -49,11 +41,7 @@ def generation_of(tables: Tables, session: Session, fence: Fence) -> tuple[Run, 
 
 
 def park(session: Session, request_id: int, kind: type[AnyRequest]) -> None:
-    """Let a request wait that does not wait yet: one that does ends in `check_retry`.
-
-    Raises:
-        Refused: LIMIT_EXCEEDED.
-    """
+    """Mark a new request as waiting. A retry never gets here; see `check_retry`."""
     if len(session.parked) >= limits.PARKED_PER_SESSION_MAX:
         raise Refused(
             ErrorCode.LIMIT_EXCEEDED,
@@ -63,11 +51,9 @@ def park(session: Session, request_id: int, kind: type[AnyRequest]) -> None:
 
 
 def check_retry(session: Session, request_id: int, message: AnyRequest) -> Error | None:
-    """A retry of a request that waits: nothing is to be done. Another request under its id would end that wait
-    for the session and not for what it waits for.
+    """Ignore the retry of a parked request, and refuse a different request that reuses its id.
 
-    Returns:
-        None for a retry, otherwise the refusal; it must not be taken for the end of the wait.
+    The refusal bypasses `Tables.answer`, which would unpark the original request.
     """
     kind = session.parked[request_id]
     if type(message) is kind:
@@ -77,8 +63,7 @@ def check_retry(session: Session, request_id: int, message: AnyRequest) -> Error
 
 
 def fail_for_generation(tables: Tables, run: Run, generation: Generation) -> None:
-    """Everybody who waits for something of a generation learns that it is over, and its keys are gone
-    (S11, L3)."""
+    """Fail the key waits and barriers of a generation that has ended, and delete its keys."""
     refusal = Refused(ErrorCode.STALE_GENERATION, stale_text(run, generation.fence)).reply()
     for session_id, request_id in generation.kv.waiters():
         generation.kv.drop((session_id, request_id))
@@ -94,8 +79,7 @@ def fail_for_generation(tables: Tables, run: Run, generation: Generation) -> Non
 
 
 def fail_for_session(tables: Tables, session: Session, answer: Error) -> None:
-    """End all keys waits and joins of one session with an error. Barriers and ids, which others share,
-    are told by their own modules before."""
+    """Fail a session's parked requests. Withdraw it from barriers and communicators first."""
     run = tables.runs.get(session.run_id)
     for request_id in list(session.parked):
         if run is not None:
@@ -107,7 +91,7 @@ def fail_for_session(tables: Tables, session: Session, answer: Error) -> None:
 
 
 def stale_text(run: Run, fence: Fence) -> str:
-    """How a generation ended, for those who still name it."""
+    """Explain why a fence is stale."""
     generation = run.generation
     if generation is None or (run.phase is Phase.ENDED and not run.members):
         return f"generation {fence} of run {run.id!r} is over"
