@@ -23,7 +23,6 @@ from rdzv_proto.messages import (
 from rdzv_server import log
 from rdzv_server.core.coordinator import DUE_PER_STEP, Coordinator
 from rdzv_server.core.events import (
-    Agreed,
     Authenticated,
     Broadcast,
     Close,
@@ -41,6 +40,7 @@ from rdzv_server.core.events import (
     StorageTrouble,
     StoreClose,
     StoreSend,
+    VersionAgreed,
 )
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.clock import TICK_S
@@ -264,7 +264,7 @@ class SimServer:
             if isinstance(message, Hello):
                 version = peer.agree(message, body)
                 self.agreed[version] += 1
-                self._apply(self.core.handle(self._clock.now, Agreed(conn, version)))
+                self._apply(self.core.handle(self._clock.now, VersionAgreed(conn, version)))
             told = self._gate.admit(conn, message, body)
             if isinstance(told, Authenticated):
                 self._apply(self.core.handle(self._clock.now, told))
