@@ -75,7 +75,8 @@ class PeerProtocol:
     @property
     def resume(self) -> msg.Resume:
         """The proof with which another connection can take over this session."""
-        assert (welcome := self.welcome) is not None
+        welcome = self.welcome
+        assert welcome is not None
         return msg.Resume(epoch=welcome.epoch, session=welcome.session, token=welcome.token)
 
 
