@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
-from rdzv_proto.codec import Codec, Spoken
+from rdzv_proto.codec import Codec, SupportedVersions
 from rdzv_proto.versions import V1, Form, Version
 from rdzv_server import startup
 from rdzv_server.core import requests
@@ -118,10 +118,10 @@ V2 = Version(
 )
 
 CODEC_2 = Codec(V2)
-ONLY_1 = Spoken((codec.CURRENT,))
-ONLY_2 = Spoken((CODEC_2,))
-BOTH = Spoken((codec.CURRENT, CODEC_2))
-LATER = Spoken((CODEC_2, Codec(Version(3, V2.requests, V2.replies, V2.pushes))))
+ONLY_1 = SupportedVersions((codec.CURRENT,))
+ONLY_2 = SupportedVersions((CODEC_2,))
+BOTH = SupportedVersions((codec.CURRENT, CODEC_2))
+LATER = SupportedVersions((CODEC_2, Codec(Version(3, V2.requests, V2.replies, V2.pushes))))
 
 assert V1.number == 1
 
@@ -134,9 +134,9 @@ def _ping(tables: Tables, session: Session, _: int, message: Any) -> msg.AnyRepl
     return cast("msg.AnyReply", Pong(text=message.text))
 
 
-def install(patch: pytest.MonkeyPatch, spoken: Spoken = BOTH) -> None:
+def install(patch: pytest.MonkeyPatch, spoken: SupportedVersions = BOTH) -> None:
     """From here on this process speaks version 2 as well, as client and as server."""
-    patch.setattr(codec, "SPOKEN", spoken)
+    patch.setattr(codec, "SUPPORTED", spoken)
     ping = cast("type[msg.AnyRequest]", Ping)
     nodes = {**requests.HANDLERS[Role.NODE], ping: _ping}
     patch.setattr(requests, "HANDLERS", {**requests.HANDLERS, Role.NODE: nodes})

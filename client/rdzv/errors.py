@@ -154,7 +154,7 @@ class NotLeader(Unreachable):
 
 
 class InternalServerError(RdzvError):
-    """A fault of the server."""
+    """The server has hit a bug."""
 
     code = ErrorCode.INTERNAL
 
@@ -184,7 +184,7 @@ class DuplicateRank(Final):
 
 
 class RunFinished(Final):
-    """The run ended in success while this node was a standby."""
+    """The run finished successfully while this node was a standby."""
 
     code = ErrorCode.RUN_FINISHED
 
@@ -247,7 +247,7 @@ class BarrierMismatch(RdzvError):
 
 
 class BadRound(RdzvError):
-    """A barrier round was named that is neither open nor remembered."""
+    """The request names a barrier round that is neither open nor recent."""
 
     code = ErrorCode.BAD_ROUND
 
@@ -275,13 +275,13 @@ class DuplicateId(NcclError):
 
 
 class MinterLost(NcclError):
-    """The rank that was to mint a unique id was lost before it did."""
+    """The rank chosen to mint a unique id was lost before it did so."""
 
     code = ErrorCode.MINTER_LOST
 
 
 class MintFailed(NcclError):
-    """The rank that was to mint a unique id could not."""
+    """The rank chosen to mint a unique id failed to do so."""
 
     code = ErrorCode.MINT_FAILED
 

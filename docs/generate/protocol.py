@@ -61,7 +61,7 @@ _SKEW = """\
 def page() -> str:
     parts = [
         _HEAD,
-        f"## Versions\n\n{inspect.getdoc(codec.Spoken)}\n\n{_SKEW}",
+        f"## Versions\n\n{inspect.getdoc(codec.SupportedVersions)}\n\n{_SKEW}",
         f"## Authentication\n\n{inspect.getdoc(auth)}\n",
         "## Requests\n\n" + _sections(messages.REQUESTS.values()),
         "## Replies\n\n" + _sections(messages.REPLIES.values()),

@@ -1,6 +1,6 @@
 """Tokens, and how both sides of a connection prove that they know one without sending it.
 
-A *master token* is made once for a server (`rdzv token new`); tokens of less reach are derived from it
+A *master token* is made once for a server (`rdzv token new`); tokens with fewer rights derive from it
 (HKDF, RFC 5869), so the server needs no list of them. A token is written as one line:
 
     rdzv1:<key id>:<scope>:<run or *>:<secret>
@@ -35,75 +35,72 @@ from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
 SECRET_BYTES = 32
-"""As many as an HMAC-SHA256 has; nobody tries them all."""
+"""The size of an HMAC-SHA256, which is far too large to guess."""
 
 NONCE_BYTES = 32
-"""Of each side; never the same twice."""
+"""Long enough that a random nonce never repeats."""
 
 TOKENS_MAX = 16
-"""Lines with a token in one file: two for a rotation, or one for each of a handful of runs."""
+"""Tokens in one file. A rotation needs two, and a user may keep one for each of a few runs."""
 
 FILE_BYTES_MAX = 64 * 1024
-"""A token file has a few hundred bytes; anything larger is another file."""
+"""A token file has a few hundred bytes, so a larger one is the wrong file."""
 
 ALL_RUNS = ""
-"""The run of a token that is good for every run."""
+"""The `run` of a token that is valid for every run."""
 
 _PREFIX, _STAR = "rdzv1", "*"
 KEY_BYTES = 8
-"""Of a key id: enough to tell tokens apart."""
+"""The size of a key id, which only has to tell a few tokens apart."""
 
 _KEY_ID = re.compile(r"[0-9a-f]{16}")
 
 
 class Scope(enum.Enum):
-    """What a token allows; each one includes those before it."""
+    """The operations that a token allows. Each scope includes the ones before it."""
 
     READ = "read"
     """See status, runs and members."""
     JOIN = "join"
     """Take part in runs: nodes, workers, keys, barriers."""
     ADMIN = "admin"
-    """Act on runs from outside."""
+    """Manage runs without being a member."""
 
     @property
     def _level(self) -> int:
         return list(Scope).index(self)
 
     def includes(self, other: "Scope") -> bool:
-        """Whoever has this may do what needs the other."""
         return self._level >= other._level
 
 
 @dataclass(frozen=True)
 class Grant:
-    """What somebody may do."""
+    """The permissions of a token: a scope, for one run or for all."""
 
     scope: Scope
     run: str = ALL_RUNS
-    """The only run it is good for."""
 
     def covers(self, run: str) -> bool:
-        """It is good for that run."""
         return self.run in (ALL_RUNS, run)
 
     def within(self, other: "Grant") -> bool:
-        """It allows no more than the other."""
+        """Return True if this grant allows no more than the other."""
         return other.scope.includes(self.scope) and other.run in (ALL_RUNS, self.run)
 
 
 EVERYTHING = Grant(Scope.ADMIN)
-"""Of a master token; and of everybody where no token is in force."""
+"""The grant of a master token, and of every client if the server has no tokens."""
 
 
 @dataclass(frozen=True)
 class Token:
-    """A secret and what it is good for."""
+    """A secret and the permissions that it gives."""
 
     grant: Grant
     secret: bytes = field(repr=False)
     key: str = ""
-    """Id of the master token that it is, or that it comes from. Not secret."""
+    """The id of the master token that this one was derived from, or its own. It is not secret."""
 
     def __post_init__(self) -> None:
         if not self.key:
@@ -112,41 +109,30 @@ class Token:
 
     @property
     def master(self) -> bool:
-        """Others can be derived from it."""
         return self.grant == EVERYTHING
 
     def derive(self, grant: Grant) -> "Token":
-        """A token that allows less.
-
-        Raises:
-            ValueError: this one is no master token.
-        """
+        """Derive a token with fewer permissions. Only a master token can do that."""
         if grant == self.grant:
             return self
         if not self.master:
-            raise ValueError(
-                "tokens are derived from a master token, and this one is good for less"
-            )
+            raise ValueError("tokens are derived from a master token, and this is not one")
         info = f"rdzv {grant.scope.value}\0{grant.run}".encode()
         extracted = hmac.digest(b"rdzv token 1", self.secret, "sha256")
         return Token(grant, hmac.digest(extracted, info + b"\x01", "sha256"), self.key)
 
     def text(self) -> str:
-        """The one line that a token file holds. Secret."""
+        """Return the line for a token file. It contains the secret."""
         run = quote(self.grant.run, safe="") if self.grant.run else _STAR
         secret = base64.urlsafe_b64encode(self.secret).rstrip(b"=").decode()
         return f"{_PREFIX}:{self.key}:{self.grant.scope.value}:{run}:{secret}"
 
 
 def parse(text: str) -> Token:
-    """Read a token.
-
-    Raises:
-        ValueError: it is none. The text is not in the message, it may be a secret.
-    """
+    """Parse a token, or raise a ValueError. The error never quotes the text, which may be secret."""
     parts = text.split(":")
     if len(parts) != 5 or parts[0] != _PREFIX or not _KEY_ID.fullmatch(parts[1]):
-        raise ValueError("that is no rdzv token (`rdzv token new` makes one)")
+        raise ValueError("that is not an rdzv token (`rdzv token new` makes one)")
     _, key, scope, run, secret = parts
     try:
         grant = Grant(Scope(scope), ALL_RUNS if run == _STAR else unquote(run, errors="strict"))
@@ -161,19 +147,12 @@ def parse(text: str) -> Token:
 
 
 def check_private(mode: int, what: str, path: str) -> None:
-    """That nobody but its owner can change a secret's file, and nobody else but its group can read it:
-    that is how containers hand secrets to a user of their own.
+    """Raise a ValueError if other users can read or change a file that holds a secret.
 
-    Args:
-        mode: from `fstat`.
-        what: for texts.
-        path: for texts.
-
-    Raises:
-        ValueError
+    The group may read it, because that is how containers pass secrets to a non-root user.
     """
     if not stat.S_ISREG(mode):
-        raise ValueError(f"{what}: that is no ordinary file")
+        raise ValueError(f"{what}: that is not a regular file")
     if mode & (stat.S_IRWXO | stat.S_IWGRP):
         raise ValueError(
             f"{what}: others can read or change it (mode {stat.S_IMODE(mode):04o}); "
@@ -182,15 +161,9 @@ def check_private(mode: int, what: str, path: str) -> None:
 
 
 def read(content: bytes, mode: int, path: str) -> list[Token]:
-    """The tokens of a file: one a line; empty lines and those that begin with # are passed over.
+    """Parse a token file, which has one token per line. Blank lines and # comments are skipped.
 
-    Args:
-        content: up to one byte more than `FILE_BYTES_MAX`.
-        mode: of the file, from `fstat`.
-        path: for texts.
-
-    Raises:
-        ValueError: others may read or change the file, or it holds no token, a damaged one, or too many.
+    Raises a ValueError if the file is damaged or if its `mode` is too open.
     """
     check_private(mode, f"token file {path}", path)
     if len(content) > FILE_BYTES_MAX:
@@ -211,19 +184,19 @@ def read(content: bytes, mode: int, path: str) -> list[Token]:
 
 
 def choose(tokens: Iterable[Token], wanted: Grant) -> Token | None:
-    """The first token that allows something, if one does; otherwise none."""
+    """Return the first token that allows `wanted`."""
     return next((token for token in tokens if wanted.within(token.grant)), None)
 
 
 @dataclass(frozen=True)
 class Transcript:
-    """What both sides know of the opening of one connection."""
+    """The data of one handshake. Both sides compute their proofs over it."""
 
     hello: bytes
     """Body of the hello's frame, as it was sent."""
     challenge: bytes
     nonce: bytes
-    """Of the client."""
+    """The client's counterpart of the challenge."""
     grant: Grant
     certificate: bytes = b""
     """SHA-256 of the server's certificate (DER); empty without TLS."""
@@ -234,34 +207,33 @@ class Transcript:
             self.hello, self.challenge, self.nonce, self.grant.scope.value.encode(),
             self.grant.run.encode(), self.certificate,
         )  # fmt: skip
-        # Each with its length: no two different transcripts have the same bytes.
+        # The lengths ensure that different transcripts never have the same bytes.
         return b"".join(len(part).to_bytes(4, "big") + part for part in parts)
 
     def client_proof(self, secret: bytes) -> bytes:
-        """That the client knows the secret."""
         return hmac.digest(secret, b"rdzv auth 1 client" + self._joined, "sha256")
 
     def server_proof(self, secret: bytes) -> bytes:
-        """That the server knows it."""
         return hmac.digest(secret, b"rdzv auth 1 server" + self._joined, "sha256")
 
 
 def ticket_mac(secret: bytes) -> bytes:
-    """For the `ticket` of a hello. It is useless as a proof, whose input begins differently."""
+    """Compute the MAC of a hello's ticket. Its own prefix makes it useless as a proof."""
     return hmac.digest(secret, b"rdzv auth 1 ticket", "sha256")
 
 
 def node_id_suffix(incarnation: bytes) -> str:
-    """The end of a node id that belongs to one process only. While its session lasts the server lets no
-    other process take such an id."""
+    """Return the suffix that ties a node id to one process.
+
+    While that process has a session, the server lets no other process take the id.
+    """
     return "-" + hashlib.sha256(b"rdzv node id " + incarnation).hexdigest()[:6]
 
 
 def same(one: bytes, other: bytes) -> bool:
-    """Compared in constant time."""
+    """Compare in constant time."""
     return hmac.compare_digest(one, other)
 
 
 def certificate_digest(der: bytes | None) -> bytes:
-    """For `Transcript.certificate`."""
     return hashlib.sha256(der).digest() if der else b""

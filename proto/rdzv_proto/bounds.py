@@ -1,8 +1,8 @@
-"""One rule for writers and readers: what is written is within the bounds that its type declares.
+"""Keeps every message and record within the bounds that its type declares.
 
-A writer checks its bytes with the reader's own decoder, so the two cannot disagree, and a new field is covered as
-soon as it has a type. What only people read is made to fit: texts, labels and lists of them are cut. Durations are
-clamped. Names, keys, values and other numbers would mean something else if they were cut, so they are never changed.
+A writer checks its bytes with the reader's own decoder, so the two cannot disagree, and a new field
+is covered as soon as it has a type. Texts and labels for people are cut to fit, and durations are
+clamped. Names, keys, values and other numbers would change their meaning, so they are never cut.
 """
 
 import functools
@@ -17,7 +17,7 @@ from rdzv_proto import limits
 T = TypeVar("T")
 
 _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
-"""What `messages.PRINTABLE` excludes, and the surrogates that Python makes of bytes that are not UTF-8."""
+"""Control characters, and the surrogates that Python uses for bytes that are not UTF-8."""
 
 _NO_FIT = (msgspec.ValidationError, UnicodeEncodeError, OverflowError)
 
@@ -33,8 +33,10 @@ class TooLargeError(BoundsError):
 
 
 def cut(text: str, chars_max: int) -> str:
-    """The text as one line of at most `chars_max` characters. A long text loses its middle, because our sentences
-    begin with who did something and end with what follows from it."""
+    """Return the text as one line of at most `chars_max` characters.
+
+    A long text loses its middle, because messages begin with the cause and end with advice.
+    """
     if len(text) > chars_max:
         tail = chars_max // 4
         text = f"{text[: chars_max - tail - 1]}…{text[len(text) - tail :]}"
@@ -42,14 +44,9 @@ def cut(text: str, chars_max: int) -> str:
 
 
 def fit(value: T, *, request: bool = False) -> T:
-    """A message or record in a form that its reader accepts: the same object if it fits already.
+    """Return a message or record in a form that its reader accepts, or raise BoundsError.
 
-    Args:
-        value: a struct.
-        request: only free texts are cut, because the server acts on all other strings of a request.
-
-    Raises:
-        BoundsError: it cannot be made to fit. The text names the field.
+    In a `request` only free text is cut, because the server acts on all other strings.
     """
     kind: Any = type(value)
     try:
@@ -61,10 +58,9 @@ def fit(value: T, *, request: bool = False) -> T:
 
 
 def load(data: bytes | msgspec.Raw, kind: Any) -> Any:
-    """Decode stored bytes. What an older server stored too long is cut as `fit` would have cut it.
+    """Decode stored bytes, and cut any text that an older server stored too long.
 
-    Raises:
-        msgspec.MsgspecError: the bytes are not of this kind.
+    Raises msgspec.MsgspecError if the bytes are not of this type.
     """
     try:
         return _decoder(kind).decode(data)
@@ -77,8 +73,10 @@ def load(data: bytes | msgspec.Raw, kind: Any) -> Any:
 
 @functools.cache
 def bounded(kind: Any) -> bool:
-    """Whether the server can make a value of this type that a reader refuses. The frequent replies and records
-    hold only bytes and counters, and so they are spared the check."""
+    """Return True if a value of this type needs the check.
+
+    The most frequent replies and records hold only bytes and counters, so they skip it.
+    """
     return _bounded(_info(kind))
 
 
@@ -159,7 +157,7 @@ def _fit_scalar(plain: Any, of: inspect.Type, field: str, request: bool) -> Any:
 
 
 def _for_people(of: inspect.Type, request: bool) -> bool:
-    """A `Text`, or an `OptionalName` that the server uses as a label."""
+    """Return True for a `Text`, and for an `OptionalName` that the server uses as a label."""
     if not isinstance(of, inspect.StrType) or of.pattern is None or of.min_length:
         return False
     return not request or of.max_length == limits.TEXT_CHARS_MAX

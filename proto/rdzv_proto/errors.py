@@ -1,9 +1,9 @@
-"""The error table. A code on the wire, what it means, and what the one who gets it should do.
+"""The table of errors: each code on the wire, its meaning, and advice for the reader.
 
-`definite` says whether the operation certainly did *not* happen; only then may a caller repeat it
-under a new request id. What was under way when its session ended is answered with why that ended, so those
-codes say nothing of it. Exception classes in `rdzv.errors` and the table in
-`docs/protocol.md` come from here. Codes are never reused.
+An error is `definite` if the operation certainly did not happen. Only then may a caller repeat it
+under a new request id. Errors that end a session are not definite, because they also answer
+requests that were in progress. The exceptions in `rdzv.errors` and docs/errors.md come from this
+table. Codes are never reused.
 """
 
 import enum
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 
 class Retry(enum.Enum):
-    """What the caller may do after an error."""
+    """Tells the caller whether and how to try again."""
 
     NO = "no"
     """Final: the same request can never succeed."""
@@ -76,15 +76,14 @@ class ErrorInfo(NamedTuple):
     """The operation certainly did not happen."""
     retry: Retry
     meaning: str
-    """When it occurs, in one sentence."""
     action: str
-    """What the one who reads it should do."""
+    """Advice for the person who reads the error."""
     torch: str
     """The exception of `torch.distributed.elastic.rendezvous` that torchrun users see."""
 
     @property
     def label(self) -> str:
-        """`RDZV-E008`: what error texts end with, so that it can be searched for."""
+        """The label at the end of an error text, such as `RDZV-E008`. People can search for it."""
         return f"RDZV-E{self.code.value:03d}"
 
 
@@ -99,7 +98,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.MALFORMED,
             True,
             Retry.NO,
-            "The bytes are no message of this protocol, or a field is out of its range.",
+            "The bytes are not a valid message, or a field is out of range.",
             "Report it: a client library never sends such a request.",
             _STATE,
         ),
@@ -115,7 +114,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.UNKNOWN_RUN,
             True,
             Retry.NO,
-            "No run of that name is known: it never began, or it ended and was forgotten.",
+            "The server has no run of that name. It never started, or it ended a while ago.",
             "Check the run id against `rdzv status`.",
             _STATE,
         ),
@@ -148,8 +147,8 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.RUN_CLOSED,
             True,
             Retry.NO,
-            "The run was closed on purpose and refuses joins for its keep time.",
-            "Use another run id, or wait until the keep time is over.",
+            "The run was closed on purpose. It refuses joins until the server forgets it.",
+            "Use another run id, or wait until the server has forgotten the closed run.",
             _CLOSED,
         ),
         ErrorInfo(
@@ -164,7 +163,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.LIMIT_EXCEEDED,
             True,
             Retry.NO,
-            "A limit of the server would be passed (runs, members, keys, bytes, parked requests).",
+            "The request would exceed a limit on runs, members, keys, bytes or waiting requests.",
             "Ask for less; the limit and its value are in the message.",
             _STATE,
         ),
@@ -172,7 +171,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.SHUTTING_DOWN,
             True,
             Retry.LATER,
-            "The server is shutting down and lets nobody in; requests of sessions wait for the next server.",
+            "The server is shutting down. Requests of open sessions wait for the next server.",
             "Reconnect after the time given; the client library does so by itself.",
             _CONNECTION,
         ),
@@ -180,7 +179,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.INTERNAL,
             False,
             Retry.SAME,
-            "A fault of the server.",
+            "The server has hit a bug.",
             "Report it with the server's log.",
             _STATE,
         ),
@@ -188,8 +187,8 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.UNAUTHENTICATED,
             False,
             Retry.NO,
-            "One side could not prove who it is: a token or certificate that is missing, wrong, "
-            "expired or not good for this run or node, or a server that does not know the token.",
+            "One side could not authenticate. A token or certificate is missing, wrong, "
+            "expired or not valid for this run or node, or the server does not know the token.",
             "Give the client the server's token (--token-file, RDZV_TOKEN_FILE, "
             "--rdzv-conf=token_file=FILE), and a certificate for its node id where TLS asks for one.",
             _CONNECTION,
@@ -198,8 +197,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.UNKNOWN_EPOCH,
             False,
             Retry.REJOIN,
-            "The server restarted without its memory: every session and generation of before "
-            "is over.",
+            "The server restarted without its state, so all earlier sessions and generations ended.",
             "Join again; the client library does so by itself.",
             _STATE,
         ),
@@ -207,7 +205,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.POLICY_MISMATCH,
             True,
             Retry.NO,
-            "The join disagrees with what the run's first node fixed (min, max, node unit, worker "
+            "The join disagrees with the settings of the run's first node (min, max, node unit, worker "
             "store; for run `none` also the owner), or another launch uses the run id.",
             "Start all nodes of a run with the same --nnodes and --rdzv-conf.",
             _STATE,
@@ -216,16 +214,16 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.DUPLICATE_RANK,
             True,
             Retry.NO,
-            "Somebody else has that rank: a rank hint, a worker's rank at a barrier, or a rank of a "
-            "communicator that is claimed twice or outside its size.",
-            "Give each its own rank; for nodes --rdzv-conf=rank=K, or none at all.",
+            "A rank is claimed twice or is out of range. This applies to rank hints, to workers "
+            "at a barrier, and to the ranks of a communicator.",
+            "Give each process its own rank. For nodes, change or omit --rdzv-conf=rank=K.",
             _STATE,
         ),
         ErrorInfo(
             _C.RUN_FINISHED,
             True,
             Retry.NO,
-            "The run ended in success while this node was waiting as a standby.",
+            "The run finished successfully while this node was waiting as a standby.",
             "Nothing, if this node was a spare of that job. Otherwise use another run id.",
             _CLOSED,
         ),
@@ -234,7 +232,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             True,
             Retry.NO,
             "Nodes that cannot come back (failed or finished) leave fewer than the minimum.",
-            "Look at the node that is named; restart the job when it is mended.",
+            "Check the node that is named, fix it, and restart the job.",
             _CLOSED,
         ),
         ErrorInfo(
@@ -249,8 +247,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.NOT_A_MEMBER,
             True,
             Retry.NO,
-            "The operation is for members of a run (or of the generation), and this session is "
-            "none.",
+            "Only members of the run or generation may do this, and this session is not one.",
             "Join first.",
             _STATE,
         ),
@@ -259,7 +256,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             True,
             Retry.NO,
             "A newer connection or a newer request of the same process took this one's place.",
-            "Nothing: the newer one goes on.",
+            "No action is needed; the newer one continues.",
             _CONNECTION,
         ),
         ErrorInfo(
@@ -274,7 +271,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.NOT_A_NUMBER,
             True,
             Retry.NO,
-            "`kv_add` on a value that is no decimal number of 64 bits.",
+            "`kv_add` found a value that is not a 64-bit decimal number.",
             "Use another key for the counter.",
             _STATE,
         ),
@@ -282,8 +279,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.BARRIER_TIMEOUT,
             True,
             Retry.LATER,
-            "A barrier round was not complete in time; the missing are named. Every member gets the "
-            "same decision.",
+            "A barrier round timed out. Every member gets this error, which names the missing ones.",
             "Look at the members that are named; the next call begins a new round.",
             _TIMEOUT,
         ),
@@ -291,16 +287,16 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.BARRIER_BROKEN,
             True,
             Retry.LATER,
-            "A barrier round cannot be completed any more: a member it needs was lost, or has "
-            "finished. Every member gets the same decision.",
-            "Leave out the one that is named, or wait for the generation's end and join again.",
+            "A barrier round can no longer complete, because a member was lost or has "
+            "finished. Every member gets this error.",
+            "Leave out the member that is named, or wait for the generation's end and join again.",
             _STATE,
         ),
         ErrorInfo(
             _C.BARRIER_MISMATCH,
             True,
             Retry.NO,
-            "The members of a barrier round disagree on who takes part or on what it is; the round "
+            "The members of a barrier round disagree on its members or its kind; the round "
             "fails for all of them.",
             "Call the barrier with the same arguments everywhere, or use another name.",
             _STATE,
@@ -309,8 +305,8 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.BAD_ROUND,
             True,
             Retry.NO,
-            "A barrier round was named that is neither open nor remembered.",
-            "Leave the round to the server.",
+            "The request names a barrier round that is neither open nor recent.",
+            "Omit the round number, so that the server chooses it.",
             _STATE,
         ),
         ErrorInfo(
@@ -334,7 +330,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.DUPLICATE_ID,
             True,
             Retry.NO,
-            "A unique id was offered twice, or another one is there already. An id is good for one "
+            "A unique id was submitted twice, or the server already has one. An id works for one "
             "communicator only.",
             "Mint a new id for each communicator.",
             _STATE,
@@ -343,7 +339,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.MINTER_LOST,
             True,
             Retry.LATER,
-            "The rank that was to mint a unique id was lost before it did.",
+            "The rank chosen to mint a unique id was lost before it did so.",
             "Wait for the generation's end and join again; the new one has ids of its own.",
             _STATE,
         ),
@@ -351,15 +347,15 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.MINT_FAILED,
             True,
             Retry.LATER,
-            "The rank that was to mint a unique id could not.",
-            "Mend what the message names (library, interface) and ask again: that is a new attempt.",
+            "The rank chosen to mint a unique id failed to do so.",
+            "Fix the library or interface that the message names, then ask again for a new attempt.",
             _STATE,
         ),
         ErrorInfo(
             _C.ID_FAILED,
             True,
             Retry.LATER,
-            "The communicator did not come about: one of its ranks failed or was lost after ids were "
+            "The communicator was not created: one of its ranks failed or was lost after ids were "
             "handed out.",
             "Abort the communicator's init; ask again (a new attempt), or join again.",
             _STATE,
@@ -377,7 +373,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.ALREADY_USED,
             True,
             Retry.NO,
-            "The unique id of this attempt has served its communicator; a second use would hang.",
+            "The unique id of this attempt has already been used; a second use would hang.",
             "Ask for the next attempt.",
             _STATE,
         ),
@@ -411,9 +407,9 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.NOT_LEADER,
             True,
             Retry.LATER,
-            "This server stands by: another one of its cluster leads, or none does yet.",
-            "Nothing: the client library follows to the leader. If none is named for long, look at etcd and "
-            "at the log of the servers.",
+            "This server is a standby. Another server is the leader, or there is none yet.",
+            "The client library finds the leader by itself. If there is none for a long time, "
+            "check etcd and the servers' logs.",
             _CONNECTION,
         ),
         ErrorInfo(
@@ -438,7 +434,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
 
 
 def info(code: int) -> ErrorInfo:
-    """The row for a code from the wire; an unknown one (a newer peer's) reads as `INTERNAL`."""
+    """Look up a code from the wire. An unknown code from a newer peer counts as `INTERNAL`."""
     try:
         return ERRORS[ErrorCode(code)]
     except (ValueError, KeyError):

@@ -1,7 +1,4 @@
-"""Reading a small file that somebody named: never more of it than it may hold, and never held up by it.
-
-Reading a token file: the one place, for both sides.
-"""
+"""Reads small files that the user names, such as token files, for both server and client."""
 
 import os
 import stat
@@ -11,16 +8,8 @@ from rdzv_proto.auth import Token
 
 
 def read(path: str | os.PathLike[str], bytes_max: int) -> tuple[bytes, int]:
-    """What a file holds, and its mode as `fstat` tells it. What is no ordinary file is not read.
-
-    Args:
-        path: of the file.
-        bytes_max: that are read at most.
-
-    Raises:
-        OSError: it cannot be read.
-    """
-    # Without O_NONBLOCK a FIFO of that name would hold this process for ever.
+    """Return up to `bytes_max` bytes of a file, and its mode. Only regular files are read."""
+    # Without O_NONBLOCK, opening a FIFO would block forever.
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
         mode = os.fstat(fd).st_mode
@@ -29,12 +18,7 @@ def read(path: str | os.PathLike[str], bytes_max: int) -> tuple[bytes, int]:
         os.close(fd)
 
 
-def load(path: str) -> list[Token]:
-    """The tokens of a file.
-
-    Raises:
-        OSError: it cannot be read.
-        ValueError: as `auth.read`.
-    """
+def read_tokens(path: str) -> list[Token]:
+    """Read a token file. Raises OSError if it is unreadable, and ValueError if it is invalid."""
     content, mode = read(path, auth.FILE_BYTES_MAX + 1)
     return auth.read(content, mode, path)

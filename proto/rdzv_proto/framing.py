@@ -1,9 +1,8 @@
-"""Bytes to frames: the preamble of a connection and the 4-byte length before each body.
+"""Splits the bytes of a connection into frames.
 
-A connection starts with eight bytes from the client: `RDZV`, the oldest protocol version that it speaks, three
-zeros.
-Frames follow in both directions: u32 big-endian length, then that many bytes of body. The length is
-checked before anything is buffered, and input may come in pieces of any size.
+The client starts with a preamble of eight bytes: `RDZV`, its oldest protocol version, and three
+zeros. Frames follow in both directions. Each has a big-endian u32 length and a body of that size.
+The length is checked before the body is buffered, and input may arrive in pieces of any size.
 """
 
 import enum
@@ -16,11 +15,7 @@ MAGIC = b"RDZV"
 
 
 def preamble(version: int) -> bytes:
-    """The first bytes of a connection.
-
-    Args:
-        version: of the hello that follows, which is the oldest that the client speaks.
-    """
+    """Return the first bytes of a connection for a client whose oldest version is `version`."""
     return MAGIC + bytes((version, 0, 0, 0))
 
 
@@ -32,7 +27,7 @@ _length_at = _LENGTH.unpack_from
 
 
 class Opening(enum.Enum):
-    """What the first bytes of a connection turn out to be."""
+    """The protocol that a connection's first bytes belong to."""
 
     INCOMPLETE = "incomplete"
     RDZV = "rdzv"
@@ -54,14 +49,7 @@ _FOREIGN = (
 
 
 def sniff(data: bytes) -> Opening:
-    """Say what a connection's first bytes are, as early as they can be told apart.
-
-    Args:
-        data: everything received so far.
-
-    Returns:
-        `INCOMPLETE` while the bytes may still become a preamble; `RDZV` when all eight are there.
-    """
+    """Recognise the protocol from all bytes received so far, as early as possible."""
     if data[: len(MAGIC)] == MAGIC[: len(data)]:
         return Opening.RDZV if len(data) >= PREAMBLE_BYTES else Opening.INCOMPLETE
     for start, kind in _FOREIGN:
@@ -73,12 +61,7 @@ def sniff(data: bytes) -> Opening:
 
 
 class FrameTooLargeError(Exception):
-    """A length prefix exceeds the limit; the stream cannot be read on.
-
-    Attributes:
-        frame_bytes: what the prefix claims.
-        frame_bytes_max: what was allowed.
-    """
+    """A length prefix exceeds the limit. The rest of the stream cannot be read."""
 
     def __init__(self, frame_bytes: int, frame_bytes_max: int) -> None:
         super().__init__(
@@ -89,11 +72,9 @@ class FrameTooLargeError(Exception):
 
 
 class FrameBuffer:
-    """Collects bytes and hands out frame bodies.
+    """Collects bytes and returns frame bodies.
 
-    Args:
-        frame_bytes_max: longest body accepted. May be changed between frames (a connection gets
-            more after its hello).
+    `frame_bytes_max` may change between frames, since a connection's limit rises after its hello.
     """
 
     __slots__ = ("_buffer", "_start", "frame_bytes_max")
@@ -104,28 +85,27 @@ class FrameBuffer:
         self.frame_bytes_max = frame_bytes_max
 
     def __len__(self) -> int:
-        """Bytes received and not handed out yet."""
+        """Count the bytes that were received but not yet returned."""
         return len(self._buffer) - self._start
 
     def feed(self, data: bytes) -> None:
-        """Add received bytes. Costs amortised O(len(data)), also one byte at a time."""
+        """Add received bytes. The cost stays linear even if they arrive one at a time."""
         self._buffer += data
 
     def single(self, data: bytes) -> bytes | None:
-        """The body, if exactly one frame came and nothing is left over from before: most of the time.
-        None: ask `split`."""
+        """Return the body if `data` is exactly one frame and nothing is buffered.
+
+        This is the usual case. If the result is None, call `split`.
+        """
         body_bytes = len(data) - LENGTH_BYTES
         if self._buffer or not 0 <= body_bytes <= self.frame_bytes_max:
             return None
         return data[LENGTH_BYTES:] if _length_at(data)[0] == body_bytes else None
 
     def split(self, data: bytes) -> Generator[bytes, None, None]:
-        """Add received bytes and hand out all bodies that are complete: `feed` and `pop`, without a
-        copy where whole frames came. What was not taken when it is closed is kept, once the
-        first was asked for.
+        """Add received bytes and yield the complete bodies. Whole frames bypass the buffer.
 
-        Raises:
-            FrameTooLargeError: as `pop`.
+        If the caller starts the generator and closes it early, the remaining bytes are kept.
         """
         if self._buffer:
             self.feed(data)
@@ -138,7 +118,7 @@ class FrameBuffer:
                 at = start + LENGTH_BYTES
                 (frame_bytes,) = _length_at(data, start)
                 if frame_bytes > self.frame_bytes_max:
-                    start = end  # it is not kept
+                    start = end  # discard the rest
                     raise FrameTooLargeError(frame_bytes, self.frame_bytes_max)
                 if at + frame_bytes > end:
                     break
@@ -149,11 +129,7 @@ class FrameBuffer:
                 self.feed(data[start:])
 
     def pop(self) -> bytes | None:
-        """The next complete body, or None until more bytes come.
-
-        Raises:
-            FrameTooLargeError: as soon as a length prefix exceeds the limit.
-        """
+        """Return the next complete body, if any. Raises FrameTooLargeError on an oversized prefix."""
         start = self._start
         body = start + LENGTH_BYTES
         available = len(self._buffer)
@@ -171,7 +147,7 @@ class FrameBuffer:
         return bytes(memoryview(self._buffer)[body:end])
 
     def _compact(self) -> None:
-        """Drop what was handed out; runs once per batch of input, not once per frame."""
+        """Drop the consumed bytes. This runs once per batch of input, not once per frame."""
         if self._start:
             del self._buffer[: self._start]
             self._start = 0

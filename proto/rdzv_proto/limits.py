@@ -1,13 +1,13 @@
-"""Every bound on the wire, each with its reason. Units are last in each name."""
+"""The limits of the protocol, each with its reason."""
 
 NAME_CHARS_MAX = 128
-"""Run, node and host names. Long enough for a pod name (63) with a domain; short in a log line."""
+"""Run, node and host names. A pod name (63) with its domain fits, and log lines stay readable."""
 
 PROTOCOL_VERSION_MAX = 255
 """A version of the protocol is one byte in the preamble."""
 
 TEXT_CHARS_MAX = 1024
-"""Free text in a message (reasons, error texts). One screen paragraph."""
+"""Free text, such as a reason or an error. It should fit in one paragraph on a screen."""
 
 KEY_CHARS_MAX = 1024
 """A KV key. torch's own keys are below 100 characters."""
@@ -19,7 +19,7 @@ KEYS_PER_REQUEST_MAX = 16_384
 """Keys in one multi-get, multi-set or wait: torch asks for one key per node in its rank exchange."""
 
 EXPECTED_NODES_MAX = 4_096
-"""Names in `expected_nodes`. So many host names of full length fill half of a frame."""
+"""Names in `expected_nodes`. At full length they fill half of a frame."""
 
 MEMBERS_PER_PAGE_MAX = 256
 """Rows in one page of the member table: 256 rows of about 400 bytes stay below 128 KiB."""
@@ -28,7 +28,7 @@ RUNS_PER_PAGE_MAX = 256
 """Rows in one page of the run list, for the same reason."""
 
 FRAME_BYTES_MAX_HELLO = 4_096
-"""Before the hello is accepted nobody has a name yet, so nobody gets more than a hello needs."""
+"""Frames before the hello is accepted. An unknown peer gets no more room than a hello needs."""
 
 FRAME_BYTES_MAX_CONTROL = 64 * 1024
 """Requests without values or long lists. Each of them fits with all its fields at their limits."""
@@ -37,7 +37,7 @@ FRAME_BYTES_MAX = VALUE_BYTES_MAX + 64 * 1024
 """Requests that carry values: one value of the largest size plus its key and envelope."""
 
 FRAME_BYTES_MAX_CLIENT = 16 * 1024 * 1024
-"""What a client accepts from its server: a multi-get for every node of a large world."""
+"""Frames from the server. A multi-get with a key for every node of a large world must fit."""
 
 REPLIES_RECORDED_MAX = 1_024
 """Unacknowledged recorded replies of one session. A client has far fewer requests in flight."""
@@ -58,15 +58,15 @@ RANKS_MAX = 1_000_000
 """Workers of one run, and ranks of one communicator: a hundred for each node of the largest world."""
 
 BARRIER_NAMES_MAX = 1_024
-"""Barrier names that one generation (or run) remembers. A name whose last round is over makes way for a
-new one, so that names with a step number in them cannot fill the memory."""
+"""Barrier names that one generation (or run) remembers. Idle names are evicted, so that names with
+a step number cannot fill the memory.
+"""
 
 BARRIER_ROUNDS_KEPT = 8
-"""Decisions of one barrier that are kept for late comers."""
+"""Results of one barrier that are kept for members who arrive late."""
 
 BARRIER_PAYLOADS_BYTES_MAX = 4 * 1024 * 1024
-"""Payloads of one barrier round together: every member gets all of them, so N times as much leaves the
-server."""
+"""All payloads of one barrier round. Every member gets them, so the server sends N times as much."""
 
 NCCL_ID_BYTES = 128
 """`sizeof(ncclUniqueId)`, the same in every release and in RCCL."""
@@ -87,12 +87,14 @@ STORE_KEYS_PER_REQUEST_MAX = 128 * 1024
 """Keys in one request of a TCPStore client: torch's own limit."""
 
 STORE_REQUEST_BYTES_MAX = 64 * 1024 * 1024
-"""One request of a TCPStore client in all. torch has no such limit, which lets one request of 131,072
-values hold a terabyte; this is room for eight values of the largest size."""
+"""One whole TCPStore request: room for eight of the largest values. torch has no such limit, so one
+request could hold a terabyte.
+"""
 
 STORE_ANSWER_BYTES_MAX = 80 * 1024 * 1024
-"""Answers to one TCPStore client that it has not read: more than its largest request. A
-request that asks for one large value a thousand times is cut here."""
+"""Unread answers to one TCPStore client. This exceeds the largest request, but stops a client that
+asks for one large value a thousand times.
+"""
 
 KV_KEYS_PER_RUN_MAX = 100_000
 """Keys of one run: ten for each node of the largest world."""
@@ -104,23 +106,32 @@ MEMBERS_PER_RUN_MAX = 10_000
 """Nodes of one run, standbys included: the largest world that was measured (9,900)."""
 
 SESSIONS_PER_RUN_MAX = 160_000
-"""Sessions of one role in one run: eight processes on each node of the largest world, twice during a restart."""
+"""Sessions of one role in one run: eight processes on each node of the largest world, and twice
+that during a restart.
+"""
 
 WAIT_BYTES_PER_RUN_MAX = 128 * 1024 * 1024
-"""Memory of one run's waits for keys: 100,000 processes wait for one key each, or 1,000 for 1,000 keys each."""
+"""Memory for one run's waits for keys. 100,000 processes can wait for one key each, or 1,000 for
+1,000 keys each.
+"""
 
 REPLY_BYTES_PER_RUN_MAX = 256 * 1024 * 1024
 """Values and payloads in the unacknowledged replies of one run: 64 of the largest gathers."""
 
 BARRIER_OPEN_BYTES_MAX = 64 * 1024 * 1024
-"""Memory of the open rounds of one generation (or run): 100,000 arrivals beside six of the largest gathers."""
+"""Memory for the open rounds of one generation (or run): 100,000 arrivals and six of the largest
+gathers.
+"""
 
 BARRIER_HISTORY_BYTES_MAX = 64 * 1024 * 1024
-"""Memory of the decisions that one generation (or run) keeps for late comers: all eight of the largest gather in the
-largest world. Older decisions make way."""
+"""Memory for the barrier results that one generation (or run) keeps: eight of the largest gather in
+the largest world. Older results are evicted.
+"""
 
 NCCL_BYTES_MAX = 256 * 1024 * 1024
-"""Memory of the communicators of one generation: 100,000 ranks that make two at a time. Finished ones make way."""
+"""Memory for the communicators of one generation: 100,000 ranks that create two at a time. Finished
+communicators are evicted.
+"""
 
 RUNS_MAX = 1_000
 """Runs that one server keeps at a time."""

@@ -1,11 +1,9 @@
-"""The table of messages: every request, reply and push of the protocol, and nothing else.
+"""The table of messages: every request, reply and push of the protocol.
 
-Codec, reference page, golden frames and exhaustive matches all come from these classes. The rules
-of the file: fields are never removed, renamed or given another meaning; a new field has a default,
-which is what an absent field means, and senders may leave it out (msgspec does where it can tell), so
-that the frames of older versions stay the same byte for byte. Unknown fields are ignored by both
-sides. Durations are integer milliseconds, never floats (a float can be NaN) and never wall-clock
-times (clocks jump).
+The codec, the reference page and the golden frames all come from these classes. Fields are never
+removed, renamed or given another meaning. A new field has a default, and senders may omit it, so
+existing frames stay the same byte for byte. Both sides ignore unknown fields. Durations are integer
+milliseconds, because a float can be NaN and a wall clock can jump.
 """
 
 from typing import Annotated, ClassVar, Literal
@@ -16,13 +14,15 @@ from msgspec import Meta
 from rdzv_proto import limits
 
 PRINTABLE = r"^[^\x00-\x1f\x7f-\x9f\u2028\u2029]*\Z"
-"""Names and texts hold no control characters: they end up in logs and on terminals. Ends in `\\Z`,
-since `$` also matches before a line break at the end."""
+"""Names and texts end up in logs and on terminals, so they may not contain control characters. The
+pattern ends in `\\Z` because `$` also matches before a final line break.
+"""
 
 Name = Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX, pattern=PRINTABLE)]
 BarrierName = Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
-"""A `Name` too. The pattern is a tenth of what an arrival costs the server, so the first arrival at a barrier of that
-name is asked for it, and not each of thousands."""
+"""A `Name` without the pattern check, which would be a tenth of the cost of each arrival. The
+server checks the pattern once, when the barrier is created.
+"""
 OptionalName = Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX, pattern=PRINTABLE)]
 Text = Annotated[str, Meta(max_length=limits.TEXT_CHARS_MAX, pattern=PRINTABLE)]
 Key = Annotated[str, Meta(min_length=1, max_length=limits.KEY_CHARS_MAX)]
@@ -46,7 +46,7 @@ ProtocolVersion = Annotated[int, Meta(ge=0, le=limits.PROTOCOL_VERSION_MAX)]
 
 
 class Fence(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
-    """Names one generation for ever: `[epoch, generation]`. Later ones compare greater."""
+    """Identifies a generation as `[epoch, generation]`. It never repeats; later ones are greater."""
 
     epoch: Count
     """Grows at each server start that could not resume its state."""
@@ -58,13 +58,13 @@ class Fence(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
 
 
 class Address(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Where a node can be reached by the others."""
+    """The address at which other nodes can reach a node."""
 
     host: OptionalName = ""
     """IP literal or name; empty if the node advertises none."""
     port: Port = 0
     explicit: bool = False
-    """The user named this host (`--local-addr`): it is passed on as it is."""
+    """The user set this host with `--local-addr`, so it is passed on unchanged."""
 
 
 class Resume(msgspec.Struct, frozen=True):
@@ -76,8 +76,9 @@ class Resume(msgspec.Struct, frozen=True):
 
 
 class Ticket(msgspec.Struct, frozen=True):
-    """Shows in the first frame that the sender probably has a token. It can be replayed, so it grants no
-    access. A flooded server waits longer for the proof of a client that has one."""
+    """Shows in the first frame that the sender probably has a token. It can be replayed, so it
+    grants no access. A flooded server waits longer for the proof of a client that has one.
+    """
 
     key: KeyId
     scope: Literal["read", "join", "admin"]
@@ -87,40 +88,40 @@ class Ticket(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the nodes of a run must agree on. The first join fixes it."""
+    """The settings of a run. The first join sets them."""
 
     min_nodes: Nodes
     max_nodes: Nodes
     node_unit: Nodes = 1
     """World sizes are multiples of this."""
     worker_store: OptionalName = "rank0"
-    """Who serves the workers' store: `rank0`, or `server` (see `Joined.store_port`)."""
+    """The host of the workers' store: `rank0`, or `server` (see `Joined.store_port`)."""
     owner: Text = ""
     """User and launcher digest; compared for the run named `none` only."""
     join_timeout_ms: Ms = 600_000
-    """How long a join waits for `min_nodes`, counted from that join. 0 = give up at once."""
+    """How long a join waits for `min_nodes`. With 0 it gives up at once."""
     last_call_timeout_ms: Ms = 30_000
-    """How long late nodes are waited for once `min_nodes` are there. 0 = not at all."""
+    """How long the server waits for more nodes once `min_nodes` have joined."""
     below_min: Literal["stop", "wait"] = "stop"
-    """After an orderly failure that leaves fewer than `min_nodes`: tell the rest to stop, or wait."""
+    """If a node reports a failure and fewer than `min_nodes` remain, the rest stop or wait."""
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Who started a node, and to run what. It tells two jobs under one run id apart."""
+    """The user and command that started a node. It tells two jobs under one run id apart."""
 
     user: OptionalName = ""
     script: OptionalName = ""
     """Absolute path of the training script."""
     arguments: Annotated[bytes, Meta(max_length=32)] = b""
-    """Digest of the script's arguments. The server compares it and shows it to nobody."""
+    """A digest of the script's arguments. The server compares it but never shows it."""
     job: OptionalName = ""
     """The scheduler's job id; empty without a scheduler."""
     step: OptionalName = ""
-    """Which launch inside that job it is, if the scheduler counts them."""
+    """The step within that job, if the scheduler has steps."""
     spare: bool = False
     """The user says that this node is a spare of whatever runs under the run id."""
     exclusive: bool = False
-    """Nobody gave the run id. The node must not meet another command, even if there is a place."""
+    """The user gave no run id, so the node may only meet nodes that run the same command."""
     folder: OptionalName = ""
     """The working folder, which gives relative paths their meaning."""
     opaque: bool = False
@@ -128,28 +129,29 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Ended(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Why a generation ended. The first reason counts; there is only ever one."""
+    """The reason why a generation ended. Only the first reason is kept."""
 
     kind: OptionalName
     """`lost`, `failed`, `drained`, `rejoined`, `replaced`, `scale_up`, `closed`, `finished`,
     `server_restarted`, and on the client side also `session_lost`, `fenced`, `disconnected`."""
     reason: Text
-    """One sentence: who, why, when."""
+    """One sentence that names the node, the cause and the time."""
     node_id: OptionalName = ""
     exit_code: int | None = None
     """Exit code of the worker that failed, where it is known."""
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a participant (or its worker) must know about its generation. Always the whole state,
-    so that a lost push is made good by the next one."""
+    """The state of a generation as a participant or worker sees it. It is always sent whole, so the
+    next push makes up for a lost one.
+    """
 
     fence: Fence | None = None
-    """The generation this session is or was a participant of; none before its first."""
+    """The latest generation that this session took part in, if any."""
     waiting: Count = 0
     """Nodes that could be admitted if the participants rejoined now; positive after an end."""
     reason: Text = ""
-    """Who waits, in one sentence, while the generation lives."""
+    """One sentence about the waiting nodes, while the generation is live."""
     ended: Ended | None = None
 
 
@@ -162,15 +164,15 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """`joining`, `participant`, `standby`, `idle` (has not rejoined yet), `finished`, `suspect`."""
     group_rank: int | None = None
     incarnation_age_ms: Ms = 0
-    """Since the server first saw this process."""
+    """The time since the server first saw this process."""
     heard_ms_ago: Ms = 0
     address: Address = Address()
     peer: OptionalName = ""
     """Address of the node's connection as the server sees it."""
     client: OptionalName = ""
-    """Software of the node, as its hello said."""
+    """The software name and version from the node's hello."""
     protocol: ProtocolVersion = 0
-    """Version that is spoken with it; 0: it has not come back since the server was started."""
+    """The agreed version, or 0 if the node has not reconnected since the server started."""
 
 
 class RunStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -196,47 +198,48 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Base of everything that has an `op`. It holds what a frame holds, which is never part of a cycle: the search for
-    garbage need not look at it."""
+    """The base of all messages. They never form reference cycles, so they opt out of the GC."""
 
     op: ClassVar[str]
 
 
-class Request(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Client to server. Carries a request id above 0, unique within its session."""
+class Request(Message, frozen=True, kw_only=True):
+    """A message from a client. Its request id is positive and unique within the session."""
 
     answer: ClassVar[str]
-    """`op` of the reply in the good case; otherwise `error` answers."""
+    """The `op` of the reply if the request succeeds. Otherwise the reply is `error`."""
     recorded: ClassVar[bool] = False
-    """The server keeps the reply until it is acknowledged: a repeated request is not done twice."""
+    """The server keeps the reply until it is acknowledged, so a retry is not executed twice."""
     carries_values: ClassVar[bool] = False
-    """Has values or long lists, and so may exceed the size limit of control frames."""
+    """The request has values or long lists, and may exceed the size limit of control frames."""
 
 
-class Reply(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Server to client, with the id of the request it answers."""
+class Reply(Message, frozen=True, kw_only=True):
+    """The server's answer to a request. It carries that request's id."""
 
 
-class Push(Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Server to client, unasked, with request id 0."""
+class Push(Message, frozen=True, kw_only=True):
+    """A message that the server sends on its own. Its request id is 0."""
 
 
 # --- opening a session ------------------------------------------------------------------------
 
 
-class HelloNode(Request, frozen=True, kw_only=True, omit_defaults=True):
+class HelloNode(Request, frozen=True, kw_only=True):
     """First frame of a launcher or agent. Opens a session, or resumes one."""
 
     op = "hello_node"
     answer = "welcome"
     run: Name
     node_id: Name
-    """Unique within the run. The same id with another incarnation takes the older process's place, unless
-    it ends in `-` and the first six hex digits of SHA-256(`rdzv node id ` + the older incarnation)."""
+    """Unique within the run. A new incarnation with the same id replaces the older process, unless
+    the id ends in `-` and the first six hex digits of SHA-256(`rdzv node id ` + the older
+    incarnation).
+    """
     name: Name
-    """What people call the node (its host name); ranks of the first world follow its natural order."""
+    """The name shown to people, usually the host name. The first world is ranked in its order."""
     incarnation: Incarnation
-    """Random, picked once by each process."""
+    """Random bytes that each process picks once."""
     attempt: Count = 0
     """Counts this process's connections, so that a late one cannot displace a newer one."""
     lease_ms: Ms = 15_000
@@ -245,13 +248,13 @@ class HelloNode(Request, frozen=True, kw_only=True, omit_defaults=True):
     client: OptionalName = ""
     """Software name and version, for status and logs."""
     protocol_max: ProtocolVersion = 0
-    """The newest protocol version that this client speaks. The oldest is that of this frame; 0: it is the only one."""
+    """The client's newest protocol version, or 0 if it supports only the version of this frame."""
     ticket: Ticket | None = None
     script: OptionalName = ""
-    """If given, this process does not take its node id from a connected node that runs another script."""
+    """If set, this process does not replace a connected node that runs another script."""
 
 
-class HelloWorker(Request, frozen=True, kw_only=True, omit_defaults=True):
+class HelloWorker(Request, frozen=True, kw_only=True):
     """First frame of a training process: attaches to its agent's node and generation."""
 
     op = "hello_worker"
@@ -262,7 +265,7 @@ class HelloWorker(Request, frozen=True, kw_only=True, omit_defaults=True):
     rank: Count
     """Global rank of the worker."""
     worker_token: Token
-    """From the agent's `joined`."""
+    """The token from the agent's `joined`."""
     incarnation: Incarnation
     attempt: Count = 0
     lease_ms: Ms = 15_000
@@ -272,7 +275,7 @@ class HelloWorker(Request, frozen=True, kw_only=True, omit_defaults=True):
     ticket: Ticket | None = None
 
 
-class HelloAdmin(Request, frozen=True, kw_only=True, omit_defaults=True):
+class HelloAdmin(Request, frozen=True, kw_only=True):
     """First frame of a tool that looks at the server and belongs to no run."""
 
     op = "hello_admin"
@@ -282,67 +285,66 @@ class HelloAdmin(Request, frozen=True, kw_only=True, omit_defaults=True):
     ticket: Ticket | None = None
 
 
-class Authenticate(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Answer to a challenge: proof that this client knows a token, which itself is never sent. The
-    transcript that is proved is described with `rdzv_proto.auth`."""
+class Authenticate(Request, frozen=True, kw_only=True):
+    """Answers a challenge with proof that the client knows a token. The token is never sent."""
 
     op = "authenticate"
     answer = "welcome"
     key: KeyId
-    """Which master token it is, or comes from."""
+    """The id of the master token that the client's token comes from."""
     scope: Literal["read", "join", "admin"]
-    """What the token allows."""
     run: OptionalName = ""
-    """The only run that the token is good for; empty: all."""
+    """The run that the token is limited to, or empty for all runs."""
     nonce: Proof
-    """Random; never the same twice."""
+    """Random bytes that are never reused."""
     proof: Proof
 
 
-class Welcome(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """The session is open. The version of this frame is the one that both sides speak from here on: the newest
-    that both can."""
+class Welcome(Reply, frozen=True, kw_only=True):
+    """The session is open. From now on both sides use the protocol version of this frame."""
 
     op = "welcome"
     server: OptionalName
     """Software name and version."""
     instance: OptionalName
-    """Random, picked at server start; tells two servers at one address apart."""
+    """A random id that the server picks at start. It tells two servers at one address apart."""
     epoch: Count
     session: Count = 0
     """0 for an admin, who has no session to resume."""
     token: bytes = b""
-    """Secret; proves the session in a later `resume`."""
+    """The secret that a later `resume` of this session needs."""
     resumed: bool = False
     lease_ms: Ms = 0
-    """In force for this session. Heartbeats are due every third of it."""
+    """The lease that the server granted. The client sends three heartbeats per lease."""
     challenge: bytes = b""
-    """Empty: the session is open. Otherwise nothing has happened yet, and the rest of this message
-    is empty: the session opens with `authenticate`."""
+    """If set, the session is not open yet, the other fields are empty, and the client must send
+    `authenticate`.
+    """
     proof: Proof | None = None
-    """That the server knows the token as well; in the answer to `authenticate`."""
+    """In the reply to `authenticate`, this proves that the server knows the token too."""
     observed_host: OptionalName = ""
     """The client's own address as the server sees it."""
     view: View | None = None
 
 
-class Heartbeat(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """I am alive. Any other request renews the lease as well."""
+class Heartbeat(Request, frozen=True, kw_only=True):
+    """Renews the lease. Any other request renews it as well."""
 
     op = "heartbeat"
     answer = "alive"
     acknowledged: Count = 0
     """Replies to all request ids up to this one have arrived: the server may forget them."""
     settled: Count = 0
-    """Of the requests sent so far with ids up to this one, the client waits only for those in `pending`,
-    and repeats no other. The server may forget their replies, and end their waits for keys."""
+    """Up to this request id, the client waits only for the requests in `pending` and retries no
+    others. The server may forget the other replies and cancel the other waits for keys.
+    """
     pending: Annotated[list[Count], Meta(max_length=limits.PENDING_MAX)] = []
     round_trip_ms: Ms = 0
-    """Of a slow link, as the client measures it; otherwise 0. The server allows for it when the connection breaks."""
+    """The round-trip time of a slow link, or 0. The server allows for it after a disconnect."""
 
 
-class Alive(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """The heartbeat was heard."""
+class Alive(Reply, frozen=True, kw_only=True):
+    """Confirms a heartbeat."""
 
     op = "alive"
 
@@ -350,8 +352,8 @@ class Alive(Reply, frozen=True, kw_only=True, omit_defaults=True):
 # --- membership -------------------------------------------------------------------------------
 
 
-class Join(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Take part in the run's next generation. Answered when one has formed with this node in it."""
+class Join(Request, frozen=True, kw_only=True):
+    """Join the run's next generation. The reply comes when one has formed with this node in it."""
 
     op = "join"
     answer = "joined"
@@ -359,21 +361,22 @@ class Join(Request, frozen=True, kw_only=True, omit_defaults=True):
     carries_values = True
     policy: Policy
     last: Fence | None = None
-    """The last generation the caller was in. Older than the live one: it is told the live one
-    again. Equal: it ends the live one. None: it never was in any."""
+    """The last generation that the caller was in, if any. If it is the live one, this join ends it.
+    If it is older, the server repeats its reply for the live one.
+    """
     rank_hint: Count | None = None
-    """Wished order among the nodes (`--rdzv-conf=rank=K`)."""
+    """The preferred position among the nodes (`--rdzv-conf=rank=K`)."""
     address: Address = Address()
-    """What the others are told when this node gets group rank 0 (MASTER_ADDR and MASTER_PORT)."""
+    """This becomes MASTER_ADDR and MASTER_PORT if the node gets group rank 0."""
     expected_nodes: Annotated[list[Name], Meta(max_length=limits.EXPECTED_NODES_MAX)] = []
     """Names or node ids: the first last call ends early when all of them are in."""
     launch: Launch | None = None
-    """A node of another launch than the participants is refused if it finds no place. None: it stands by."""
+    """A node from another launch is refused if the run is full. Without this field it stands by."""
     timeout_ms: Ms | None = None
-    """How long this join waits, also as a standby. None: the run's `join_timeout_ms` applies."""
+    """How long this join waits, even as a standby. The default is the run's `join_timeout_ms`."""
 
 
-class Joined(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class Joined(Reply, frozen=True, kw_only=True):
     """A generation has formed and this session is in it."""
 
     op = "joined"
@@ -382,7 +385,7 @@ class Joined(Reply, frozen=True, kw_only=True, omit_defaults=True):
     world_size: Nodes
     """Number of participants (nodes, not workers)."""
     digest: bytes
-    """Of the member table, so that two members can compare what they were told."""
+    """A digest of the member table, so that two members can check that they agree."""
     reason: Text
     """The quorum decision in one sentence."""
     master: Address = Address()
@@ -392,12 +395,13 @@ class Joined(Reply, frozen=True, kw_only=True, omit_defaults=True):
     worker_token: bytes = b""
     """Lets this node's training processes attach to this generation."""
     store_port: Port = 0
-    """Where the server speaks torch's TCPStore protocol for the workers of this generation, on the
-    address at which this client reached it. 0: worker 0 serves the workers' store."""
+    """The port of the TCPStore that the server hosts for this generation's workers, on the address
+    that this client connected to. With 0, worker 0 hosts the store.
+    """
 
 
-class Finished(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """This node's work is done: from now on its departure is no loss."""
+class Finished(Request, frozen=True, kw_only=True):
+    """Report that this node's work is done. If it leaves now, that does not count as a loss."""
 
     op = "finished"
     answer = "done"
@@ -405,20 +409,20 @@ class Finished(Request, frozen=True, kw_only=True, omit_defaults=True):
     fence: Fence
 
 
-class Leave(Request, frozen=True, kw_only=True, omit_defaults=True):
+class Leave(Request, frozen=True, kw_only=True):
     """Leave the run in an orderly way."""
 
     op = "leave"
     answer = "done"
     recorded = True
     kind: Literal["finished", "failed", "drained"]
-    """`failed` may stop the others (see `Policy.below_min`); `drained` makes them go on without."""
+    """`failed` may stop the others (see `Policy.below_min`). After `drained` they continue."""
     detail: Text = ""
     exit_code: int | None = None
 
 
-class CloseRun(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """End the run for everybody. It refuses joins for its keep time."""
+class CloseRun(Request, frozen=True, kw_only=True):
+    """End the run for all members. The server refuses joins until it forgets the run."""
 
     op = "close_run"
     answer = "done"
@@ -427,18 +431,18 @@ class CloseRun(Request, frozen=True, kw_only=True, omit_defaults=True):
     detail: Text = ""
 
 
-class Done(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """It is done."""
+class Done(Reply, frozen=True, kw_only=True):
+    """The request succeeded."""
 
     op = "done"
     revision: Count = 0
-    """Of the key, where the request wrote one."""
+    """The key's new revision, if the request wrote a key."""
 
 
 # --- KV of a generation or of a run -------------------------------------------------------------
 
 
-class KvSet(Request, frozen=True, kw_only=True, omit_defaults=True):
+class KvSet(Request, frozen=True, kw_only=True):
     """Set a key."""
 
     op = "kv_set"
@@ -446,24 +450,24 @@ class KvSet(Request, frozen=True, kw_only=True, omit_defaults=True):
     recorded = True
     carries_values = True
     fence: Fence | None = None
-    """The generation whose keys are meant; none: the keys of the run. The same in all that follow."""
+    """Selects the keys of a generation. Without it, any key request uses the keys of the run."""
     key: Key
     value: Value
 
 
-class KvGet(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Get a key; waits until it is there."""
+class KvGet(Request, frozen=True, kw_only=True):
+    """Get a key, and wait for it if it does not exist yet."""
 
     op = "kv_get"
     answer = "kv_value"
     fence: Fence | None = None
     key: Key
     timeout_ms: Ms = 0
-    """0 = do not wait."""
+    """With 0 the request does not wait."""
 
 
-class KvWait(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Wait until all keys are there."""
+class KvWait(Request, frozen=True, kw_only=True):
+    """Wait until all keys exist."""
 
     op = "kv_wait"
     answer = "done"
@@ -473,8 +477,8 @@ class KvWait(Request, frozen=True, kw_only=True, omit_defaults=True):
     timeout_ms: Ms = 0
 
 
-class KvAdd(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Add to a decimal counter; a missing key counts as 0. Done once, however often it is sent."""
+class KvAdd(Request, frozen=True, kw_only=True):
+    """Add to a decimal counter. A missing key counts as 0. A retry does not add again."""
 
     op = "kv_add"
     answer = "kv_number"
@@ -484,8 +488,8 @@ class KvAdd(Request, frozen=True, kw_only=True, omit_defaults=True):
     delta: int
 
 
-class KvMultiGet(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Get several keys; waits until all are there."""
+class KvMultiGet(Request, frozen=True, kw_only=True):
+    """Get several keys, and wait until all of them exist."""
 
     op = "kv_multi_get"
     answer = "kv_values"
@@ -495,7 +499,7 @@ class KvMultiGet(Request, frozen=True, kw_only=True, omit_defaults=True):
     timeout_ms: Ms = 0
 
 
-class KvMultiSet(Request, frozen=True, kw_only=True, omit_defaults=True):
+class KvMultiSet(Request, frozen=True, kw_only=True):
     """Set several keys in one step. `keys` and `values` are of equal length."""
 
     op = "kv_multi_set"
@@ -507,8 +511,8 @@ class KvMultiSet(Request, frozen=True, kw_only=True, omit_defaults=True):
     values: Annotated[list[Value], Meta(max_length=limits.KEYS_PER_REQUEST_MAX)]
 
 
-class KvCheck(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Say which of some keys are not there."""
+class KvCheck(Request, frozen=True, kw_only=True):
+    """Ask which of these keys are missing."""
 
     op = "kv_check"
     answer = "kv_missing"
@@ -517,8 +521,8 @@ class KvCheck(Request, frozen=True, kw_only=True, omit_defaults=True):
     keys: Keys
 
 
-class KvCas(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Set a key if it is as expected. Done once, however often it is sent."""
+class KvCas(Request, frozen=True, kw_only=True):
+    """Set a key if it has the expected value or revision. A retry gets the first result."""
 
     op = "kv_cas"
     answer = "kv_swapped"
@@ -528,13 +532,13 @@ class KvCas(Request, frozen=True, kw_only=True, omit_defaults=True):
     key: Key
     value: Value
     expected: Value | None = None
-    """The value it must have; none: it must not be there. Not looked at if `revision` is given."""
+    """The required value. If absent, the key must not exist. Ignored if `revision` is given."""
     revision: Count | None = None
-    """The revision it must have; 0: it must not be there."""
+    """The required revision. With 0 the key must not exist."""
 
 
-class KvAppend(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Append to a key's value; a missing key counts as empty. Done once, however often it is sent."""
+class KvAppend(Request, frozen=True, kw_only=True):
+    """Append to a key's value. A missing key counts as empty. A retry does not append again."""
 
     op = "kv_append"
     answer = "kv_number"
@@ -545,8 +549,8 @@ class KvAppend(Request, frozen=True, kw_only=True, omit_defaults=True):
     value: Value
 
 
-class KvDelete(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Delete keys; missing ones are fine. Answered with how many were there."""
+class KvDelete(Request, frozen=True, kw_only=True):
+    """Delete keys. The reply counts those that existed."""
 
     op = "kv_delete"
     answer = "kv_number"
@@ -556,7 +560,7 @@ class KvDelete(Request, frozen=True, kw_only=True, omit_defaults=True):
     keys: Keys
 
 
-class KvCount(Request, frozen=True, kw_only=True, omit_defaults=True):
+class KvCount(Request, frozen=True, kw_only=True):
     """Count the keys that begin with a prefix."""
 
     op = "kv_count"
@@ -565,17 +569,17 @@ class KvCount(Request, frozen=True, kw_only=True, omit_defaults=True):
     prefix: Prefix = ""
 
 
-class KvList(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """One page of the keys that begin with a prefix, in order."""
+class KvList(Request, frozen=True, kw_only=True):
+    """List one page of the keys that begin with a prefix, in order."""
 
     op = "kv_list"
     answer = "kv_page"
     fence: Fence | None = None
     prefix: Prefix = ""
     after: Prefix = ""
-    """Only keys behind this one."""
+    """Start after this key."""
     values: bool = False
-    """With their values."""
+    """Include the values."""
 
 
 class KvEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -585,111 +589,111 @@ class KvEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     revision: Count
     value_bytes: Count = 0
     value: bytes | None = None
-    """If values were asked for."""
+    """Present if the request asked for values."""
 
 
-class KvPage(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class KvPage(Reply, frozen=True, kw_only=True):
     """One page of keys."""
 
     op = "kv_page"
     entries: list[KvEntry] = []
     more: bool = False
     revision: Count = 0
-    """Of the whole key space: the number of changes so far."""
+    """The number of changes to the whole key space so far."""
 
 
-class KvMissing(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """Those keys that are not there, in the order asked for."""
+class KvMissing(Reply, frozen=True, kw_only=True):
+    """The missing keys, in the order of the request."""
 
     op = "kv_missing"
     keys: list[str] = []
 
 
-class KvSwapped(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """What a compare-and-set did, and how the key is now."""
+class KvSwapped(Reply, frozen=True, kw_only=True):
+    """The result of a compare-and-set, and the key's current state."""
 
     op = "kv_swapped"
     swapped: bool = False
     value: bytes | None = None
-    """None: the key is not there."""
+    """Absent if the key does not exist."""
     revision: Count = 0
 
 
-class KvValue(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class KvValue(Reply, frozen=True, kw_only=True):
     """The value of one key."""
 
     op = "kv_value"
     value: bytes
     revision: Count = 0
-    """Number of the change that gave the key this value; grows with every change of its key space."""
+    """The number of the change that set this value. Each key space counts its own changes."""
 
 
-class KvValues(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class KvValues(Reply, frozen=True, kw_only=True):
     """The values, in the order of the keys asked for."""
 
     op = "kv_values"
     values: list[bytes]
 
 
-class KvNumber(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class KvNumber(Reply, frozen=True, kw_only=True):
     """The counter after an addition, the length after an append, or a number of keys."""
 
     op = "kv_number"
     value: int
     revision: Count = 0
-    """Of the key that was written."""
+    """The key's new revision, if the request wrote a key."""
 
 
 # --- barriers ---------------------------------------------------------------------------------
 
 
-class Barrier(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Wait until all members of a barrier round are there. The server numbers the rounds."""
+class Barrier(Request, frozen=True, kw_only=True):
+    """Wait until all members of a barrier round have arrived. The server numbers the rounds."""
 
     op = "barrier"
     answer = "released"
     recorded = True
     carries_values = True
     fence: Fence | None = None
-    """The generation; none with `of="count"`, whose rounds belong to the run."""
+    """The generation. It is absent with `of="count"`, whose rounds belong to the run."""
     name: BarrierName
-    """Without control characters, as all names."""
+    """Like all names, it may not contain control characters."""
     of: Literal["nodes", "workers", "count"] = "nodes"
-    """Who meets: nodes (by group rank), training processes (by rank), or so many of anybody."""
+    """The members are nodes (by group rank), workers (by rank), or any `count` callers."""
     members: Ranks = []
-    """The ranks that take part; empty: all of them."""
+    """The ranks that take part, or empty for all."""
     count: RankCount = 0
-    """With `of="workers"` and no `members`: the number of workers. With `of="count"`: how many."""
+    """The number of members, for `of="count"` and for `of="workers"` without `members`."""
     round: Count | None = None
-    """The round that is meant, from 1; none: the caller's next one."""
+    """The round number, starting at 1. The default is the caller's next round."""
     payload: Value | None = None
-    """Given to every member with the release."""
+    """Every member receives this with the release."""
     vote: bool | None = None
     """The round commits if every member votes yes."""
     timeout_ms: Ms
-    """From the first arrival; the first caller's counts for all."""
+    """The time starts at the first arrival, and the first caller's value applies to all."""
 
 
-class Released(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """All members were there."""
+class Released(Reply, frozen=True, kw_only=True):
+    """All members have arrived."""
 
     op = "released"
     round: Count
     members: list[Count] = []
-    """Who took part, in the order of `payloads`; left out if all did, from 0 up."""
+    """The ranks in the order of `payloads`. Omitted if they are simply 0, 1, 2 and so on."""
     payloads: list[bytes | None] = []
-    """One for each member by rank (by arrival with `of="count"`); left out if nobody gave one."""
+    """One per member, by rank (by arrival with `of="count"`). Omitted if there are no payloads."""
     committed: bool | None = None
-    """True: all voted yes. False: somebody did not. None: nobody voted."""
+    """True if every member voted yes. Absent if no member voted."""
     against: list[Count] = []
-    """Those that did not vote yes."""
+    """The members that did not vote yes."""
 
 
 # --- NCCL unique ids --------------------------------------------------------------------------
 
 
-class NcclGet(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Get the unique ids of a communicator. A rank that must mint one is told so first."""
+class NcclGet(Request, frozen=True, kw_only=True):
+    """Get a communicator's unique ids. The reply may ask this rank to mint (create) some first."""
 
     op = "nccl_get"
     answer = "nccl_ids"
@@ -697,23 +701,23 @@ class NcclGet(Request, frozen=True, kw_only=True, omit_defaults=True):
     group: Name
     """Names the communicator within its generation."""
     rank: RankCount
-    """In the communicator."""
+    """The caller's rank in the communicator."""
     nranks: Annotated[int, Meta(ge=1, le=limits.RANKS_MAX)]
     n_ids: Annotated[int, Meta(ge=1, le=limits.NCCL_IDS_MAX)] = 1
     minter: RankCount | None = None
-    """The rank that mints all ids; none: the first rank of each block does."""
+    """The rank that mints all ids. By default the first rank of each block mints one."""
     attempt: Count | None = None
-    """From 0; none: the caller's next one."""
+    """The attempt number, starting at 0. The default is the caller's next attempt."""
     version: Count = 0
-    """`ncclGetVersion` of this rank; 0: not known, and not compared."""
+    """This rank's `ncclGetVersion`. With 0 it is not compared."""
     timeout_ms: Ms
-    """Until the ids are there."""
+    """How long to wait for the ids."""
     init_timeout_ms: Ms = 300_000
-    """From the ids being there until all ranks are ready; the first caller's counts."""
+    """How long the ranks may take to get ready once the ids exist. The first caller sets it."""
 
 
-class NcclIds(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """The ids, or the order to mint one."""
+class NcclIds(Reply, frozen=True, kw_only=True):
+    """The ids, or a request to mint some."""
 
     op = "nccl_ids"
     attempt: Count
@@ -724,8 +728,8 @@ class NcclIds(Reply, frozen=True, kw_only=True, omit_defaults=True):
     """NCCL version of the ranks, as far as it is known."""
 
 
-class NcclPut(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Here is the id that this rank was told to mint."""
+class NcclPut(Request, frozen=True, kw_only=True):
+    """Submit an id that this rank was asked to mint."""
 
     op = "nccl_put"
     answer = "done"
@@ -738,8 +742,8 @@ class NcclPut(Request, frozen=True, kw_only=True, omit_defaults=True):
     id: Annotated[bytes, Meta(max_length=limits.FRAME_BYTES_MAX_HELLO)]
 
 
-class NcclReady(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """This rank's communicator stands."""
+class NcclReady(Request, frozen=True, kw_only=True):
+    """Report that this rank has created its communicator."""
 
     op = "nccl_ready"
     answer = "done"
@@ -750,8 +754,8 @@ class NcclReady(Request, frozen=True, kw_only=True, omit_defaults=True):
     rank: RankCount
 
 
-class NcclFail(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """This rank could not mint an id, or could not make its communicator: the others must know."""
+class NcclFail(Request, frozen=True, kw_only=True):
+    """Report that this rank could not mint an id or create its communicator."""
 
     op = "nccl_fail"
     answer = "done"
@@ -766,8 +770,8 @@ class NcclFail(Request, frozen=True, kw_only=True, omit_defaults=True):
 # --- what agents report -----------------------------------------------------------------------
 
 
-class MasterProbe(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """Whether this node can reach MASTER_ADDR and MASTER_PORT of its generation."""
+class MasterProbe(Request, frozen=True, kw_only=True):
+    """Report whether this node can reach MASTER_ADDR and MASTER_PORT of its generation."""
 
     op = "master_probe"
     answer = "done"
@@ -775,15 +779,15 @@ class MasterProbe(Request, frozen=True, kw_only=True, omit_defaults=True):
     fence: Fence
     master: Address
     error: Text = ""
-    """What went wrong; empty: it was reached."""
+    """The error, or empty on success."""
     refused: bool = False
-    """The host answers, but nobody listens on the port: normal until worker 0 has opened its store."""
+    """The host refused the connection. That is normal until worker 0 has opened its store."""
     after_ms: Ms = 0
-    """Since the generation formed."""
+    """The time since the generation formed."""
 
 
-class WorkersStarted(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """The processes of this node's workers, so that a store connection can be told by its rank."""
+class WorkersStarted(Request, frozen=True, kw_only=True):
+    """Report this node's worker processes, so that the server can map store clients to ranks."""
 
     op = "workers_started"
     answer = "done"
@@ -795,66 +799,66 @@ class WorkersStarted(Request, frozen=True, kw_only=True, omit_defaults=True):
     pids: Ranks
     """Process ids, in the same order."""
     world_size: Count = 0
-    """Workers of all nodes; 0: not known."""
+    """The number of workers on all nodes, or 0 if unknown."""
 
 
 # --- looking at the server --------------------------------------------------------------------
 
 
-class Status(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """How the server is."""
+class Status(Request, frozen=True, kw_only=True):
+    """Ask for the server's status."""
 
     op = "status"
     answer = "server_status"
 
 
-class ServerStatus(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """How the server is."""
+class ServerStatus(Reply, frozen=True, kw_only=True):
+    """The server's version, health and counters."""
 
     op = "server_status"
     server: OptionalName
     protocol: Count
-    """The newest version that it speaks."""
+    """The newest version that the server supports."""
     instance: OptionalName
     epoch: Count
     state: OptionalName
     """Where state is kept: `memory`, `sqlite` or `etcd`."""
     uptime_ms: Ms = 0
     stalls: Count = 0
-    """Times the server itself did not run, none of which was charged to a session."""
+    """How often the server itself was stalled. That time does not count against any lease."""
     stalled_ms: Ms = 0
     connections: Count = 0
     sessions: Count = 0
     runs: Count = 0
-    """Those that the one who asks may see."""
+    """The number of runs that the caller may see."""
     denied: Count = 0
     """Attempts to get in with a wrong token, proof or certificate."""
     read_only: Text = ""
-    """Why nothing can be stored now; nothing is acknowledged meanwhile."""
+    """The reason why the server cannot store changes now. Until it can, it acknowledges none."""
     leader: Text = ""
-    """Own address of a server that leads a cluster (`etcd`); empty where there is only one."""
+    """This server's address if it leads a cluster (`etcd`), otherwise empty."""
     protocol_min: ProtocolVersion = 0
-    """The oldest version that it speaks; 0: `protocol` is the only one."""
+    """The oldest version that the server supports, or 0 if `protocol` is the only one."""
     log_lost: Count = 0
-    """Lines of its log that could not be written."""
+    """The number of log lines that could not be written."""
     log_trouble: Text = ""
-    """Why its log cannot be written now."""
+    """The reason why the log cannot be written now."""
     starved: Text = ""
-    """A warning, while it gets so little processor time that it notices dead nodes late."""
+    """A warning that the server gets too little CPU time to notice dead nodes promptly."""
 
 
-class ListRuns(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """One page of the runs, in order of their names."""
+class ListRuns(Request, frozen=True, kw_only=True):
+    """List one page of the runs, sorted by name."""
 
     op = "list_runs"
     answer = "runs"
     after: OptionalName = ""
-    """Only names behind this one."""
+    """Start after this name."""
     only: OptionalName = ""
-    """Only this run."""
+    """List only this run."""
 
 
-class Runs(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class Runs(Reply, frozen=True, kw_only=True):
     """One page of the runs."""
 
     op = "runs"
@@ -862,18 +866,18 @@ class Runs(Reply, frozen=True, kw_only=True, omit_defaults=True):
     more: bool = False
 
 
-class Members(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """One page of a run's member table: participants in rank order, then the others."""
+class Members(Request, frozen=True, kw_only=True):
+    """List one page of a run's members: participants in rank order, then the others."""
 
     op = "members"
     answer = "member_page"
     run: Name
     offset: Count = 0
     fence: Fence | None = None
-    """Only the participants of this generation as it formed, also those that have left."""
+    """List only the participants that this generation formed with, even if they have left."""
 
 
-class MemberPage(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class MemberPage(Reply, frozen=True, kw_only=True):
     """One page of a run's member table."""
 
     op = "member_page"
@@ -883,8 +887,8 @@ class MemberPage(Reply, frozen=True, kw_only=True, omit_defaults=True):
     total: Count = 0
 
 
-class ShowGeneration(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """What goes on inside a run's generation."""
+class ShowGeneration(Request, frozen=True, kw_only=True):
+    """Ask for the barriers, keys, store and communicators of a run's generation."""
 
     op = "show_generation"
     answer = "generation_status"
@@ -892,7 +896,7 @@ class ShowGeneration(Request, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class BarrierStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A barrier round that somebody waits in."""
+    """An open barrier round."""
 
     name: Name
     of: OptionalName
@@ -906,16 +910,16 @@ class BarrierStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class StoreStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The workers' store that the server serves."""
+    """The state of a workers' store that the server hosts."""
 
     port: Port
     clients: Count = 0
     world_size: Count = 0
-    """Workers; 0: not known."""
+    """The number of workers, or 0 if unknown."""
     ranks: list[Count] = []
-    """Of the clients, as far as they can be told."""
+    """The ranks of the connected clients, where they are known."""
     missing: list[OptionalName] = []
-    """Workers that have not connected, as far as they can be told; at most 8."""
+    """Up to 8 workers that are known not to have connected."""
     keys: Count = 0
     value_bytes: Count = 0
 
@@ -930,29 +934,29 @@ class CommunicatorStatus(msgspec.Struct, frozen=True, kw_only=True, omit_default
     """`open`, `minting`, `published`, `spent` or `failed`."""
     attempt: Count = 0
     minter: OptionalName = ""
-    """Who has to give the id, or gave it."""
+    """The rank that mints the id."""
     fetched: Count = 0
     ready: Count = 0
     needed: Count = 0
-    """Ranks; 0: not known."""
+    """The number of ranks, or 0 if unknown."""
     missing: list[OptionalName] = []
-    """Ranks that have not fetched an id (or not got ready), as far as they can be told; at most 8."""
+    """Up to 8 ranks that have not fetched an id or are not ready."""
     age_ms: Ms = 0
     reason: Text = ""
     """Why it failed."""
 
 
 class ProbeStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a node said of MASTER_ADDR and MASTER_PORT."""
+    """The result of one node's attempt to reach MASTER_ADDR and MASTER_PORT."""
 
     node: OptionalName
     error: Text = ""
-    """Empty: it was reached."""
+    """The error, or empty on success."""
     after_ms: Ms = 0
 
 
-class GenerationStatus(Reply, frozen=True, kw_only=True, omit_defaults=True):
-    """What goes on inside a run's generation. Lists are cut to what a page shows."""
+class GenerationStatus(Reply, frozen=True, kw_only=True):
+    """The details of a run's generation. Long lists are cut."""
 
     op = "generation_status"
     fence: Fence | None = None
@@ -961,28 +965,28 @@ class GenerationStatus(Reply, frozen=True, kw_only=True, omit_defaults=True):
     barriers: list[BarrierStatus] = []
     store: StoreStatus | None = None
     store_lost: bool = False
-    """The server served one, and it ended with the server process that did."""
+    """The server hosted the workers' store, and a restart of the server ended it."""
     communicators: list[CommunicatorStatus] = []
     probes: list[ProbeStatus] = []
     keys: Count = 0
-    """Of the generation."""
+    """The number of keys of the generation."""
     run_keys: Count = 0
     value_bytes: Count = 0
-    """Keys and values of the run, all key spaces together."""
+    """The size of the keys and values in all key spaces of the run."""
 
 
 # --- errors and pushes ------------------------------------------------------------------------
 
 
-class Error(Reply, frozen=True, kw_only=True, omit_defaults=True):
+class Error(Reply, frozen=True, kw_only=True):
     """The request was refused; see the table of errors for its code."""
 
     op = "error"
     code: int
     message: str
-    """What happened, to whom, where, since when."""
+    """Says what happened, to which node, where and since when."""
     action: str = ""
-    """What to do about it."""
+    """Advice for the person who reads the error."""
     retry_after_ms: Ms = 0
     same_launch: bool = False
     """With RUN_FINISHED: the launch that finished was certainly this node's own."""
@@ -990,37 +994,37 @@ class Error(Reply, frozen=True, kw_only=True, omit_defaults=True):
     """As in `welcome`, when a hello is refused after a good `authenticate`."""
 
 
-class ViewChanged(Push, frozen=True, kw_only=True, omit_defaults=True):
+class ViewChanged(Push, frozen=True, kw_only=True):
     """The session's view, each time it changes."""
 
     op = "view"
     view: View
 
 
-class Progress(Push, frozen=True, kw_only=True, omit_defaults=True):
-    """How far the forming of the run is, to everyone whose join waits; at most once a second."""
+class Progress(Push, frozen=True, kw_only=True):
+    """Reports progress to every node that waits in a join, at most once a second."""
 
     op = "progress"
     joined: Count
     min_nodes: Nodes
     max_nodes: Nodes
     left_ms: Ms | None = None
-    """Until the wait ends one way or the other; none for a standby, who waits without limit."""
+    """The time until the wait ends. It is absent for a standby, which has no deadline."""
     waiting_for: list[OptionalName] = []
     """Names of missing nodes as far as they are known (at most 8)."""
     reason: Text = ""
     standby: bool = False
 
 
-class Notice(Push, frozen=True, kw_only=True, omit_defaults=True):
+class Notice(Push, frozen=True, kw_only=True):
     """A warning for the log of the client."""
 
     op = "notice"
     message: Text
 
 
-class NcclRevoked(Push, frozen=True, kw_only=True, omit_defaults=True):
-    """Ids that this session fetched lead nowhere: abort the communicator's init."""
+class NcclRevoked(Push, frozen=True, kw_only=True):
+    """Ids that this session fetched are no longer usable. Abort the communicator's init."""
 
     op = "nccl_revoked"
     fence: Fence
@@ -1030,20 +1034,21 @@ class NcclRevoked(Push, frozen=True, kw_only=True, omit_defaults=True):
     message: str
 
 
-class Goodbye(Push, frozen=True, kw_only=True, omit_defaults=True):
-    """Why the server closes this connection; the last frame on it."""
+class Goodbye(Push, frozen=True, kw_only=True):
+    """The last frame on a connection. It says why the server closes it."""
 
     op = "goodbye"
     code: int
     message: str
     retry_after_ms: Ms = 0
     leader: Text = ""
-    """With NOT_LEADER: who leads, as HOST:PORT; empty if nobody does yet."""
+    """With NOT_LEADER: the leader as HOST:PORT, or empty if there is none yet."""
     proof: Proof | None = None
     """As in `welcome`, when a standby server answers a good `authenticate` with NOT_LEADER."""
     leaderless: bool = False
-    """With NOT_LEADER: etcd confirms that nobody leads, and this server cannot take over; `message` says why.
-    No session expires meanwhile, so a client that has one keeps waiting."""
+    """With NOT_LEADER: etcd confirms that there is no leader, and `message` says why this server
+    cannot take over. No session expires meanwhile, so a client that has one keeps waiting.
+    """
 
 
 AnyRequest = (

@@ -1,11 +1,9 @@
-"""The wire of torch's TCPStore, as a server reads and writes it: torch 2.2 to 2.14.
+"""The server side of torch's TCPStore protocol, for torch 2.2 to 2.14.
 
-All integers are little-endian. A request is one byte `op` and its fields, without a length around it,
-so where it ends follows from reading it. `Parser` takes bytes in pieces of any size and hands out
-requests; every limit is checked as soon as the length or count is there. Answers carry neither op nor
-id: they come in the order in which the requests are done.
-
-Numbers in values, as torch's C++ store reads and adds them.
+All integers are little-endian. A request is one `op` byte and its fields. It has no length prefix,
+so only parsing finds its end. `Parser` accepts bytes in pieces of any size and checks each limit as
+soon as the length or count has arrived. Answers have no op or id. They are sent in the order in
+which the requests complete.
 """
 
 import re
@@ -17,25 +15,25 @@ import msgspec
 from rdzv_proto import limits
 
 HELLO = b"\x00" + (0x3C85F7CE).to_bytes(4, "little")
-"""First bytes of every connection (op VALIDATE and a magic number). There is no answer to it."""
+"""The first bytes of every connection: op VALIDATE and a magic number. They get no answer."""
 
 _U32, _U64, _I64 = struct.Struct("<I"), struct.Struct("<Q"), struct.Struct("<q")
 
 YES = b"\x00"
-"""CHECK: all keys are there. WAIT, BARRIER: the wait is over."""
+"""Answers CHECK if all keys exist, and WAIT or BARRIER when the wait is over."""
 NO = b"\x01"
-"""CHECK: a key is missing. CANCEL_WAIT: no wait is pending any more."""
+"""Answers CHECK if a key is missing, and CANCEL_WAIT."""
 
 _KEEP_BYTES = 1 << 16
-"""Consumed bytes at the front of the buffer that are not worth moving the rest for."""
+"""Below this many consumed bytes, compacting the buffer is not worth the copy."""
 
 
 class BadRequestError(Exception):
-    """The peer broke the protocol or a limit. The text never tells what a key or value holds."""
+    """The peer broke the protocol or a limit. The text never quotes a key or value."""
 
 
 class Request(msgspec.Struct, frozen=True):
-    """Base of all requests. Values are secrets (unique ids among them): no text shows them."""
+    """The base of all requests. `repr` hides the fields, because values may be secret."""
 
     op: ClassVar[int]
 
@@ -61,7 +59,7 @@ class CompareSet(Request, frozen=True):
 
 
 class Get(Request, frozen=True):
-    """Answered with the value; empty if there is none."""
+    """Get a key's value, which is empty if the key does not exist."""
 
     op = 3
     key: bytes
@@ -76,21 +74,21 @@ class Add(Request, frozen=True):
 
 
 class Check(Request, frozen=True):
-    """Are all keys there?"""
+    """Ask whether all keys exist."""
 
     op = 5
     keys: tuple[bytes, ...]
 
 
 class Wait(Request, frozen=True):
-    """Answered when all keys have come."""
+    """Wait until all keys exist."""
 
     op = 6
     keys: tuple[bytes, ...]
 
 
 class GetNumKeys(Request, frozen=True):
-    """How many keys there are."""
+    """Count the keys."""
 
     op = 7
 
@@ -111,7 +109,7 @@ class Append(Request, frozen=True):
 
 
 class MultiGet(Request, frozen=True):
-    """Answered with the values, one after the other."""
+    """Get several values."""
 
     op = 10
     keys: tuple[bytes, ...]
@@ -132,7 +130,7 @@ class CancelWait(Request, frozen=True):
 
 
 class Ping(Request, frozen=True):
-    """Answered with the same number; torch sends its process id."""
+    """Echo a number. torch sends its process id."""
 
     op = 13
     nonce: int
@@ -147,27 +145,27 @@ class QueuePush(Request, frozen=True):
 
 
 class QueuePop(Request, frozen=True):
-    """Answered with the queue's length, and with its first value if there is one."""
+    """Get a queue's length, and take its first value if there is one."""
 
     op = 15
     key: bytes
 
 
 class QueueLen(Request, frozen=True):
-    """Answered with the queue's length."""
+    """Get a queue's length."""
 
     op = 16
     key: bytes
 
 
 class ListKeys(Request, frozen=True):
-    """Answered with all keys."""
+    """List all keys."""
 
     op = 17
 
 
 class Barrier(Request, frozen=True):
-    """Count an arrival; answered when there are enough."""
+    """Count an arrival, and wait until `world_size` clients have arrived."""
 
     op = 18
     key: bytes
@@ -201,15 +199,14 @@ _SHAPES: dict[int, tuple[type[Any], tuple[int, ...]]] = {
     ListKeys.op: (ListKeys, ()),
     Barrier.op: (Barrier, (_KEY, _NUMBER)),
 }
-"""What follows each op."""
+"""The request type and the fields that follow each op."""
 
 
 class Parser:
-    """Bytes of one connection to requests. What is read once is not read again, so the cost is linear
-    in the bytes, however they are cut."""
+    """Parses one connection. It reads no byte twice, so tiny pieces do not make it slow."""
 
     __slots__ = (
-        "_at", "_buffer", "_done", "_fields", "_items", "_kind", "_left", "_request_bytes",
+        "_at", "_buffer", "_fields", "_items", "_kind", "_left", "_request_bytes",
         "_todo", "greeted",
     )  # fmt: skip
 
@@ -217,31 +214,25 @@ class Parser:
         self._buffer = bytearray()
         self._at = 0
         self.greeted = False
-        """The hello was there."""
         self._kind: type[Any] | None = None
-        """Of the request that is being read, with what is known of it so far."""
+        """The type of the request being parsed. The next three attributes hold its progress."""
         self._todo: tuple[int, ...] = ()
         self._fields: list[Any] = []
         self._items: list[bytes] = []
         self._left = -1
-        """Items of a list that are still to come; -1: its count is."""
+        """The list items still to come, or -1 before the count is read."""
         self._request_bytes = 0
-        """Of the request that is being read, as far as it was consumed."""
+        """The bytes consumed so far for the current request."""
 
     def __len__(self) -> int:
-        """Bytes that are held for requests which are not complete."""
+        """Count the bytes held for incomplete requests."""
         return len(self._buffer) - self._at + self._request_bytes
 
     def feed(self, data: bytes) -> None:
-        """Add received bytes."""
         self._buffer += data
 
     def next(self) -> AnyRequest | None:
-        """The next complete request, or None until more bytes come.
-
-        Raises:
-            BadRequestError: unknown op, or a length or count above its limit.
-        """
+        """Return the next complete request, if any. Raises BadRequestError on invalid input."""
         if not self.greeted and not self._greet():
             return None
         if self._kind is None and not self._begin():
@@ -260,12 +251,10 @@ class Parser:
         self._request_bytes = 0
         return request
 
-    # --- inside -------------------------------------------------------------------------------
-
     def _greet(self) -> bool:
         got = bytes(self._buffer[: len(HELLO)])
         if not HELLO.startswith(got):
-            raise BadRequestError("the first bytes are no hello of a TCPStore client")
+            raise BadRequestError("the first bytes are not the hello of a TCPStore client")
         self.greeted = got == HELLO
         self._at = len(HELLO) if self.greeted else 0
         return self.greeted
@@ -285,7 +274,7 @@ class Parser:
         return True
 
     def _read(self, field: int) -> bool:
-        """Read one field; False: it is not complete."""
+        """Read one field. Return False if it is incomplete."""
         value: Any
         if field == _KEY:
             value = self._blob(limits.STORE_KEY_BYTES_MAX)
@@ -355,7 +344,7 @@ class Parser:
         self._request_bytes += count
 
     def _compact(self) -> None:
-        """Drop what was handed out; runs once per batch of input, not once per request."""
+        """Drop the consumed bytes. This runs once per batch of input, not once per request."""
         if self._at == len(self._buffer):
             self._buffer.clear()
         elif self._at > _KEEP_BYTES:
@@ -369,17 +358,16 @@ class Parser:
 
 
 def blob(data: bytes | bytearray) -> bytes:
-    """A length and that many bytes."""
+    """Encode bytes with their length."""
     return _U64.pack(len(data)) + data
 
 
 def number(value: int) -> bytes:
-    """A signed 64-bit number."""
     return _I64.pack(value)
 
 
 def nonce(value: int) -> bytes:
-    """What a ping is answered with."""
+    """Encode the answer to a ping."""
     return _U32.pack(value)
 
 
@@ -387,11 +375,10 @@ INT64_MIN, INT64_MAX = -(1 << 63), (1 << 63) - 1
 
 _COUNTER = re.compile(rb"[ \t\n\v\f\r]*([+-]?[0-9]+)")
 _COUNTER_BYTES_MAX = 4096
-"""So much of a counter is looked at. Reading megabytes of blanks or digits for each addition would
-hold up the loop, and a number that begins later is none."""
+"""Only this much of a counter is parsed. Scanning megabytes for each addition would stall the loop."""
 
 _DIGITS_MAX = 32
-"""More digits than this, leading zeros not counted, are outside 64 bits."""
+"""A number with more significant digits certainly does not fit in 64 bits."""
 
 
 def counter(value: bytes | bytearray) -> int | None:
@@ -411,5 +398,5 @@ def counter(value: bytes | bytearray) -> int | None:
 
 
 def wrapped(value: int) -> int:
-    """Overflow as the C++ server has it: modulo 2^64."""
+    """Wrap around modulo 2^64, as torch's C++ store does."""
     return (value - INT64_MIN) % (1 << 64) + INT64_MIN

@@ -1,12 +1,11 @@
-"""The versions of the protocol, each a table: which messages it has, and how those look that differ in it.
+"""Describes each protocol version: which messages it has, and which of them differ.
 
-Core and client session know one set of messages, those of `messages.py`, as the newest version has them. What
-an older version has in another form is brought up to these when it comes in, and down when it goes out, so
-that nothing behind the codec knows of versions. The rules:
+The core and the client session only know the messages of the newest version. The codec converts
+older forms up when they arrive and down when they leave.
 
-- A version only grows (see `messages.py`). Whatever cannot be said that way needs the next one: a field that
-  is gone, another meaning, a message that a side must not be sent before it knows it.
-- The messages of the opening have the same form in all versions: they are said before both sides have agreed.
+A version may only grow (see `messages.py`). Removing a field, changing its meaning, or adding a
+message that an older peer must not get needs a new version. The handshake messages are the same in
+all versions, because they are sent before the sides have agreed on one.
 """
 
 from collections.abc import Callable, Mapping
@@ -25,37 +24,31 @@ OPENING: tuple[type[msg.Message], ...] = (
     msg.Error,
     msg.Goodbye,
 )
-"""What may be said before both sides have agreed on a version."""
+"""The messages that may be sent before both sides have agreed on a version."""
 
 
 @dataclass(frozen=True)
 class Form:
-    """How a message looks in a version where it is not as in the table of messages."""
+    """The form of a message in a version where it differs from `messages.py`."""
 
     wire: type[msg.Message]
-    """Under the same operation."""
+    """The type on the wire. It has the same `op`."""
     up: Callable[[Any], msg.Message]
-    """From that to the message of the table. It is given what was decoded, and gives what is within the table's
-    bounds."""
+    """Converts the wire type to the current message, which must be within its bounds."""
     down: Callable[[Any], msg.Message]
-    """The other way."""
+    """Converts the current message to the wire type."""
 
 
 @dataclass(frozen=True)
 class Version:
-    """One version of the protocol.
-
-    Raises:
-        ValueError: a side would have to say what this version cannot.
-    """
+    """One version of the protocol, with its messages by `op`. An incomplete one is a ValueError."""
 
     number: int
     requests: Mapping[str, type[msg.Message]]
-    """By operation, as are the others."""
     replies: Mapping[str, type[msg.Message]]
     pushes: Mapping[str, type[msg.Message]]
     forms: Mapping[type[msg.Message], Form] = field(default_factory=dict)
-    """Of those that are different in this version."""
+    """The messages that differ in this version."""
 
     def __post_init__(self) -> None:
         messages = self.messages
@@ -72,11 +65,10 @@ class Version:
 
     @property
     def messages(self) -> dict[str, type[msg.Message]]:
-        """All of them by operation, as in the table of messages."""
         return {**self.requests, **self.replies, **self.pushes}
 
     def wire(self, kind: type[msg.Message]) -> type[msg.Message]:
-        """The type of a message as it is sent."""
+        """Return the type that represents a message on the wire."""
         form = self.forms.get(kind)
         return kind if form is None else form.wire
 

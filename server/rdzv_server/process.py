@@ -71,7 +71,7 @@ def run(main: Coroutine[Any, Any, T], name: str) -> T:
     return asyncio.run(main)
 
 
-_BUSY = codec.SPOKEN.oldest.encode(
+_BUSY = codec.SUPPORTED.oldest.encode(
     0,
     Goodbye(
         code=ErrorCode.SERVER_BUSY,

@@ -229,5 +229,5 @@ def _read(path: Path) -> str:
     except OSError as error:
         raise ValueError(f"log level file {path}: {error.strerror}") from None
     if not stat.S_ISREG(mode):
-        raise ValueError(f"log level file {path}: that is no ordinary file")
+        raise ValueError(f"log level file {path}: that is not a regular file")
     return content.decode("utf-8", "replace").strip()

@@ -129,7 +129,7 @@ def test_the_readmes_commands_make_a_token_and_a_run_token(cluster: "Cluster") -
 
 @pytest.mark.parametrize(
     ("mode", "content", "text"),
-    [(0o644, None, "chmod 600"), (0o600, "hunter2\n", "line 1: that is no rdzv token"),
+    [(0o644, None, "chmod 600"), (0o600, "hunter2\n", "line 1: that is not an rdzv token"),
      (0o600, "", "0 tokens"), (0o600, ..., "cannot read token file")],
 )  # fmt: skip
 def test_t20_a_bad_token_file_is_one_line_and_exit_code_2(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from rdzv.session.events import Event, SessionState, StateChanged
 from rdzv_proto import limits
 from rdzv_proto.auth import Token
-from rdzv_proto.codec import Spoken
+from rdzv_proto.codec import SupportedVersions
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     AnyReply,
@@ -85,7 +85,7 @@ class Agent:
         restarts: int = 0,
         token: Token | None = None,
         late_s: tuple[float, float] | None = None,
-        spoken: Spoken | None = None,
+        spoken: SupportedVersions | None = None,
     ) -> None:
         self.world, self.name, self.run, self.policy = world, name, run, policy
         self.node_id = node_id or world.padded(f"{name}-{process}", limits.NAME_CHARS_MAX)

@@ -9,7 +9,7 @@ from rdzv.session.events import Answered, Event, SessionState, StateChanged
 from rdzv.session.session import ClientSession
 from rdzv.session.wire import Hello
 from rdzv_proto.auth import NONCE_BYTES, Token
-from rdzv_proto.codec import Spoken
+from rdzv_proto.codec import SupportedVersions
 from rdzv_proto.messages import AnyReply, AnyRequest, HelloAdmin
 from tests.sim.net import Clock, Link, Pipe
 
@@ -41,7 +41,7 @@ class Client:
         *,
         token: Token | None = None,
         reconnect_timeout_s: float = 30.0,
-        spoken: Spoken | None = None,
+        spoken: SupportedVersions | None = None,
     ) -> None:
         self._clock, self._rng, self._server, self._event = clock, rng, server, event
         self._token = token

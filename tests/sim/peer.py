@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from rdzv_proto import limits
-from rdzv_proto.codec import Codec, MalformedError, Spoken, announced
+from rdzv_proto.codec import Codec, MalformedError, SupportedVersions, announced
 from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE_BYTES, FrameBuffer
 from rdzv_proto.messages import AnyPush, AnyReply, AnyRequest, Welcome
 from rdzv_server.net.auth import Hello
@@ -19,7 +19,7 @@ class Peer:
         spoken: versions of the protocol that the server speaks.
     """
 
-    def __init__(self, link: Link, incarnation: bytes, spoken: Spoken) -> None:
+    def __init__(self, link: Link, incarnation: bytes, spoken: SupportedVersions) -> None:
         self.link, self.incarnation, self._spoken = link, incarnation, spoken
         self.codec: Codec = spoken.oldest
         self._agreed = False

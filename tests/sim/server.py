@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from msgspec.structs import replace
 
 from rdzv_proto.auth import Token
-from rdzv_proto.codec import Spoken
+from rdzv_proto.codec import SupportedVersions
 from rdzv_proto.messages import (
     Alive,
     AnyPush,
@@ -88,7 +88,7 @@ class SimServer:
         disk: Disk | None = None,
         tokens: Iterable[Token] = (),
         settings: Settings | None = None,
-        spoken: Callable[[int], Spoken],
+        spoken: Callable[[int], SupportedVersions],
         due_per_step: int = DUE_PER_STEP,
     ) -> None:
         self._due_per_step = due_per_step

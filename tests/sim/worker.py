@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from rdzv.session.events import Event, SessionState, StateChanged
 from rdzv_proto.auth import Token
-from rdzv_proto.codec import Spoken
+from rdzv_proto.codec import SupportedVersions
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
     AnyReply,
@@ -52,7 +52,9 @@ class Worker:
         spoken: versions of the protocol.
     """
 
-    def __init__(self, agent: "Agent", mine: Joined, token: Token | None, spoken: Spoken) -> None:
+    def __init__(
+        self, agent: "Agent", mine: Joined, token: Token | None, spoken: SupportedVersions
+    ) -> None:
         self.agent, self.mine = agent, mine
         self.world, self.run, self.met = agent.world, agent.run, dict[Fence, float]()
         self.label = f"{agent.label}/worker of {mine.fence}"

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from rdzv_proto import limits
 from rdzv_proto.auth import EVERYTHING, SECRET_BYTES, Grant, Scope, Token
-from rdzv_proto.codec import Spoken
+from rdzv_proto.codec import SupportedVersions
 from rdzv_proto.messages import AnyReply, AnyRequest, Error, Joined, Policy
 from rdzv_server.core import coordinator
 from rdzv_server.core.settings import Settings
@@ -228,7 +228,7 @@ class World:
         """Its training processes attach to the server."""
         return run in self._with_workers
 
-    def spoken_by_worker(self, process: int, mine: Joined) -> Spoken:
+    def spoken_by_worker(self, process: int, mine: Joined) -> SupportedVersions:
         """A training image may have another release than its agent."""
         return self._spoken(f"worker of {process} in {mine.fence}")
 
@@ -250,7 +250,7 @@ class World:
         for i in range(high + rng.randint(-1, 1)):
             self.clock.after(rng.uniform(0, 3), self.starter(run, f"{run}-node{i}", policy))
 
-    def _spoken(self, whose: str) -> Spoken:
+    def _spoken(self, whose: str) -> SupportedVersions:
         """Versions of the protocol that a start of the server, or a process, speaks: in some histories half of them
         are of the next release, so that there are upgrades, and ways back."""
         later = self._mixed and random.Random(f"{whose} of {self.seed}").random() < 0.5

@@ -28,7 +28,7 @@ from rdzv.session.inflight import Heartbeats, InFlight
 from rdzv.session.reconnect import Reconnect, hello_s
 from rdzv.session.wire import Hello, Wire
 from rdzv_proto import messages as msg
-from rdzv_proto.codec import MalformedError, Spoken
+from rdzv_proto.codec import MalformedError, SupportedVersions
 from rdzv_proto.errors import ErrorCode, Retry, info
 from rdzv_proto.framing import LENGTH_BYTES, FrameTooLargeError
 
@@ -61,7 +61,7 @@ class ClientSession:
         connect_timeout_s: float = 300.0,
         reconnect_timeout_s: float = 300.0,
         where: str = "the server",
-        spoken: Spoken | None = None,
+        spoken: SupportedVersions | None = None,
     ) -> None:
         self._hello, self._rng, self.where = hello, rng, where
         self.reconnect = Reconnect(now, rng, connect_timeout_s, reconnect_timeout_s)

@@ -8,7 +8,7 @@ from rdzv.errors import RequestTooLarge
 from rdzv_proto import bounds, codec, limits
 from rdzv_proto import codec as agreement
 from rdzv_proto import messages as msg
-from rdzv_proto.codec import MalformedError, Spoken
+from rdzv_proto.codec import MalformedError, SupportedVersions
 from rdzv_proto.errors import ErrorCode, info
 from rdzv_proto.framing import LENGTH_BYTES, FrameBuffer, preamble
 
@@ -28,8 +28,8 @@ class Wire:
         spoken: versions that this client may speak; None: all that there are.
     """
 
-    def __init__(self, spoken: Spoken | None = None) -> None:
-        self._spoken = spoken or agreement.SPOKEN
+    def __init__(self, spoken: SupportedVersions | None = None) -> None:
+        self._spoken = spoken or agreement.SUPPORTED
         self._codec = self._spoken.oldest
         self._settled = False
         """The server has chosen a version."""

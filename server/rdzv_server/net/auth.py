@@ -66,7 +66,7 @@ class TokenBook:
 
     def _read(self) -> list[Token]:
         try:
-            return files.load(str(self.path))
+            return files.read_tokens(str(self.path))
         except OSError as error:
             raise ValueError(
                 f"cannot read token file {self.path}: {error.strerror or error} (`rdzv token new > "

@@ -70,7 +70,7 @@ class Connection(Framed):
         super().__init__(server, conn)
         self.greeted = False
         """Its hello was accepted."""
-        self.codec = codec.SPOKEN.oldest
+        self.codec = codec.SUPPORTED.oldest
         """Of the version agreed on, from the hello on."""
         self.postponed: Postponed | None = None
         """What waits for room in its run's backlog."""
@@ -235,7 +235,7 @@ class Connection(Framed):
             return b""
         version = self._opening[len(MAGIC)]
         rest, self._opening = self._opening[PREAMBLE_BYTES:], b""
-        if not codec.SPOKEN.may_agree(version):
+        if not codec.SUPPORTED.may_agree(version):
             self._no_version(f"version {version}")
             return b""
         self._open = True
@@ -362,7 +362,7 @@ class Connection(Framed):
     def _agree(self, hello: msg.HelloNode | msg.HelloWorker | msg.HelloAdmin, body: bytes) -> bool:
         """Settle the version that is spoken from here on; False if there is none."""
         oldest, newest = codec.announced(hello, body)
-        found = codec.SPOKEN.agree(oldest, newest)
+        found = codec.SUPPORTED.agree(oldest, newest)
         if found is None:
             client = f" ({hello.client})" if hello.client else ""
             self._no_version(codec.versions(oldest, newest) + client)
@@ -374,7 +374,7 @@ class Connection(Framed):
 
     def _no_version(self, theirs: str) -> None:
         text = (
-            f"the client speaks protocol {theirs}, this server {codec.SPOKEN} "
+            f"the client speaks protocol {theirs}, this server {codec.SUPPORTED} "
             f"({self._server.version})"
         )
         self._server.refused(self, "version_refused", text)

@@ -175,7 +175,7 @@ class Waiting(End):
         self._frames: FrameBuffer | None = None
         """None before the preamble."""
         self._deaf = False
-        self._codec = codec.SPOKEN.oldest
+        self._codec = codec.SUPPORTED.oldest
         self._challenge: Challenge | None = None
         self._proof: bytes | None = None
 
@@ -197,7 +197,7 @@ class Waiting(End):
             if opening is not Opening.RDZV:
                 self.abort()
                 return
-            if not codec.SPOKEN.may_agree(self._opening[len(MAGIC)]):
+            if not codec.SUPPORTED.may_agree(self._opening[len(MAGIC)]):
                 self.send_on(self._standby.leader)  # whoever leads says which versions it speaks
                 return
             self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_HELLO)
@@ -215,7 +215,7 @@ class Waiting(End):
         if gate is None or transport is None:
             self._greeted()
         elif isinstance(message, Hello) and self._challenge is None:
-            agreed = codec.SPOKEN.agree(*codec.announced(message, body))
+            agreed = codec.SUPPORTED.agree(*codec.announced(message, body))
             if agreed is None:
                 self.send_on(self._standby.leader)
                 return

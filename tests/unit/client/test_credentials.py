@@ -166,7 +166,7 @@ def test_a_file_that_others_can_read_or_change_is_refused(write: Write, mode: in
 def test_a_pipe_of_that_name_holds_nobody(tmp_path: Path) -> None:
     path = tmp_path / "pipe"
     os.mkfifo(path, 0o600)
-    with pytest.raises(ValueError, match="no ordinary file"):
+    with pytest.raises(ValueError, match="not a regular file"):
         Credentials(token_file=str(path)).token(READ)
 
 

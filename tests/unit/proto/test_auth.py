@@ -29,7 +29,7 @@ def test_a_token_is_read_back_as_it_was_written(grant: Grant) -> None:
 def test_a_damaged_master_token_is_noticed(place: int) -> None:
     text = MASTER.text()
     changed = text[:place] + ("A" if text[place] != "A" else "B") + text[place + 1 :]
-    with pytest.raises(ValueError, match=r"no rdzv token|damaged"):
+    with pytest.raises(ValueError, match=r"not an rdzv token|damaged"):
         auth.parse(changed)
 
 
@@ -37,7 +37,7 @@ def test_a_damaged_master_token_is_noticed(place: int) -> None:
     "text", ["", "hunter2", "rdzv1:::*:", "rdzv1:0011:join:*:AAAA", "rdzv2" * 5]
 )
 def test_what_is_no_token_is_refused_without_being_repeated(text: str) -> None:
-    with pytest.raises(ValueError, match=r"no rdzv token|damaged") as caught:
+    with pytest.raises(ValueError, match=r"not an rdzv token|damaged") as caught:
         auth.parse(text)
     assert not text or text not in str(caught.value)
 
@@ -104,8 +104,8 @@ def test_owner_and_group_may_read_it(mode: int) -> None:
     [
         (b"", "0 tokens"),
         (b"# nothing\n", "0 tokens"),
-        (b"\xff\xfe", "line 1: that is no rdzv token"),
-        (f"{MASTER.text()}\nhunter2\n".encode(), "line 2: that is no rdzv token"),
+        (b"\xff\xfe", "line 1: that is not an rdzv token"),
+        (f"{MASTER.text()}\nhunter2\n".encode(), "line 2: that is not an rdzv token"),
         (b"x" * (auth.FILE_BYTES_MAX + 1), "longer than"),
         (f"{MASTER.text()}\n".encode() * 17, "17 tokens"),
     ],
@@ -116,7 +116,7 @@ def test_a_bad_file_is_refused_with_its_line(content: bytes, text: str) -> None:
 
 
 def test_a_device_or_a_pipe_is_no_token_file() -> None:
-    with pytest.raises(ValueError, match="no ordinary file"):
+    with pytest.raises(ValueError, match="not a regular file"):
         auth.read(b"", stat.S_IFCHR | 0o600, "/dev/zero")
 
 

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from rdzv_proto import codec
-from rdzv_proto.codec import SPOKEN, Codec, Spoken, announced, versions
+from rdzv_proto.codec import SUPPORTED, Codec, SupportedVersions, announced, versions
 from rdzv_proto.framing import PREAMBLE, preamble
 from rdzv_proto.messages import HelloAdmin, HelloNode, HelloWorker
 from rdzv_proto.versions import V1, Version
@@ -14,8 +14,8 @@ CODECS = {n: Codec(Version(n, V1.requests, V1.replies, V1.pushes)) for n in rang
 RANGES = [(low, high) for low in CODECS for high in CODECS if low <= high]
 
 
-def spoken(low: int, high: int) -> Spoken:
-    return Spoken([CODECS[n] for n in range(low, high + 1)])
+def spoken(low: int, high: int) -> SupportedVersions:
+    return SupportedVersions([CODECS[n] for n in range(low, high + 1)])
 
 
 @pytest.mark.parametrize(("ours", "theirs"), list(itertools.product(RANGES, RANGES)))
@@ -71,7 +71,7 @@ def test_a_newest_below_the_oldest_is_the_oldest() -> None:
 @pytest.mark.parametrize("numbers", [[], [1, 3], [2, 1], [1, 1]])
 def test_versions_follow_each_other(numbers: list[int]) -> None:
     with pytest.raises(ValueError, match="must follow each other"):
-        Spoken([CODECS[n] for n in numbers])
+        SupportedVersions([CODECS[n] for n in numbers])
 
 
 def test_a_preamble_is_good_if_the_hello_behind_it_may_name_a_version_of_ours() -> None:
@@ -94,13 +94,13 @@ def test_a_side_knows_its_versions_by_their_numbers() -> None:
 
 
 def test_this_software_speaks_its_newest_version_and_at_most_the_one_before() -> None:
-    assert SPOKEN.newest is codec.CURRENT
-    assert 0 <= SPOKEN.newest.version - SPOKEN.oldest.version <= 1
-    assert codec.SPOKEN.oldest.version == 1, "frozen frames of version 1 are served"
+    assert SUPPORTED.newest is codec.CURRENT
+    assert 0 <= SUPPORTED.newest.version - SUPPORTED.oldest.version <= 1
+    assert codec.SUPPORTED.oldest.version == 1, "frozen frames of version 1 are served"
 
 
 def test_the_preamble_says_the_oldest() -> None:
-    assert preamble(SPOKEN.oldest.version) == PREAMBLE
+    assert preamble(SUPPORTED.oldest.version) == PREAMBLE
     assert preamble(7) == b"RDZV\x07\0\0\0"
 
 

@@ -127,9 +127,9 @@ def test_what_is_no_level_stops_a_start_and_is_one_line_at_a_reload(
 
 def test_what_is_no_file_is_refused_and_a_pipe_holds_nobody_up(path: Path) -> None:
     os.mkfifo(path)
-    with pytest.raises(LevelError, match="that is no ordinary file"):
+    with pytest.raises(LevelError, match="that is not a regular file"):
         levels(path)
-    with pytest.raises(LevelError, match="that is no ordinary file"):
+    with pytest.raises(LevelError, match="that is not a regular file"):
         levels(path.parent)
     with pytest.raises(LevelError, match="Not a directory"):
         levels(path / "below")

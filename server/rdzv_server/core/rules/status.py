@@ -38,7 +38,7 @@ from rdzv_server.core.state.tcpstore import Exchange, StoreClient
 def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
     """How the server is."""
     started = tables.t if tables.started_at is None else tables.started_at
-    spoken = codec.SPOKEN
+    spoken = codec.SUPPORTED
     return msg.ServerStatus(
         server=tables.identity.version,
         protocol=spoken.newest.version,

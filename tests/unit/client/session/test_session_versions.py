@@ -10,7 +10,7 @@ from rdzv.session.events import Answered, SessionState
 from rdzv.session.session import ClientSession
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
-from rdzv_proto.codec import Codec, Spoken
+from rdzv_proto.codec import Codec, SupportedVersions
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import FrameBuffer
 from tests.nextversion import BOTH, CODEC_2, LATER, ONLY_1, ONLY_2, Nudge, Ping, Pong
@@ -28,7 +28,7 @@ PUSHED = [e for e in golden.load() if e["op"] in msg.PUSHES and e["op"] != msg.G
 class Line:
     """A session, and its server by hand."""
 
-    def __init__(self, spoken: Spoken) -> None:
+    def __init__(self, spoken: SupportedVersions) -> None:
         self.session = ClientSession(HELLO, random.Random(1), 100.0, where="host:1", spoken=spoken)
 
     def open(self) -> tuple[bytes, list[Any]]:
@@ -76,7 +76,7 @@ def test_s34_a_client_of_one_version_says_its_hello_as_frozen() -> None:
     ("spoken", "oldest", "newest"), [(BOTH, 1, 2), (LATER, 2, 3), (ONLY_2, 2, None)]
 )
 def test_s34_a_hello_says_the_range_of_versions(
-    spoken: Spoken, oldest: int, newest: int | None
+    spoken: SupportedVersions, oldest: int, newest: int | None
 ) -> None:
     preamble, hello = Line(spoken).open()
     assert preamble == b"RDZV" + bytes((oldest, 0, 0, 0))
@@ -175,7 +175,7 @@ def test_s34_a_server_that_is_exchanged_is_spoken_with_in_the_version_of_the_nex
 
 @pytest.mark.parametrize(("spoken", "server"), [(ONLY_1, CODEC_2), (LATER, codec.CURRENT)])
 def test_a_version_that_this_client_does_not_speak_is_not_believed(
-    spoken: Spoken, server: Codec
+    spoken: SupportedVersions, server: Codec
 ) -> None:
     """No server does so, and whoever does may be nobody: it is tried again."""
     line = Line(spoken)

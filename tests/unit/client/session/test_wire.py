@@ -15,7 +15,7 @@ WELCOME = Welcome(server="s", instance="i", epoch=1)
 def test_it_speaks_what_this_software_speaks_unless_told_otherwise() -> None:
     wire = Wire()
     assert wire.opened() == PREAMBLE
-    assert wire.version == codec.SPOKEN.oldest.version
+    assert wire.version == codec.SUPPORTED.oldest.version
 
 
 def test_messages_come_out_as_they_are_complete_with_their_size() -> None:

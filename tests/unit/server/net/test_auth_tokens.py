@@ -78,7 +78,7 @@ def test_t20_a_file_that_is_missing_or_open_to_others_is_refused(path: Path) -> 
 
 def test_a_pipe_in_its_place_is_refused_and_holds_up_nobody(path: Path) -> None:
     os.mkfifo(path, 0o600)
-    with pytest.raises(ValueError, match="no ordinary file"):
+    with pytest.raises(ValueError, match="not a regular file"):
         TokenBook(path)
 
 

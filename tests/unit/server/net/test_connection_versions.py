@@ -12,7 +12,7 @@ import pytest
 from rdzv_proto import auth, codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Token, Transcript
-from rdzv_proto.codec import Codec, Spoken
+from rdzv_proto.codec import Codec, SupportedVersions
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import LENGTH_BYTES, FrameBuffer, preamble
 from rdzv_server import log
@@ -79,7 +79,7 @@ class Line:
             pass
         return message
 
-    async def hello(self, side: Spoken, spoken: Codec, hello: msg.HelloNode) -> None:
+    async def hello(self, side: SupportedVersions, spoken: Codec, hello: msg.HelloNode) -> None:
         """Open a connection as a client of some versions does, and be answered in one of them."""
         self.writer.write(preamble(side.oldest.version))
         fields = {n: getattr(hello, n) for n in hello.__struct_fields__}
@@ -319,7 +319,11 @@ async def test_s34_the_server_says_which_versions_it_speaks(
     ],
 )  # fmt: skip
 async def test_s34_no_version_in_common_is_refused_at_the_hello_with_those_of_both_sides(
-    house: House, monkeypatch: pytest.MonkeyPatch, server: Spoken, client: Spoken, text: str
+    house: House,
+    monkeypatch: pytest.MonkeyPatch,
+    server: SupportedVersions,
+    client: SupportedVersions,
+    text: str,
 ) -> None:
     nextversion.install(monkeypatch, server)
     await house.open()

@@ -102,7 +102,7 @@ def test_t20_a_password_or_key_that_others_can_read_is_refused_and_a_pipe_holds_
     with pytest.raises(StorageError, match="others can read or change it") as caught:
         EtcdCredentials(user="u", password_file=path).password()
     assert caught.value.cause == "access"
-    with pytest.raises(StorageError, match="no ordinary file"):
+    with pytest.raises(StorageError, match="not a regular file"):
         EtcdCredentials(user="u", password_file=pipe).password()
     trustme.CA().issue_cert("me").private_key_and_cert_chain_pem.write_to_path(str(path))
     with pytest.raises(StorageError, match="it holds the key: others can read"):
