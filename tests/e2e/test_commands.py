@@ -51,7 +51,7 @@ def test_scripts_meet_at_a_barrier_again_and_again(cluster: Cluster) -> None:
         until(lambda: arrived(server, "job") == 2, LIMIT_S, "two wait")
         last = rdzv(server, "barrier", "job", "start", "--count", "3")
         assert last.returncode == 0
-        assert last.stdout.decode() == f"start: all 3 are there (round {number})\n"
+        assert last.stdout.decode() == f"start: all 3 have arrived (round {number})\n"
         for process in waiting:
             out, error = process.communicate(timeout=LIMIT_S)
             assert (process.returncode, out, error) == (0, last.stdout, b"")

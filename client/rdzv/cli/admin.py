@@ -1,4 +1,4 @@
-"""Looking at a server: the connection behind `rdzv status` and `rdzv close`."""
+"""The admin connection behind `rdzv status` and `rdzv close`."""
 
 import time
 from typing import Any
@@ -14,18 +14,10 @@ from rdzv_proto.auth import Grant, Scope
 
 
 class Admin:
-    """An admin connection.
+    """A connection that inspects or manages runs without joining one.
 
-    Args:
-        server: as in `Client`.
-        timeout_s: patience for the connection and for each answer.
-        scope: what it is for: looking, or acting on runs.
-        run: the only one that it is about; empty: all that the token is good for.
-        files: `token_file`, `tls_ca`, …, as in `Client`.
-
-    Raises:
-        ValueError: the endpoint is wrong, or a file that is named.
-        RdzvError: the server cannot be reached, is none, or refuses.
+    `scope` and `run` select the token to use. `timeout_s` applies to connecting and to each
+    request. The other arguments are the same as for `Client`.
     """
 
     def __init__(
@@ -59,28 +51,23 @@ class Admin:
 
     @property
     def welcome(self) -> msg.Welcome:
-        """What the server said of itself."""
         welcome = self._engine.welcome
         assert welcome is not None, "connected without a welcome"
         return welcome
 
     @property
     def protocol(self) -> int:
-        """The version of the protocol that is spoken with the server."""
+        """The protocol version agreed with the server."""
         return self._engine.protocol_version
 
     def status(self) -> tuple[msg.ServerStatus, float]:
-        """How the server is, and the round trip time in seconds."""
+        """Return the server's status and the round-trip time in seconds."""
         began = time.perf_counter()
         status = self._calls.ask(msg.Status(), msg.ServerStatus, self.timeout_s)
         return status, time.perf_counter() - began
 
     def runs(self, only: str = "") -> list[msg.RunStatus]:
-        """All runs, or one.
-
-        Raises:
-            UnknownRun: the one is not there.
-        """
+        """List all runs, or `only` one. Raises UnknownRun if that one does not exist."""
         rows: list[msg.RunStatus] = []
         more = True
         while more:
@@ -91,7 +78,7 @@ class Admin:
         return rows
 
     def members(self, run: str) -> list[msg.MemberStatus]:
-        """The members of a run: participants by rank, then the others."""
+        """List the members of a run: participants by rank, then the others."""
         rows: list[msg.MemberStatus] = []
         total = 1
         while len(rows) < total:
@@ -104,11 +91,7 @@ class Admin:
         return rows
 
     def generation(self, run: str) -> msg.GenerationStatus | None:
-        """What goes on inside a run's generation; None if the server is too old to say.
-
-        Raises:
-            UnknownRun: it is not there.
-        """
+        """Return the details of a run's generation, or None if the server is too old to have them."""
         try:
             return self._calls.ask(
                 msg.ShowGeneration(run=run), msg.GenerationStatus, self.timeout_s
@@ -117,13 +100,7 @@ class Admin:
             return None
 
     def close_run(self, run: str, detail: str) -> None:
-        """End a run for everybody.
-
-        Raises:
-            UnknownRun.
-        """
         self._calls.ask(operations.close_run(run, detail), msg.Done, self.timeout_s)
 
     def close(self) -> None:
-        """Close the connection."""
         self._engine.stop()

@@ -1,11 +1,7 @@
-"""The command `rdzv`: look at a rendezvous server and its runs, and meet at them from scripts.
+"""The subcommands of `rdzv`.
 
-Exit codes: 0 good; 1 the server cannot be reached, is none, or refuses; 2 wrong usage. Errors are one
-line on stderr, never a traceback.
-
-`rdzv token`: making tokens, and seeing what a file of them allows. Needs no server.
-
-What all commands of `rdzv` share: where the server is, what to show it, and how lines are printed.
+They exit with 0 on success, 1 if the server is unreachable or refuses, and 2 on a usage error. An
+error is one line on stderr, never a traceback.
 """
 
 import os
@@ -32,30 +28,29 @@ from rdzv_proto.text import visible
 Function = Callable[..., Any]
 
 _FILES = (
-    ("token_file", "FILE", "Token that proves you to the server, and the server to you."),
-    ("tls_ca", "FILE|system", "Authorities of the server's certificate; turns TLS on."),
+    ("token_file", "FILE", "File with your access token."),
+    ("tls_ca", "FILE|system", "CA of the server's certificate. Turns TLS on."),
     ("tls_cert", "FILE", "Your certificate, for servers that ask for one."),
-    ("tls_key", "FILE", "Its key; in --tls-cert if not given."),
+    ("tls_key", "FILE", "Your private key, if it is not in --tls-cert."),
     ("tls_server_name", "NAME", "Name in the server's certificate, if that is not the host."),
 )
 
 
 @dataclass(frozen=True)
 class Target:
-    """The server, and how to come before it."""
+    """The server and the credentials that the global options name."""
 
     server: str | None
     timeout_s: float
     credentials: Credentials
 
     def admin(self, run: str = "", scope: Scope = Scope.READ) -> Admin:
-        """A connection to look, or to act, with a token that allows it."""
         return Admin(
             self.server, self.timeout_s, scope=scope, run=run, credentials=self.credentials
         )
 
     def visit(self, run: str, who: str = "") -> Client:
-        """A client of a run that does not join it."""
+        """Connect to a run without joining it."""
         client = Client(
             self.server,
             run=run,
@@ -72,7 +67,7 @@ class Target:
 
 
 def credential_options(command: Function) -> Function:
-    """The options with the names of `Credentials`."""
+    """Add an option for each field of `Credentials`."""
     for name, metavar, text in reversed(_FILES):
         command = click.option(
             f"--{name.replace('_', '-')}",
@@ -85,31 +80,32 @@ def credential_options(command: Function) -> Function:
 
 
 def say(text: str, *, err: bool = False) -> None:
-    """Print lines for people: whatever a client or the server put into one cannot leave it, move the
-    cursor or turn the line around."""
+    """Print text for people, and escape control characters that a peer may have put into it."""
     click.echo("\n".join(visible(line) for line in text.split("\n")), err=err)
 
 
 @click.group()
 def token() -> None:
-    """Tokens: with one in force, only who knows it gets in, and only to what it allows."""
+    """Create and inspect access tokens."""
 
 
 @token.command("new")
-@click.option("--run", default="", show_default=False, help="Only for this run.")
+@click.option("--run", default="", show_default=False, help="Limit the token to this run.")
 @click.option(
     "--scope",
     type=click.Choice([scope.value for scope in Scope]),
-    help="read: look. join: take part too. admin: act on runs from outside too. "
-    "With --run: join if not given.",
+    help="read: see the status. join: also take part in runs. admin: also manage runs. "
+    "The default with --run is join.",
 )
 @click.pass_obj
 def token_new(target: Target, run: str, scope: str | None) -> None:
-    """Print a new master token; with --run or --scope, one that is derived from the master token in
-    --token-file and allows less.
+    """Print a new token.
 
-    The server takes every token that comes from its master token, and needs no list of them. Keep
-    them in files that only their user can read: `rdzv token new > rdzv.token` sees to that.
+    Without options this is a master token. With --run or --scope it is a token with fewer rights,
+    derived from the master token in --token-file. The server accepts every token derived from its
+    master token.
+
+    `rdzv token new > rdzv.token` also makes the file readable only by you.
     """
     _guard_stdout()
     if not run and scope is None:
@@ -126,7 +122,7 @@ def token_new(target: Target, run: str, scope: str | None) -> None:
 @token.command("show")
 @click.pass_obj
 def token_show(target: Target) -> None:
-    """Show what the tokens in --token-file allow; their secrets stay in it."""
+    """Show what the tokens in --token-file allow, without their secrets."""
     rows = [
         (
             one.key,
@@ -142,7 +138,7 @@ def token_show(target: Target) -> None:
 def _tokens(target: Target) -> list[Token]:
     tokens = target.credentials.tokens()
     if not tokens:
-        raise click.UsageError("which token file? Say --token-file, or set RDZV_TOKEN_FILE")
+        raise click.UsageError("no token file was given; use --token-file or set RDZV_TOKEN_FILE")
     return tokens
 
 
@@ -159,18 +155,18 @@ def _master(target: Target) -> Token:
 
 
 def _guard_stdout() -> None:
-    """A secret is about to be written: the shell made the file for everybody's eyes."""
+    """Make a redirected stdout private, since the shell usually creates world-readable files."""
     try:
         file = sys.stdout.fileno()
     except (OSError, ValueError):
-        return  # it is caught by a program
+        return  # the output is captured in memory
     if os.isatty(file):
         say("rdzv: a token is a secret: `rdzv token new > FILE` keeps it out of sight", err=True)
         return
     found = os.fstat(file)
     if not stat.S_ISREG(found.st_mode):
         return
-    # A file that is added to may be meant for a group; a new one is nobody's but its owner's.
+    # An existing file may be shared with a group on purpose. A new one is only for its owner.
     if found.st_uid == os.geteuid():
         if not found.st_size or found.st_mode & (stat.S_IRWXO | stat.S_IWGRP):
             os.fchmod(file, 0o600)
@@ -204,7 +200,7 @@ class _Group(click.Group):
     envvar=endpoint.VARIABLE,
     show_envvar=True,
     metavar="HOST[:PORT]",
-    help=f"Where rdzv-server listens; {endpoint.FALLBACK} if neither is given.",
+    help=f"Address of rdzv-server. The default is {endpoint.FALLBACK}.",
 )
 @click.option(
     "--timeout",
@@ -216,7 +212,7 @@ class _Group(click.Group):
 @click.version_option(__version__, prog_name="rdzv", message="%(prog)s %(version)s")
 @click.pass_context
 def command(ctx: click.Context, /, server: str | None, timeout: float, **files: str | None) -> None:
-    """Look at a rendezvous server and at the runs that meet there."""
+    """Inspect and manage the runs on an rdzv server."""
     ctx.obj = Target(server, timeout, Credentials.find({}, **files))
 
 
@@ -230,15 +226,14 @@ command.add_command(token)
     "--output",
     type=click.Choice(["table", "json"]),
     default="table",
-    help="For people, or for programs (its keys are stable).",
+    help="Output format. The JSON keys are stable.",
 )
 @click.pass_obj
 def status(target: Target, run: str | None, output: str) -> None:
-    """Show the server, its runs, and with RUN the members of that run.
+    """Show the server and its runs, or the details of RUN.
 
-    For each run: its generation and fence, who is in with which group rank, the reason of the last
-    quorum decision; with RUN also who waits at which barrier for whom, the workers' store, NCCL
-    communicators and who has not fetched their ids, and which nodes cannot reach MASTER_ADDR.
+    The details include the members and their ranks, what the run is waiting for, open barriers, the
+    workers' store, NCCL communicators, and nodes that cannot reach MASTER_ADDR.
     """
     admin = target.admin(run or "")
     try:
@@ -253,7 +248,7 @@ def status(target: Target, run: str | None, output: str) -> None:
         if run or len(runs) == 1:
             say(show.run_lines(runs[0], admin.members(runs[0].run), server.protocol))
             inside = admin.generation(runs[0].run)
-            if inside is not None and (text := show.lines(inside)):
+            if inside is not None and (text := show.generation_lines(inside)):
                 say("\n" + text)
         else:
             say(show.runs_table(runs) if runs else "no runs")
@@ -264,14 +259,17 @@ def status(target: Target, run: str | None, output: str) -> None:
 @command.command()
 @click.argument("run")
 @click.option("--reason", default="", show_default=False, help="Shown to every node of the run.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.pass_obj
 def close(target: Target, run: str, reason: str, yes: bool) -> None:
-    """End RUN for all its nodes; it refuses joins for the server's keep time."""
+    """End RUN for all its nodes.
+
+    The run id then refuses joins until the server forgets the run.
+    """
     options.checked(run, "run id")
     if not yes:
         if not sys.stdin.isatty():
-            raise click.UsageError("close ends a job for all its nodes: say --yes")
+            raise click.UsageError("close ends a job for all its nodes; confirm with --yes")
         click.confirm(f"End run {run!r} for all its nodes?", abort=True)
     admin = target.admin(run, Scope.ADMIN)
     try:
@@ -284,36 +282,39 @@ def close(target: Target, run: str, reason: str, yes: bool) -> None:
 @command.command()
 @click.argument("run")
 @click.argument("name")
-@click.option("--count", type=click.IntRange(min=1), required=True, help="How many must come.")
+@click.option("--count", type=click.IntRange(min=1), required=True, help="Clients to wait for.")
 @click.option(
     "--timeout",
     "timeout_s",
     type=click.FloatRange(min=0),
     default=operations.BARRIER_S,
-    help="Seconds to wait, from the first one's arrival; the first one's counts.",
+    help="Seconds to wait after the first arrival. The first client's value applies to all.",
 )
 @click.option(
     "--as",
     "who",
     default="",
     show_default=False,
-    help="Your name in messages; the host name if not given.",
+    help="Your name in messages. The default is the host name.",
 )
 @click.pass_obj
 def barrier(target: Target, run: str, name: str, count: int, timeout_s: float, who: str) -> None:
-    """Wait until COUNT clients have come to barrier NAME of RUN.
+    """Wait at barrier NAME of RUN until --count clients have arrived.
 
-    For scripts: no node has to join. The rounds are counted by the server, so the same line can be
-    used again. Ends with 0 when all are there, with 1 otherwise, saying who is there.
+    This is meant for shell scripts, and does not join the run. A name can be used again for the
+    next round. If the wait fails, the command lists the clients that arrived and exits with 1.
     """
     with target.visit(run, who) as client:
         meeting = client.barrier(name, count, timeout=timeout_s)
-    say(f"{name}: all {count} are there (round {meeting.round})")
+    say(f"{name}: all {count} have arrived (round {meeting.round})")
 
 
 @command.group()
 def kv() -> None:
-    """Keys of a run: they outlive its generations, until the job has finished."""
+    """Read and write the keys of a run.
+
+    They outlive its generations, and last until the job has finished.
+    """
 
 
 @kv.command("get")
@@ -321,7 +322,7 @@ def kv() -> None:
 @click.argument("key")
 @click.option(
     "--wait", "wait_s", type=click.FloatRange(min=0), default=0.0,
-    help="Seconds to wait for it.",
+    help="Seconds to wait for the key.",
 )  # fmt: skip
 @click.pass_obj
 def kv_get(target: Target, run: str, key: str, wait_s: float) -> None:
@@ -337,9 +338,9 @@ def kv_get(target: Target, run: str, key: str, wait_s: float) -> None:
 @click.argument("run")
 @click.argument("key")
 @click.argument("value")
-@click.option("--if-absent", is_flag=True, help="Only if the key is not there.")
+@click.option("--if-absent", is_flag=True, help="Set the key only if it does not exist.")
 @click.option(
-    "--if-revision", type=click.IntRange(min=1), help="Only if that is the key's revision."
+    "--if-revision", type=click.IntRange(min=1), help="Set the key only if it has this revision."
 )
 @click.pass_obj
 def kv_set(
@@ -350,9 +351,12 @@ def kv_set(
     if_absent: bool,
     if_revision: int | None,
 ) -> None:
-    """Set KEY to VALUE; `-` takes the value from stdin. Prints the key's revision."""
+    """Set KEY to VALUE and print the new revision.
+
+    If VALUE is `-`, it is read from stdin.
+    """
     if if_absent and if_revision is not None:
-        raise click.UsageError("--if-absent and --if-revision exclude each other")
+        raise click.UsageError("--if-absent cannot be combined with --if-revision")
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     with target.visit(run) as client:
         if not if_absent and if_revision is None:
@@ -360,7 +364,7 @@ def kv_set(
             return
         done = client.kv.cas(key, None, data, revision=if_revision or 0)
     if not done.swapped:
-        there = "it is not there" if done.value is None else f"it has revision {done.revision}"
+        there = "it does not exist" if done.value is None else f"it has revision {done.revision}"
         say(f"rdzv: {key} was not set: {there}", err=True)
         sys.exit(EXIT_FAILED)
     click.echo(done.revision)
@@ -391,7 +395,7 @@ def kv_add(target: Target, run: str, key: str, delta: int) -> None:
 @click.argument("keys", nargs=-1, required=True)
 @click.pass_obj
 def kv_delete(target: Target, run: str, keys: tuple[str, ...]) -> None:
-    """Delete KEYS, and print how many were there."""
+    """Delete KEYS, and print how many of them existed."""
     with target.visit(run) as client:
         click.echo(client.kv.delete(*keys))
 
@@ -399,10 +403,10 @@ def kv_delete(target: Target, run: str, keys: tuple[str, ...]) -> None:
 @kv.command("list")
 @click.argument("run")
 @click.argument("prefix", default="")
-@click.option("--values", is_flag=True, help="With the values.")
+@click.option("--values", is_flag=True, help="Also show the values.")
 @click.option(
     "-o", "--output", type=click.Choice(["table", "json"]), default="table",
-    help="For people, or for programs.",
+    help="Output format.",
 )  # fmt: skip
 @click.pass_obj
 def kv_list(target: Target, run: str, prefix: str, values: bool, output: str) -> None:
@@ -416,5 +420,4 @@ def kv_list(target: Target, run: str, prefix: str, values: bool, output: str) ->
 
 
 def main() -> None:
-    """Entry point."""
     command(prog_name="rdzv")

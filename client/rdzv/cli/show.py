@@ -1,7 +1,4 @@
-"""What `rdzv status` prints: tables for people, one JSON document for programs.
-
-What `rdzv status RUN` prints of a generation from inside, and what `rdzv kv list` prints.
-"""
+"""Formats the output of `rdzv status` and `rdzv kv list`, as text or as JSON."""
 
 import base64
 from collections.abc import Sequence
@@ -16,11 +13,11 @@ from rdzv_proto.text import visible
 _NONE = "–"
 
 NAMES_SHOWN_MAX = 8
-"""Nodes that one line names."""
+"""More node names would not fit on one line."""
 
 
 def duration(ms: float) -> str:
-    """`850 ms`, `41 s`, `12 min`, `3.5 h`, `2.1 d`."""
+    """Format a duration as `850 ms`, `41 s`, `12 min`, `3.5 h` or `2.1 d`."""
     for unit, size_ms, below, digits in (
         ("ms", 1, 1_000, 0),
         ("s", 1_000, 120_000, 0),
@@ -33,7 +30,7 @@ def duration(ms: float) -> str:
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Columns as wide as they need to be; what others wrote is escaped, cell by cell."""
+    """Align rows in columns. Cells may come from other clients, so they are escaped."""
     rows = [[visible(cell) for cell in row] for row in rows]
     widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
     return "\n".join(
@@ -45,13 +42,9 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 def server_lines(
     where: str, status: msg.ServerStatus, round_trip_s: float, spoken: int | None = None
 ) -> str:
-    """Two lines about the server itself, and one more for each trouble that it has.
+    """Describe the server in two lines, plus one for each problem that it has.
 
-    Args:
-        where: its address.
-        status: what it said.
-        round_trip_s: how long that took.
-        spoken: protocol version in which it was asked; None: its own.
+    `spoken` is the protocol version of this connection.
     """
     trouble = f"\nREAD-ONLY: {status.read_only}" if status.read_only else ""
     if status.log_lost or status.log_trouble:
@@ -76,7 +69,6 @@ def server_lines(
 
 
 def runs_table(runs: Sequence[msg.RunStatus]) -> str:
-    """One row per run."""
     rows = [
         (
             run.run,
@@ -92,7 +84,7 @@ def runs_table(runs: Sequence[msg.RunStatus]) -> str:
 
 
 def nodes(run: msg.RunStatus) -> str:
-    """`3 of 2:4, 1 standby`."""
+    """Count a run's nodes, as in `3 of 2:4, 1 standby`."""
     policy = run.policy
     limits = "" if policy is None else f" of {_range(policy.min_nodes, policy.max_nodes)}"
     count = run.participants if run.phase == "live" else run.members - run.finished
@@ -105,7 +97,7 @@ def nodes(run: msg.RunStatus) -> str:
 
 
 def why(run: msg.RunStatus) -> str:
-    """The decision's reason, and who is missing."""
+    """Give the reason for the run's state, and name the missing nodes."""
     text = run.reason
     if run.waiting_for:
         text += f" · waiting for {', '.join(run.waiting_for)}"
@@ -113,13 +105,7 @@ def why(run: msg.RunStatus) -> str:
 
 
 def run_lines(run: msg.RunStatus, members: Sequence[msg.MemberStatus], newest: int = 0) -> str:
-    """Everything about one run.
-
-    Args:
-        run: what it is.
-        members: all of them.
-        newest: protocol version of the server; 0: not known.
-    """
+    """Describe a run and its members. `newest` is the server's protocol version, if known."""
     fence = _NONE if run.fence is None else str(run.fence)
     lines = [
         f"run {run.run} · {run.phase} for {duration(run.phase_age_ms)} · fence {fence}",
@@ -147,12 +133,7 @@ def run_lines(run: msg.RunStatus, members: Sequence[msg.MemberStatus], newest: i
 
 
 def skew(members: Sequence[msg.MemberStatus], newest: int) -> str:
-    """Which nodes run which software, if they differ among themselves or are behind the server; otherwise empty.
-
-    Args:
-        members: of a run. Those that have not come back since the server's start say no version.
-        newest: protocol version of the server; 0: not known.
-    """
+    """List the nodes' versions if they differ from each other or from the server's `newest`."""
     found: dict[tuple[int, str], list[str]] = {}
     for member in members:
         if member.protocol:
@@ -173,7 +154,7 @@ def document(
     spoken: int,
     runs: Sequence[tuple[msg.RunStatus, Sequence[msg.MemberStatus], msg.GenerationStatus | None]],
 ) -> str:
-    """The whole status as JSON. Its keys are API: they only ever grow."""
+    """Return the whole status as JSON. Programs rely on its keys, so never remove or rename one."""
     server = _fields(status)
     server["protocol_min"] = status.protocol_min or status.protocol
     server |= {"address": where, "round_trip_ms": round(round_trip_s * 1000, 3)}
@@ -203,7 +184,7 @@ def _inside(status: msg.GenerationStatus) -> dict[str, object]:
 
 
 def _fields(of: msgspec.Struct) -> dict[str, object]:
-    """Every field, whether it has its default or not: programs must not guess at absent keys."""
+    """Include fields that have their default, so that programs need not handle missing keys."""
     return {name: msgspec.to_builtins(getattr(of, name)) for name in of.__struct_fields__}
 
 
@@ -224,19 +205,19 @@ def _address(member: msg.MemberStatus) -> str:
 
 
 VALUE_CHARS_SHOWN = 60
-"""Of a value in a table; a line should stay a line."""
+"""Longer values are cut, so that a row fits on one line."""
 
 STORE_LOST = (
-    "master: the workers' store was lost with the server process that served it; "
-    "what runs goes on, the next generation gets a new one"
+    "master: the workers' store was lost when the server restarted; "
+    "running workers continue, and the next generation gets a new store"
 )
 
 RANKS_SHOWN_MAX = 16
-"""Single ranks and ranges in one line."""
+"""More ranks and ranges would not fit on one line."""
 
 
-def lines(status: msg.GenerationStatus) -> str:
-    """Everything that is worth a line; empty if nothing is."""
+def generation_lines(status: msg.GenerationStatus) -> str:
+    """Describe a generation's store, keys, barriers and communicators, if it has any."""
     parts = []
     if status.store_lost:
         parts.append(STORE_LOST)
@@ -255,7 +236,6 @@ def lines(status: msg.GenerationStatus) -> str:
 
 
 def keys_table(rows: Sequence[KeyEntry], *, values: bool) -> str:
-    """One row per key; `table` escapes what clients wrote."""
     head = ("KEY", "REVISION", "BYTES") + (("VALUE",) if values else ())
     body = [
         (row.key, str(row.revision), str(row.value_bytes))
@@ -266,7 +246,7 @@ def keys_table(rows: Sequence[KeyEntry], *, values: bool) -> str:
 
 
 def keys_document(rows: Sequence[KeyEntry]) -> str:
-    """The keys as JSON; a value is `value` if it is text, else `value_base64`."""
+    """Return the keys as JSON. A value that is not text appears as `value_base64`."""
     return msgspec.json.format(msgspec.json.encode([_key(row) for row in rows]), indent=2).decode()
 
 
@@ -283,7 +263,7 @@ def _key(row: KeyEntry) -> dict[str, object]:
 
 
 def _master(status: msg.GenerationStatus) -> str:
-    """MASTER_ADDR and who can reach it."""
+    """Show MASTER_ADDR and the nodes that cannot reach it."""
     host = f"[{status.master.host}]" if ":" in status.master.host else status.master.host
     text = f"master: {host}:{status.master.port}"
     if status.store is not None:
@@ -336,7 +316,7 @@ def _communicator(row: msg.CommunicatorStatus) -> str:
 
 
 def _ranges(ranks: Sequence[int]) -> str:
-    """`0-3, 7`."""
+    """Format ranks as `0-3, 7`."""
     spans: list[list[int]] = []
     for rank in sorted(ranks):
         if spans and rank == spans[-1][1] + 1:

@@ -1,4 +1,4 @@
-"""What rdzv gives to torch: the torchrun plug-in, `init_method="rdzv://…"`, and a `Store`.
+"""The PyTorch integration: the torchrun plug-in, `init_method="rdzv://…"`, and a `Store`.
 
     from rdzv.torch import RdzvStore, current_generation
     import rdzv.torch.init_method  # makes rdzv:// known to init_process_group

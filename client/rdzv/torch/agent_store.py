@@ -1,16 +1,14 @@
-"""The store that agents get from `next_rendezvous()`: a plain object over the keys of a generation.
+"""The store that an agent gets from `next_rendezvous()`, backed by the keys of a generation.
 
-Agents use it twice: to exchange roles and ranks right after a rendezvous, and to meet in
-the exit barrier. torch checks no type, so this is no `Store` subclass. Two rules make it more than a
-thin cover:
+Agents use it to exchange ranks after a rendezvous, and for the exit barrier. torch does not check
+its type, so it need not be a `Store` subclass.
 
-- An agent that is inside the rank exchange when its generation ends must not see an error, for any
-  exception there kills it (torch 2.13, `_assign_worker_ranks`). It gets well-formed placeholders, and
-  the waiting count is positive by then: it starts its workers, stops them at its first poll and
-  rejoins.
-- An agent whose workers succeeded says so by writing the terminal-state key. That is where the server
-  is told that this node has finished. When the generation ends while it waits for the others, there
-  is nobody left to wait for: the wait is over.
+If the generation ends during the rank exchange, the agent must not see an error, because any
+exception in torch's `_assign_worker_ranks` kills it. It gets well-formed placeholders instead. It
+then starts its workers, sees waiting nodes at its first poll, and rejoins.
+
+An agent whose workers succeeded writes the terminal-state key, and we then tell the server that the
+node has finished. If the generation ends during the exit barrier, the wait simply returns.
 """
 
 import json
@@ -32,12 +30,10 @@ NUM_MEMBERS = f"{TERMINAL_STATE}/num_members"
 
 
 class AgentStore:
-    """Keys of one generation, as torch's agent calls them.
+    """The methods of a torch store that the agent uses.
 
-    Args:
-        generation: where the keys live.
-        timeout: patience of blocking reads until the agent sets another.
-        on_finished: called once, before the agent enters the exit barrier.
+    Reads block for up to `timeout` and then raise DistStoreError. Writes do nothing once the
+    generation has ended. `on_finished` is called just before the exit barrier.
     """
 
     def __init__(
@@ -49,37 +45,23 @@ class AgentStore:
         self.timeout = timeout
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Patience of the reads that follow."""
         self.timeout = timeout
 
     def set(self, key: str, value: str | bytes) -> None:
-        """Set a key. Without effect once the generation has ended."""
         if key.startswith(ROLE_INFO):
             self._role_info = value.encode() if isinstance(value, str) else value
         self._write(lambda: self._generation.kv.set(key, value))
 
     def multi_set(self, keys: Sequence[str], values: Sequence[str | bytes]) -> None:
-        """Set several keys. Without effect once the generation has ended."""
         self._write(lambda: self._generation.kv.multi_set(keys, values))
 
     def get(self, key: str) -> bytes:
-        """The value of a key; blocks until it is there.
-
-        Raises:
-            torch.distributed.DistStoreError: not within the timeout.
-        """
         return self._read([key], self.timeout)[0]
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
-        """The values of several keys; blocks until all are there.
-
-        Raises:
-            torch.distributed.DistStoreError: not within the timeout.
-        """
         return self._read(list(keys), self.timeout)
 
     def add(self, key: str, amount: int) -> int:
-        """Add to a counter and return the sum; 0 once the generation has ended."""
         if key == NUM_MEMBERS:
             self._on_finished()
         try:
@@ -90,14 +72,9 @@ class AgentStore:
             raise _torch_error(error) from None
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        """Block until all keys are there, or until the generation has ended.
-
-        Raises:
-            torch.distributed.DistStoreError: not within the timeout.
-        """
-        patience = self.timeout if timeout is None else timeout
+        timeout = self.timeout if timeout is None else timeout
         try:
-            self._generation.kv.wait(keys, patience.total_seconds())
+            self._generation.kv.wait(keys, timeout.total_seconds())
         except (GenerationEnded, NotAMember) as error:
             log.info("rdzv[%s] not waiting any more: %s", self._generation.run, error.message)
         except RdzvError as error:
@@ -120,7 +97,7 @@ class AgentStore:
             raise _torch_error(error) from None
 
     def _placeholder(self, key: str) -> bytes:
-        """An answer of the right form and size for a world that has ended."""
+        """Return a well-formed answer for a generation that has ended."""
         if key.startswith(ASSIGNED_RANKS):
             local = int(json.loads(self._role_info or b"{}").get("local_world_size", 1))
             base, world = self._generation.rank * local, self._generation.world_size * local
@@ -129,7 +106,7 @@ class AgentStore:
 
 
 def _torch_error(error: RdzvError) -> Exception:
-    """The type that torch's own stores raise; the exit barrier catches DistStoreError by name."""
+    """Convert to the errors of torch's own stores. The exit barrier catches DistStoreError."""
     if isinstance(error, Timeout):
         return DistStoreError(str(error))
     return DistNetworkError(str(error))

@@ -1,7 +1,6 @@
-"""`--rdzv-conf`: torch's own keys keep their meaning, ours are added, anything else is refused.
+"""Parses `--rdzv-conf`. torch's own keys keep their meaning, and unknown keys are refused.
 
-Every key of `KEYS` is also read from the environment as `RDZV_<KEY>`; the command line wins.
-`NOT_FROM_ENVIRONMENT` lists the exceptions.
+Keys can also be set in the environment as `RDZV_<KEY>`, but the command line wins.
 """
 
 import difflib
@@ -15,46 +14,48 @@ from rdzv.torch.plugin import ENDPOINT_KEY
 
 KEYS: dict[str, str] = {
     "join_timeout": "seconds to wait for the minimum number of nodes (600)",
-    "last_call_timeout": "seconds to wait for more nodes once the minimum is there (30)",
-    "close_timeout": "seconds that shutting down may take to tell the server (30)",
+    "last_call_timeout": "seconds to wait for more nodes once the minimum has joined (30)",
+    "close_timeout": "seconds to wait for the server when leaving (30)",
     "keep_alive_interval": "seconds between heartbeats (5)",
     "keep_alive_max_attempt": "missed heartbeats after which a node counts as lost (3)",
     "read_timeout": "seconds an agent waits for another one's value in the rank exchange (60)",
-    "connect_timeout": "seconds to try before the server was ever reached (300)",
-    "reconnect_timeout": "seconds to try after contact with the server was lost (300)",
-    "rank": "wished order among the nodes, from 0",
+    "connect_timeout": "seconds to keep trying the first connection (300)",
+    "reconnect_timeout": "seconds to keep trying after the connection is lost (300)",
+    "rank": "preferred position among the nodes, starting at 0",
     "node_id": "fixed identity: a new agent with the same id takes the old one's place",
     "spare": "yes: this node is a spare of the job under this run id; it exits with 0 if not needed",
     "endpoint": "HOST:PORT of the server (several separated by ; or +); wins over the launcher's",
     "node_unit": "world sizes are multiples of this (1)",
-    "expected_nodes": "names separated by ; or +: the first last call ends when all are in",
+    "expected_nodes": "names separated by ; or +: the job starts as soon as all have joined",
     "below_min": "after a failure that leaves too few nodes: stop (default) or wait",
-    "worker_store": "who serves the workers' store: rank0 (default) or server",
-    "token_file": "file with the token that proves this node to the server, and the server to it",
-    "tls_ca": "PEM file with the authorities of the server's certificate, or system; turns TLS on",
+    "worker_store": "host of the workers' store: rank0 (default) or server",
+    "token_file": "file with the token that this node and the server authenticate with",
+    "tls_ca": "PEM file with the CA of the server's certificate, or system; turns TLS on",
     "tls_cert": "PEM file with this node's certificate, for servers that ask for one",
-    "tls_key": "PEM file with its key (in tls_cert)",
+    "tls_key": "PEM file with the private key, if it is not in tls_cert",
     "tls_server_name": "name in the server's certificate, if that is not the endpoint's host",
 }
 
 NOT_FROM_ENVIRONMENT = {"endpoint", "node_id"}
-"""`RDZV_ENDPOINT` is only a default and wins over nothing. `RDZV_NODE_ID` is only for the agent."""
+"""These variables have their own rules. `RDZV_ENDPOINT` must not override the launcher's endpoint,
+and `RDZV_NODE_ID` applies only to the agent.
+"""
 
 IGNORED = {"timeout"}
 """torch always adds it, for the etcd backend."""
 
 C10D_ONLY = {"store_type", "is_host", "heartbeat_timeout"}
-"""Without meaning here: no agent ever hosts the rendezvous."""
+"""These have no effect here, because no agent hosts the rendezvous."""
 
 WORKER_STORES = ("rank0", "server")
 
 
 @dataclass(frozen=True)
 class Conf:
-    """The settings of one agent. Durations in seconds."""
+    """The settings of one agent."""
 
     options: dict[str, Any]
-    """For `NodeOptions`."""
+    """Keyword arguments for `NodeOptions`."""
     credentials: Credentials
     close_timeout_s: float
     read_timeout_s: float
@@ -64,16 +65,7 @@ class Conf:
 
 
 def read(config: Mapping[str, object], environ: Mapping[str, str]) -> Conf:
-    """Read the settings of an agent.
-
-    Args:
-        config: what torchrun parsed from --rdzv-conf.
-        environ: the environment, for `RDZV_<KEY>`.
-
-    Raises:
-        ValueError: a key is unknown (the nearest known one is named), a value is wrong, or the names
-            of files for the credentials do not go together.
-    """
+    """Combine torchrun's parsed --rdzv-conf with the environment, or raise a ValueError."""
     config = {"endpoint" if key == ENDPOINT_KEY else key: value for key, value in config.items()}
     for key in config:
         if key not in KEYS and key not in IGNORED and key not in C10D_ONLY:
@@ -122,7 +114,7 @@ def _options(values: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _lease_s(values: Mapping[str, str]) -> float:
-    """torch's two keys for what is one number here."""
+    """Compute the lease from torch's two keep-alive settings."""
     interval_s = _number(values, "keep_alive_interval", 5.0)
     attempts = _integer(values, "keep_alive_max_attempt", 3)
     for key, value in (("keep_alive_interval", interval_s), ("keep_alive_max_attempt", attempts)):
@@ -139,7 +131,7 @@ def _unknown(key: str) -> str:
 
 
 def nearest(key: str, known: Iterable[str]) -> str:
-    """`did you mean 'rank'? `, or nothing if nothing is near."""
+    """Suggest the closest known key, as in `did you mean 'rank'? `."""
     found = difflib.get_close_matches(key, list(known), n=1, cutoff=0.6)
     return f"did you mean {found[0]!r}? " if found else ""
 

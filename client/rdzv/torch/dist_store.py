@@ -1,14 +1,14 @@
 """`RdzvStore`: the keys of a generation, or of a run, as a `torch.distributed.Store`.
 
-For whatever takes a store: `init_process_group(store=…)`, gloo groups made by hand, code of your own.
+Use it wherever torch takes a store, such as `init_process_group(store=…)`.
 
     store = RdzvStore.from_env()  # in a training process under torchrun
-    store = RdzvStore(generation.kv)  # of a Client
+    store = RdzvStore(generation.kv)  # after Client.join()
     store = RdzvStore(client.kv, prefix="shared/")  # keys that outlive the generation
 
 C++ calls such a store through a trampoline that has traps (torch 2.13): values must be
 bytes, two methods are looked up under camelCase names, the timeout is only in the C++ object, and an
-object without a Python reference loses its methods. Any thread may call; each call waits alone.
+object without a Python reference loses its methods. Threads may wait concurrently.
 
 NCCL groups work, but newer NCCL features of torch insist on a TCPStore: use `worker_store` for them.
 Queues (`queue_push`, …) are not forwarded to Python stores by torch.
@@ -34,21 +34,22 @@ PREFIX = "store/"
 """Keeps these keys apart from others in the same generation, such as those of torch's agents."""
 
 PART_BYTES = limits.VALUE_BYTES_MAX // 2
-"""A long multi-set is sent in parts of this size; characters may take more than one byte each."""
+"""A long multi-set is sent in parts of this size. The margin is for multi-byte characters."""
 
 _alive: list["RdzvStore"] = []
-"""C++ holds a store without holding its Python half; without that half its methods are gone. So no
-store is ever given up unless it is closed."""
+"""C++ holds no reference to the Python object, whose methods would vanish if it were collected.
+This list keeps every store alive until it is closed.
+"""
 
 
 class RdzvStore(Store):
     """A store over keys of the server.
 
     Args:
-        kv: of a generation or of a run.
+        kv: the keys of a generation or of a run.
         prefix: goes in front of each key.
-        timeout: patience of `get`, `multi_get` and `wait`; changed by `set_timeout`.
-        worker: closed with this store.
+        timeout: how long `get`, `multi_get` and `wait` block. `set_timeout` changes it.
+        worker: a connection to close together with this store.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class RdzvStore(Store):
 
     @classmethod
     def from_env(cls, **more: Any) -> "RdzvStore":
-        """The keys of the generation that this training process was started in by torchrun.
+        """Open the keys of the generation in which torchrun started this worker.
 
         Raises:
             ValueError: the environment is not that of a worker under rdzv.
@@ -76,25 +77,23 @@ class RdzvStore(Store):
         return cls(worker.generation.kv, worker=worker, **more)
 
     def close(self) -> None:
-        """Give the store up. It must not be in any process group any more."""
+        """Release the store. Destroy all process groups that use it first."""
         if self in _alive:
             _alive.remove(self)
         if self._worker is not None:
             self._worker.close()
 
     def clone(self) -> "RdzvStore":
-        """Another store over the same keys, with a timeout of its own."""
-        return type(self)(self._kv, prefix=self._prefix, timeout=self._patience())
-
-    # --- one key ------------------------------------------------------------------------------
+        """Return another store over the same keys, with its own timeout."""
+        return type(self)(self._kv, prefix=self._prefix, timeout=self.timeout)
 
     def set(self, key: str, value: Value) -> None:
         """Set a key."""
         self._do(self._kv.set, self._prefix + key, value)
 
     def get(self, key: str) -> bytes:
-        """The value of a key; waits for it up to the timeout."""
-        return self._do(self._kv.get, self._prefix + key, self._patience_s())
+        """Return a key's value, waiting for it up to the timeout."""
+        return self._do(self._kv.get, self._prefix + key, self.timeout.total_seconds())
 
     def add(self, key: str, value: int) -> int:
         """Add to a counter and return the sum."""
@@ -108,7 +107,7 @@ class RdzvStore(Store):
         """Set a key if it has the expected value, or is missing and nothing is expected.
 
         Returns:
-            The value it has now; the expected one if the key is missing and stays so.
+            The key's value after the call, or `expected_value` if the key is still missing.
         """
         expected, desired = _bytes(expected_value), _bytes(desired_value)
         full = self._prefix + key
@@ -117,7 +116,7 @@ class RdzvStore(Store):
                 done = self._do(self._kv.cas, full, None, desired)
                 if done.swapped:
                     return desired
-                if done.value:  # what is there is not empty, so it is not what was expected
+                if done.value:  # the value is not empty, so it does not match
                     return done.value
             done = self._do(self._kv.cas, full, expected, desired)
             if done.swapped:
@@ -128,26 +127,22 @@ class RdzvStore(Store):
                 return expected  # c10d depends on it
 
     def delete_key(self, key: str) -> bool:
-        """Delete a key; True if it was there."""
+        """Delete a key. Return True if it existed."""
         return self._do(self._kv.delete, self._prefix + key) > 0
 
-    # --- several keys -------------------------------------------------------------------------
-
     def check(self, keys: Sequence[str]) -> bool:
-        """True if all keys are there."""
+        """Return True if all keys exist."""
         return all(self._do(self._kv.check, chunk) for chunk in self._chunks(keys))
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        """Wait until all keys are there, up to `timeout` or the store's own."""
-        until = (
-            time.monotonic() + (self._patience() if timeout is None else timeout).total_seconds()
-        )
+        """Wait until all keys exist. `timeout` defaults to the store's."""
+        until = time.monotonic() + (self.timeout if timeout is None else timeout).total_seconds()
         for chunk in self._chunks(keys):
             self._do(self._kv.wait, chunk, max(0.0, until - time.monotonic()))
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
-        """The values of several keys; waits for all of them."""
-        until = time.monotonic() + self._patience_s()
+        """Return the values of several keys, waiting for all of them."""
+        until = time.monotonic() + self.timeout.total_seconds()
         values: list[bytes] = []
         for chunk in self._chunks(keys):
             values += self._do(self._kv.multi_get, chunk, max(0.0, until - time.monotonic()))
@@ -170,41 +165,29 @@ class RdzvStore(Store):
             self._do(self._kv.multi_set, part.keys(), part.values())
 
     def num_keys(self) -> int:
-        """How many keys there are."""
+        """Count the keys."""
         return self._do(self._kv.count, self._prefix)
 
     def list_keys(self) -> list[str]:
-        """The names of all keys, in order."""
+        """Return the names of all keys, sorted."""
         rows = self._do(self._kv.list, self._prefix)
         return [row.key.removeprefix(self._prefix) for row in rows]
 
-    # --- what only C++ asks for ---------------------------------------------------------------
-
     def has_extended_api(self) -> bool:
-        """`append`, `multi_get` and `multi_set` are there."""
+        """Tell torch that this store has `append`, `multi_get` and `multi_set`."""
         return True
 
     deleteKey = delete_key  # noqa: N815  (the names that C++ looks for)
     getNumKeys = num_keys  # noqa: N815
 
-    # --- inside -------------------------------------------------------------------------------
-
-    def _patience(self) -> timedelta:
-        """`set_timeout` may have been called on the C++ half alone."""
-        timeout: timedelta = self.timeout
-        return timeout
-
-    def _patience_s(self) -> float:
-        return self._patience().total_seconds()
-
     def _chunks(self, keys: Sequence[str]) -> list[list[str]]:
-        """At most as many keys as one request may have; no request at all for none."""
+        """Prefix the keys and split them into lists that each fit in one request."""
         full = [self._prefix + key for key in keys]
         step = limits.KEYS_PER_REQUEST_MAX
         return [full[first : first + step] for first in range(0, len(full), step)]
 
     def _do(self, action: Callable[P, R], *args: P.args, **more: P.kwargs) -> R:
-        """The errors are those of torch's own stores."""
+        """Call `action`, and convert its errors to those of torch's own stores."""
         try:
             return action(*args, **more)
         except (

@@ -1,4 +1,4 @@
-"""What workers inherit, so that `Client.from_env()` works in them."""
+"""Passes the agent's settings to its workers, so that `Client.from_env()` works in them."""
 
 import contextlib
 import fcntl
@@ -11,17 +11,15 @@ from rdzv.blocking import Client, Generation
 
 
 class WorkerExport:
-    """Environment variables and the token file of one agent's workers.
+    """The environment variables and the token file for one agent's workers.
 
-    The agent's environment is inherited by the workers it starts after `next_rendezvous()`. Every name is
-    put there when this is made, before the client connects; later only values change, which does not
-    move the environment under a thread that reads it (see `Engine.start`). The file
-    is made once and rewritten for each generation, so that nothing but one write stands between a
-    formed generation and its workers. It is locked for as long as the agent lives; files whose lock
-    is free are those of killed agents, and the next agent of the user removes them.
+    All variables are created before the client connects, and later only their values change. Adding
+    a variable can move the environment while another thread reads it (see `Engine.start`).
 
-    Jobs outlive the files in /tmp. If the file was removed, running workers read it through the agent's
-    descriptor (on Linux), and the next generation gets a new file.
+    The file is created once and rewritten for each generation. The agent holds a lock on it, so the
+    user's next agent can remove the files of agents that were killed. If /tmp is cleaned, running
+    workers read the file through the agent's descriptor (on Linux), and the next generation gets a
+    new file.
     """
 
     def __init__(self, client: Client) -> None:
@@ -39,7 +37,7 @@ class WorkerExport:
                 worker.LEASE: "",
             }
         )
-        # What the agent was told by --rdzv-conf counts for them too; what it was not told does not.
+        # Workers use exactly the agent's credentials, even if the environment had others.
         for name, value in client.credentials.environment().items():
             if value:
                 os.environ[name] = value
@@ -53,7 +51,7 @@ class WorkerExport:
         os.environ[worker.FENCE] = str(generation.fence)
         os.environ[worker.LEASE] = str(round(self._client._engine.lease_s * 1000))
         if not os.path.exists(self._path):
-            with contextlib.suppress(OSError):  # Without a new file the old descriptor serves.
+            with contextlib.suppress(OSError):  # the old descriptor still works
                 old = self._file
                 self._create_file(_folder())
                 os.close(old)
@@ -66,7 +64,6 @@ class WorkerExport:
         os.environ[worker.TOKEN_LINK] = f"/proc/{os.getpid()}/fd/{self._file}"
 
     def remove(self) -> None:
-        """The agent ends: so does the token file."""
         if not self._removed:
             self._removed = True
             with contextlib.suppress(OSError):
@@ -76,7 +73,7 @@ class WorkerExport:
 
 
 def _folder() -> str:
-    """One folder per user, or a fresh one if somebody else took that name."""
+    """Return this user's private folder, or a new one if another user has taken its name."""
     path = os.path.join(tempfile.gettempdir(), f"rdzv-{os.getuid()}")
     with contextlib.suppress(FileExistsError):
         os.mkdir(path, 0o700)
@@ -86,8 +83,7 @@ def _folder() -> str:
 
 
 def _locked_file(folder: str) -> tuple[int, str]:
-    """A new file that only this user can read, locked. Another agent's sweep may come before the
-    lock; then there is no file of that name any more, and the next one is tried."""
+    """Create and lock a private file. Retry if another agent removes it before the lock."""
     while True:
         file, path = tempfile.mkstemp(prefix="worker-token-", dir=folder)
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -97,7 +93,7 @@ def _locked_file(folder: str) -> tuple[int, str]:
 
 
 def _sweep(folder: str) -> None:
-    """Remove the files of agents that were killed: nobody holds their lock any more."""
+    """Remove the files of agents that were killed. Those files are no longer locked."""
     for name in os.listdir(folder):
         path = os.path.join(folder, name)
         with contextlib.suppress(OSError):

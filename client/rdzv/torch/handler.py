@@ -1,14 +1,7 @@
-"""The rendezvous handler that torchrun's agent drives.
+"""The rendezvous handler that torchrun's agent calls, always from its main thread.
 
-All calls come from the agent's main thread. `num_nodes_waiting()` reads a value that pushes keep
-current; it never blocks and never raises, for whatever it raises kills healthy workers. `shutdown()`
-is a leave, never a close of the run, and never raises either.
-
-SIGTERM while an agent waits in its first rendezvous.
-
-torch installs its signal handlers only when workers start. Until then SIGTERM would end the process
-without a word, and the others would wait a grace period for it. Here it becomes an exception, the
-node leaves, and the process ends as it would have.
+`num_nodes_waiting()` never blocks or raises, because an exception there kills healthy workers.
+`shutdown()` never raises either. It leaves the run but does not close it for the other nodes.
 """
 
 import atexit
@@ -52,13 +45,17 @@ class Terminated(BaseException):
     """SIGTERM arrived."""
 
     def die(self) -> None:
-        """End the process by the very signal, so that its exit status stays what it was."""
+        """Exit by the same signal, so that the parent sees the usual exit status."""
         os.kill(os.getpid(), signal.SIGTERM)
 
 
 @contextlib.contextmanager
 def termination_raises() -> Iterator[None]:
-    """Turn SIGTERM into `Terminated`, where nobody else handles it."""
+    """Turn SIGTERM into `Terminated`, unless the signal already has a handler.
+
+    torch installs its handlers only when the workers start. Before that, SIGTERM would end the
+    process silently, and the other nodes would wait for it to reconnect.
+    """
     if (
         threading.current_thread() is not threading.main_thread()
         or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
@@ -82,22 +79,16 @@ LAST_WORDS_S = 2.0
 """What a node that is ending may spend on saying so: schedulers kill what does not end."""
 
 DRAINED = (api.RendezvousError, SignalException, SystemExit, KeyboardInterrupt)
-"""In flight while torch shuts down: this node ends, and its workers did not fail."""
+"""If torch shuts down with one of these, the node is leaving but its workers did not fail."""
 
 AGENT_SHUTS_DOWN_FIRST = "_rdzv_handler" in LocalElasticAgent._shutdown.__code__.co_names
-"""Up to torch 2.7 the agent calls `shutdown()` itself, once or twice, before the launcher knows how
-it went and calls it again."""
+"""Up to torch 2.7 the agent calls `shutdown()` before the launcher knows the result. The launcher
+then calls it again.
+"""
 
 
 class RdzvHandler(RendezvousHandler):
-    """One agent's handler.
-
-    Args:
-        backend: the name under which it was asked for.
-        client: the node.
-        settings: from --rdzv-conf.
-        local_addr: from --local-addr.
-    """
+    """Connects one torchrun agent to the server."""
 
     def __init__(
         self, backend: str, client: Client, settings: conf.Conf, local_addr: str | None
@@ -109,7 +100,7 @@ class RdzvHandler(RendezvousHandler):
         self._server_store = settings.options["worker_store"] == "server"
         self._port: ReservedPort | None = None
         self._next_port: ReservedPort | None = None
-        self._reserve_port()  # not while others wait for this node
+        self._reserve_port()  # now, before other nodes are waiting for this one
         self._was_in_world = False
         self._export = WorkerExport(client)
         self._probe: Probe | None = None
@@ -122,11 +113,7 @@ class RdzvHandler(RendezvousHandler):
 
     @classmethod
     def create(cls, params: RendezvousParameters) -> "RdzvHandler":
-        """Make a handler from what torchrun was told.
-
-        Raises:
-            ValueError: a setting is wrong, or a file that it names.
-        """
+        """Create a handler from torchrun's flags. An invalid setting raises a ValueError."""
         logs.set_up()
         settings = conf.read(params.config, os.environ)
         run, launch = identify(
@@ -162,42 +149,33 @@ class RdzvHandler(RendezvousHandler):
         )
         return cls(params.backend, client, settings, params.local_addr)
 
-    # --- what the agent calls -----------------------------------------------------------------
-
     def get_backend(self) -> str:
-        """The name torch knows this handler by."""
         return self._backend
 
     def get_run_id(self) -> str:
-        """--rdzv-id, or the id that was chosen in its place."""
         return self._client.options.run
 
     @property
     def use_agent_store(self) -> bool:
-        """Whether the server serves the workers' store. If not, worker 0 hosts it, on a fresh port
-        for each generation."""
+        """True if the server hosts the workers' store. Otherwise worker 0 hosts it."""
         return self._server_store
 
     def is_closed(self) -> bool:
-        """True once the run was closed on purpose."""
         ended = self._client._engine.view.ended
         return ended is not None and ended.kind == "closed"
 
     def set_closed(self) -> None:
-        """Close the run for everybody. torch's agent never calls this."""
+        """Close the run for all nodes. torch's agent never calls this."""
         self._client.close_run("closed by a rendezvous handler")
 
     def num_nodes_waiting(self) -> int:
-        """Above 0: stop the workers and rendezvous again. Kept current by pushes."""
+        """A positive result makes the agent stop its workers and rejoin. Pushes keep it current."""
         return self._client._engine.view.waiting
 
     def next_rendezvous(self) -> RendezvousInfo:
-        """Block until this node is in a formed generation.
+        """Block until this node is in a generation, or raise one of torch's rendezvous errors.
 
-        Raises:
-            RendezvousTimeoutError, RendezvousClosedError, RendezvousConnectionError,
-            RendezvousStateError: the text says what, who, where, since when, and what to do.
-            SystemExit: 0 when the run finished and this node was certainly a spare of it.
+        Exits with 0 if the run finished and this node was certainly a spare of it.
         """
         self._finished = False
         try:
@@ -218,7 +196,7 @@ class RdzvHandler(RendezvousHandler):
         return self._info(generation)
 
     def shutdown(self) -> bool:
-        """Leave the run, saying why as far as that can be known. Never raises."""
+        """Leave the run, and tell the server why."""
         if self._over:
             return True
         if AGENT_SHUTS_DOWN_FIRST and self._workers_failed():
@@ -230,8 +208,6 @@ class RdzvHandler(RendezvousHandler):
             log.info("rdzv[%s] the workers of this node ran and succeeded", self.get_run_id())
         return True
 
-    # --- inside -------------------------------------------------------------------------------
-
     def _join(self) -> Generation:
         self._client.connect()
         host = self._local_addr or self._client._engine.local_host
@@ -241,9 +217,10 @@ class RdzvHandler(RendezvousHandler):
         return self._client.join(address=address)
 
     def _not_needed(self, done: RunFinished) -> BaseException:
-        """How a standby ends. Exit code 0 tells a scheduler that the work is done, so it needs proof.
+        """Choose how a standby exits. Code 0 tells a scheduler that the work is done, so it needs
+        proof.
 
-        torch's `RendezvousGracefulExitError` is of no use here: torchrun crashes on it.
+        We cannot use torch's `RendezvousGracefulExitError`, because torchrun crashes on it.
         """
         launch = self._client.options.launch
         if self._was_in_world and done.same_launch:
@@ -353,9 +330,9 @@ class RdzvHandler(RendezvousHandler):
         """The agent's workers succeeded; it is about to enter the exit barrier."""
         self._finished = True
         # Spares wait this long for a server that is down. Without this message they would run the job again.
-        patience_s = max(operations.OPERATION_S, self._client.options.reconnect_timeout_s)
+        timeout_s = max(operations.OPERATION_S, self._client.options.reconnect_timeout_s)
         try:
-            self._client._calls.ask(Finished(fence=generation.fence), Done, patience_s)
+            self._client._calls.ask(Finished(fence=generation.fence), Done, timeout_s)
         except RdzvError as error:
             log.info("rdzv[%s] %s", generation.run, error.message)
 
@@ -375,11 +352,10 @@ class RdzvHandler(RendezvousHandler):
             )  # fmt: skip
 
     def _workers_failed(self) -> bool:
-        """Nothing is in flight in the agent, and its workers did not succeed."""
         return sys.exc_info()[1] is None and not self._finished and self._was_in_world
 
     def _why(self) -> tuple[LeaveKind, str, int | None]:
-        """torch does not tell why it shuts down: the exception in flight does."""
+        """torch does not say why it shuts down, so look at the exception that is being handled."""
         error = sys.exc_info()[1]
         if self._finished or error is None:
             return "finished", "", None
@@ -391,8 +367,8 @@ class RdzvHandler(RendezvousHandler):
         return "failed", f"{type(error).__name__}: {error}", None
 
     def _at_exit(self) -> None:
-        """torch calls no `shutdown()` after a signal: the interpreter's end is the last chance."""
-        if self._over or os.getpid() != self._pid:  # the node belongs to the process that made it
+        """Leave at interpreter exit, because torch does not call `shutdown()` after a signal."""
+        if self._over or os.getpid() != self._pid:  # a forked child must not leave for its parent
             return
         kind: LeaveKind = "finished" if self._finished else "drained"
         if self._reason_follows:

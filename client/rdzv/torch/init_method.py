@@ -23,10 +23,10 @@ from rdzv.torch.node import ExitWatch, ProcessNode, why_it_ends
 from rdzv.torch.url import SCHEME, InitUrl, parse
 
 DEFAULT_TIMEOUT = timedelta(minutes=30)
-"""torch's own for process groups."""
+"""torch's default for process groups."""
 
 _nodes: dict[str, ProcessNode] = {}
-"""By run: they live as long as the process does, or until another URL for the same run."""
+"""The node for each run. It lives until the process ends or uses another URL for that run."""
 
 _newest: ProcessNode | None = None
 
@@ -35,10 +35,10 @@ _exits = ExitWatch()
 
 
 def current_generation() -> Generation | None:
-    """The generation that the last `init_process_group` with a `rdzv://` URL got.
+    """Return the generation of the last `init_process_group` with an `rdzv://` URL.
 
-    Its `ended` is set, with the reason, when a peer was lost or wants in; its `kv`, barriers and
-    members are there as in a generation that was joined with `Client`.
+    It works like the result of `Client.join`. Its `ended` flag is set when a peer is lost or a new
+    one wants to join.
     """
     return None if _newest is None else _newest.generation
 
@@ -46,16 +46,7 @@ def current_generation() -> Generation | None:
 def handler(
     url: str, timeout: timedelta = DEFAULT_TIMEOUT, **_: Any
 ) -> Iterator[tuple[dist.Store, int, int]]:
-    """What torch calls for the scheme.
-
-    Args:
-        url: see `rdzv.torch.url`.
-        timeout: of the process group.
-
-    Raises:
-        ValueError: the URL is wrong, or rank or world size did not come out as asked for.
-        RdzvError: no generation; the text says what, who, since when, and what to do.
-    """
+    """Yield the store, rank and world size. torch calls this for every `rdzv://` URL."""
     global _newest
     logs.set_up()
     target = parse(url, os.environ)
@@ -73,7 +64,7 @@ def handler(
 
 
 def _rejoin_or_make(node: ProcessNode | None, target: InitUrl) -> ProcessNode:
-    """The same node goes on as long as it is asked for the same."""
+    """Reuse the node as long as the URL stays the same."""
     if node is not None and node.goes_on and node.target == target:
         return node
     if node is not None:
@@ -99,13 +90,13 @@ def _same_world(node: ProcessNode, target: InitUrl) -> bool:
 
 
 def _in_use() -> bool:
-    """A process group or an RPC agent of this process works on the present generation."""
+    """Return True if a process group or an RPC agent still uses the current generation."""
     rpc = sys.modules.get("torch.distributed.rpc.api")
     return dist.is_initialized() or (rpc is not None and rpc._is_current_rpc_agent_set())
 
 
 def _at_exit(pid: int, node: ProcessNode) -> None:
-    if pid == os.getpid():  # the node belongs to the process that made it
+    if pid == os.getpid():  # a forked child must not leave for its parent
         node.end(*why_it_ends(_exits.pending()))
 
 

@@ -1,7 +1,4 @@
-"""Finds the script that the workers will run, and its arguments.
-
-Decides which run a node joins, and describes the launch that it belongs to.
-"""
+"""Chooses the run id, and describes the launch (user, script, job) that a node belongs to."""
 
 import getpass
 import hashlib
@@ -27,7 +24,7 @@ _random_run_ids: set[str] = set()
 
 
 class Command(NamedTuple):
-    """What a launch runs."""
+    """The script and arguments that the workers will run."""
 
     script: str
     """An absolute path where there is one. It appears in messages."""
@@ -38,11 +35,11 @@ class Command(NamedTuple):
 
 
 def find() -> Command:
-    """The command of the agent that is being created, or else that of this process.
+    """Return the command of the agent that is being created, or else that of this process.
 
-    torch does not pass the command to a rendezvous handler, and each launcher has its own command line.
-    But torchrun, Accelerate and `elastic_launch` all create the handler in torch's `launch_agent`, so
-    the arguments of that call are read from the stack.
+    torch does not pass the command to a rendezvous handler, and each launcher has its own command
+    line. But torchrun, Accelerate and `elastic_launch` all create the handler in torch's
+    `launch_agent`, so we read the arguments of that call from the stack.
     """
     given = _launch_agent_locals()
     if given.get("entrypoint") and "args" in given:
@@ -51,7 +48,7 @@ def find() -> Command:
 
 
 def given_run_id(run_id: str) -> str:
-    """The run id as the user gave it. torch replaces an empty one with a random one on each node."""
+    """Return the user's run id. torch replaces an empty one with a random id on each node."""
     if run_id.isdecimal() and _launch_agent_locals().get("run_id") == run_id:
         _random_run_ids.add(run_id)
     return "" if run_id in _random_run_ids else run_id
@@ -65,7 +62,7 @@ def _launch_agent_locals() -> dict[str, Any]:
 
 
 def of_entrypoint(entrypoint: Callable[..., object] | str, args: Sequence[object]) -> Command:
-    """The command for an entry point and its arguments, as `elastic_launch` takes them."""
+    """Describe an entry point and its arguments, as `elastic_launch` takes them."""
     # The text of other objects may contain an address, which differs from node to node.
     words = [str(arg) if isinstance(arg, _PLAIN) else type(arg).__name__ for arg in args]
     if isinstance(entrypoint, str):
@@ -107,17 +104,13 @@ NO_RUN_ID = "none"
 """The default of torchrun and Accelerate. All jobs without an id would meet under it."""
 
 DIGEST_ROUNDS = 20_000
-"""Arguments may hold a password. With this many rounds each guess at it costs several milliseconds."""
+"""Arguments may hold a password. This many rounds make each guess cost several milliseconds."""
 
 
 def identify(
     run_id: str, max_nodes: int, command: Command, environ: Mapping[str, str], *, spare: bool
 ) -> tuple[str, Launch]:
-    """The run id to use, and this node's launch.
-
-    Raises:
-        ValueError: there is no run id, and none can be chosen.
-    """
+    """Return the run id and this node's launch. Raises a ValueError if no id can be chosen."""
     job = find_job(environ)
     if run_id in ("", NO_RUN_ID):
         # Only launchers that use torchrun's parser have read this variable.

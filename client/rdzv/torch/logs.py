@@ -1,4 +1,4 @@
-"""What people see of rdzv in the output of torchrun, without configuring anything."""
+"""Makes rdzv's log lines appear in torchrun's output by default."""
 
 import logging
 import os
@@ -8,10 +8,9 @@ VARIABLE = "RDZV_LOG_LEVEL"
 
 
 def set_up() -> None:
-    """Write the library's lines to stderr, unless the program has configured logging itself.
+    """Log to stderr at `RDZV_LOG_LEVEL`, unless the program has configured logging itself.
 
-    A job that waits must say for what: torchrun shows warnings only, and nothing of other loggers.
-    `RDZV_LOG_LEVEL` (debug, info, warning, error) chooses how much.
+    A waiting job must say what it waits for, and torchrun shows only its own warnings.
     """
     log = logging.getLogger("rdzv")
     own = [h for h in log.handlers if not isinstance(h, logging.NullHandler)]

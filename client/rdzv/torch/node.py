@@ -78,12 +78,13 @@ LAST_WORDS_S = 2.0
 """What a process that is ending may spend on saying so."""
 
 LOOPBACK = "127.0.0.1"
-"""Where rank 0 reaches its own store, whatever the others call this machine."""
+"""Rank 0 connects to its own store here, whatever address the others use."""
 
 
 STORE_SERVED = "rdzv/store_served"
-"""Set by rank 0 in the generation's keys. A TCPStore client tries to connect until its timeout, deaf to
-everything; a wait for this key ends with the generation, and says why."""
+"""Rank 0 sets this key once its store listens. A TCPStore client cannot be interrupted while it
+connects, whereas a wait for this key ends with the generation and says why.
+"""
 
 
 class ProcessNode:
@@ -142,7 +143,7 @@ class ProcessNode:
                 )  # fmt: skip
                 raise SystemExit(0) from None
             raise
-        except BaseException as error:  # it was in, so the others must know
+        except BaseException as error:  # it may have joined, so the others must know
             self.end("failed", f"{type(error).__name__} in init_process_group")
             raise
         self.generation = generation
@@ -244,10 +245,10 @@ class ProcessNode:
 
 
 def why_it_ends(call: Exit | None = None) -> tuple[LeaveKind, str, int | None]:
-    """How this process comes to its end, as far as that can be known while it does.
+    """Work out, during exit, whether this process finished, failed or was told to stop.
 
-    A process of `multiprocessing` is asked while its last exception is in flight; the main process
-    only after it has printed one. Its `sys.exit` leaves no trace, so the caller passes that as `call`.
+    In a `multiprocessing` child the last exception is still being handled. The main process has
+    already printed it. There `sys.exit` leaves no trace, so the caller passes it as `call`.
     """
     error = sys.exc_info()[1] or getattr(sys, "last_value", None)
     if isinstance(error, SystemExit):

@@ -1,8 +1,7 @@
-"""Entry point `rdzv` in the group `torchrun.handlers`.
+"""The entry point `rdzv` in the group `torchrun.handlers`.
 
-torch loads every entry point of the group in every torchrun, whatever the backend, and takes an
-exception for a warning. So nothing is imported here that could fail or cost time; that happens when
-a job really asks for the backend.
+torch loads this module in every torchrun, whatever the backend, and turns any exception into a
+warning. Imports that can fail or take time therefore wait until a job asks for this backend.
 """
 
 import sys
@@ -17,7 +16,7 @@ ENDPOINT_KEY = "rdzv_endpoint"
 
 
 def get_handler_factory() -> "Callable[[RendezvousParameters], RendezvousHandler]":
-    """What torch calls without arguments; returns the creator it registers."""
+    """Return the function that torch registers for this backend."""
     _allow_endpoint_key()
     return create_handler
 
@@ -43,15 +42,7 @@ def _allow_endpoint_key() -> None:
 
 
 def create_handler(params: "RendezvousParameters") -> "RendezvousHandler":
-    """Make the rendezvous handler of one agent.
-
-    Args:
-        params: what torchrun was told.
-
-    Raises:
-        ValueError: an endpoint or a --rdzv-conf key is wrong; it is named, with the nearest known.
-        RuntimeError: a package that rdzv needs is missing or broken.
-    """
+    """Create the rendezvous handler of one agent."""
     try:
         from rdzv.torch.handler import RdzvHandler
     except ImportError as error:

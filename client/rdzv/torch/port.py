@@ -1,29 +1,24 @@
-"""A port that stays ours until worker 0 listens on it.
+"""Reserves MASTER_PORT until worker 0 listens on it.
 
-The agent keeps a socket bound to the port, with SO_REUSEADDR and without listening. The kernel then
-gives the port to nobody who asks for any port, and worker 0's TCPStore, which also sets SO_REUSEADDR,
-can bind and listen beside it. Unlike a port parked in TIME_WAIT this does not expire.
+The agent binds a socket with SO_REUSEADDR but does not listen. The kernel then skips this port when
+it hands out free ones. Worker 0's TCPStore also sets SO_REUSEADDR, so it can still bind and listen.
+Unlike a port in TIME_WAIT, this reservation does not expire.
 
-A worker that binds the port without SO_REUSEADDR gets "address in use". No reservation can allow that
-bind and keep others out. It fails under torch's own backends too, where the agent listens on the port.
+A worker that binds the port without SO_REUSEADDR gets "address in use". That also happens under
+torch's own backends, where the agent listens on the port.
 """
 
 import socket
 
 
 class ReservedPort:
-    """Holds a free port of this machine.
-
-    Attributes:
-        port: its number.
-    """
+    """Holds a free port of this machine until it is released."""
 
     def __init__(self) -> None:
         self._sock = _bind()
         self.port: int = self._sock.getsockname()[1]
 
     def release(self) -> None:
-        """Give the port back. Safe to call twice."""
         self._sock.close()
 
 

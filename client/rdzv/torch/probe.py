@@ -1,13 +1,11 @@
-"""Whether MASTER_ADDR:MASTER_PORT can be reached, found out by each agent beside its work.
+"""Checks in the background that this node can reach MASTER_ADDR:MASTER_PORT.
 
-Workers behind a firewall hang in `init_process_group` for minutes and then name no cause. So each
-agent tries to connect, on a thread of its own, once a generation has formed, and tells its log and
-the server. It connects and closes; a TCPStore takes that for a client that went away.
+Workers behind a firewall hang in `init_process_group` for minutes and then name no cause. So when a
+generation has formed, each agent tries to connect, and reports the result to its log and the
+server. The same thread finds the agent's workers and reports their process ids.
 
-That nobody listens at first is normal: worker 0 imports torch, loads data, and then opens its store.
-Other failures are told after two attempts in a row. The thread ends with the generation, with
-success, or after `PROBE_S`; nothing here ever raises into the agent. The same thread looks for the
-agent's workers and tells the server their process ids.
+Refused connections are normal at first, since worker 0 has to start before it opens its store. The
+thread ends on success, with the generation, or after `PROBE_S`. It never raises into the agent.
 """
 
 import contextlib
@@ -32,49 +30,48 @@ from rdzv_proto.messages import Address, AnyReply, AnyRequest, Error, MasterProb
 log = logging.getLogger("rdzv")
 
 PROBE_S = 300.0
-"""As long as torch's own workers try to connect (default timeout of their store)."""
+"""torch's workers try to connect for this long by default."""
 
 REFUSED_S = 60.0
-"""From here on people want to be told that nobody listens: importing torch and a model takes less."""
+"""Refused connections are reported after this long. Importing torch and a model takes less."""
 
 WORKERS_S = 60.0
-"""How long the workers are looked for; torch starts them right after the rank exchange."""
+"""How long to look for the workers. torch starts them right after the rank exchange."""
 
 ATTEMPT_S = 3.0
-"""For one attempt; a first lost SYN is repeated by the kernel after 1 s."""
+"""The timeout of one attempt. It allows for one lost SYN, which the kernel resends after 1 s."""
 
 PAUSE_MIN_S, PAUSE_MAX_S, PAUSE_GROWTH = 0.25, 10.0, 1.5
-"""Between attempts: quick while a job starts, hardly noticeable later."""
+"""The pause between attempts is short while a job starts, and then grows."""
 
 END_S = 0.5
-"""A cancelled probe ends at once, unless it sits in a name lookup. Nobody waits longer for that."""
+"""How long to wait for a cancelled probe. Only a name lookup can delay it."""
 
 REPEATED = 2
-"""Failures in a row that are told: one may be a route that is just coming up."""
+"""Only repeated failures are reported, because a route may just be coming up."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """How one attempt went: reached (no error), refused, or another error."""
+    """The result of one attempt. An empty `error` means success."""
 
     error: str = ""
     refused: bool = False
 
 
-class Judge:
-    """Decides which outcomes are worth telling, and which only repeat what was told."""
+class ReportFilter:
+    """Drops outcomes that come too early to matter or that repeat the last report."""
 
     def __init__(self) -> None:
         self._failures = 0
-        self._told: Outcome | None = None
+        self._reported: Outcome | None = None
 
     @property
-    def told(self) -> bool:
-        """Something was told before."""
-        return self._told is not None
+    def reported(self) -> bool:
+        return self._reported is not None
 
     def take(self, after_s: float, outcome: Outcome) -> Outcome | None:
-        """What to tell about an attempt that ended `after_s` after the generation had formed."""
+        """Return what to report for an attempt `after_s` seconds into the generation, if anything."""
         failed = bool(outcome.error) and not outcome.refused
         self._failures = self._failures + 1 if failed else 0
         if failed and self._failures < REPEATED:
@@ -82,24 +79,20 @@ class Judge:
         if outcome.refused:
             if after_s < REFUSED_S:
                 return None
-            outcome = Outcome(f"nobody listens there yet ({after_s:.0f} s)", refused=True)
-        if self._told is not None and (
-            (self._told.refused, bool(self._told.error)) == (outcome.refused, bool(outcome.error))
+            outcome = Outcome(f"nothing is listening there yet ({after_s:.0f} s)", refused=True)
+        if self._reported is not None and (
+            (self._reported.refused, bool(self._reported.error))
+            == (outcome.refused, bool(outcome.error))
         ):
             return None
-        self._told = outcome
+        self._reported = outcome
         return outcome
 
 
 class Probe:
-    """The thread of one generation.
+    """The probe thread of one generation.
 
-    Args:
-        generation: just formed.
-        master: MASTER_ADDR and MASTER_PORT.
-        engine: tells the server.
-        name: of this node, for its log.
-        find: finds this node's workers; by default among the children of this process.
+    `find` locates this node's workers. By default it searches the children of this process.
     """
 
     def __init__(
@@ -114,7 +107,7 @@ class Probe:
         self._engine, self._name = engine, name
         self._find = find or (lambda: workers.find(str(generation.fence)))
         self._began = time.monotonic()
-        self._judge = Judge()
+        self._filter = ReportFilter()
         self._over = False
         self._wake_out, self._wake_in = socket.socketpair()
         self._thread = threading.Thread(target=self._main, name="rdzv-probe", daemon=True)
@@ -122,16 +115,13 @@ class Probe:
         generation.lifetime.over.then(self.cancel)
 
     def cancel(self) -> None:
-        """Let the thread end soon. Never blocks; safe to call twice and from any thread."""
+        """Ask the thread to end. This never blocks, and any thread may call it repeatedly."""
         self._over = True
         with contextlib.suppress(OSError):
             self._wake_in.send(b"\0")
 
     def join(self, timeout_s: float = END_S) -> None:
-        """Wait for the thread's end after `cancel`; it may sit in a name lookup."""
         self._thread.join(timeout_s)
-
-    # --- the thread ---------------------------------------------------------------------------
 
     def _main(self) -> None:
         try:
@@ -158,7 +148,7 @@ class Probe:
             selector.select(pause_s)
 
     def _found_workers(self) -> bool:
-        """Look for the workers; True once there is nothing more to look for."""
+        """Look for the workers. Return True once the search is over."""
         found = self._find()
         if not found.complete and self._after_s() < WORKERS_S:
             return False
@@ -174,28 +164,26 @@ class Probe:
         return True
 
     def _probed(self) -> bool:
-        """One attempt, told if it is worth it; True once it was reached."""
+        """Try to connect once, and report the result if it is news. Return True on success."""
         outcome = attempt(self._master, self._wake_out)
         if outcome is None:
             return False
-        told_before = self._judge.told
-        told = self._judge.take(self._after_s(), outcome)
-        if told is not None:
-            self._tell(told, told_before)
+        reported_before = self._filter.reported
+        reported = self._filter.take(self._after_s(), outcome)
+        if reported is not None:
+            self._report(reported, reported_before)
         return not outcome.error
 
-    # --- telling ------------------------------------------------------------------------------
-
-    def _tell(self, outcome: Outcome, told_before: bool) -> None:
+    def _report(self, outcome: Outcome, reported_before: bool) -> None:
         generation, after_s = self._generation, self._after_s()
         where = f"MASTER_ADDR:MASTER_PORT {self._master} of generation {generation.number}"
         if not outcome.error:
-            level = logging.INFO if told_before else logging.DEBUG
+            level = logging.INFO if reported_before else logging.DEBUG
             text = f"{self._name} reached {where} after {after_s:.0f} s"
         elif outcome.refused:
             level = logging.INFO
             text = (
-                f"nobody listens on {where} after {after_s:.0f} s: worker 0 has not called "
+                f"nothing is listening on {where} after {after_s:.0f} s: worker 0 has not called "
                 "init_process_group (nothing is wrong if your script never does)"
             )
         else:
@@ -218,7 +206,7 @@ class Probe:
         )
 
     def _submit(self, report: AnyRequest) -> None:
-        """Sent now or with the next connection; nobody waits for the answer."""
+        """Send a report without waiting for the reply."""
         self._engine.submit(report, lambda reply: self._answered(report, reply))
 
     def _answered(self, report: AnyRequest, reply: AnyReply) -> None:
@@ -229,15 +217,7 @@ class Probe:
 
 
 def attempt(master: Endpoint, wake: socket.socket) -> Outcome | None:
-    """Try each address of a host once.
-
-    Args:
-        master: host and port.
-        wake: becomes readable when the attempt shall end at once.
-
-    Returns:
-        How it went; None if it was woken.
-    """
+    """Try each address of the host once. Return None as soon as `wake` becomes readable."""
     try:
         found = socket.getaddrinfo(master.host, master.port, type=socket.SOCK_STREAM)
     except OSError as error:
@@ -251,13 +231,13 @@ def attempt(master: Endpoint, wake: socket.socket) -> Outcome | None:
             tried = Outcome(transport.reason(error))
         if tried is None or not tried.error:
             return tried
-        if not outcome.refused:  # a host that answers tells more than an address without a route
+        if not outcome.refused:  # a refusal says more than an address without a route
             outcome = tried
     return outcome
 
 
 def _connected(
-    sock: socket.socket, address: Any, patience_s: float, wake: socket.socket
+    sock: socket.socket, address: Any, timeout_s: float, wake: socket.socket
 ) -> Outcome | None:
     sock.setblocking(False)
     code = sock.connect_ex(address)
@@ -265,14 +245,14 @@ def _connected(
         with selectors.DefaultSelector() as selector:
             selector.register(sock, selectors.EVENT_WRITE)
             selector.register(wake, selectors.EVENT_READ)
-            ready = [key.fileobj for key, _ in selector.select(patience_s)]
+            ready = [key.fileobj for key, _ in selector.select(timeout_s)]
         if wake in ready:
             return None
         if not ready:
             return Outcome("timed out")
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     if code == errno.ECONNREFUSED or (not code and sock.getsockname() == sock.getpeername()):
-        return Outcome("connection refused", refused=True)  # or it has met itself
+        return Outcome("connection refused", refused=True)  # or it connected to itself
     if code:
         return Outcome("timed out" if code == errno.ETIMEDOUT else os.strerror(code))
     return Outcome()

@@ -1,4 +1,4 @@
-"""`rdzv://HOST:29500/RUN?min=2&max=4`: what an `init_method` says, as options of a node."""
+"""Parses an `init_method` URL such as `rdzv://HOST:29500/RUN?min=2&max=4`."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,29 +12,29 @@ SCHEME = "rdzv"
 FORM = "rdzv://HOST:29500/RUN?min=2&max=4"
 
 OWN: dict[str, str] = {
-    "min": "smallest world",
-    "max": "largest world (as min)",
-    "timeout": "another name of join_timeout",
-    "world_size": "min and max in one; also what init_process_group was given",
-    "local_addr": "address of this process for the others, as torchrun's --local-addr",
+    "min": "smallest world size",
+    "max": "largest world size (same as min)",
+    "timeout": "alias of join_timeout",
+    "world_size": "sets both min and max, as the argument of init_process_group does",
+    "local_addr": "address at which the others reach this process, like torchrun's --local-addr",
 }
 """Parameters besides those of `--rdzv-conf`."""
 
 NOT_GIVEN = "-1"
-"""torch writes this where it was given no world size."""
+"""torch adds this as the world size if the caller gave none."""
 
 
 @dataclass(frozen=True)
 class InitUrl:
-    """One run to take part in, and how."""
+    """A parsed URL: the servers, the run, and the node's options."""
 
     url: str
-    """Without what torch added; for texts."""
+    """The URL without its query, for error messages."""
     servers: str
     """`host:port`, several separated by commas, or empty for the default."""
     run: str
     options: dict[str, Any]
-    """For `NodeOptions`; a rank in it must come out as the node's rank."""
+    """Keyword arguments for `NodeOptions`."""
     credentials: Credentials
     local_addr: str
     close_timeout_s: float
@@ -42,21 +42,13 @@ class InitUrl:
 
     @property
     def rank(self) -> int | None:
-        """The rank asked for."""
+        """The rank that this process must get, if the caller named one."""
         rank: int | None = self.options.get("rank")
         return rank
 
 
 def parse(url: str, environ: Mapping[str, str]) -> InitUrl:
-    """Read an `init_method`.
-
-    Args:
-        url: with `rank` and `world_size` added by torch if it was given them.
-        environ: for `RDZV_<KEY>`, as under torchrun.
-
-    Raises:
-        ValueError: naming the parameter, the nearest known one, or the right form.
-    """
+    """Parse a URL, or raise a ValueError. torch may have added `rank` and `world_size` to it."""
     parts = urlsplit(url)
     shown = url.partition("?")[0]
     run = unquote(parts.path.strip("/"))
@@ -107,7 +99,7 @@ def _values(shown: str, query: str) -> dict[str, str]:
 
 
 def _sizes(shown: str, own: Mapping[str, str]) -> tuple[int, int]:
-    """Smallest and largest world."""
+    """Return the smallest and largest world size."""
     sizes = {key: _size(shown, key, own[key]) for key in ("min", "max", "world_size") if key in own}
     if "world_size" in sizes:
         size = sizes["world_size"]

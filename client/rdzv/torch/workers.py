@@ -1,8 +1,8 @@
-"""The worker processes of this agent, found among its children.
+"""Finds the agent's worker processes among its children.
 
-torch does not tell a rendezvous handler what it starts. Linux shows a process its children, and
-their environment holds their rank; elsewhere nothing is found, and the server then cannot tell store
-connections by rank.
+torch does not tell a rendezvous handler which processes it starts. On Linux, /proc lists the
+children, and their environment has their rank. On other systems nothing is found, and `rdzv status`
+cannot show the ranks of store clients.
 """
 
 import contextlib
@@ -15,26 +15,20 @@ from rdzv import worker
 
 @dataclass
 class Workers:
-    """What has been found so far."""
+    """The workers found so far."""
 
     ranks: dict[int, int] = field(default_factory=dict)
-    """Process id to global rank."""
+    """Maps process ids to global ranks."""
     local_world_size: int = 0
     world_size: int = 0
 
     @property
     def complete(self) -> bool:
-        """All workers of this node have been found."""
         return 0 < self.local_world_size <= len(self.ranks)
 
 
 def find(fence: str, proc: str = "/proc") -> Workers:
-    """The children of this process that are workers of a generation. Never raises.
-
-    Args:
-        fence: of the generation, as its workers inherit it: those of the last one may still be there.
-        proc: where the system shows processes.
-    """
+    """Find the workers of the generation `fence`. Those of the previous one may still be running."""
     found = Workers()
     for pid in _children(proc):
         environ = _environ(f"{proc}/{pid}/environ")
@@ -49,7 +43,7 @@ def find(fence: str, proc: str = "/proc") -> Workers:
 
 
 def _children(proc: str) -> Iterator[int]:
-    """Of all threads: a child belongs to the thread that started it."""
+    """List the children of all threads, since Linux files a child under the thread that started it."""
     with contextlib.suppress(OSError):
         for thread in os.listdir(f"{proc}/self/task"):
             yield from map(int, _text(f"{proc}/self/task/{thread}/children").split())
@@ -59,12 +53,12 @@ def _text(path: str) -> str:
     try:
         with open(path) as file:
             return file.read()
-    except OSError:  # the thread has ended, or this kernel does not tell
+    except OSError:  # the thread has ended, or this kernel lacks the file
         return ""
 
 
 def _environ(path: str) -> Mapping[str, str]:
-    """A process' environment as it was started; empty if it is gone or somebody else's."""
+    """Return a process's initial environment, or nothing if we cannot read it."""
     try:
         with open(path, "rb") as file:
             pairs = (part.partition(b"=") for part in file.read().split(b"\0") if part)

@@ -176,7 +176,7 @@ def test_close_says_what_it_did(server: FakeServer) -> None:
 def test_close_without_a_terminal_needs_yes(server: FakeServer) -> None:
     result = at(server, "close", "llama", text="y\n")
     assert result.exit_code == 2
-    assert "say --yes" in result.output
+    assert "confirm with --yes" in result.output
     assert server.peers == [], "the server is not even asked"
 
 

@@ -12,7 +12,7 @@ from rdzv import Client
 from rdzv.blocking import Generation
 from rdzv.endpoint import Endpoint
 from rdzv.torch import probe, workers
-from rdzv.torch.probe import Judge, Outcome, Probe
+from rdzv.torch.probe import Outcome, Probe, ReportFilter
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from tests.kit.wait import stays, until
@@ -26,7 +26,7 @@ TIMEOUT = Outcome("timed out")
 
 
 def told(*attempts: tuple[float, Outcome]) -> list[tuple[float, str]]:
-    judge = Judge()
+    judge = ReportFilter()
     said = [(after_s, judge.take(after_s, outcome)) for after_s, outcome in attempts]
     return [(after_s, outcome.error) for after_s, outcome in said if outcome is not None]
 
@@ -35,7 +35,7 @@ def test_nobody_listening_is_not_told_before_its_time_and_then_once() -> None:
     quiet = [(s, REFUSED) for s in (0.0, 1.0, 30.0, 59.9)]
     assert told(*quiet) == []
     assert told(*quiet, (60.0, REFUSED), (70.0, REFUSED)) == [
-        (60.0, "nobody listens there yet (60 s)")
+        (60.0, "nothing is listening there yet (60 s)")
     ]
 
 
@@ -52,7 +52,7 @@ def test_success_is_told_whether_or_not_something_was_before() -> None:
 
 def test_a_host_that_is_reached_at_last_but_does_not_listen_is_told_as_such() -> None:
     said = told((3.0, TIMEOUT), (6.0, TIMEOUT), (30.0, REFUSED), (61.0, REFUSED))
-    assert said == [(6.0, "timed out"), (61.0, "nobody listens there yet (61 s)")]
+    assert said == [(6.0, "timed out"), (61.0, "nothing is listening there yet (61 s)")]
 
 
 # --- one attempt ----------------------------------------------------------------------------------
@@ -203,7 +203,7 @@ def test_a_master_that_comes_later_is_told_again_and_ends_the_probe(
     port = ReservedPort()
     _, one = start(Endpoint("127.0.0.1", port.port))
     first = server.wait_for(msg.MasterProbe)
-    assert (first.error, first.refused) == ("nobody listens there yet (0 s)", True)
+    assert (first.error, first.refused) == ("nothing is listening there yet (0 s)", True)
     assert "nothing is wrong if your script never does" in caplog.text
     with closing(socket.create_server(("127.0.0.1", port.port))):
         assert server.wait_for(msg.MasterProbe, 2).error == ""

@@ -50,9 +50,9 @@ def test_a_node_that_cannot_reach_the_master_is_a_warning_and_part_of_the_story(
 def test_a_port_where_nobody_listens_yet_is_no_warning() -> None:
     lab = Lab()
     nodes = world(lab, 2)
-    probe(nodes[1], "nobody listens there yet (60 s)", refused=True)
+    probe(nodes[1], "nothing is listening there yet (60 s)", refused=True)
     assert reports(lab, "master_unreachable") == []
-    text = "node-1 reached 10.0.0.1:43211, but nobody listens there yet (60 s)"
+    text = "node-1 reached 10.0.0.1:43211, but nothing is listening there yet (60 s)"
     assert reports(lab, "master_not_listening") == [("info", text)]
 
 
