@@ -38,7 +38,7 @@ UPGRADE_TESTS := tests/unit/proto/test_golden.py tests/unit/proto/test_versions.
 IN_PARALLEL := tests/sim tests/unit tests/scenarios tests/stateful
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-restart test check unit sim sim-mutants sim-determinism sim-liveness stateful coverage \
+.PHONY: help demo demo-restart test check unit sim mutants sim-determinism sim-liveness stateful coverage \
         e2e security disk ha upgrade-test spin fuzz fuzz-live chaos chaos-stall check-history test-gpu bench \
         torch-matrix deploy-check docs wheel audit lock sbom format clean
 
@@ -66,10 +66,10 @@ unit: $(VENV)/ready-test  ## the quick tests: no server, no agents, no root
 	@$(BIN)/python -m pytest -q -rs tests/unit tests/test_tidy.py
 
 sim: $(VENV)/ready-test  ## the simulator over many seeds, in every mode (SEEDS=0-1999)
-	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --all --ledger
+	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --all
 
-sim-mutants: $(VENV)/ready-test  ## faults put in on purpose: each must be found (5 minutes)
-	@$(BIN)/python -m tests.sim --seeds 0-999 --mutants
+mutants: $(VENV)/ready-test  ## which layer of tests finds which deliberate fault (15 minutes)
+	@$(BIN)/python -m tests.mutants
 
 sim-determinism: $(VENV)/ready-test  ## the same seeds under two hash seeds of Python are the same histories
 	@for hash in 1 2; do PYTHONHASHSEED=$$hash $(BIN)/python -m tests.sim --seeds $(HASHED) --all --hashes \

@@ -1,1 +1,1 @@
-"""Inputs that nobody would send: coverage-guided, by grammar, and against a live server."""
+"""Fuzzing: guided by coverage, generated from the message table, and against a live server."""

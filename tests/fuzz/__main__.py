@@ -1,8 +1,8 @@
-"""`python -m tests.fuzz [--seconds S] [--inputs N] [--target T]… [--live]`: inputs that nobody would send.
+"""Fuzz every part of the product that reads bytes. The exit code is 1 if anything fails.
 
-Prints for each target how many inputs there were, failures (their inputs are kept in tests/fuzz/crashes), the longest
-that the product took for one in processor time, and how memory grew; the last line holds the sums. With `--live` the
-inputs go to a real server instead, and a run that beats beside them is watched. Exits 1 if anything failed.
+For each target it prints the inputs, the failures, the longest CPU time of a call, and the growth
+of memory. Failing inputs are saved in tests/fuzz/crashes. With --live the inputs go to a real
+server, which must keep serving a healthy run.
 """
 
 import argparse
@@ -13,7 +13,7 @@ from tests.fuzz import campaign, live
 from tests.fuzz.targets import TARGETS
 
 SHARES = {"dispatch": 3.0, "store": 2.0}
-"""Of the time, for what is slow and can go wrong in more ways; 1 for each other target."""
+"""Slow and complex targets get a larger share of the time. The default is 1."""
 
 
 def offline(names: list[str], seed: int, inputs: int, seconds: float) -> int:
@@ -41,8 +41,8 @@ def offline(names: list[str], seed: int, inputs: int, seconds: float) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=120.0, help="of all targets together")
-    parser.add_argument("--inputs", type=int, default=10**9, help="of each target at most")
+    parser.add_argument("--seconds", type=float, default=120.0, help="total time for all targets")
+    parser.add_argument("--inputs", type=int, default=10**9, help="limit for each target")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--target", action="append", choices=sorted(TARGETS))
     parser.add_argument("--live", action="store_true", help="against a real server")

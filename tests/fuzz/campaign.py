@@ -1,4 +1,4 @@
-"""One target at a time: guided if atheris is here, then by grammar without it, with times and memory."""
+"""Fuzzes one target, first with atheris if it is installed and then with generated inputs."""
 
 import gc
 import hashlib
@@ -19,30 +19,28 @@ from tests.fuzz.targets import TARGETS, Target
 from tests.fuzz.watch import INPUT_MS_MAX, Watch, rss_mib, slope
 
 CRASHES = Path(__file__).parent / "crashes"
-"""Inputs that made the product fail: kept for ever, and replayed by every `make test`."""
+"""Inputs that made the product fail. `make test` replays them."""
 
 TIMED_AGAIN = 3
-"""What took too long is timed so often, and the best counts: a busy machine is not the product's doing."""
+"""A slow input is timed this many more times and the best counts, since the machine may be busy."""
 
 SAMPLE_EVERY_S = 0.5
 GRACE_S = 120.0
-"""For a guided process to start, and to end after its time."""
+"""Extra time for a guided process to start and stop."""
 
 INPUT_BYTES_MAX = 4096
 
 
 @dataclass
 class Result:
-    """Of one target."""
-
     name: str
     inputs: int = 0
     guided: int = 0
-    """Of them, under atheris."""
+    """How many of the inputs came from atheris."""
     crashes: list[str] = field(default_factory=list)
     largest_ms: float = 0.0
     above: int = 0
-    """Inputs that took longer than allowed, timed again."""
+    """How many inputs exceeded the time limit on every try."""
     rss: list[tuple[float, float]] = field(default_factory=list)
     """Inputs (in hundred thousands) and memory (MiB)."""
 
@@ -64,14 +62,14 @@ class Result:
 
 
 def guided_available() -> str | None:
-    """Why not, or None."""
+    """Return the reason why guided fuzzing cannot run, or None."""
     return (
         None if importlib.util.find_spec("atheris") else "needs atheris (`make fuzz` installs it)"
     )
 
 
 def run_one(target: Target, data: bytes, result: Result, crashes: Path = CRASHES) -> bool:
-    """Try one input; False if it made the product fail, which is kept."""
+    """Try one input. If the product fails, save the input and return False."""
     watch = Watch()
     try:
         target.run(data, watch)
@@ -82,7 +80,7 @@ def run_one(target: Target, data: bytes, result: Result, crashes: Path = CRASHES
             watch.begin()
             target.run(data, watch)
             took_ms = min(took_ms, watch.largest_ms)
-    except Exception:  # noqa: BLE001 (whatever it is, it is what we look for)
+    except Exception:  # noqa: BLE001 (any exception is a finding)
         result.crashes.append(f"{keep(target, data, crashes)}:\n{traceback.format_exc()}")
         return False
     result.largest_ms = max(result.largest_ms, took_ms)
@@ -93,7 +91,6 @@ def run_one(target: Target, data: bytes, result: Result, crashes: Path = CRASHES
 
 
 def keep(target: Target, data: bytes, crashes: Path = CRASHES) -> Path:
-    """Keep an input for ever."""
     path = crashes / f"{target.name}-{hashlib.sha256(data).hexdigest()[:16]}"
     path.write_bytes(data)
     return path
@@ -102,7 +99,7 @@ def keep(target: Target, data: bytes, crashes: Path = CRASHES) -> Path:
 def by_grammar(
     target: Target, result: Result, *, seed: int, inputs: int, seconds: float, more: Iterable[bytes] = ()
 ) -> None:  # fmt: skip
-    """Seeds, given inputs, then made ones, until there were so many or the time is over."""
+    """Try the seeds, the given inputs, and then generated inputs up to either limit."""
     began = sampled = time.monotonic()
     for data in (*target.seeds(), *more):
         run_one(target, data, result)
@@ -122,7 +119,7 @@ def by_grammar(
 def guided(
     target: Target, result: Result, *, seed: int, inputs: int, seconds: float
 ) -> list[bytes]:
-    """Let atheris look for ways through the code. Returns the slowest inputs, to be timed without it."""
+    """Run atheris. Return the slowest inputs, to be timed without instrumentation."""
     with tempfile.TemporaryDirectory(prefix="rdzv-fuzz-") as folder:
         corpus, slow = Path(folder) / "corpus", Path(folder) / "slow"
         corpus.mkdir()
@@ -150,7 +147,7 @@ def guided(
 
 
 def run(name: str, *, seed: int, inputs: int, seconds: float) -> Result:
-    """A third of the time guided (it is slower, and finds more), the rest by grammar."""
+    """Spend a third of the time on guided inputs and the rest on generated ones."""
     target, result = TARGETS[name], Result(name)
     slow: list[bytes] = []
     if guided_available() is None:
@@ -160,7 +157,7 @@ def run(name: str, *, seed: int, inputs: int, seconds: float) -> Result:
 
 
 def kept() -> list[tuple[str, Path]]:
-    """Target and file of everything in crashes/."""
+    """Return the target and path of each saved input."""
     return [
         (path.name.partition("-")[0], path)
         for path in sorted(CRASHES.iterdir())

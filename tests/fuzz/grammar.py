@@ -1,8 +1,7 @@
-"""Messages by the table of messages: valid ones, nearly valid ones, and bytes that once were one.
+"""Generates valid, nearly valid and damaged messages from the message table.
 
-What hypothesis does for unit tests (tests/unit/proto/strategies.py), thousands of times faster: values come from a
-seeded `random.Random`, with limits and their neighbours, and with names, fences and tokens that mean something
-to the server that they are for.
+It is far faster than the Hypothesis strategies of the unit tests. Values come from a seeded
+generator. They favor limits, and the names, fences and tokens that the server knows.
 """
 
 import copy
@@ -22,7 +21,7 @@ from tests.unit.proto import golden
 from tests.unit.proto.strategies import INT64
 
 Plain = Any
-"""What msgpack can write."""
+"""Any value that msgpack can encode."""
 
 JUNK: tuple[Plain, ...] = (
     None, True, -1, 0, 1 << 31, (1 << 64) - 1, -(1 << 63), 0.5, float("nan"), float("inf"), "", "\x00", "\u2028",
@@ -30,18 +29,18 @@ JUNK: tuple[Plain, ...] = (
 )  # fmt: skip
 
 TEXT_CHARS, LIST_ITEMS, BYTES = 140, 5, 200
-"""The most that a value has without a reason: most limits are near the first, none of the others is tried."""
+"""The largest generated sizes. Most text limits are near the first; larger limits are not tried."""
 
 KNOWN = 0.9
-"""How often a field has a value that means something; a message has up to a dozen fields, and one that means nothing
-is enough for most to be refused at once."""
+"""The chance that a field gets a value that the server knows. It is high because a message has up
+to a dozen fields, and one unknown value usually gets it refused at once.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 @functools.cache
 def fields_of(kind: type[msgspec.Struct]) -> tuple[inspect.Field, ...]:
-    """Of a message or part."""
     info = inspect.type_info(kind)
     assert isinstance(info, inspect.StructType)
     return info.fields
@@ -49,23 +48,18 @@ def fields_of(kind: type[msgspec.Struct]) -> tuple[inspect.Field, ...]:
 
 @dataclass
 class Known:
-    """What means something where messages go: values by the name of the field."""
+    """Values that the server knows, by field name."""
 
     by_field: dict[str, list[Plain]] = field(default_factory=dict)
 
     def learn(self, name: str, *values: Plain) -> None:
-        """Add values of a field."""
         self.by_field.setdefault(name, []).extend(values)
 
 
 class Grammar:
-    """Makes requests.
+    """Generates requests of the given `kinds`, or of all kinds.
 
-    Args:
-        rng: the only source of randomness.
-        known: what to take values from.
-        kinds: of requests; none: all.
-        rubbish: of how many of `any` nothing can be expected, not even a number to answer to.
+    `rubbish` is the share of frames that may not even have a valid request id.
     """
 
     def __init__(
@@ -79,7 +73,7 @@ class Grammar:
         self._ids = itertools.count(20)
 
     def payload(self, kind: type[msgspec.Struct]) -> Plain:
-        """Plain data of a message or part; fields that have a default are left out half of the time."""
+        """Return the fields of a struct. Optional fields are left out half of the time."""
         rng = self.rng
         array = kind.__struct_config__.array_like
         made = {
@@ -88,18 +82,18 @@ class Grammar:
         return list(made.values()) if array else made
 
     def body(self, kind: type[Request]) -> bytes:
-        """Of a valid frame."""
+        """Return the body of a valid frame."""
         return self._body(kind.op, self.payload(kind))
 
     def near(self, kind: type[Request]) -> bytes:
-        """Of a frame in which one thing is not as it should be."""
+        """Return a body with one or two wrong fields."""
         rng, payload = self.rng, copy.deepcopy(self.payload(kind))
         for _ in range(rng.randint(1, 2)):
             self._spoil(payload)
         return self._body(kind.op, payload)
 
     def mutated(self) -> bytes:
-        """A body that was good: bytes are cut out, put in, changed, or come from another."""
+        """Return a body with bytes deleted, inserted, changed or copied from another body."""
         rng = self.rng
         data = bytearray(rng.choice(golden_bodies()) if rng.random() < 0.5 else self.any_valid())
         for _ in range(rng.randint(1, 4)):
@@ -118,17 +112,16 @@ class Grammar:
         return bytes(data)
 
     def any_valid(self) -> bytes:
-        """Of a request of any kind."""
         return self.body(self.rng.choice(self.kinds))
 
     def any(self) -> bytes:
-        """Most of them valid, a quarter nearly, and rubbish."""
+        """Return a body that is usually valid, sometimes nearly valid, and sometimes rubbish."""
         chance = self.rng.random()
         if chance < self.rubbish:
             return self.mutated()
         return self.near(self.rng.choice(self.kinds)) if chance > 0.75 else self.any_valid()
 
-    # --- values -------------------------------------------------------------------------------
+    # Values
 
     def _body(self, op: str, payload: Plain) -> bytes:
         rng = self.rng
@@ -190,7 +183,7 @@ class Grammar:
         return self.rng.choice((low, min(high, low + 1), self.rng.randint(low, high), high))
 
     def _spoil(self, payload: Plain) -> None:
-        """Put junk in one place, or leave one out, or add one."""
+        """Replace a value with junk, delete one, or add one."""
         rng = self.rng
         place = payload
         while isinstance(place, dict | list) and place:
@@ -214,5 +207,4 @@ KINDS = tuple(REQUESTS.values())
 
 @functools.cache
 def golden_bodies() -> tuple[bytes, ...]:
-    """The frozen frames."""
     return tuple(bytes.fromhex(example["hex"])[4:] for example in golden.load())

@@ -1,7 +1,7 @@
-"""Coverage-guided, by atheris, in a process of its own: `python -m tests.fuzz.guided TARGET SLOW libFuzzer flags…`.
+"""Runs atheris: `python -m tests.fuzz.guided TARGET SLOW_FOLDER [libFuzzer flags]`.
 
-Instrumented code is slow, so its times say nothing; the slowest inputs are written down (folder SLOW), to be timed
-without (`tests.fuzz.plain`). A failure ends the process; libFuzzer leaves its input where its flags say.
+Times of instrumented code mean little, so the slowest inputs go to SLOW_FOLDER to be timed again. A
+failure ends the process, and libFuzzer saves the input.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""Grammar against a real server, with a run that beats beside it."""
+"""Sends generated frames to a real server while it serves a healthy run."""
 
 import json
 import os
@@ -22,14 +22,12 @@ ERRORS_SHOWN = 5
 
 @dataclass(frozen=True)
 class Live:
-    """What one campaign saw."""
-
     told: dict[str, Any]
-    """By the sender."""
+    """The sender's counts."""
     before_mib: float
     after_mib: float
     errors: list[str]
-    """Lines of the server's log that say it had a fault of its own."""
+    """Log lines that report a fault of the server."""
 
     @property
     def line(self) -> str:
@@ -48,11 +46,7 @@ def faults(server: Server) -> list[str]:
 
 
 def fuzz(cluster: Cluster, *, seconds: float, inputs: int, seed: int) -> Live:
-    """Send for so long, or so many.
-
-    Raises:
-        AssertionError: the run beside it was harmed.
-    """
+    """Send up to either limit, and fail if the healthy run is harmed."""
     server = cluster.server("--tcpstore")
     options = {
         "host": server.host,

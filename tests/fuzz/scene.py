@@ -1,4 +1,4 @@
-"""A real core with something going on in it, made the same way for every input: tests/lab.py, peopled."""
+"""A real core with live runs, built the same way for every input."""
 
 from rdzv_proto import bounds, codec
 from rdzv_proto.messages import AnyRequest, Goodbye, Joined, KvSet
@@ -12,17 +12,15 @@ from tests.lab import EPOCH, RUN, Lab, Node, StoreWire, Wire, policy
 
 OTHER = "other"
 SETTLE_TICKS = 2, 12
-"""Before everybody goes, and after: longer than the grace of a connection."""
+"""Ticks before and after all clients disconnect. The second wait exceeds the reconnect grace."""
 
 
 class Scene:
-    """A live generation of two, one of them with a worker; a standby; a run that still forms; a tool; a connection
-    without a hello; and a TCPStore client.
+    """A generation of two nodes and a worker, a standby, a forming run, an admin tool, a connection
+    without a hello, and a TCPStore client.
 
-    Args:
-        watch: takes the time of what the core does.
-        durable: the core tells what must be kept, and that is compared with its state after every step.
-        served: the server serves the workers' store.
+    With `durable`, the stored records are compared with the state after every step. With `served`,
+    the server hosts the workers' store.
     """
 
     def __init__(self, watch: Watch, *, durable: bool = False, served: bool = False) -> None:
@@ -48,7 +46,6 @@ class Scene:
         ]  # fmt: skip
 
     def known(self) -> Known:
-        """What means something in here."""
         known = Known()
         fence = [EPOCH, 1]
         known.learn("run", RUN, OTHER, "new")
@@ -88,10 +85,8 @@ class Scene:
             )
         return known
 
-    # --- what can happen ----------------------------------------------------------------------
-
     def frame(self, place: int, body: bytes) -> None:
-        """A body comes on one of the connections, as the shell would hand it on."""
+        """Decode a frame body and pass it to the core on one of the connections."""
         wire = self.wires[place % len(self.wires)]
         try:
             request_id, message = self.watch.call(codec.decode_request, body)
@@ -100,26 +95,25 @@ class Scene:
         self._request(wire, request_id, message)
 
     def lose(self, place: int) -> None:
-        """A connection ends; a new one takes its place."""
+        """Close a connection and open a new one in its place."""
         place %= len(self.wires)
         if not self.wires[place].closed:
             self.lab.lose(self.wires[place])
         self.wires[place] = self.lab.connect()
 
     def store_bytes(self, data: bytes) -> None:
-        """The TCPStore client sends; one that was turned away comes again, at the main port."""
+        """Send as the TCPStore client. If it was closed, it reconnects to the main port."""
         if self.store.closed:
             self.store = self.lab.store()
         self.store.send(data)
 
     def wait(self, ticks: int) -> None:
-        """Time passes."""
         for _ in range(ticks):
             self.lab.now += TICK_S
             self.apply(self.watch.call(self.lab.core.tick, self.lab.now))
 
     def settle(self) -> None:
-        """Everybody goes, and time passes: nothing may be left that is not as it should be."""
+        """Disconnect all clients and let time pass, so that the cleanup is checked too."""
         self.wait(SETTLE_TICKS[0])
         for wire in self.wires:
             if not wire.closed:
@@ -128,8 +122,6 @@ class Scene:
             self.store.lose()
         self.wait(SETTLE_TICKS[1])
 
-    # --- inside -------------------------------------------------------------------------------
-
     def _request(self, wire: Wire, request_id: int, message: AnyRequest) -> None:
         if wire.closed:
             return
@@ -137,18 +129,13 @@ class Scene:
         self.apply(self.watch.call(self.lab.core.handle, self.lab.now, event))
 
     def apply(self, effects: list[Effect]) -> None:
-        """Do them, with every check of the laboratory; and clients can read every one."""
         for effect in effects:
             check_readable(effect)
         self.lab.apply(effects)
 
 
 def check_readable(effect: Effect) -> None:
-    """What the server says is a message that a client takes.
-
-    Raises:
-        MalformedError: it is none.
-    """
+    """Check that a client can decode the message of this effect."""
     match effect:
         case Send(_, request_id, message):
             _read(request_id, message)
@@ -165,5 +152,5 @@ def check_readable(effect: Effect) -> None:
 def _read(request_id: int, message: object) -> None:
     frame = codec.encode(request_id, message)  # type: ignore[arg-type]
     assert codec.decode_answer(frame[4:]) == (request_id, bounds.fit(message)), (
-        f"read otherwise: {message!r}"
+        f"decoded differently: {message!r}"
     )

@@ -1,6 +1,6 @@
-"""Connections that send what the grammar makes, in a process of its own: `python -m tests.fuzz.sender OPTIONS`.
+"""Sends generated frames to a server: `python -m tests.fuzz.sender OPTIONS`.
 
-Each has a role; when it is closed it comes again. Prints one JSON line with what was sent and what came back.
+Each connection has a role and reconnects when it is closed. The counts are printed as JSON.
 """
 
 import contextlib
@@ -21,24 +21,23 @@ from tests.fuzz.targets import some_store_bytes
 from tests.kit.peer import Peer, join
 
 ROLES = ("nobody", "node", "node", "worker", "worker", "admin", "bytes", "store")
-"""Of the eight connections. `nobody` says no hello but what the grammar makes; `bytes` sends streams that were cut and
-changed; `store` speaks TCPStore."""
+"""`nobody` sends only generated hellos, `bytes` damages its stream, `store` speaks TCPStore."""
 
 BATCH = 48
 """Frames in one write."""
 
 READ_S = 0.002
-"""For answers after each write: a connection that is closed is seen, and nobody's window fills up."""
+"""How long to read after each write. Reading detects a close and keeps the TCP window open."""
 
 RUBBISH = 0.001
-"""Of a connection that should live for a while: after a frame without a number it is closed."""
+"""Sessions send little rubbish, because a frame without an id closes the connection."""
 
 LIVES_FRAMES = 4_000
-"""A connection that is not closed is given up after so many: openings are to be tried as well."""
+"""A connection is replaced after this many frames, so that handshakes are fuzzed too."""
 
 
 class Sender:
-    """One connection after the other, of one role."""
+    """A series of connections with one role."""
 
     def __init__(self, role: str, server: tuple[str, int], rng: random.Random, number: int) -> None:
         self.role, self._server, self._rng, self._number = role, server, rng, number
@@ -71,12 +70,9 @@ class Sender:
             self.end()
 
     def end(self) -> None:
-        """Close, in one way or another."""
         if self._raw is not None:
             self._raw.reset() if self._rng.random() < 0.3 else self._raw.close()
         self._raw = None
-
-    # --- inside -------------------------------------------------------------------------------
 
     def _open(self) -> Peer:
         self.opened += 1
@@ -108,7 +104,7 @@ class Sender:
         return None
 
     def _worker(self, raw: Peer, name: str, joined: Joined) -> Peer:
-        """A training process of the node; its agent's connection ends, its session lives on for a while."""
+        """Attach a worker. The agent's session outlives its closed connection for a while."""
         worker = Peer(self._server)
         worker.send(PREAMBLE)
         hello = HelloWorker(
@@ -141,7 +137,7 @@ class Sender:
         )
 
     def _read(self, raw: Peer) -> bool:
-        """False: it is over."""
+        """Return False if the connection has ended."""
         raw.sock.settimeout(READ_S)
         try:
             data = raw.sock.recv(1 << 20)
@@ -155,7 +151,7 @@ class Sender:
             for body in raw.frames.split(data):
                 self._count(body)
         except FrameTooLargeError:
-            return False  # what was no preamble is answered in another protocol
+            return False  # The server answers a wrong preamble in another protocol.
         return True
 
     def _count(self, body: bytes) -> None:

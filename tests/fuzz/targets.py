@@ -1,6 +1,6 @@
-"""What is fuzzed: each target takes any bytes, and raises if the product did what it must not.
+"""The fuzz targets. Each takes any bytes and raises an exception if the product misbehaves.
 
-A target is a function of its input alone: a file in crashes/ says everything about a failure.
+A target depends only on its input, so a file in crashes/ reproduces a failure.
 """
 
 import contextlib
@@ -27,19 +27,12 @@ from tests.lab import EPOCH, identity
 from tests.unit.proto import tcpstore_bytes as wire
 
 STEPS_MAX = 24
-"""Of one input: more is only slower."""
+"""More steps in one input would only be slower."""
 
 
 @dataclass(frozen=True)
 class Target:
-    """One thing to fuzz.
-
-    Args:
-        name: begins the names of its files in crashes/.
-        run: takes an input.
-        seeds: inputs to begin with.
-        make: an input by grammar.
-    """
+    """`run` checks an input, `seeds` returns the initial inputs, and `make` generates one."""
 
     name: str
     run: Callable[[bytes, Watch], None]
@@ -47,15 +40,15 @@ class Target:
     make: Callable[[random.Random], bytes]
 
 
-# --- bytes to frames --------------------------------------------------------------------------
+# Bytes to frames
 
 
 def frames(data: bytes, watch: Watch) -> None:
-    """However a stream is cut, its frames are the same; and what it is, is never said twice differently."""
+    """Frames do not depend on how a stream is split, and the detected protocol never changes."""
     cut, stream = data[:4], data[4:]
     whole = watch.call(_bodies, stream, [len(stream)])
     pieces = watch.call(_bodies, stream, [byte + 1 for byte in cut])
-    assert whole == pieces, "cut otherwise, other frames"
+    assert whole == pieces, "the frames depend on the split"
     said = framing.Opening.INCOMPLETE
     for end in range(min(len(stream), 2 * framing.PREAMBLE_BYTES) + 1):
         now = framing.sniff(stream[:end])
@@ -90,11 +83,11 @@ def _some_frames(rng: random.Random) -> bytes:
     return bytes(stream)
 
 
-# --- frames to messages -----------------------------------------------------------------------
+# Frames to messages
 
 
 def decoding(data: bytes, watch: Watch) -> None:
-    """Any bytes are a message or malformed; what was understood can be passed on, and is the same then."""
+    """Any bytes are either malformed or a message that survives a round trip."""
     with contextlib.suppress(codec.MalformedError):
         number, answer = watch.call(codec.decode_answer, data)
         assert codec.decode_answer(codec.encode(number, answer)[4:]) == (number, answer)
@@ -107,7 +100,7 @@ def decoding(data: bytes, watch: Watch) -> None:
     assert codec.decode_request(codec.encode(request_id, message)[4:]) == (request_id, message)
 
 
-# --- messages to the core ---------------------------------------------------------------------
+# Messages to the core
 
 
 def _theme(*starts: str) -> tuple[type[Request], ...]:
@@ -124,14 +117,15 @@ THEMES = (
     _theme("kv_", "heartbeat", "join"),
     _theme("list_", "members", "show_", "status", "barrier", "nccl_", "master_", "workers_"),
 )
-"""What an input is about, by three bits of its first byte: what belongs together is rarely said together by chance."""
+"""Three bits of an input choose a theme, because related requests rarely meet by chance."""
 
 
 def dispatch(data: bytes, watch: Watch) -> None:
-    """Steps in a core with something going on: every rule holds after each, and when everybody has gone.
+    """The invariants hold after each step, and after all clients have left.
 
-    A step is a byte that says what and where, and its argument: frames of the grammar from a seed of two bytes,
-    frames as they are (their length first), bytes of a TCPStore client, ends of connections, time.
+    A step is one byte for the action and the connection, followed by an argument. It sends a
+    generated frame (from a seed of two bytes), sends raw bytes (length first) as a frame or to the
+    TCPStore, closes a connection, or lets time pass.
     """
     first = data[0] if data else 0
     scene = Scene(watch, durable=first % 4 == 1, served=first % 8 == 2)
@@ -180,7 +174,7 @@ def _some_steps(rng: random.Random) -> bytes:
     return bytes(out)
 
 
-# --- who may come in --------------------------------------------------------------------------
+# Authentication
 
 
 @functools.cache
@@ -199,8 +193,7 @@ def _gate() -> tuple[Gate, tuple[Token, ...]]:
 
 
 def proofs(data: bytes, watch: Watch) -> None:
-    """Only the proof of a token in force, over this very hello and challenge, opens the gate; and no text that
-    is no token reads as one."""
+    """Only a valid token's proof for this hello and challenge passes. Only tokens parse."""
     gate, tokens = _gate()
     with contextlib.suppress(ValueError):
         token = watch.call(auth.parse, data.decode("utf-8", "replace"))
@@ -229,7 +222,7 @@ def proofs(data: bytes, watch: Watch) -> None:
     )  # fmt: skip
     passed = watch.call(gate.check, asked, answer, b"c" * 32 if not what & 8 else b"")
     good = bytes(proof) == right.client_proof(tokens[who].secret) and grant == right.grant
-    assert (passed is not None) == (good and not what & 8), "the gate is open to the wrong ones"
+    assert (passed is not None) == (good and not what & 8), "authentication decided wrongly"
     assert passed is None or (passed.grant == right.grant and passed.hello is hello)
 
 
@@ -242,15 +235,15 @@ def _some_proof(rng: random.Random) -> bytes:
     )
 
 
-# --- TCPStore ---------------------------------------------------------------------------------
+# TCPStore
 
 
 def store_wire(data: bytes, watch: Watch) -> None:
-    """However a TCPStore stream is cut, its requests are the same; and nothing is held but what came."""
+    """Requests do not depend on how a stream is split, and the parser holds no extra bytes."""
     cut, stream = data[:4], data[4:]
     whole = watch.call(_requests, stream, [max(1, len(stream))])
     pieces = watch.call(_requests, stream, [byte + 1 for byte in cut])
-    assert whole == pieces, "cut otherwise, other requests"
+    assert whole == pieces, "the requests depend on the split"
 
 
 def _requests(stream: bytes, sizes: list[int]) -> list[object]:
@@ -264,7 +257,7 @@ def _requests(stream: bytes, sizes: list[int]) -> list[object]:
             parser.feed(piece)
             while (request := parser.next()) is not None:
                 out.append(request)
-            assert len(parser) <= at, "more is held than came"
+            assert len(parser) <= at, "the parser holds more than it received"
     except tcpstore.BadRequestError as error:
         out.append(str(error))
     return out
@@ -289,7 +282,7 @@ def some_store_bytes(rng: random.Random) -> bytes:
 
 
 def store(data: bytes, watch: Watch) -> None:
-    """Two clients of one store, with any bytes; then both go."""
+    """Two clients send any bytes to one store and disconnect."""
     lab = Scene(watch).lab
     clients = [lab.store(), lab.store()]
     for number, part in enumerate(_parts(data)):
@@ -317,7 +310,7 @@ def _some_parts(rng: random.Random) -> bytes:
     return b"".join(bytes([max(1, len(part)) - 1]) + part for part in parts)
 
 
-# --- records ----------------------------------------------------------------------------------
+# Records
 
 
 @functools.cache
@@ -326,7 +319,7 @@ def _records() -> tuple[tuple[bytes, bytes], ...]:
 
 
 def records(data: bytes, watch: Watch) -> None:
-    """Whatever the records of an earlier server are, the next one starts with them or sets the bad ones aside."""
+    """A server starts from any stored records, or sets the bad ones aside."""
     stored = dict(_records())
     for part in _parts(data):
         if len(part) < 2:
@@ -356,7 +349,7 @@ def _some_records(rng: random.Random) -> bytes:
     return b"".join(bytes([len(part) - 1]) + part for part in parts)
 
 
-# --- all of them ------------------------------------------------------------------------------
+# The table of targets
 
 
 @functools.cache

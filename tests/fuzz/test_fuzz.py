@@ -1,5 +1,7 @@
-"""L4, in short: what once failed does not fail again, seeds and a few hundred made inputs for each target, atheris where
-it is installed. `make fuzz` goes on for as long as wanted; tests/e2e/test_fuzzed_server.py has the real server."""
+"""Replays the saved failures and tries a few hundred inputs on each target.
+
+`make fuzz` runs for longer.
+"""
 
 import random
 from pathlib import Path
@@ -19,7 +21,7 @@ from tests.fuzz.watch import Watch, slope
 from tests.unit.proto.strategies import structs
 
 MADE = {"dispatch": 60, "store": 60}
-"""Inputs by grammar for each target; for the others, which are fast:"""
+"""How many inputs are generated for the slow targets."""
 MADE_FAST = 400
 
 GUIDED_INPUTS = 300
@@ -30,12 +32,12 @@ EACH = pytest.mark.parametrize("target", TARGETS.values(), ids=list(TARGETS))
 @pytest.mark.parametrize(
     ("name", "path"), [pytest.param(n, p, id=p.name) for n, p in campaign.kept()]
 )
-def test_what_once_failed_does_not_fail_again(name: str, path: Path) -> None:
+def test_a_saved_failure_stays_fixed(name: str, path: Path) -> None:
     TARGETS[name].run(path.read_bytes(), Watch())
 
 
 @EACH
-def test_seeds_and_made_inputs_do_no_harm(target: Target, tmp_path: Path) -> None:
+def test_seeds_and_generated_inputs_do_no_harm(target: Target, tmp_path: Path) -> None:
     result = Result(target.name)
     made = (target.make(random.Random(n)) for n in range(MADE.get(target.name, MADE_FAST)))
     assert all(
@@ -53,7 +55,7 @@ def test_any_bytes_do_no_harm(target: Target, data: bytes) -> None:
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_messages_of_any_role_keep_every_rule_of_the_core(data: st.DataObject) -> None:
-    """Shrinks to the smallest messages, which the grammar does not."""
+    """Unlike the grammar, Hypothesis shrinks a failure to the smallest messages."""
     scene = Scene(Watch())
     for _ in range(data.draw(st.integers(1, 4))):
         kind = data.draw(st.sampled_from(KINDS))
@@ -74,7 +76,7 @@ def test_coverage_guided_inputs_do_no_harm() -> None:
     assert result.guided > 0
 
 
-# --- the means themselves ---------------------------------------------------------------------
+# The fuzzer itself
 
 
 def test_the_grammar_makes_valid_requests_of_every_kind() -> None:
@@ -85,7 +87,7 @@ def test_the_grammar_makes_valid_requests_of_every_kind() -> None:
             assert message.op == op
 
 
-def test_most_of_what_is_nearly_valid_is_malformed() -> None:
+def test_many_nearly_valid_requests_are_malformed() -> None:
     grammar = Grammar(random.Random(1), Known(), rubbish=0.0)
     malformed = 0
     for _ in range(300):
@@ -110,7 +112,7 @@ def test_a_failure_is_kept_with_its_input_under_the_name_of_its_target(tmp_path:
     assert result.bad == 1
 
 
-def test_what_takes_too_long_every_time_is_counted_and_kept(
+def test_an_input_that_is_always_slow_is_counted_and_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_ns = 0

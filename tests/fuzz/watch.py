@@ -1,4 +1,4 @@
-"""How long the product takes for one input, in processor time of this thread, and how memory grows."""
+"""Measures the product's CPU time for each input, and the growth of memory."""
 
 import os
 import time
@@ -9,22 +9,20 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 INPUT_MS_MAX = 5.0
-"""Nothing that a stranger sends may hold up the loop for longer (SEMANTICS T9)."""
+"""No input may block the event loop for longer than this (T9)."""
 
 
 @dataclass
 class Watch:
-    """Times calls of the product; what the tests do around them does not count."""
+    """Times the calls into the product, without the test code around them."""
 
     largest_ms: float = 0.0
-    """Of any call since `begin`."""
+    """The longest call since `begin`."""
 
     def begin(self) -> None:
-        """A new input."""
         self.largest_ms = 0.0
 
     def call(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call, and keep the time if it is the largest."""
         began = time.thread_time_ns()
         try:
             return function(*arguments)
@@ -34,13 +32,12 @@ class Watch:
 
 
 def rss_mib() -> float:
-    """Memory of this process now."""
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
 
 
 def slope(points: list[tuple[float, float]]) -> float:
-    """Least squares: how much y grows for each x; 0 if that cannot be said."""
+    """Return the least-squares slope, or 0 if it is undefined."""
     count = len(points)
     mean_x = sum(x for x, _ in points) / max(1, count)
     mean_y = sum(y for _, y in points) / max(1, count)

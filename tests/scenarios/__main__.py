@@ -1,4 +1,4 @@
-"""`python -m tests.scenarios`: compare; `--rewrite`: write what comes below each rule; FILE ...: only these."""
+"""Play the scenarios and compare their output, or rewrite the expected output."""
 
 import argparse
 import sys
@@ -9,7 +9,7 @@ from tests.scenarios.script import files, parse, render
 
 
 def played(text: str) -> str:
-    """A scenario with what its commands bring about."""
+    """Return the scenario with the actual output below each block of commands."""
     story, blocks = parse(text)
     player = Player()
     for block in blocks:
@@ -19,7 +19,7 @@ def played(text: str) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.scenarios", description=__doc__)
-    parser.add_argument("--rewrite", action="store_true", help="write what comes of the commands")
+    parser.add_argument("--rewrite", action="store_true", help="update the expected output")
     parser.add_argument("files", nargs="*", type=Path, metavar="FILE")
     options = parser.parse_args()
     differ = 0

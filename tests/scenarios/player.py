@@ -1,4 +1,4 @@
-"""Plays the commands of a scenario. Each is one line of plain words; `COMMANDS` is the list of them."""
+"""Plays the commands of a scenario. `COMMANDS` lists what a line may contain."""
 
 import re
 from collections.abc import Callable
@@ -7,6 +7,7 @@ from typing import Any
 from rdzv_proto.messages import (
     Barrier,
     CloseRun,
+    Fence,
     Finished,
     Join,
     KvAdd,
@@ -33,17 +34,13 @@ _UNTIL = re.compile(r"until ([\d.]+)s")
 
 
 class Player:
-    """One scenario."""
+    """Plays one scenario, block by block."""
 
     def __init__(self) -> None:
         self.stage: Stage | None = None
 
     def play(self, block: Block) -> list[str]:
-        """What comes of a block's commands, as lines.
-
-        Raises:
-            ValueError: a command that is none.
-        """
+        """Run a block's commands and return the output lines."""
         said: list[str] = []
         for command in block.commands:
             found = _SET_UP.fullmatch(command)
@@ -74,7 +71,7 @@ class Player:
         raise ValueError(f"no such command: {command!r}")
 
     def _heard(self) -> list[str]:
-        """Who was told what, when; those who were told the same in one moment share a line."""
+        """Return the new output. Nodes that got the same message at the same time share a line."""
         if self.stage is None:
             return []
         rows: list[tuple[str, list[str], str]] = []
@@ -130,7 +127,6 @@ def _stage(run: str, options: Options) -> Stage:
 
 
 def _status(stage: Stage) -> list[str]:
-    """As `rdzv status` sees it."""
     row, members = stage.status(stage.run_id), stage.members(stage.run_id)
     lines = [f"        run {row.run}: {row.phase}, generation {row.fence}"]
     for member in members.values():
@@ -139,7 +135,7 @@ def _status(stage: Stage) -> list[str]:
     return lines
 
 
-# --- commands ---------------------------------------------------------------------------------
+# Commands
 
 
 def _joins(stage: Stage, names: str, options: str) -> None:
@@ -195,7 +191,7 @@ def _closes(stage: Stage, name: str, why: str | None) -> None:
 
 def _old_fence(stage: Stage, name: str, key: str, number: str) -> None:
     actor = stage.actors[name]
-    fence = type(actor.fence)(1, int(number)) if actor.fence is not None else None
+    fence = Fence(1, int(number))
     stage.ask(actor, KvSet(fence=fence, key=key, value=b"late"))
 
 
@@ -239,7 +235,7 @@ def _meets(stage: Stage, names: str, barrier: str, options: str) -> None:
     for name in _names(names):
         actor = stage.actors[name]
         ask = Barrier(
-            fence=actor.fence,
+            fence=Fence(1, int(more["generation"])) if "generation" in more else actor.fence,
             name=barrier,
             members=[int(rank) for rank in more.get("members", "").split(",") if rank],
             payload=more["gives"].encode() if "gives" in more else None,
@@ -309,4 +305,4 @@ COMMANDS: dict[str, Callable[..., None]] = {
     r"the server does not run for ([\d.]+) s": _server_stops,
     r"the server restarts (with|without) its memory after ([\d.]+) s": _server_restarts,
 }
-"""Patterns, and what is done. Several nodes: `a, b and c join`."""
+"""The action for each pattern. Some take several nodes, as in `a, b and c join`."""

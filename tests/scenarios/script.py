@@ -1,7 +1,7 @@
-"""Scenario files: command lines, `----`, and below it what is told to whom. As text, nothing else.
+"""Reads and writes scenario files.
 
-A file begins with lines of `#`: the story. Blocks follow, separated by empty lines. Commands may be several
-lines; what is expected ends at the next empty line.
+A file begins with comment lines that explain the story. Blocks follow, separated by empty lines. A
+block has commands, a line `----`, and the expected output.
 """
 
 from dataclasses import dataclass, field
@@ -13,18 +13,12 @@ FOLDER = Path(__file__).parent
 
 @dataclass
 class Block:
-    """Commands and what comes of them."""
-
     commands: list[str] = field(default_factory=list)
     expected: list[str] = field(default_factory=list)
 
 
 def parse(text: str) -> tuple[list[str], list[Block]]:
-    """The story's lines and the blocks.
-
-    Raises:
-        ValueError: a block without commands or without its rule.
-    """
+    """Return the opening comment and the blocks."""
     story: list[str] = []
     blocks: list[Block] = []
     for chunk in text.strip().split("\n\n"):
@@ -42,11 +36,9 @@ def parse(text: str) -> tuple[list[str], list[Block]]:
 
 
 def render(story: list[str], blocks: list[Block]) -> str:
-    """The file again."""
     parts = ["\n".join(story)] + ["\n".join([*b.commands, RULE, *b.expected]) for b in blocks]
     return "\n\n".join(parts) + "\n"
 
 
 def files() -> list[Path]:
-    """All scenarios."""
     return sorted(FOLDER.glob("*.txt"))

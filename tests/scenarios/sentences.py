@@ -1,4 +1,4 @@
-"""What a client is told, as a sentence about it."""
+"""Turns a message to a client into a sentence about that client."""
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import (
@@ -23,7 +23,7 @@ from rdzv_proto.messages import (
 
 
 def sentence(message: AnyReply | AnyPush) -> str | None:
-    """None: nothing that anybody would tell (a heartbeat was heard, a session is open)."""
+    """Return None for routine messages, such as the reply to a heartbeat."""
     match message:
         case Joined():
             return (

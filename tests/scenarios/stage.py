@@ -1,7 +1,7 @@
-"""Where scenarios are played: the production core in virtual time, nodes with heartbeats, and a list of what was said."""
+"""The real core in virtual time, with nodes that send heartbeats and a transcript."""
 
 import hashlib
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from rdzv_proto.messages import (
     AnyPush,
@@ -22,7 +22,7 @@ from tests.lab import Lab, Wire, identity
 from tests.scenarios.sentences import sentence
 
 BEGIN_S = 100.0
-"""Second 0 of the stories, in the laboratory's time."""
+"""The lab's time at second 0 of a scenario."""
 
 TOLD_REPORTS = (
     "server_stalled",
@@ -31,12 +31,12 @@ TOLD_REPORTS = (
     "run_forgotten",
     "connections_lost_together",
 )
-"""Lines of the server's log that belong to a story."""
+"""The log events that appear in the transcript."""
 
 
 @dataclass
 class Actor:
-    """A node's process, as the story sees it."""
+    """The process of a node."""
 
     name: str
     incarnation: bytes
@@ -47,23 +47,22 @@ class Actor:
     attempts: int = 0
     silent: bool = False
     last: tuple[int, AnyRequest] | None = None
-    """For a retry."""
-    minted: list[int] = field(default_factory=list)
+    """The last request, kept for a retry."""
 
 
 class Stage(Lab):
-    """A laboratory that writes down what it hears."""
+    """A lab that keeps a transcript of all messages to nodes."""
 
     def __init__(self, settings: Settings, run: str, policy: Policy, lease_s: float) -> None:
         self.lines: list[tuple[float, str, str]] = []
-        """(second, who, what)."""
+        """Each line has the second, the node and the sentence."""
         self.actors: dict[str, Actor] = {}
         self.of_wire: dict[int, Actor] = {}
         self.run_id, self.policy, self.lease_s = run, policy, lease_s
         self.next_beat = BEGIN_S
         super().__init__(settings, epoch=1)
 
-    # --- hearing ------------------------------------------------------------------------------
+    # Hearing
 
     def apply(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -104,11 +103,11 @@ class Stage(Lab):
             (self.now - BEGIN_S, "(log)", f"{what}{node}" + (f": {more}" if more else ""))
         )
 
-    # --- acting -------------------------------------------------------------------------------
+    # Acting
 
     def process(self, name: str) -> Actor:
-        """A new process of a node; an older one is gone from the story."""
-        seed = f"{name}{sum(1 for _ in self.of_wire)}".encode()
+        """Start a new process for the node. Its name refers to this process from now on."""
+        seed = f"{name}{len(self.of_wire)}".encode()
         actor = self.actors[name] = Actor(name, hashlib.sha256(seed).digest()[:16])
         return actor
 
@@ -129,7 +128,7 @@ class Stage(Lab):
         self._send(actor, actor.requests, message)
 
     def ask_again(self, actor: Actor) -> None:
-        """The same request id."""
+        """Repeat the last request with the same id."""
         assert actor.last is not None, "nothing was asked yet"
         self._send(actor, *actor.last)
 
@@ -142,7 +141,7 @@ class Stage(Lab):
         self.send(actor.wire, request, message)
 
     def until(self, second: float) -> None:
-        """Let time pass; whoever is connected and not silent sends heartbeats."""
+        """Let time pass. Connected nodes send heartbeats unless they are silent."""
         end = BEGIN_S + second
         while self.now < end - 1e-9:
             self.advance(min(end, max(self.next_beat, self.now + 0.001)) - self.now)
@@ -157,7 +156,7 @@ class Stage(Lab):
         self.lose(actor.wire)
 
     def begin_again(self, seconds: float, *, remembers: bool) -> None:
-        """The server process ends, and another one begins."""
+        """Restart the server."""
         if remembers:
             self.restart(after_s=seconds)
             return

@@ -1,4 +1,4 @@
-"""Every story of this folder, as it is written down."""
+"""Plays every scenario of this folder."""
 
 from pathlib import Path
 
@@ -10,26 +10,26 @@ from tests.scenarios.script import Block, files, parse
 
 
 @pytest.mark.parametrize("path", files(), ids=lambda path: path.stem)
-def test_a_story_goes_as_it_is_written(path: Path) -> None:
+def test_a_scenario_has_the_expected_output(path: Path) -> None:
     text = path.read_text()
     assert played(text) == text, "if this is right now: python -m tests.scenarios --rewrite"
 
 
 @pytest.mark.parametrize("path", files(), ids=lambda path: path.stem)
-def test_a_story_is_told_before_it_is_played(path: Path) -> None:
+def test_a_scenario_has_an_explanation_and_commands(path: Path) -> None:
     story, blocks = parse(path.read_text())
     assert story
     assert blocks
 
 
-def test_a_command_that_is_none_is_named() -> None:
+def test_an_unknown_command_is_reported() -> None:
     player = Player()
     player.play(Block(["run job min=1"]))
     with pytest.raises(ValueError, match="no such command: 'a dances'"):
         player.play(Block(["at 1s a dances"]))
 
 
-def test_a_setting_that_is_none_is_named() -> None:
+def test_an_unknown_setting_is_reported() -> None:
     with pytest.raises(ValueError, match="no such settings: colour"):
         Player().play(Block(["run job min=1 colour=red"]))
 

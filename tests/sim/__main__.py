@@ -1,36 +1,40 @@
-"""Simulated histories: `--seeds A-B` plays many, `--seed N --trace` one, `--mutants` looks for faults put in on purpose."""
+"""Play simulated histories: many with `--seeds A-B`, or one with `--seed N --trace`."""
 
 import argparse
-import datetime
-import subprocess
+import os
 import sys
-from pathlib import Path
+import time
+from collections import Counter
 
-from tests.sim.campaign import Case, Totals, cases, jobs_default, outcome, play_all
+from tests.sim.campaign import cases, play_all
 from tests.sim.check.entries import write
-from tests.sim.mutants import hunt
 from tests.sim.world import Mode, World
 
 
 def main() -> int:
     options = _options()
     modes = list(Mode) if options.all else [Mode(options.mode)]
-    if options.mutants is not None:
-        return hunt.report(options.mutants, options.seeds[1] + 1, options.jobs)
     if options.seed is not None:
-        return _one(Case(options.seed, modes[0]), options.trace, options.history)
-    totals = Totals()
+        _play_one(World(options.seed, modes[0]), options.trace, options.history)
+        return 0
+    began = time.monotonic()
+    totals: Counter[str] = Counter()
+    took_s: list[float] = []
     first, last = options.seeds
     for one in play_all(cases(first, last, modes), options.jobs):
-        totals.add(one)
+        totals.update(one.counts)
+        took_s += one.took_s
         if options.hashes:
             print(f"{one.case.mode.value} {one.case.seed} {one.hash}")
         if one.violation:
             print(f"{one.case.command}: {one.violation}", file=sys.stderr)
-    print(totals.text())
-    if options.ledger:
-        print(_row(totals, options.seeds, modes))
-    return 1 if totals.violations else 0
+    counts = ", ".join(f"{count} {name}" for name, count in totals.items())
+    print(f"{counts} in {time.monotonic() - began:.1f} s")
+    if took_s:
+        took_s.sort()
+        p50, p99 = (took_s[int(len(took_s) * part)] for part in (0.5, 0.99))
+        print(f"recovery took {p50:.1f} s (p50), {p99:.1f} s (p99), {took_s[-1]:.1f} s (max)")
+    return 1 if totals["violations"] else 0
 
 
 def _options() -> argparse.Namespace:
@@ -43,21 +47,10 @@ def _options() -> argparse.Namespace:
     for mode in (Mode.CRASHES, Mode.DURABLE, Mode.LIVENESS, Mode.LONG):
         parser.add_argument(f"--{mode.value}", dest="mode", action="store_const", const=mode.value)
     parser.add_argument("--all", action="store_true", help="in every mode")
-    parser.add_argument(
-        "--jobs", type=int, default=jobs_default(), help="processes; the result is the same"
-    )
+    parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="processes")
     parser.add_argument("--trace", action="store_true", help="print every step of the seed")
-    parser.add_argument(
-        "--history",
-        type=Path,
-        metavar="FILE",
-        help="write the operations of the seed, as JSON lines",
-    )
+    parser.add_argument("--history", metavar="FILE", help="write the operations of the seed")
     parser.add_argument("--hashes", action="store_true", help="print a hash of each history")
-    parser.add_argument("--ledger", action="store_true", help="print a row for LEDGER.md")
-    parser.add_argument(
-        "--mutants", nargs="*", metavar="NAME", help="look for all mutants, or for these"
-    )
     return parser.parse_args()
 
 
@@ -66,34 +59,14 @@ def _range(text: str) -> tuple[int, int]:
     return int(first), int(last or first)
 
 
-def _one(case: Case, trace: bool, history: Path | None) -> int:
-    """Play one seed, with everything that can be seen of it."""
-    totals, world = Totals(), World(case.seed, case.mode)
-    violation = ""
+def _play_one(world: World, trace: bool, history: str | None) -> None:
+    """A violation ends in a traceback, after the trace and the history are written."""
     try:
         world.play()
-    except AssertionError as error:
-        violation = f"{type(error).__name__}: {error}"
-    finally:  # also when it breaks down
+    finally:
         print("\n".join(world.lines) if trace else world.hash)
         if history is not None:
-            write(str(history), world.recorder.history())
-    totals.add(outcome(case, world, violation))
-    print(violation or totals.text())
-    return 1 if violation else 0
-
-
-def _row(totals: Totals, seeds: tuple[int, int], modes: list[Mode]) -> str:
-    found = subprocess.run(
-        ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False, cwd=Path(__file__).parent
-    )  # fmt: skip
-    commit = found.stdout.strip() or "?"
-    day = datetime.datetime.now(tz=datetime.timezone.utc).date()
-    names = ", ".join(mode.value for mode in modes)
-    return (
-        f"| {day} | {commit} | {seeds[0]}-{seeds[1]} | {names} | {totals.events:,} | {totals.faults:,} | "
-        f"{totals.virtual_s / 86400:.2f} d | {len(totals.violations)} |"
-    )
+            write(history, world.recorder.history())
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""A model of a torchrun agent around the production client session.
+"""A model of a torchrun agent around the real client session.
 
-It joins, exchanges ranks over the keys of its generation, polls the waiting count while its workers
-run, rejoins when told or when they fail, meets the others in the exit barrier, and leaves. The edge
-states of TORCH.md 3.7 and 3.8 are all in here.
+It joins, exchanges ranks through the keys of its generation, and polls the waiting count while its
+workers run. It rejoins when nodes wait or a worker fails. At the end it passes the exit barrier and
+leaves.
 """
 
 import enum
@@ -38,8 +38,8 @@ from rdzv_proto.messages import (
 )
 from tests.sim.client import Client
 from tests.sim.communicators import Communicators
-from tests.sim.meeting import Meetings
 from tests.sim.worker import Worker
+from tests.sim.workload import Workload
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -52,8 +52,6 @@ STOP_S = 0.5
 
 
 class Stage(enum.Enum):
-    """Where the agent is."""
-
     JOINING = "joining"
     EXCHANGE = "exchange"
     RUNNING = "running"
@@ -65,12 +63,7 @@ class Stage(enum.Enum):
 class Agent:
     """One simulated agent process.
 
-    Args:
-        world: whose clock, network, server and rules it has.
-        node_id: of an earlier process whose place it takes; empty: one of its own.
-        token: proves who this is, where the server asks for it.
-        late_s: of its first connection, see `Client`.
-        spoken: versions of the protocol; None: the present one.
+    Pass the `node_id` of an earlier process to replace that process. `Client` explains `late_s`.
     """
 
     def __init__(
@@ -92,21 +85,21 @@ class Agent:
         self.process, self.restarts = process, restarts
         self._clock, self.rng, self._trace = world.clock, world.rng, world.trace
         self._token, self.lease_ms = token, round(LEASE_S * 1000)
-        self.meetings: list[Meetings] = []
+        self.workloads: list[Workload] = []
         self.communicators: list[Communicators] = []
         self.worker: Worker | None = None
-        """Its training process, in the runs that have some with a session of their own."""
+        """The training process, in runs whose workers have their own sessions."""
         self.stage = Stage.JOINING
         self.outcome = ""
         self.refusal: int | None = None
-        """Code of the refusal of its join."""
+        """The error code if its join was refused."""
         self.leaving = False
-        """It has said so; a join that crosses that is refused."""
+        """It has sent a leave. The server may refuse a join that crosses it."""
         self.joined: Joined | None = None
         self.asked_at = 0.0
-        """When it joined last."""
+        """When it sent its latest join."""
         self.met: dict[Fence, float] = {}
-        """When it first passed a barrier of all, by generation."""
+        """When it first passed the barrier of all members, by generation."""
         self.incarnation = hashlib.sha256(f"{self.node_id}/{process}".encode()).digest()[:16]
         hello = HelloNode(
             run=run,
@@ -129,28 +122,27 @@ class Agent:
 
     @property
     def label(self) -> str:
-        """Unlike any other process of the history."""
+        """A name that is unique among all processes of the history."""
         return f"{self.node_id}/{self.process}"
 
     def runs(self, mine: Joined) -> bool:
         """True while its workers run in that generation."""
         return self.stage is Stage.RUNNING and self.joined is mine
 
-    # --- what happens to it ---------------------------------------------------------------------
+    # Faults
 
     def heal(self) -> None:
-        """Nothing slows or holds its traffic any more, nor its worker's."""
         self.client.heal()
         if self.worker is not None:
             self.worker.client.heal()
 
     def kill(self) -> None:
-        """SIGKILL: the kernel closes the socket, nothing else is said."""
+        """SIGKILL: the kernel closes the socket."""
         self._gone("killed")
 
     def vanish(self) -> None:
-        """Its host loses power: not even the kernel says anything."""
-        self.client.cut_for_ever("both ways")
+        """The host loses power, so the socket is never closed."""
+        self.client.cut_forever("both ways")
         self._gone("killed")
 
     def worker_fails(self) -> None:
@@ -165,7 +157,7 @@ class Agent:
             )
 
     def worker_finishes(self) -> None:
-        """All its workers exit 0: finished, then the exit barrier on the generation's keys."""
+        """All workers exit with 0. The agent reports that and enters the exit barrier."""
         if self.stage is not Stage.RUNNING or self.joined is None:
             return
         self.stage = Stage.EXIT
@@ -179,15 +171,14 @@ class Agent:
         if self.stage is Stage.RUNNING:
             self._leave(Leave(kind="drained", detail=self.world.padded("")), "drained")
 
-    # --- the agent's own course -----------------------------------------------------------------
+    # The agent's life cycle
 
     def ask(self, message: AnyRequest, done: Callable[[AnyReply], None]) -> None:
-        """Make a request; no answer may be one that is never told."""
-        told = self.world.watched(
+        on_reply = self.world.watched(
             self.label, self.run, message, self.joined,
             lambda refusal: self.world.rules.refused(self, message, refusal), done,
         )  # fmt: skip
-        self.client.ask(message, told)
+        self.client.ask(message, on_reply)
 
     def _join(self) -> None:
         self.stage, self.asked_at = Stage.JOINING, self._clock.now
@@ -197,7 +188,7 @@ class Agent:
     def _join_answered(self, reply: AnyReply) -> None:
         if isinstance(reply, Joined):
             self._trace(f"{self.node_id} joined {reply.fence} as {reply.group_rank}")
-            self.world.rules.told(self, reply)
+            self.world.rules.assigned(self, reply)
             self.joined = reply
             self.stage = Stage.EXCHANGE
             self._exchange(reply)
@@ -227,15 +218,15 @@ class Agent:
         self.ask(KvMultiSet(fence=mine.fence, keys=keys, values=values), lambda _: None)
 
     def _start_workers(self, mine: Joined, reply: AnyReply) -> None:
-        # A stale generation gives placeholders: the workers start and are stopped by the next poll.
+        # Workers start even if the generation has ended. The next poll stops them.
         if self.joined is mine and self.stage is Stage.EXCHANGE:
             self.stage = Stage.RUNNING
-            self.meetings.append(Meetings(self, mine))
+            self.workloads.append(Workload(self, mine))
             if not self.world.has_workers(self.run):
                 self.communicators.append(Communicators(self, mine))
             else:
                 self.worker = Worker(
-                    self, mine, self._token, self.world.spoken_by_worker(self.process, mine)
+                    self, mine, self._token, self.world.worker_versions(self.process, mine)
                 )
 
     def _poll(self) -> None:

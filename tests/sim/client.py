@@ -1,4 +1,4 @@
-"""The production client session on the virtual clock and network: what `rdzv.engine` does, without sockets."""
+"""Drives the real client session on the virtual clock and network, in place of `rdzv.engine`."""
 
 import random
 from collections.abc import Callable
@@ -17,19 +17,11 @@ if TYPE_CHECKING:
     from tests.sim.server import SimServer
 
 BOTH_WAYS, UP, DOWN = "both ways", "up", "down"
-"""What a cut for ever leaves out; a new connection needs both."""
+"""The directions in which a link can be cut. A new connection needs both."""
 
 
 class Client:
-    """A process with a session.
-
-    Args:
-        event: is told what the session says, except answers.
-        token: proves who this is; None: it has none.
-        rng: of this process's own draws.
-        reconnect_timeout_s: how long it tries after it lost contact.
-        spoken: versions of the protocol; None: the present one.
-    """
+    """A process with a session. `event` receives all events of the session except replies."""
 
     def __init__(
         self,
@@ -48,16 +40,15 @@ class Client:
         self.incarnation = b"" if isinstance(hello, HelloAdmin) else hello.incarnation
         self.link: Link | None = None
         self.running = True
-        self.frozen = self._for_ever = False
+        self.frozen = self._forever = False
         self.cut = ""
-        """Directions in which nothing ever arrives again."""
+        """The directions that are cut permanently."""
         self.impaired_until = 0.0
-        """No fault of the process or its network reaches beyond this time."""
+        """All faults of this process and its network are over by this time."""
         self.late_s: tuple[float, float] | None = None
-        """Of the next connection: its client sees it break after the first time, and what it sent arrives
-        after the second."""
+        """The arguments of `break_late` for the next connection."""
         self.refused_until = 0.0
-        """No new connection comes about before."""
+        """New connections are refused until this time."""
         self._held: list[Callable[[], None]] = []
         self._asked: dict[int, Callable[[AnyReply], None]] = {}
         self._wakes_at = float("inf")
@@ -67,20 +58,19 @@ class Client:
         )
 
     def start(self) -> None:
-        """Connect; requests may have been made before."""
         self._pump()
 
     def ask(self, message: AnyRequest, done: Callable[[AnyReply], None]) -> None:
-        """Make a request; `done` gets its answer, unless the process ends before."""
+        """Send a request. `done` gets the reply unless the process ends first."""
         self._asked[self.session.request(message)] = done
         if not self._pumping:
             self._pumping = True
             self._clock.after(0, self._pump)
 
-    # --- what happens to it ---------------------------------------------------------------------
+    # Faults
 
     def end(self, *, killed: bool = False) -> None:
-        """The process ends; the kernel closes its socket. Killed, it says nothing more."""
+        """End the process. The kernel closes its socket."""
         self.running = False
         self.session.close()
         if self.link is not None:
@@ -94,14 +84,13 @@ class Client:
         self.impaired(seconds)
         self._clock.after(seconds, self.thaw)
 
-    def freeze_for_ever(self) -> None:
-        """SIGSTOP, and nobody who would let it go on."""
-        self.frozen = self._for_ever = True
+    def freeze_forever(self) -> None:
+        self.frozen = self._forever = True
         self.impaired_until = float("inf")
 
     def thaw(self) -> None:
         """SIGCONT."""
-        if self._for_ever:
+        if self._forever:
             return
         self.frozen = False
         held, self._held = self._held, []
@@ -110,11 +99,11 @@ class Client:
         self._pump()
 
     def impaired(self, seconds: float) -> None:
-        """A fault of the process or its network; it may be lost without the server's fault."""
+        """Note a fault during which the server may rightly declare this process lost."""
         self.impaired_until = max(self.impaired_until, self._clock.now + seconds)
 
-    def cut_for_ever(self, directions: str) -> None:
-        """From now on nothing arrives in these directions, and no new connection comes about."""
+    def cut_forever(self, directions: str) -> None:
+        """Drop all traffic in these directions and let new connections time out."""
         self.cut = directions
         self.impaired_until = float("inf")
         if self.link is not None:
@@ -124,7 +113,7 @@ class Client:
                 self.link.down.cut()
 
     def heal(self) -> None:
-        """Everything that slows or holds its traffic ends, but what is cut for ever."""
+        """End all faults except the permanent ones."""
         self.refused_until = 0.0
         if self.link is not None and not self.cut:
             for pipe in self.link.pipes:
@@ -133,10 +122,10 @@ class Client:
         if self.frozen:
             self._clock.after(0, self.thaw)
 
-    # --- the shell ------------------------------------------------------------------------------
+    # The event loop
 
     def when_running(self, action: Callable[[], None]) -> None:
-        """Do it now, or when the process goes on, or never."""
+        """Run the action now, or after the thaw if frozen. Drop it if the process has ended."""
         if self.frozen:
             self._held.append(action)
         elif self.running:
@@ -213,7 +202,7 @@ class Client:
         session.connected(clock.now, prover)
 
     def break_late(self, link: Link, breaks_s: float, arrives_s: float) -> None:
-        """The client sees a connection break; what it sent on it arrives later, behind what it says on a new one."""
+        """Break a connection for the client, and deliver its bytes to the server only later."""
         link.up.hole = True
         self.impaired(arrives_s)
 

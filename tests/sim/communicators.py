@@ -1,7 +1,6 @@
-"""What simulated ranks do to make communicators: unique ids asked for, minted, used, and offered wrongly.
+"""Simulated ranks request, mint and use NCCL unique ids, and sometimes offer wrong ones.
 
-As with barriers and keys, the ledger knows only what was asked and told. NCCL itself hangs where a rule is broken
-here, so each answer is checked when it comes.
+Each reply is checked as it arrives, because real NCCL would hang on a wrong one.
 """
 
 import random
@@ -26,56 +25,50 @@ from rdzv_proto.messages import (
 )
 
 if TYPE_CHECKING:
-    from tests.sim.meeting import Member
+    from tests.sim.workload import Member
 
 ID_S = 4.0
 """How long a rank waits for an id."""
 
 INIT_S = 3.0
-"""How long the ranks may take to make a communicator of it."""
+"""How long the ranks may take to initialize a communicator."""
 
 Slot = tuple[str, Fence, str, int]
 """Run, fence, communicator and attempt."""
 
 
-class CommunicatorError(AssertionError):
-    """A rule of unique ids was broken."""
-
-
 @dataclass
-class IdLedger:
-    """Who minted what, who was given what."""
+class IdRules:
+    """The ids that were minted and handed out in one history."""
 
     slots: dict[tuple[int, bytes], Slot] = field(default_factory=dict)
-    """By epoch and id: where it was handed out. A server that forgot everything cannot know what it took before."""
+    """Where each id was handed out. The key has the epoch because a server may lose its state."""
     ids: dict[Slot, bytes] = field(default_factory=dict)
     offered: list[tuple[int, bytes]] = field(default_factory=list)
-    """Epochs, and ids that the server has taken in them."""
-    delivered = refused = 0
+    """The ids that the server accepted, with their epochs."""
+    delivered = 0
 
-    def told(self, slot: Slot, raw: bytes) -> None:
+    def on_reply(self, slot: Slot, raw: bytes) -> None:
         """A rank was given an id (S18, S20)."""
         self.delivered += 1
         first = self.ids.setdefault(slot, raw)
-        if first != raw:
-            raise CommunicatorError(f"S20: two ids for {slot}")
+        assert first == raw, f"S20: two ids for {slot}"
         place = self.slots.setdefault((slot[1].epoch, raw), slot)
-        if place != slot:
-            raise CommunicatorError(f"S18: the id of {place} was handed out for {slot}")
+        assert place == slot, f"S18: the id of {place} was handed out for {slot}"
 
 
 class Communicators:
-    """The communicator of all members of one generation, made again and again."""
+    """One rank that creates the communicator of its generation over and over."""
 
     GROUP = "world"
 
     def __init__(self, agent: "Member", mine: Joined) -> None:
         world = agent.world
-        self._agent, self._mine, self._ledger = agent, mine, world.id_ledger
+        self._agent, self._mine, self._rules = agent, mine, world.id_rules
         self._rng, self._clock, self._server = agent.rng, world.clock, world.server
         self.waiting_since: float | None = None
         self._holds: int | None = None
-        """The attempt whose id it holds, and whose communicator it makes."""
+        """The attempt that this rank is initializing."""
         self._soon(self._get)
 
     def _soon(self, act: Callable[[], None]) -> None:
@@ -92,7 +85,7 @@ class Communicators:
         return self._agent.run, self._mine.fence, self.GROUP, attempt
 
     def revoked(self, push: NcclRevoked) -> None:
-        """What it holds leads nowhere: it aborts the init and asks for the next attempt."""
+        """Abort the initialization and ask for the next attempt."""
         if push.fence == self._mine.fence and push.attempt == self._holds:
             self._holds = None
             self._soon(self._get)
@@ -109,21 +102,17 @@ class Communicators:
     def _got(self, reply: AnyReply) -> None:
         self.waiting_since = None
         if isinstance(reply, Error) and reply.code == ErrorCode.ALREADY_USED:
-            raise CommunicatorError(
+            raise AssertionError(
                 f"L3: the next attempt of {self.GROUP!r} is an old one: {reply.message}"
             )
         if not isinstance(reply, NcclIds):
             self._soon(self._get)
         elif reply.mint:
-            if self._mine.group_rank != 0:
-                raise CommunicatorError(f"S19: rank {self._mine.group_rank} is to mint")
+            assert self._mine.group_rank == 0, f"S19: rank {self._mine.group_rank} is to mint"
             self._mint(reply.attempt)
         else:
-            if len(reply.ids) != 1:
-                raise CommunicatorError(
-                    f"S20: {len(reply.ids)} ids for {self._slot(reply.attempt)}"
-                )
-            self._ledger.told(self._slot(reply.attempt), reply.ids[0])
+            assert len(reply.ids) == 1, f"S20: {len(reply.ids)} ids for {self._slot(reply.attempt)}"
+            self._rules.on_reply(self._slot(reply.attempt), reply.ids[0])
             self._holds = reply.attempt
             self._soon(lambda: self._made(reply.attempt))
             if self._mine.group_rank != 0 and self._rng.random() < 0.1:
@@ -142,22 +131,22 @@ class Communicators:
             ask = NcclFail(fence=fence, group=self.GROUP, attempt=attempt, rank=rank, reason=reason)
         self._agent.ask(ask, lambda _: self._soon(self._get))
 
-    # --- minting ------------------------------------------------------------------------------
+    # Minting
 
     def _mint(self, attempt: int) -> None:
-        if self._rng.random() < 0.15 and self._ledger.offered:
+        if self._rng.random() < 0.15 and self._rules.offered:
             self._offer_again(attempt)
             return
         raw, epoch = new_id(self._rng), self._server.epoch
 
-        def told(reply: AnyReply) -> None:
+        def on_reply(reply: AnyReply) -> None:
             if isinstance(reply, Done):
-                self._ledger.offered.append((epoch, raw))
+                self._rules.offered.append((epoch, raw))
                 if self._rng.random() < 0.3:
                     self._offer_another(attempt)
             self._turn(self._get)
 
-        self._agent.ask(self._put(attempt, raw), told)
+        self._agent.ask(self._put(attempt, raw), on_reply)
 
     def _put(self, attempt: int, raw: bytes) -> NcclPut:
         return NcclPut(
@@ -165,44 +154,41 @@ class Communicators:
         )  # fmt: skip
 
     def _offer_again(self, attempt: int) -> None:
-        """An id that was used before, as a library that forks after minting does."""
-        epoch, raw = self._rng.choice(self._ledger.offered)
+        """Offer a used id, as a process does that forks after minting."""
+        epoch, raw = self._rng.choice(self._rules.offered)
 
-        def told(reply: AnyReply) -> None:
+        def on_reply(reply: AnyReply) -> None:
             if isinstance(reply, Done) and epoch == self._server.epoch:
-                raise CommunicatorError(
+                raise AssertionError(
                     f"S18: an id was taken twice, the second time for {self._slot(attempt)}"
                 )
-            self._ledger.refused += (
-                isinstance(reply, Error) and reply.code == ErrorCode.DUPLICATE_ID
-            )
             self._turn(self._get)
 
-        self._agent.ask(self._put(attempt, raw), told)
+        self._agent.ask(self._put(attempt, raw), on_reply)
 
     def _offer_another(self, attempt: int) -> None:
         """The first write wins (S19)."""
 
-        def told(reply: AnyReply) -> None:
-            if isinstance(reply, Done):
-                raise CommunicatorError(f"S19: a second id was taken for {self._slot(attempt)}")
+        def on_reply(reply: AnyReply) -> None:
+            assert not isinstance(reply, Done), (
+                f"S19: a second id was taken for {self._slot(attempt)}"
+            )
 
-        self._agent.ask(self._put(attempt, new_id(self._rng)), told)
+        self._agent.ask(self._put(attempt, new_id(self._rng)), on_reply)
 
     def _offer_as_stranger(self, attempt: int) -> None:
-        """Only the rank that was told to mint may (S19)."""
+        """Only the chosen rank may mint (S19)."""
 
-        def told(reply: AnyReply) -> None:
-            if isinstance(reply, Done):
-                raise CommunicatorError(
-                    f"S19: an id of a stranger was taken for {self._slot(attempt)}"
-                )
+        def on_reply(reply: AnyReply) -> None:
+            assert not isinstance(reply, Done), (
+                f"S19: an id of a stranger was taken for {self._slot(attempt)}"
+            )
 
-        self._agent.ask(self._put(attempt, new_id(self._rng)), told)
+        self._agent.ask(self._put(attempt, new_id(self._rng)), on_reply)
 
 
 def new_id(rng: random.Random) -> bytes:
-    """As NCCL makes them: a random magic, and the root's address."""
+    """Make an id as NCCL does, from a random number and the root's address."""
     address = (
         (2).to_bytes(2, "little")
         + rng.randint(1024, 65535).to_bytes(2, "big")

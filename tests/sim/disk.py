@@ -1,6 +1,8 @@
-"""The store of a simulated server, and the ledger in front of it: what `rdzv_server.storage.group_commit` does, on the
-virtual clock. Commits take time, hang, fail while the disk is full, and a crash finds one of them half done. As with
-etcd, a commit can also be made although the server hears that it failed."""
+"""The simulated disk, and a stand-in for `rdzv_server.storage.group_commit`.
+
+Commits take time, hang, fail while the disk is full, and are interrupted by crashes. As with etcd,
+a commit can succeed although the server sees it fail.
+"""
 
 import random
 from collections import deque
@@ -12,15 +14,11 @@ from tests.lab import save
 from tests.sim.net import Clock
 
 HANG_POLL_S = 0.1
-"""How often a hanging commit looks whether the disk is back. It may be healed at any time."""
+"""How often a hanging commit checks the disk, which may be healed at any time."""
 
 
 class Disk:
-    """What outlives a server process.
-
-    Args:
-        rng: how long commits take, and which of them a crash catches.
-    """
+    """The records that outlive a server process."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -28,7 +26,7 @@ class Disk:
         self.full_until = 0.0
         self.hangs_until = 0.0
         self.unanswered_until = 0.0
-        """Until then commits are made, and their answers are lost."""
+        """Until this time commits succeed but their replies are lost."""
 
     def commit_s(self) -> float:
         """How long the next commit takes; now and then the disk is slow."""
@@ -36,7 +34,7 @@ class Disk:
 
 
 class SimLedger:
-    """Effects of one server process on their way. Without a disk nothing ever waits."""
+    """Holds effects back until their changes are stored. Without a disk nothing waits."""
 
     def __init__(
         self,
@@ -48,7 +46,7 @@ class SimLedger:
         self._clock, self._disk = clock, disk
         self._execute, self._trouble = execute, trouble
         self._changes: dict[bytes, bytes | None] = {}
-        """Not being written yet."""
+        """The changes for the next commit."""
         self._writing: dict[bytes, bytes | None] | None = None
         self._waiting: deque[tuple[int, list[Effect]]] = deque()
         self._next = 1
@@ -57,11 +55,11 @@ class SimLedger:
 
     @property
     def clean(self) -> bool:
-        """Everything that was told is safe, and nothing waits."""
+        """True if all changes are stored and no effect waits."""
         return self._writing is None and not self._changes and not self._waiting
 
     def take(self, effects: list[Effect]) -> None:
-        """Do effects now, or as soon as what they rest on is stored."""
+        """Execute the effects as soon as all earlier changes are stored."""
         if effects and isinstance(effects[0], Persist):
             assert self._disk is not None, "nothing is stored"
             self._changes.update(effects[0].changes)
@@ -73,8 +71,7 @@ class SimLedger:
             self._waiting.append((self._next if self._changes else self._next - 1, effects))
 
     def crash(self) -> None:
-        """The process dies. What was not stored is gone; the commit that was under way may have been made,
-        though nobody was told."""
+        """Lose the unstored changes. A commit in progress may or may not reach the disk."""
         self._dead = True
         disk, writing = self._disk, self._writing
         if disk is None or writing is None or self._failed:

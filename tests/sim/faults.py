@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated world. Each fault takes the world and a victim, and is drawn from the seed."""
+"""The faults of a simulated world. The seed chooses each fault and its victim."""
 
 import random
 from typing import TYPE_CHECKING
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 LATE = 0.1
-"""Part of the processes whose first connection to a server breaks before its welcome comes, or soon after."""
+"""The share of processes whose first connection breaks around the time of the welcome."""
 
 
 def kill(world: "World", agent: Agent) -> None:
@@ -25,12 +25,11 @@ def kill(world: "World", agent: Agent) -> None:
 
 
 def vanish(world: "World", agent: Agent) -> None:
-    """Its host loses power."""
     agent.vanish()
 
 
 def replace(world: "World", agent: Agent) -> None:
-    """A new process with the same node id, while the old one lives or after it died."""
+    """Start a process with the same node id. The old one may still be alive."""
     if world.rng.random() < 0.5:
         agent.kill()
     world.start(agent.run, agent.name, agent.policy, node_id=agent.node_id)
@@ -45,7 +44,7 @@ def _freeze(world: "World", client: Client) -> None:
 
 
 def zombie(world: "World", agent: Agent) -> None:
-    """A node is replaced while it stands still, and goes on later."""
+    """Replace a node while it is frozen, and let it continue later."""
     agent.client.freeze(LEASE_S + world.rng.uniform(0.5, 3))
     at = LEASE_S + world.rng.uniform(-1, 1)
     world.clock.after(at, world.starter(agent.run, agent.name, agent.policy, agent.node_id))
@@ -62,12 +61,11 @@ def _reset(world: "World", client: Client) -> None:
 
 def all_reset(world: "World", agent: Agent) -> None:
     for other in world.of_run(agent.run):
-        if other.client.link is not None:
-            other.client.link.reset()
+        _reset(world, other.client)
 
 
 def hole(world: "World", agent: Agent) -> None:
-    """Nothing gets through, both ways or one way, for a while."""
+    """Hold back traffic in one or both directions for a while."""
     _hole(world, agent.client)
 
 
@@ -82,7 +80,7 @@ def _hole(world: "World", client: Client) -> None:
 
 
 def swizzle(world: "World", agent: Agent) -> None:
-    """The links of a run are clogged one by one, and opened again in another order."""
+    """Block the links of a run one by one, and open them again in another order."""
     rng = world.rng
     clients = [other.client for other in world.of_run(agent.run) if other.client.link is not None]
     rng.shuffle(clients)
@@ -103,7 +101,6 @@ def swizzle(world: "World", agent: Agent) -> None:
 
 
 def slow(world: "World", agent: Agent) -> None:
-    """A link with jitter, for a while."""
     link = agent.client.link
     if link is not None:
         seconds, most = world.rng.uniform(1, 8), world.rng.uniform(0.05, 1.0)
@@ -114,12 +111,12 @@ def slow(world: "World", agent: Agent) -> None:
 
 
 def late_times(rng: random.Random) -> tuple[float, float]:
-    """When a connection breaks, and when what was said on it arrives."""
+    """Draw when a connection breaks and when its bytes arrive."""
     return rng.uniform(0.001, 0.6), rng.uniform(0.7, LEASE_S)
 
 
 def late(world: "World", agent: Agent) -> None:
-    """A connection breaks for its client; what was said on it reaches the server after what is said on the next."""
+    """Break a connection. Its bytes reach the server after those of the next connection."""
     _late(world, agent.client)
 
 
@@ -138,7 +135,7 @@ def stall(world: "World", agent: Agent) -> None:
 
 
 def edge(world: "World", agent: Agent) -> None:
-    """A node is heard at the last moment, by a server that stands still just then (S33)."""
+    """Let a heartbeat arrive at the last moment, while the server stalls (S33)."""
     after = LEASE_S - world.rng.uniform(0, 1.0)
     agent.client.freeze(after)
     begins = after - world.rng.uniform(0, 0.2)
@@ -146,8 +143,10 @@ def edge(world: "World", agent: Agent) -> None:
 
 
 def away(world: "World", agent: Agent) -> None:
-    """A node's connection breaks without a word to the server, and new ones are refused; when one comes about, the
-    server stands still for about as long as the node waits for an answer to its hello (S33)."""
+    """Break a connection silently and refuse new ones for a while.
+
+    Then stall the server for about as long as the node waits for the reply to its hello (S33).
+    """
     link = agent.client.link
     if link is not None:
         seconds = world.rng.uniform(1.0, LEASE_S - 0.5)
@@ -162,7 +161,7 @@ def fail(world: "World", agent: Agent) -> None:
 
 
 def finish(world: "World", agent: Agent) -> None:
-    """One node's work is done; mostly the others' soon after."""
+    """Finish one node's work. Usually the others follow soon."""
     agent.worker_finishes()
     if world.rng.random() < 0.8:
         for other in world.of_run(agent.run):
@@ -175,21 +174,17 @@ def drain(world: "World", agent: Agent) -> None:
 
 
 def newcomer(world: "World", agent: Agent) -> None:
-    """In any run: also in one that is over, which then lives again."""
+    """Start a node in any run. This reopens a run that has ended."""
     run = world.rng.choice(list(world.policies))
     world.start(run, f"{run}-new{world.processes}", world.policies[run])
 
 
 def close(world: "World", agent: Agent) -> None:
-    """An operator ends the run; seldom, since nothing happens in it for a while after that."""
-    if world.rng.random() < 0.3:
-        Tool(world, agent.run, world.master, close=True)
-    else:
-        Tool(world, agent.run, world.master, close=False)
+    """Run the operator's tool. It seldom closes the run, because a closed run tests little."""
+    Tool(world, agent.run, world.master, close=world.rng.random() < 0.3)
 
 
 def intrude(world: "World", agent: Agent) -> None:
-    """Somebody wants what is not his."""
     if world.master is None:
         Thief(world, agent, world.rng)
     else:
@@ -197,19 +192,17 @@ def intrude(world: "World", agent: Agent) -> None:
 
 
 def worker_away(world: "World", agent: Agent) -> None:
-    """A training process stands still, or its connection does."""
     if agent.worker is not None and agent.worker.alive:
         world.rng.choice((_freeze, _reset, _hole, _late))(world, agent.worker.client)
 
 
 def worker_dies(world: "World", agent: Agent) -> None:
-    """A training process is killed; its agent sees that."""
     if agent.worker is not None:
         agent.worker.fails()
 
 
 def crash(world: "World", agent: Agent) -> None:
-    """In the crowd that comes back some connections break before their welcome comes, or soon after."""
+    """Crash the server. Some clients lose their first connection to the new one."""
     if world.server.up:
         world.server.crash()
         for other in world.agents:
@@ -219,7 +212,7 @@ def crash(world: "World", agent: Agent) -> None:
 
 
 def wall_jump(world: "World", agent: Agent) -> None:
-    """The clock on the wall is set, by up to ten years; or the server starts on another machine (S31)."""
+    """Move the wall clock by up to ten years, as a start on another machine may do (S31)."""
     most = world.rng.choice((5_000, 3_600_000, 315_360_000_000))
     world.server.wall_ahead_ms = world.rng.randint(-most, most)
 
@@ -229,7 +222,7 @@ def disk_full(world: "World", agent: Agent) -> None:
     if disk is not None:
         seconds = world.rng.uniform(0.2, 6)
         disk.full_until = world.clock.now + seconds
-        _nobody_is_let_in(world, seconds)
+        _impair_all(world, seconds)
 
 
 def log_fails(world: "World", seconds: float) -> None:
@@ -240,7 +233,7 @@ def storage_hangs(world: "World", seconds: float) -> None:
     """A commit to the disk or to etcd does not return."""
     if world.server.disk is not None:
         world.server.disk.hangs_until = world.clock.now + seconds
-        _nobody_is_let_in(world, seconds)
+        _impair_all(world, seconds)
 
 
 def etcd_times_out(world: "World", seconds: float) -> None:
@@ -248,22 +241,22 @@ def etcd_times_out(world: "World", seconds: float) -> None:
     if world.server.disk is not None:
         world.server.disk.hangs_until = world.clock.now + seconds / 2
         world.server.disk.unanswered_until = world.clock.now + seconds
-        _nobody_is_let_in(world, seconds)
+        _impair_all(world, seconds)
 
 
-def _nobody_is_let_in(world: "World", seconds: float) -> None:
+def _impair_all(world: "World", seconds: float) -> None:
     for agent in world.agents:
         agent.client.impaired(seconds + 1.0)
 
 
 OUTSIDE = (log_fails, storage_hangs, etcd_times_out)
-"""Faults of what the server writes to. They have no victim, and take their duration."""
+"""Faults of the log and the storage. They take a duration instead of a victim."""
 
 ALWAYS = (
     kill, vanish, replace, freeze, zombie, reset, all_reset, hole, hole, swizzle, slow, late, late, stall, edge, away,
     fail, finish, drain, newcomer, close, intrude,
 )  # fmt: skip
-"""Faults of nodes, networks, jobs and operators, and stalls of the server. Some count twice."""
+"""The faults of every mode. A fault that is listed twice is twice as likely."""
 
 OF_WORKERS = (worker_away, worker_away, worker_away, worker_dies)
-"""Where training processes have sessions of their own."""
+"""More faults for runs whose workers have their own sessions."""

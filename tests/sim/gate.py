@@ -1,4 +1,4 @@
-"""Who may come in: the production challenge and proof, with nonces of the seed."""
+"""The real challenge and proof of authentication, with nonces drawn from the seed."""
 
 import random
 
@@ -16,7 +16,7 @@ from rdzv_server.net.auth import Challenge, Gate, Hello, TokenBook
 
 
 class _Book(TokenBook):
-    """Tokens that no file holds."""
+    """A token book without a file."""
 
     def __init__(self, tokens: list[Token]) -> None:
         self._tokens = tokens
@@ -24,11 +24,7 @@ class _Book(TokenBook):
 
 
 class SimGate:
-    """The door of a simulated server.
-
-    Args:
-        tokens: in force; none: it stands open.
-    """
+    """Authenticates the clients of a simulated server. Without tokens it admits all of them."""
 
     def __init__(self, rng: random.Random, tokens: list[Token]) -> None:
         self._rng = rng
@@ -41,7 +37,7 @@ class SimGate:
     def admit(
         self, conn: int, message: AnyRequest, body: bytes
     ) -> AnyRequest | Authenticated | Welcome | Error:
-        """What becomes of a request: it goes on, or its sender proved who he is, or is asked, or turned away."""
+        """Return the request to pass on, the proven identity, a challenge or a refusal."""
         gate = self._gate
         if gate is None or conn in self._greeted:
             return message
@@ -60,17 +56,15 @@ class SimGate:
         return Authenticated(conn, grant)
 
     def hello(self, conn: int) -> Hello:
-        """Of a connection that was let in."""
         return self._hellos.pop(conn)
 
     def proof(self, conn: int, *, welcomed: bool) -> bytes | None:
-        """The server's own, for the answer to a hello; after a welcome nothing more is asked."""
+        """Return the server's proof for the reply to a hello. A welcome ends authentication."""
         if welcomed and conn in self._proofs:
             self._greeted.add(conn)
         return self._proofs.pop(conn, None)
 
     def gone(self, conn: int) -> None:
-        """The connection is closed."""
         for held in (self._asked, self._hellos, self._proofs):
             held.pop(conn, None)
         self._greeted.discard(conn)

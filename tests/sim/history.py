@@ -1,8 +1,8 @@
-"""What the clients of one simulated history asked and were told, for checkers that know nothing of the server.
+"""Records the requests and replies of simulated clients for `tests.sim.check`.
 
-Its operations are those of `tests.sim.check`, in order of their starts; times are virtual seconds. Epochs are numbered
-in their order, from 1: the clock on the wall, which they are made of, may have been set back. Operations on keys of a
-run have the number of the life of these keys (`lives`) in the place of an epoch.
+Times are virtual seconds. Epochs are renumbered from 1, because they come from a wall clock that
+may be set back. Operations on a run's keys carry the number of the keys' life (see `lives`) instead
+of an epoch.
 """
 
 import hashlib
@@ -48,19 +48,17 @@ NAMES: dict[type[AnyRequest], str] = {
     KvSet: "put", KvMultiSet: "put", KvGet: "get", KvMultiGet: "get", KvAdd: "add", KvAppend: "append", KvCas: "cas",
     KvDelete: "delete", Join: "join", Barrier: "barrier", NcclGet: "id", NcclPut: "id",
 }  # fmt: skip
-"""Of the requests that are recorded."""
+"""The requests that are recorded, with their names in a history."""
 
 ROUND = re.compile(r", round (\d+)")
-"""In what a member is told when a round fails."""
+"""Finds the round in the error message of a failed barrier."""
 
 
 class Recorder:
-    """The operations of one history, as they begin and end.
+    """Collects the operations of one history.
 
-    Args:
-        epochs: of the server, in their order; they may become more.
-        first_epoch: gives the one of them to which the epoch of a fence belongs.
-        lives: of the keys of runs.
+    `epochs` is the server's growing list of the epochs in which it started without state.
+    `first_epoch` maps the epoch of any fence to one of these.
     """
 
     def __init__(
@@ -71,8 +69,11 @@ class Recorder:
         self._epochs, self._lives = epochs, lives
 
     def history(self) -> list[Entry]:
-        """All operations. A write to the keys of a run whose outcome is not known may have been done in the life in which
-        it began, or in any that came after it; it is in each of them."""
+        """Return all operations in the order of their starts.
+
+        A write to a run's keys with an unknown outcome may take effect in any later life of the
+        keys, so it is copied into each.
+        """
         late = [
             replace(one, epoch=number)
             for one in self._entries
@@ -86,12 +87,7 @@ class Recorder:
     def asked(
         self, client: str, run: str, message: AnyRequest, now: float, mine: Joined | None
     ) -> list[Entry]:
-        """A request is made: its operations, one for each key; none if it is of no kind that is recorded.
-
-        Args:
-            client: unlike any other process of the history, also of one with the same node id.
-            mine: the place of this process, if it has one.
-        """
+        """Record the start of a request as one operation for each key, and return these."""
         name = NAMES.get(type(message))
         if name is None:
             return []
@@ -105,7 +101,7 @@ class Recorder:
         if name in ON_KEYS and fence is None:
             number, over = self._lives.of(run)
             if over and name == "get":
-                return []  # of no life, and of the last one still, until something happens
+                return []  # It would read leftovers that belong to no life.
             for one in begun:
                 one.epoch = number
         elif fence is not None:
@@ -116,18 +112,15 @@ class Recorder:
         return begun
 
     def attaches(self, client: str, run: str, agent: str, mine: Joined, now: float) -> Entry:
-        """A training process that its agent started goes to its place."""
         begun = Entry(client, run, "attach", "", {"agent": agent}, now, math.inf, None, {})
         self._put(begun, mine.fence, mine)
         self._entries.append(begun)
         return begun
 
     def attached(self, begun: Entry, now: float) -> None:
-        """The server knows it there."""
         begun.end_s, begun.ok = now, True
 
     def answered(self, begun: list[Entry], reply: AnyReply, now: float) -> None:
-        """A request was answered."""
         if isinstance(reply, Error) and not info(reply.code).definite:
             return
         if begun and not self._in_its_life(begun[0], refused=isinstance(reply, Error)):
@@ -137,7 +130,7 @@ class Recorder:
             if not isinstance(reply, Error):
                 one.ok, one.result = True, _result(one.op, index, len(begun), reply)
             elif reply.code == ErrorCode.WAIT_TIMEOUT and one.op == "get" and len(begun) == 1:
-                one.ok, one.result = True, {"value": None}  # there was nothing
+                one.ok, one.result = True, {"value": None}  # The key did not exist.
             else:
                 one.ok, one.result = False, {"error": ErrorCode(reply.code).name}
                 if one.op == "barrier" and (found := ROUND.search(reply.message)) is not None:
@@ -148,7 +141,7 @@ class Recorder:
                 one.round = reply.round
 
     def _in_its_life(self, one: Entry, *, refused: bool) -> bool:
-        """If it was done, it was in the life in which it began."""
+        """True if the operation can only have taken effect in the life in which it began."""
         if one.generation is not None or one.op not in ON_KEYS or (refused and one.op != "get"):
             return True
         number, over = self._lives.of(one.run)
@@ -164,7 +157,7 @@ class Recorder:
 
 
 def _asked(message: AnyRequest) -> list[tuple[str, Fields]]:
-    """Keys and arguments of its operations."""
+    """Return the key and arguments of each operation of a request."""
     match message:
         case KvSet() | KvAppend():
             return [(message.key, {"value": _text(message.value)})]
@@ -198,12 +191,7 @@ def _asked(message: AnyRequest) -> list[tuple[str, Fields]]:
 
 
 def _result(op: str, index: int, count: int, reply: AnyReply) -> Fields:
-    """What one operation of a request was told.
-
-    Args:
-        index: of the operation in its request.
-        count: operations of the request.
-    """
+    """Return the result of operation `index` in a request of `count` operations."""
     match reply:
         case Done() if op == "put" and count == 1:
             return {"revision": reply.revision}

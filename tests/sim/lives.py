@@ -1,4 +1,4 @@
-"""Whose keys the keys of a run are: they outlive generations, but not the run, and not a server without memory."""
+"""Tracks the lifetimes of a run's keys, so that the history checker can tell them apart."""
 
 from collections.abc import Container, Mapping
 
@@ -6,24 +6,27 @@ from rdzv_server.core.state.runs import Generation, Run
 
 
 class Lives:
-    """Of the keys of all runs of one history. A life begins when a run is opened, or when the first that happens after a
-    run's end drops the keys of before. Lives are numbered from 1, over all runs."""
+    """Numbers the lives of all runs' keys from 1.
+
+    The keys outlive generations, but not the run or a server that loses its state. A life begins
+    when a run is opened, or when the first request after its end drops the old keys.
+    """
 
     def __init__(self) -> None:
         self._last = 0
         self._over: dict[str, bool] = {}
-        """Of each run that there is: what it holds is of a run that has ended."""
+        """For each existing run, true if its keys belong to a job that has ended."""
         self._live: dict[str, Generation | None] = {}
         self._numbers: dict[str, list[int]] = {}
 
     def resumed(self, runs: Mapping[str, Run]) -> None:
-        """The server has started: what it found stored goes on, also where it had got further before it crashed."""
+        """Continue from the stored state, even if the server was further along when it crashed."""
         self._over = {run.id: run.kv_over for run in runs.values() if run.id in self._numbers}
         self._live.clear()
         self.note(runs)
 
     def note(self, runs: Mapping[str, Run], dropped: Container[str] = ()) -> None:
-        """After a step of the server, in which it may have dropped the keys of abandoned jobs."""
+        """Call this after each step. `dropped` names abandoned runs whose keys were dropped."""
         over = self._over
         for run in runs.values():
             before = over.get(run.id)
@@ -39,10 +42,9 @@ class Lives:
                 del over[gone]
 
     def of(self, run: str) -> tuple[int, bool]:
-        """The number of the present life, or of the last one (0: there was none), and whether it is over."""
+        """Return the number of the latest life (0 if there is none) and whether it is over."""
         numbers = self._numbers.get(run)
         return (numbers[-1] if numbers else 0), self._over.get(run, True)
 
     def after(self, run: str, number: int) -> list[int]:
-        """Those that came after it."""
         return [one for one in self._numbers.get(run, ()) if one > number]

@@ -1,4 +1,4 @@
-"""A virtual clock and a virtual network: ordered byte streams with delays, jitter, cuts and black holes."""
+"""A virtual clock, and a network of ordered byte streams with delays, cuts and black holes."""
 
 import random
 from collections import deque
@@ -8,13 +8,13 @@ from heapq import heappop, heappush
 Action = Callable[[], None]
 
 DELAYS_S = (0.0002, 0.001, 0.005)
-"""Of most pieces; the others take up to `JITTER_S`."""
+"""Most pieces have one of these delays. The others take up to `JITTER_S`."""
 
 JITTER_S = 0.05
 
 
 class Clock:
-    """Runs actions in order of their time; equal times in order of entry."""
+    """Runs actions in the order of their times. Ties run in the order of scheduling."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -38,7 +38,7 @@ class Clock:
 
 
 class Pipe:
-    """One direction of a connection. Bytes arrive in order, in pieces, later; or wait in a hole."""
+    """One direction of a connection. Bytes arrive in order, delayed and split into pieces."""
 
     def __init__(self, clock: Clock, rng: random.Random, deliver: Callable[[bytes], None],
                  closed: Callable[[str], None]) -> None:  # fmt: skip
@@ -46,23 +46,22 @@ class Pipe:
         self._deliver, self._closed = deliver, closed
         self._arrives = 0.0
         self.hole = False
-        """Swallows everything until it is healed; then TCP's retransmission delivers it."""
+        """Holds back all pieces until `heal`, which stands for TCP's retransmission."""
         self._cut = False
         self.slow_s = 0.0
-        """Further delay of each piece, up to this."""
+        """The largest extra delay of a piece."""
         self._flying: deque[bytes | str] = deque()
-        """Pieces under way, and last the reason of the end, if it was closed."""
+        """The pieces in flight. A closed pipe ends with the reason for closing."""
         self._held = 0
-        """So many of them have come as far as the hole."""
+        """How many of the pieces wait at the hole."""
         self.dead = False
 
     @property
     def empty(self) -> bool:
-        """Everything that was sent has arrived."""
         return not self._flying
 
     def send(self, data: bytes) -> None:
-        """The draws do not depend on the length, so a new field or wording leaves each seed's history alone."""
+        """The random draws ignore the length, so a new field or wording changes no history."""
         if not data:
             return
         while self._rng.random() >= 0.67:
@@ -75,11 +74,9 @@ class Pipe:
         self._later(reason)
 
     def cut(self) -> None:
-        """Nothing arrives any more."""
         self.hole = self._cut = True
 
     def heal(self) -> None:
-        """What was held arrives first, in its order."""
         if self._cut:
             return
         self.hole = False

@@ -1,4 +1,4 @@
-"""The server's end of a simulated connection: what it reads, and what it says in the version that was agreed on."""
+"""The server's end of a simulated connection."""
 
 from collections.abc import Iterator
 
@@ -11,26 +11,19 @@ from tests.sim.net import Link
 
 
 class Peer:
-    """One connection.
-
-    Args:
-        link: to the client.
-        incarnation: of the process at the other end; empty: a tool.
-        spoken: versions of the protocol that the server speaks.
-    """
+    """Decodes and encodes frames in the agreed version. Admin tools have no `incarnation`."""
 
     def __init__(self, link: Link, incarnation: bytes, spoken: SupportedVersions) -> None:
         self.link, self.incarnation, self._spoken = link, incarnation, spoken
         self.codec: Codec = spoken.oldest
         self._agreed = False
-        """Its hello was accepted; one that was not is followed by another, in the oldest version again."""
+        """The hello was accepted. After a refusal the next hello uses the oldest version again."""
         self._frames = FrameBuffer(limits.FRAME_BYTES_MAX)
         self._greeted = 0
-        """Bytes of the preamble that have come."""
+        """How many bytes of the preamble have arrived."""
 
     def requests(self, data: bytes) -> Iterator[tuple[int, AnyRequest, bytes]]:
-        """Bytes came; gives what is complete now: number, message and body. It takes frames apart as
-        `rdzv_server.net.stream` does."""
+        """Yield the id, message and body of each request that these bytes complete."""
         skip = min(PREAMBLE_BYTES - self._greeted, len(data))
         if skip:
             self._greeted += skip
@@ -41,14 +34,14 @@ class Peer:
             yield request_id, message, body
 
     def agree(self, hello: Hello, body: bytes) -> int:
-        """Settle the version that is spoken from here on; returns it."""
+        """Choose the protocol version for the rest of the connection and return it."""
         found = self._spoken.agree(*announced(hello, body))
-        assert found is not None, "in each pair of the history both speak one version at least"
+        assert found is not None, "client and server share no version"
         self.codec = found
         return found.version
 
     def say(self, request_id: int, message: AnyReply | AnyPush) -> None:
-        """A reply, or a push (0), if there is such a one in this version."""
+        """Send a reply, or a push (id 0) if the agreed version knows it."""
         self._agreed |= isinstance(message, Welcome) and not message.challenge
         if request_id or self.codec.has(type(message)):
             frame = self.codec.encode(request_id, message)

@@ -1,5 +1,4 @@
-"""What must hold of all that the nodes of one history are told. Nothing here looks at how the server does it, but
-for the end: whether each node is where it should be."""
+"""The rules for the assignments, views and errors that simulated clients receive."""
 
 from typing import TYPE_CHECKING
 
@@ -7,38 +6,35 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyRequest, Error, Fence, Join, Joined, View
 from tests.sim.agent import LEASE_S, Agent, Stage
 from tests.sim.communicators import ID_S
-from tests.sim.meeting import BARRIER_S
 from tests.sim.worker import FINAL, Worker
+from tests.sim.workload import BARRIER_S
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-WELL_S = LEASE_S + 1.0
-"""A node without a fault for this long cannot be lost: its lease, and the grace of a closed connection."""
+HEALTHY_S = LEASE_S + 1.0
+"""A node that had no fault for a lease plus the reconnect grace must not be lost."""
 
 COME_BACK_S = 1.0
-"""So long of it the server must have run: the hello of a node that it forgot before it stood still waits in the kernel,
-and proving who says it takes more than a moment (crashes 41198). It is the grace of a closed connection."""
+"""The server must also have run for the reconnect grace in that time. During a stall the node's
+hello waits in the kernel, and authentication takes more round trips.
+"""
 
 JOIN_REFUSALS = frozenset((
     ErrorCode.JOIN_TIMEOUT, ErrorCode.RUN_CLOSED, ErrorCode.RUN_FINISHED, ErrorCode.RUN_FAILED, ErrorCode.FENCED,
     ErrorCode.CONNECTION_LOST,
 ))  # fmt: skip
-"""How a join may end without a world: a lost session is none of them, the join goes on in a new one."""
+"""The errors that may end a join. After a lost session the join continues in a new one."""
 
-NEVER_TOLD = frozenset((
+CLIENT_MISTAKES = frozenset((
     ErrorCode.MALFORMED, ErrorCode.UNSUPPORTED, ErrorCode.NOT_PERMITTED, ErrorCode.BAD_ROUND,
     ErrorCode.BARRIER_MISMATCH, ErrorCode.POLICY_MISMATCH, ErrorCode.NOT_A_NUMBER, ErrorCode.UNAUTHENTICATED,
 ))  # fmt: skip
-"""What a client that makes no mistake is never told: its requests are right, whatever happened to them on the way."""
-
-
-class ViolationError(AssertionError):
-    """A rule was broken; the seed reproduces it."""
+"""A correct client never gets these errors, whatever the network does to its requests."""
 
 
 class Rules:
-    """What one history's nodes were told so far."""
+    """Checks each message against the earlier ones of its history."""
 
     def __init__(self, world: "World") -> None:
         self._world = world
@@ -47,135 +43,128 @@ class Rules:
         self._digests: dict[tuple[str, Fence], tuple[bytes, int]] = {}
         self._last: dict[int, Fence] = {}
         self._epochs: dict[int, list[int]] = {}
-        """Epochs that a process had places in, in their order: none comes twice (S2)."""
+        """The epochs in which each process had a rank. It never returns to an earlier one (S2)."""
         self._viewed: dict[int, Fence] = {}
         self._newest: dict[tuple[str, str, int], tuple[Agent, Fence]] = {}
-        """The newest process of a node that got a place, by run, node and epoch, and its last one."""
+        """The newest process that got a rank, and its last fence, by run, node and epoch."""
 
-    def told(self, agent: Agent, told: Joined) -> None:
-        """An assignment (S1, S3, S4)."""
-        key = (agent.run, told.fence)
-        table = (told.digest, told.world_size)
-        if self._digests.setdefault(key, table) != table:
-            raise ViolationError(f"S3: {key} has two member tables")
+    def assigned(self, agent: Agent, joined: Joined) -> None:
+        """Check an assignment (S1, S3, S4)."""
+        key = (agent.run, joined.fence)
+        table = (joined.digest, joined.world_size)
+        assert self._digests.setdefault(key, table) == table, f"S3: {key} has two member tables"
         ranks = self._holders.setdefault(key, {})
         if not ranks:
             self.generations += 1
-        holder = ranks.setdefault(told.group_rank, agent.label)
-        if holder != agent.label:
-            raise ViolationError(f"S1: rank {told.group_rank} of {key}: {holder} and {agent.label}")
-        if not 0 <= told.group_rank < told.world_size:
-            raise ViolationError(f"S1: rank {told.group_rank} of {told.world_size}")
-        if not agent.policy.min_nodes <= told.world_size <= agent.policy.max_nodes:
-            raise ViolationError(
-                f"S1: {agent.policy.min_nodes} to {agent.policy.max_nodes}, not {told.world_size}"
-            )
+        holder = ranks.setdefault(joined.group_rank, agent.label)
+        assert holder == agent.label, (
+            f"S1: rank {joined.group_rank} of {key}: {holder} and {agent.label}"
+        )
+        assert 0 <= joined.group_rank < joined.world_size, (
+            f"S1: rank {joined.group_rank} of {joined.world_size}"
+        )
+        assert agent.policy.min_nodes <= joined.world_size <= agent.policy.max_nodes, (
+            f"S1: {agent.policy.min_nodes} to {agent.policy.max_nodes}, not {joined.world_size}"
+        )
         last = self._last.get(agent.process)
-        if last is not None and self._state(told.fence) == self._state(last) and told.fence <= last:
-            raise ViolationError(f"S3: {agent.label} was told {told.fence} after {last}")
-        self._last[agent.process] = told.fence
+        if (
+            last is not None
+            and self._state(joined.fence) == self._state(last)
+            and joined.fence <= last
+        ):
+            raise AssertionError(f"S3: {agent.label} got {joined.fence} after {last}")
+        self._last[agent.process] = joined.fence
         believes = agent.client.session.cache.view.fence
-        if believes is None or believes.epoch != told.fence.epoch:
-            raise ViolationError(f"S31: {agent.label} was told {told.fence} and sees {believes}")
+        if believes is None or believes.epoch != joined.fence.epoch:
+            raise AssertionError(f"S31: {agent.label} got {joined.fence} and sees {believes}")
         epochs = self._epochs.setdefault(agent.process, [])
-        if epochs[-1:] != [told.fence.epoch]:
-            if told.fence.epoch in epochs:
-                raise ViolationError(
-                    f"S2: {agent.label} is told an epoch that was over: {told.fence}"
-                )
-            epochs.append(told.fence.epoch)
-        node = (agent.run, agent.node_id, self._state(told.fence))
-        newest, fence = self._newest.get(node, (agent, told.fence))
-        met = self._world.server.met_by_epoch[self._state(told.fence)]
+        if epochs[-1:] != [joined.fence.epoch]:
+            assert joined.fence.epoch not in epochs, (
+                f"S2: {agent.label} returned to an old epoch: {joined.fence}"
+            )
+            epochs.append(joined.fence.epoch)
+        node = (agent.run, agent.node_id, self._state(joined.fence))
+        newest, fence = self._newest.get(node, (agent, joined.fence))
+        met = self._world.server.met_by_epoch[self._state(joined.fence)]
         if met.get(agent.incarnation, 0) < met.get(newest.incarnation, 0):
-            if told.fence >= fence:
-                raise ViolationError(
-                    f"S5: {agent.label} got a place after a newer process of its node"
-                )
+            assert joined.fence < fence, (
+                f"S5: {agent.label} got a place after a newer process of its node"
+            )
         else:
-            self._newest[node] = agent, told.fence
+            self._newest[node] = agent, joined.fence
 
     def _state(self, fence: Fence) -> int:
-        """The same for all fences until the server loses its state."""
+        """Return a number that changes only when the server loses its state."""
         return self._world.server.first_epoch[fence.epoch]
 
     def viewed(self, agent: Agent, view: View) -> None:
-        """What a node believes never goes back to an older generation (S3, S10)."""
+        """A node's view never goes back to an older generation (S3, S10)."""
         last = self._viewed.get(agent.process)
         if view.fence is None:
             return
         if last is not None and self._state(view.fence) == self._state(last) and view.fence < last:
-            raise ViolationError(f"S10: {agent.label} believes in {view.fence} after {last}")
+            raise AssertionError(f"S10: {agent.label} believes in {view.fence} after {last}")
         self._viewed[agent.process] = view.fence
 
     def refused(self, agent: Agent, asked: AnyRequest, reply: Error) -> None:
-        """A request was refused for a mistake that its sender did not make, or a join for no good reason."""
         crossed = agent.leaving and reply.code == ErrorCode.NOT_A_MEMBER
         if isinstance(asked, Join) and reply.code not in JOIN_REFUSALS and not crossed:
-            raise ViolationError(f"L4: {agent.label} joined and was told: {reply.message}")
-        self._never_told(agent.label, asked, reply)
+            raise AssertionError(f"L4: {agent.label} joined and got: {reply.message}")
+        self.check_error(agent.label, asked, reply)
 
     def over(self, agent: Agent, failure: Error | None) -> None:
-        """A session is over for good: it was fenced by a newer process (S5), or away for too long. Newer is
-        who the server met later: a process whose first hello was under way for long is new to it."""
+        """A session ends permanently only by a timeout or through a newer process (S5).
+
+        Newer means that the server met it later, even if it was started earlier.
+        """
         if failure is None:
             return
         if failure.code == ErrorCode.FENCED:
             others = [o.incarnation for o in self._world.agents if o.node_id == agent.node_id]
-            if not any(
+            assert any(
                 met.get(other, 0) > met.get(agent.incarnation, 0)
                 for met in self._world.server.met_by_start
                 for other in others
-            ):
-                raise ViolationError(f"S5: {agent.label} was fenced, and by no newer process")
+            ), f"S5: {agent.label} was fenced without a newer process"
         elif failure.code != ErrorCode.CONNECTION_LOST:
-            raise ViolationError(f"T5: {agent.label} was turned away: {failure.message}")
+            raise AssertionError(f"T5: {agent.label} was refused: {failure.message}")
 
-    def refused_worker(self, worker: Worker, asked: AnyRequest, reply: Error) -> None:
-        """A training process that makes no mistake is refused only because its generation, or the server's memory of
-        it, is gone."""
-        self._never_told(worker.label, asked, reply)
+    def check_error(self, label: str, asked: AnyRequest, reply: Error) -> None:
+        assert reply.code not in CLIENT_MISTAKES, (
+            f"S23: {label} asked {asked.op} and got: {reply.message}"
+        )
 
-    def _never_told(self, label: str, asked: AnyRequest, reply: Error) -> None:
-        if reply.code in NEVER_TOLD:
-            raise ViolationError(f"S23: {label} asked {asked.op} and was told: {reply.message}")
-
-    def worker_told(self, worker: Worker, view: View) -> None:
-        """The generation of a training process has ended (S9): not before that is true."""
+    def worker_saw_end(self, worker: Worker, view: View) -> None:
+        """A worker must not learn that its generation ended while it is live (S9)."""
         run = self._world.server.core.tables.runs.get(worker.run)
         live = None if run is None or not self._world.server.up else run.live
         if live is not None and live.fence == worker.mine.fence:
             why = None if view.ended is None else view.ended.reason
-            raise ViolationError(f"S9: {worker.label} was told that a live generation ended: {why}")
+            raise AssertionError(f"S9: {worker.label} learned that a live generation ended: {why}")
 
     def worker_over(self, worker: Worker, failure: Error | None) -> None:
-        """Its session is over for good: its generation is, or it was away for too long."""
         if failure is not None and failure.code not in FINAL:
-            raise ViolationError(f"T5: {worker.label} was turned away: {failure.message}")
+            raise AssertionError(f"T5: {worker.label} was refused: {failure.message}")
 
     def lost(self, incarnation: bytes, unread: bool) -> None:
-        """Only the dead, the frozen and the cut off are ever declared lost (S32, S33). Asked of the
-        process: another one with the same node id may live, and not have reached the server yet.
+        """Only a dead, frozen or unreachable process is declared lost (S32, S33).
 
-        Args:
-            unread: something that it said had arrived, and the server had not looked.
+        `unread` means that bytes from it had arrived and the server had not read them.
         """
         for agent in self._world.agents:
             if agent.incarnation == incarnation and agent.alive:
-                if unread:
-                    raise ViolationError(
-                        f"S33: {agent.label} had been heard by the kernel, and was declared lost"
-                    )
+                assert not unread, (
+                    f"S33: {agent.label} had been heard by the kernel, and was declared lost"
+                )
                 well_since = agent.client.impaired_until
                 if (
-                    self._world.clock.now - well_since > WELL_S
+                    self._world.clock.now - well_since > HEALTHY_S
                     and self._world.server.ran_s(well_since) > COME_BACK_S
                 ):
-                    raise ViolationError(f"S33: {agent.label} is well and was declared lost")
+                    raise AssertionError(f"S33: {agent.label} is well and was declared lost")
 
     def at_rest(self) -> None:
-        """Healed, every living agent is in its run's live generation, finished, waits below the
-        minimum, or stands by above the maximum (L3, L4)."""
+        """After the healing each agent runs, exits, lacks a quorum or stands by (L3, L4)."""
         for agent in self._world.agents:
             if agent.alive:
                 self.waits(agent)
@@ -183,35 +172,33 @@ class Rules:
 
     def _rests(self, agent: Agent) -> None:
         run = self._world.server.core.tables.runs.get(agent.run)
-        if run is None:
-            raise ViolationError(f"L4: {agent.label} lives and its run does not")
+        assert run is not None, f"L4: {agent.label} lives and its run does not"
         live = run.live
         if agent.stage is Stage.RUNNING:
             view = agent.client.session.cache.view
             if live is None or agent.joined is None or agent.joined.fence != live.fence:
-                raise ViolationError(f"L4: {agent.label} runs in a dead generation ({view})")
+                raise AssertionError(f"L4: {agent.label} runs in a dead generation ({view})")
         elif agent.stage is Stage.JOINING:
             few = run.policy is not None and run.counts.ready < run.policy.min_nodes
             if live is None and not few:
-                raise ViolationError(f"L4: {agent.label} waits in a run that could form")
+                raise AssertionError(f"L4: {agent.label} waits in a run that could form")
             if live is not None and run.announced:
-                raise ViolationError(f"L8: {agent.label} waits though it was announced")
+                raise AssertionError(f"L8: {agent.label} waits though it was announced")
         elif agent.stage is not Stage.EXIT:
-            raise ViolationError(f"L3: {agent.label} hangs in {agent.stage.value}")
+            raise AssertionError(f"L3: {agent.label} hangs in {agent.stage.value}")
 
     def waits(self, agent: Agent) -> None:
-        """Nobody waits at a barrier or for an id longer than its time (L3, L5)."""
+        """No wait for a barrier or an id outlasts its timeout (L3, L5)."""
         now = self._world.clock.now
         workers = [] if agent.worker is None or not agent.worker.alive else [agent.worker]
-        for meetings in [*agent.meetings, *(worker.meetings for worker in workers)]:
-            for name, since in meetings.waiting.items():
-                if now - since > BARRIER_S + 1.0:
-                    raise ViolationError(
-                        f"L3: {agent.label} waits at {name} since {since:.1f} of {now}"
-                    )
+        for workload in [*agent.workloads, *(worker.workload for worker in workers)]:
+            for name, since in workload.waiting.items():
+                assert now - since <= BARRIER_S + 1.0, (
+                    f"L3: {agent.label} waits at {name} since {since:.1f} of {now}"
+                )
         for one in [*agent.communicators, *(worker.communicators for worker in workers)]:
             asked_at = one.waiting_since
             if asked_at is not None and now - asked_at > ID_S + 1.0:
-                raise ViolationError(
+                raise AssertionError(
                     f"L3: {agent.label} waits for an id since {asked_at:.1f} of {now}"
                 )

@@ -1,4 +1,4 @@
-"""The production core under the virtual clock: what `rdzv_server.net` does, without sockets."""
+"""Drives the real core on the virtual clock and network, in place of `rdzv_server.net`."""
 
 import contextlib
 import hashlib
@@ -54,14 +54,14 @@ from tests.sim.net import Clock, Link
 from tests.sim.peer import Peer
 
 WALL_MS = 1_700_000_000_000
-"""What the clock on the wall shows at the beginning."""
+"""The wall clock at the start of a history."""
 
 STORED_CHECK_EVERY = 64
-"""Steps between two comparisons of what is stored with the whole state, which takes long."""
+"""Comparing the disk with the whole state is slow, so it is done once in this many steps."""
 
 
-def _log_in_vain(report: Report) -> None:
-    """Give a report to the production log while its stream raises. The effects behind it must still be done."""
+def _log_to_closed_stream(report: Report) -> None:
+    """Write a report to the real log while its stream fails. Later effects must still run."""
     closed = io.StringIO()
     closed.close()
     with contextlib.redirect_stdout(closed), contextlib.redirect_stderr(closed):
@@ -69,13 +69,11 @@ def _log_in_vain(report: Report) -> None:
 
 
 class SimServer:
-    """One server start after another, on one clock; invariants are checked after every step.
+    """A series of server processes. The invariants are checked after every step.
 
-    Args:
-        lost: told of every process whose session expires, and whether something of it lay unread.
-        disk: what the server stores outlives it; None: it forgets everything.
-        tokens: in force; none: everybody may come in.
-        spoken: which versions of the protocol each start of it speaks, counted from 1.
+    `lost` is called when a session expires, with its incarnation and whether it had unread bytes.
+    `spoken` returns the protocol versions of the n-th start. Without a `disk` a crash loses all
+    state, and without `tokens` any client is admitted.
     """
 
     def __init__(
@@ -94,7 +92,7 @@ class SimServer:
         self._due_per_step = due_per_step
         self._spoken_by = spoken
         self.agreed: Counter[int] = Counter()
-        """Connections, by the version that is spoken on them."""
+        """The number of connections for each protocol version."""
         self._clock, self._trace, self._node_lost = clock, trace, lost
         self.disk = disk
         self._settings = settings or Settings()
@@ -105,34 +103,33 @@ class SimServer:
         self.stalled_until = 0.0
         self.log_fails_until = 0.0
         self._stalls: list[tuple[float, float]] = []
-        """When it began, and when it ends."""
+        """The start and end of each stall."""
         self._missed: list[tuple[bytes, Callable[[], None]]] = []
-        """What waits in the kernel, and whose it is."""
+        """Input that waits in the kernel during a stall, with the sender's incarnation."""
         self.met: dict[bytes, int] = {}
-        """Processes in the order in which they got a session, as far as the server remembers them."""
+        """The order in which the processes that the server remembers got their sessions."""
         self.met_by_start: list[dict[bytes, int]] = []
-        """The same for each start, the last one included: a process that slept hears late what an earlier one said."""
+        """`met` of every start, because a frozen process may read an earlier server's reply."""
         self.met_by_epoch: dict[int, dict[bytes, int]] = {}
-        """And of the last start of each epoch: what is told of a generation is told by one of that epoch."""
+        """`met` of the last start of each epoch."""
         self._hellos = 0
         self._incarnations: dict[str, bytes] = {}
-        """Of the process that holds a node id's session, or held it last."""
+        """The latest process that held each node id."""
         self.epochs: list[int] = []
         self.first_epoch: dict[int, int] = {}
-        """For each epoch that a fence can have, the one in which the server's state began."""
+        """Maps each epoch to the epoch in which the server's state was created."""
         self.wall_ahead_ms = 0
-        """How far its machine's clock on the wall is ahead of the time that passed; it jumps."""
+        """The offset of the wall clock. Faults make it jump."""
         self.lives = Lives()
-        """Of the keys of runs."""
         self._steps = 0
         self._timer = 0
-        """Number of the timer that is set; those before it were cancelled."""
+        """The number of the active timer. All earlier ones are cancelled."""
         self._fires_at: float | None = None
         self.up = False
         self.start()
 
     def start(self) -> None:
-        """A start, without memory or with what was stored."""
+        """Start a server process from what the disk holds."""
         self._starts += 1
         self._spoken = self._spoken_by(self._starts)
         stored = {} if self.disk is None else dict(self.disk.stored)
@@ -146,7 +143,6 @@ class SimServer:
         self.monitor = Monitor()
         self.ledger = SimLedger(self._clock, self.disk, self._do, self._trouble)
         self._ports: dict[int, int] = {}
-        """Open listeners of this start."""
         self._asked = 0
         self.up = True
         effects = self.core.resume(self._clock.now, stored) if stored else []
@@ -155,7 +151,6 @@ class SimServer:
         self._remember_processes()
 
     def _remember_processes(self) -> None:
-        """Those that this start knows of."""
         tables = self.core.tables
         known = {session.incarnation for session in tables.sessions.values()}
         known |= {lost.incarnation for lost in tables.lost.values()}
@@ -165,18 +160,15 @@ class SimServer:
         self.met_by_epoch[self.epoch] = self.met
 
     def _new_epoch(self) -> int:
-        """As `rdzv_server.startup.new_epoch` does."""
         return max(1, WALL_MS + round(self._clock.now * 1000) + self.wall_ahead_ms)
 
     @property
     def epoch(self) -> int:
-        """The present one."""
         return self.epochs[-1]
 
-    # --- what happens to it -------------------------------------------------------------------
+    # Faults
 
     def crash(self) -> None:
-        """The process dies: every connection breaks, and all memory is gone."""
         self.up = False
         self._timer, self._fires_at = self._timer + 1, None
         self.ledger.crash()
@@ -185,7 +177,7 @@ class SimServer:
         self.peers.clear()
 
     def stall(self, seconds: float) -> None:
-        """The process does not run; what arrives waits in the kernel."""
+        """Stop the process for a while. Input waits in the kernel."""
         now = self._clock.now
         if now >= self.stalled_until:
             self._stalls.append((now, now))
@@ -194,7 +186,7 @@ class SimServer:
         self._clock.at(self.stalled_until, self._wake)
 
     def ran_s(self, since: float) -> float:
-        """How long it was not stalled since then."""
+        """Return how long the server has run since then, without its stalls."""
         now = self._clock.now
         stood_s = sum(max(0.0, min(end, now) - max(begin, since)) for begin, end in self._stalls)
         return now - since - stood_s
@@ -202,7 +194,7 @@ class SimServer:
     def _wake(self) -> None:
         if self._clock.now < self.stalled_until:
             return
-        # The timer fires first, before what is in the sockets is read: the worst order.
+        # The timer fires before the sockets are read. That is the worst order.
         self._tick()
         missed, self._missed = self._missed, []
         for _, action in missed:
@@ -210,12 +202,10 @@ class SimServer:
                 action()
 
     def restart(self) -> None:
-        """Somebody starts it, if nobody else has."""
         if not self.up:
             self.start()
 
     def heal(self) -> None:
-        """It runs, its disk has room, and nothing holds it."""
         if self.disk is not None:
             self.disk.full_until = self.disk.hangs_until = self.disk.unanswered_until = 0.0
         self.restart()
@@ -227,7 +217,7 @@ class SimServer:
     def _trouble(self, why: str) -> None:
         self._apply(self.core.handle(self._clock.now, StorageTrouble(why)))
 
-    # --- from the network ---------------------------------------------------------------------
+    # Input from the network
 
     def accept(self, link: Link, incarnation: bytes) -> int:
         self._next_conn += 1
@@ -283,9 +273,7 @@ class SimServer:
             holder = self.core.tables.nodes.get((message.run, message.node_id))
             if holder is not None:
                 self._incarnations[message.node_id] = holder.incarnation
-                if (
-                    holder.incarnation == message.incarnation
-                ):  # one that was refused is not remembered
+                if holder.incarnation == message.incarnation:
                     self._hellos += 1
                     self.met.setdefault(message.incarnation, self._hellos)
         if reply is None:
@@ -298,17 +286,16 @@ class SimServer:
             self._apply([Send(conn, request_id, reply)], run_id, at_once=True)
 
     def _lost(self, conn: int, reason: str) -> None:
-        """The core may have cut it before, and is told all the same: while commits are under way the shell does
-        not know yet."""
+        """The core may have closed it already, with the close still waiting for a commit."""
         self.peers.pop(conn, None)
         self._gate.gone(conn)
         if self.up:
             self._apply(self.core.handle(self._clock.now, Lost(conn, reason)))
 
-    # --- time and effects ---------------------------------------------------------------------
+    # Timers and effects
 
     def _arm(self) -> None:
-        """As `rdzv_server.net.timer` does: one timer, at the next deadline, and at least once a tick."""
+        """Set the timer to the next deadline, at most one tick ahead, as the real server does."""
         now = self._clock.now
         if self._fires_at is not None and self.core.quiet_until(self._fires_at):
             return
@@ -323,7 +310,7 @@ class SimServer:
         if number != self._timer:
             return
         self._fires_at = None
-        if self._clock.now >= self.stalled_until:  # else it fires when the process runs again
+        if self._clock.now >= self.stalled_until:  # Otherwise `_wake` ticks.
             self._tick()
 
     def _tick(self) -> None:
@@ -333,7 +320,7 @@ class SimServer:
         due = tables.deadlines.next()
         idle = due is None or tables.clock.monotonic(due) > self._clock.now
         effects = self.core.tick(self._clock.now)
-        if idle and not effects:  # but for the time everything is as it was checked last
+        if idle and not effects:  # Only the time has changed since the last check.
             check_times(tables)
             self._arm()
         else:
@@ -347,7 +334,7 @@ class SimServer:
         self.monitor.check(tables, only)
         dropped = [e.run for e in effects if isinstance(e, Report) and e.event == "keys_dropped"]
         self.lives.note(tables.runs, dropped)
-        for effect in effects:  # of now: until it is told, a newer process may hold the node id
+        for effect in effects:  # Do it now: after the commit, the node may have a new process.
             if isinstance(effect, Report) and effect.event == "node_lost":
                 self._lost_node(self._incarnations[effect.node])
         if at_once:
@@ -373,7 +360,7 @@ class SimServer:
                 case Report():
                     self._trace(f"report {effect.event} {effect.node} {effect.fields}")
                     if self._clock.now < self.log_fails_until:
-                        _log_in_vain(effect)
+                        _log_to_closed_stream(effect)
                 case OpenListener(listener):
                     asked.append(listener)
                 case CloseListener(listener):
@@ -381,7 +368,7 @@ class SimServer:
                 case StoreSend() | StoreClose():
                     raise AssertionError("no simulated agent has TCPStore clients")
                 case Persist():
-                    raise AssertionError("records that nobody stores")
+                    raise AssertionError("Persist must be the first effect")
         for listener in asked:
             self._listen(listener)
 
@@ -403,14 +390,14 @@ class SimServer:
                     peer.link.down.close("closed by the server")
 
     def _welcome(self, conn: int, message: AnyReply | AnyPush) -> AnyReply | AnyPush:
-        """With the server's proof, if the client gave its own."""
+        """Add the server's proof if the client authenticated."""
         if not isinstance(message, Welcome | Error):
             return message
         proof = self._gate.proof(conn, welcomed=isinstance(message, Welcome))
         return message if proof is None else replace(message, proof=proof)
 
     def _listen(self, listener: int) -> None:
-        """Every run needs a port for each generation; there are few of them, so some must wait."""
+        """Open a port for a workers' store. Every fourth attempt fails."""
         self._asked += 1
         if self._asked % 4 == 0:
             event: ListenerOpened | ListenerFailed = ListenerFailed(listener, "no port is free")

@@ -1,4 +1,4 @@
-"""Clients that are no agents: tools of an operator, thieves of sessions, holders of another run's token."""
+"""Clients other than agents and workers: an operator's tool and two kinds of intruder."""
 
 import random
 from typing import TYPE_CHECKING
@@ -23,19 +23,18 @@ from rdzv_proto.messages import (
 from tests.sim.agent import Agent
 from tests.sim.client import Client
 from tests.sim.net import Link, Pipe
-from tests.sim.rules import ViolationError
 
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-TURNED_AWAY = frozenset((
+THIEF_REFUSALS = frozenset((
     ErrorCode.UNAUTHENTICATED, ErrorCode.SESSION_LOST, ErrorCode.UNKNOWN_EPOCH, ErrorCode.FENCED,
 ))  # fmt: skip
-"""What a resume with a wrong secret may be answered with: it tells nothing about the right one."""
+"""The allowed replies to a resume with a wrong secret. They reveal nothing about the right one."""
 
 
 class Tool:
-    """`rdzv`: one look at everything, or the end of a run."""
+    """The `rdzv` command. It reads the status or closes a run."""
 
     def __init__(self, world: "World", run: str, token: Token | None, *, close: bool) -> None:
         self._client = Client(
@@ -50,10 +49,10 @@ class Tool:
         )
         for ask in asks:
             self._left += 1
-            self._client.ask(ask, self._told)  # type: ignore[arg-type]
+            self._client.ask(ask, self._on_reply)  # type: ignore[arg-type]
         self._client.start()
 
-    def _told(self, reply: AnyReply) -> None:
+    def _on_reply(self, reply: AnyReply) -> None:
         self._left -= 1
         if not self._left:
             self._client.end()
@@ -63,7 +62,7 @@ class Tool:
 
 
 class Foreigner:
-    """A node with a good token of another run (T3)."""
+    """A node with a valid token for another run (T3)."""
 
     def __init__(self, world: "World", run: str, token: Token) -> None:
         self._run = run
@@ -75,7 +74,7 @@ class Foreigner:
 
     def _event(self, event: Event) -> None:
         if isinstance(event, StateChanged) and event.state is SessionState.CONNECTED:
-            raise ViolationError(f"T3: a token of another run lets a node into {self._run}")
+            raise AssertionError(f"T3: a token of another run lets a node into {self._run}")
 
 
 class Thief:
@@ -107,9 +106,7 @@ class Thief:
         body = self._frames.pop()
         if body is not None:
             _, answer = codec.decode_answer(body)
-            if not isinstance(answer, Error) or answer.code not in TURNED_AWAY:
-                raise ViolationError(
-                    f"T5: a thief of {self._victim}'s session was told {answer.op}"
-                )
+            if not isinstance(answer, Error) or answer.code not in THIEF_REFUSALS:
+                raise AssertionError(f"T5: a thief of {self._victim}'s session got {answer.op}")
             self._link.down.dead = True
             self._link.up.close("connection closed")

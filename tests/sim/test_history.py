@@ -1,4 +1,4 @@
-"""The history recorder: what a checker can rely on."""
+"""The recorder turns requests and replies into operations for the history checker."""
 
 import math
 from pathlib import Path
@@ -143,7 +143,7 @@ def test_a_request_for_several_keys_is_an_operation_on_each() -> None:
     ]
 
 
-def test_a_join_has_the_place_that_it_was_told() -> None:
+def test_a_join_records_its_assignment() -> None:
     history = recorder()
     joins = begun(history, Join(policy=POLICY), None)
     history.answered(joins, MINE, 2.0)
@@ -173,7 +173,7 @@ def test_an_id_is_known_by_its_fingerprint_from_its_mint_to_its_users() -> None:
     assert ID.hex()[:16] not in put.line() + get.line()
 
 
-def test_a_refusal_is_told_apart_from_an_end_that_nobody_knows() -> None:
+def test_a_refusal_differs_from_an_unknown_outcome() -> None:
     history = recorder()
     refused, unknown = (begun(history, KvAdd(fence=FENCE, key="k", delta=2)) for _ in range(2))
     history.answered(refused, Error(code=ErrorCode.STALE_GENERATION, message=""), 2.0)
@@ -197,17 +197,17 @@ def test_a_key_that_is_not_there_is_read_as_nothing() -> None:
     assert (gets[0].ok, gets[0].result) == (True, {"value": None})
 
 
-def test_looks_at_the_server_are_left_out() -> None:
+def test_status_requests_are_not_recorded() -> None:
     assert begun(recorder(), Status()) == []
 
 
-# --- keys of a run ------------------------------------------------------------------------------
+# Keys of a run
 
 ADD, GET = KvAdd(fence=None, key="k", delta=1), KvGet(fence=None, key="k")
 
 
 class Runs:
-    """A recorder, and the run that the server has."""
+    """A recorder and one run of the server."""
 
     def __init__(self) -> None:
         self.lives = Lives()
@@ -222,7 +222,7 @@ class Runs:
         self.run.kv_over = True
         self.note()
 
-    def begins_anew(self) -> None:
+    def restarts(self) -> None:
         self.run.kv_over = False
         self.note()
 
@@ -230,7 +230,7 @@ class Runs:
         return begun(self.recorder, message)
 
     def spaces(self) -> list[tuple[int | None, bool]]:
-        """Of its operations: in which life, and whether it is known how they went."""
+        """Return each operation's life, and whether its outcome is known."""
         return [(one.epoch, one.known) for one in self.recorder.history()]
 
 
@@ -239,7 +239,7 @@ def test_keys_of_a_run_are_those_of_one_life() -> None:
     first = runs.asks(ADD)
     runs.recorder.answered(first, KvNumber(value=1, revision=1), 2.0)
     runs.ends()
-    runs.begins_anew()
+    runs.restarts()
     second = runs.asks(ADD)
     runs.recorder.answered(second, KvNumber(value=1, revision=3), 3.0)
     assert runs.spaces() == [(1, True), (2, True)]
@@ -250,7 +250,7 @@ def test_a_write_that_may_have_been_done_in_either_life_is_in_both() -> None:
     runs = Runs()
     late = runs.asks(ADD)
     runs.ends()
-    runs.begins_anew()
+    runs.restarts()
     runs.recorder.answered(late, KvNumber(value=1, revision=2), 2.0)
     look = runs.asks(GET)
     runs.recorder.answered(look, KvValue(value=b"1", revision=2), 3.0)
@@ -258,17 +258,17 @@ def test_a_write_that_may_have_been_done_in_either_life_is_in_both() -> None:
     assert judge(runs.recorder.history()).good
 
 
-def test_a_write_that_was_refused_is_in_none() -> None:
+def test_a_refused_write_is_not_copied_into_later_lives() -> None:
     runs = Runs()
     late = runs.asks(ADD)
     runs.ends()
-    runs.begins_anew()
+    runs.restarts()
     runs.recorder.answered(late, Error(code=ErrorCode.NOT_A_MEMBER, message=""), 2.0)
     assert runs.spaces() == [(1, True)]
     assert late[0].ok is False
 
 
-def test_a_look_between_two_lives_is_left_out() -> None:
+def test_a_read_between_two_lives_is_not_recorded() -> None:
     runs = Runs()
     before = runs.asks(GET)
     runs.ends()
@@ -281,12 +281,12 @@ def test_a_write_after_the_end_of_a_run_begins_its_next_life() -> None:
     runs = Runs()
     runs.ends()
     early = runs.asks(ADD)
-    runs.begins_anew()
+    runs.restarts()
     runs.recorder.answered(early, KvNumber(value=1, revision=2), 3.0)
     assert runs.spaces() == [(1, False), (2, False)]
 
 
-def test_a_run_that_was_forgotten_begins_anew_and_one_that_was_stored_goes_on() -> None:
+def test_a_forgotten_run_starts_a_new_life_and_a_stored_run_continues() -> None:
     lives, run = Lives(), Run("run", 0)
     assert lives.of("run") == (0, True)
     lives.note({"run": run})
@@ -302,7 +302,7 @@ def test_a_run_that_was_forgotten_begins_anew_and_one_that_was_stored_goes_on() 
     assert lives.after("run", 1) == [2]
 
 
-def test_the_end_of_a_run_that_was_not_stored_is_none() -> None:
+def test_a_crash_undoes_the_end_of_a_run_that_was_not_stored() -> None:
     lives, run = Lives(), Run("run", 0)
     lives.note({"run": run})
     run.kv_over = True
@@ -321,11 +321,11 @@ def test_epochs_are_in_their_order_although_the_clock_was_set_back() -> None:
     assert join.fence == (2, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", Mode, ids=lambda mode: mode.value)
-def test_a_seed_has_a_history_of_all_kinds_of_operations_that_the_checkers_find_good(
+def test_a_written_history_has_all_kinds_of_operations_and_passes(
     mode: Mode, tmp_path: Path
 ) -> None:
-    """As `--history FILE` writes it, and `python -m tests.sim.check FILE` reads it."""
     world = World(5, mode)
     world.play()
     assert world.verdict is not None
@@ -339,6 +339,7 @@ def test_a_seed_has_a_history_of_all_kinds_of_operations_that_the_checkers_find_
     assert (verdict.ops, verdict.keys) == (world.verdict.ops, world.verdict.keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("op", "wrong"),
     [

@@ -1,7 +1,7 @@
-"""A training process that an agent started: `Client.from_env()` on the virtual clock.
+"""A model of a training process that calls `Client.from_env()`.
 
-It attaches to its agent's node and generation, meets the other workers at barriers, makes communicators with them and
-uses keys until it is stopped, fails, or learns that the generation is over. It outlives an agent that is killed, for a while.
+It attaches to its agent's node and generation. It uses barriers, communicators and keys until it is
+stopped or fails. If its agent is killed, it lives on for a while.
 """
 
 import hashlib
@@ -24,7 +24,7 @@ from rdzv_proto.messages import (
 )
 from tests.sim.client import Client
 from tests.sim.communicators import Communicators
-from tests.sim.meeting import Meetings
+from tests.sim.workload import Workload
 
 if TYPE_CHECKING:
     from tests.sim.agent import Agent
@@ -33,24 +33,18 @@ ORPHAN_S = 8.0
 """After its agent was killed a worker lives on for up to this time."""
 
 CRASH = 0.2
-"""Part of the workers that fail of themselves when their generation ends: a broken collective is often seen
-before the agent has stopped them."""
+"""The share of workers that crash when their generation ends. A worker often sees a broken
+collective before its agent stops it.
+"""
 
 FINAL = frozenset((
     ErrorCode.STALE_GENERATION, ErrorCode.UNKNOWN_EPOCH, ErrorCode.UNKNOWN_RUN, ErrorCode.CONNECTION_LOST,
 ))  # fmt: skip
-"""What may end a worker's session for good: its generation, the server's memory, or patience."""
+"""The errors that may end a worker's session permanently."""
 
 
 class Worker:
-    """One process, with the global rank that is its node's group rank.
-
-    Args:
-        agent: that started it.
-        mine: the generation it works in.
-        token: proves who this is, where the server asks for it.
-        spoken: versions of the protocol.
-    """
+    """One training process. Its global rank is the group rank of its node."""
 
     def __init__(
         self, agent: "Agent", mine: Joined, token: Token | None, spoken: SupportedVersions
@@ -72,36 +66,30 @@ class Worker:
         self._attaches = agent.world.recorder.attaches(
             self.label, self.run, agent.label, mine, self._clock.now
         )
-        self.meetings = Meetings(self, mine, of="workers")
+        self.workload = Workload(self, mine, of="workers")
         self.communicators = Communicators(self, mine)
         self.client.start()
 
     def runs(self, mine: Joined) -> bool:
-        """True while it does what the agent started it for."""
         return self.alive and self.mine is mine
 
     def ask(self, message: AnyRequest, done: Callable[[AnyReply], None]) -> None:
-        """Make a request; no answer may be one that is never told."""
-        told = self.world.watched(
+        on_reply = self.world.watched(
             self.label, self.run, message, self.mine,
-            lambda refusal: self.world.rules.refused_worker(self, message, refusal), done,
+            lambda refusal: self.world.rules.check_error(self.label, message, refusal), done,
         )  # fmt: skip
-        self.client.ask(message, told)
-
-    # --- how it ends ----------------------------------------------------------------------------
+        self.client.ask(message, on_reply)
 
     def end(self, *, killed: bool = False) -> None:
-        """Exit, or SIGKILL."""
         if self.alive:
             self.alive = False
             self.client.end(killed=killed)
 
     def orphaned(self) -> None:
-        """Its agent was killed."""
         self._clock.after(self.rng.uniform(0, ORPHAN_S), self.end)
 
     def fails(self) -> None:
-        """It crashes, and its agent sees that."""
+        """Crash, and let the agent notice."""
         if self.alive:
             self.end(killed=True)
             agent = self.agent
@@ -117,7 +105,7 @@ class Worker:
                     self.world.rules.worker_over(self, self.client.session.failure)
                 self._clock.after(0, self.fails)
             case View(ended=ended) if ended is not None:
-                self.world.rules.worker_told(self, event)
+                self.world.rules.worker_saw_end(self, event)
                 if self.rng.random() < CRASH:
                     self._clock.after(self.rng.uniform(0, 1), self.fails)
             case NcclRevoked():

@@ -1,10 +1,9 @@
-"""One simulated history: a server, some runs, faults drawn from a seed, and what must hold.
+"""One simulated history: a server, a few runs, and faults drawn from a seed.
 
-The same seed gives the same history. Safety is checked after every step of the server
-(`core/invariants.py`) and with all that nodes are told (`rules`, `meeting`, `communicators`); at the end the
-world is healed and must come to rest within bounded virtual time. In liveness mode only a part of it is
-healed (`liveness`). Last, what all processes asked and were told goes to the checkers (`check`), which know
-nothing of the server.
+The same seed always gives the same history. `tests.invariants` checks the server after every step.
+`rules`, `workload` and `communicators` check each reply as it arrives. Then the faults are healed,
+and the runs must settle within a bounded time. Finally the history checker (`check`) judges all
+recorded operations.
 """
 
 import enum
@@ -26,73 +25,71 @@ from tests.sim import faults
 from tests.sim.agent import JOIN_S, LEASE_S, Agent, Stage
 from tests.sim.check.judge import judge
 from tests.sim.check.verdict import Verdict
-from tests.sim.communicators import IdLedger
+from tests.sim.communicators import IdRules
 from tests.sim.disk import Disk
 from tests.sim.history import Recorder
-from tests.sim.liveness import Core
-from tests.sim.meeting import Ledger
+from tests.sim.liveness import HealedQuorum
 from tests.sim.net import Clock
 from tests.sim.rules import Rules
 from tests.sim.server import SimServer
+from tests.sim.workload import BarrierRules
 
 CHAOS_S = 40.0
 CALM_S = LEASE_S + 12.0
-"""Lease, last call, scale-up announcement and the slowest worker stop, with room."""
+"""Enough for a lease, a last call, a scale-up announcement and the slowest worker stop."""
 
 AFTERMATH_S = 5.0
-"""Within this time the last faults have had all their new processes and restarts."""
+"""A fault has started all its new processes within this time."""
 
 LAST_CALLS_S = (0, 1, 2)
-"""A run's last call is one of these."""
 
 FAULTS_PER_S = 0.7
 
 DUE_PER_STEP = (1, 3, coordinator.DUE_PER_STEP)
-"""Deadlines that a step sees to are one of these: as many as in the product are never due at once here."""
+"""How many deadlines one step handles. These small worlds never reach the product's own limit."""
 
 WORKERS = 0.2
-"""Part of the runs whose training processes have sessions of their own."""
+"""The share of runs whose workers have their own sessions."""
 
 TRIED_MAX = 200_000
-"""Configurations of one key, after which the checkers leave it undecided: about ten seconds. Time would not do, for a
-seed must have one outcome on all machines."""
+"""The checker gives up on a key after this many configurations, about ten seconds. A time limit
+would make the outcome of a seed depend on the machine.
+"""
 
 CRASH_LOOP_SEEDS = range(13, 1 << 62, 20)
-"""In these histories, one in twenty, a node of the first run dies each time that it has got a rank."""
+"""In one history of twenty, a node of the first run dies whenever it gets a rank."""
 
 MIXED = 0.3
-"""Part of the histories in which two versions of the protocol meet."""
+"""The share of histories that mix two protocol versions."""
 
 
 class Mode(enum.Enum):
     """What may happen to the server, and how the history ends."""
 
     STEADY = "steady"
-    """It stalls, and no more."""
+    """The server stalls but never crashes."""
     CRASHES = "crashes"
     """It crashes and forgets everything."""
     DURABLE = "durable"
     """It crashes, and resumes from what it stored."""
     LIVENESS = "liveness"
-    """It crashes or resumes; in the end only a part of each run is healed."""
+    """It crashes, with or without a disk. Only a part of each run is healed."""
     LONG = "long"
-    """As DURABLE, with names and texts of full length. It is a mode of its own because the network draws by the
-    length of what it carries, so other names would change the history of every seed."""
+    """Like DURABLE, with names and texts of the maximum length."""
 
 
 class World:
-    """A seed's history."""
+    """The server, the agents and the checks of one history."""
 
     def __init__(self, seed: int, mode: Mode = Mode.STEADY) -> None:
         self.seed, self.mode = seed, mode
         self.rng = random.Random(seed)
         self.clock = Clock()
         self.lines: list[str] = []
-        """All that happened, in its order."""
+        """The trace."""
         self.faults = 0
         self.processes = 0
-        self.cores: list[Core] = []
-        """Of liveness mode."""
+        self.quorums: list[HealedQuorum] = []
         durable = mode in (Mode.DURABLE, Mode.LONG) or (mode is Mode.LIVENESS and seed % 2 == 1)
         self._kinds = list(faults.ALWAYS)
         if mode is not Mode.STEADY:
@@ -101,12 +98,11 @@ class World:
             self._kinds.append(faults.disk_full)
         guarded = self.rng.random() < 0.25
         self.master = Token(EVERYTHING, self.rng.randbytes(SECRET_BYTES)) if guarded else None
-        """Of a server that asks for proof."""
+        """The master token, if the server requires authentication."""
         self._with_workers: set[str] = set()
         self._mixed = random.Random(f"versions {seed}").random() < MIXED
         self.agents: list[Agent] = []
         self.verdict: Verdict | None = None
-        """Of the checkers, once all is over."""
         self.rules = Rules(self)
         self.server = SimServer(
             self.clock, self.trace, self.rules.lost, self.rng,
@@ -119,23 +115,17 @@ class World:
         self.recorder = Recorder(
             self.server.epochs, self.server.lives, self.server.first_epoch.__getitem__
         )
-        self.ledger = Ledger(self.server.lives.of)
-        self.id_ledger = IdLedger()
+        self.barrier_rules = BarrierRules()
+        self.id_rules = IdRules()
         self._faults_left = True
         self.calm = False
-        """What can be healed was healed."""
+        """The faults are over."""
         self.policies: dict[str, Policy] = {}
         for run in range(self.rng.choice((1, 1, 2, 3))):
             self._open_run(self.padded(f"run{run}", limits.NAME_CHARS_MAX))
 
-    # --- the course -----------------------------------------------------------------------------
-
     def play(self) -> None:
-        """Chaos, then calm.
-
-        Raises:
-            AssertionError: a rule was broken, by the name of the rule.
-        """
+        """Inject faults, heal them and check the result. A broken rule raises `AssertionError`."""
         self._plan_fault()
         self._plan_outside_faults()
         if self.seed in CRASH_LOOP_SEEDS:
@@ -147,10 +137,10 @@ class World:
             self.calm = True
             self.server.heal()
             for run in self.policies:
-                self.cores.append(Core(self, run))
-            self.clock.run_until(CHAOS_S + max(core.bound_s for core in self.cores))
-            for core in self.cores:
-                core.check()
+                self.quorums.append(HealedQuorum(self, run))
+            self.clock.run_until(CHAOS_S + max(quorum.bound_s for quorum in self.quorums))
+            for quorum in self.quorums:
+                quorum.check()
         else:
             self.clock.run_until(CHAOS_S)
             self._faults_left, self.calm = False, True
@@ -165,7 +155,6 @@ class World:
 
     @property
     def hash(self) -> str:
-        """Of the whole trace: the same history has the same."""
         return hashlib.sha256("".join(self.lines).encode()).hexdigest()
 
     def watched(
@@ -177,12 +166,7 @@ class World:
         refused: Callable[[Error], None],
         done: Callable[[AnyReply], None],
     ) -> Callable[[AnyReply], None]:
-        """What an answer is given to: the rules, if it is a refusal; the record; and whoever asked.
-
-        Args:
-            label: of the process that asks.
-            mine: its place, if it has one.
-        """
+        """Record a request, and wrap `done` so that the reply is checked and recorded too."""
         begun = self.recorder.asked(label, run, message, self.clock.now, mine)
 
         def answered(reply: AnyReply) -> None:
@@ -194,22 +178,21 @@ class World:
         return answered
 
     def padded(self, text: str, length: int = limits.TEXT_CHARS_MAX) -> str:
-        """In the mode LONG: the text at full length, filled at its front with characters of one to four bytes."""
+        """In LONG mode, pad the text at its front with characters of one to four bytes."""
         if self.mode is not Mode.LONG:
             return text
         return (CHARACTERS[self.seed % len(CHARACTERS)] * length + text)[-length:]
 
     def of_run(self, run: str) -> list[Agent]:
-        """Its living agents."""
+        """Return the living agents of a run."""
         return [agent for agent in self.agents if agent.run == run and agent.alive]
 
     def token_of(self, run: str) -> Token:
-        """A token for one run only."""
         assert self.master is not None, "this server asks for no token"
         return self.master.derive(Grant(Scope.JOIN, run))
 
     def start(self, run: str, name: str, policy: Policy, node_id: str = "") -> Agent:
-        """A new process of a node."""
+        """Start a new process of a node."""
         self.processes += 1
         name = self.padded(name, limits.NAME_CHARS_MAX)
         token = None
@@ -225,11 +208,10 @@ class World:
         return agent
 
     def has_workers(self, run: str) -> bool:
-        """Its training processes attach to the server."""
         return run in self._with_workers
 
-    def spoken_by_worker(self, process: int, mine: Joined) -> SupportedVersions:
-        """A training image may have another release than its agent."""
+    def worker_versions(self, process: int, mine: Joined) -> SupportedVersions:
+        """A training image may have a different release than its agent."""
         return self._spoken(f"worker of {process} in {mine.fence}")
 
     def _open_run(self, run: str) -> None:
@@ -251,23 +233,24 @@ class World:
             self.clock.after(rng.uniform(0, 3), self.starter(run, f"{run}-node{i}", policy))
 
     def _spoken(self, whose: str) -> SupportedVersions:
-        """Versions of the protocol that a start of the server, or a process, speaks: in some histories half of them
-        are of the next release, so that there are upgrades, and ways back."""
+        """Draw the protocol versions of a server or client process.
+
+        In mixed histories half of them run the next release, which gives upgrades and rollbacks.
+        """
         later = self._mixed and random.Random(f"{whose} of {self.seed}").random() < 0.5
         return nextversion.BOTH if later else nextversion.ONLY_1
 
     def starter(self, run: str, name: str, policy: Policy, node_id: str = "") -> Callable[[], None]:
-        """Starts it, when it is called."""
 
         def begin() -> None:
             self.start(run, name, policy, node_id)
 
         return begin
 
-    # --- faults ---------------------------------------------------------------------------------
+    # Faults
 
     def _plan_outside_faults(self) -> None:
-        """They have a random stream of their own, so a history without them is not shifted."""
+        """These faults have their own random stream, so they do not shift the other draws."""
         rng = random.Random(f"outside {self.seed}")
         for _ in range(rng.choice((0, 0, 1, 3))):
             kind, seconds = rng.choice(faults.OUTSIDE), rng.uniform(0.2, 2 * LEASE_S)
@@ -296,7 +279,7 @@ class World:
         self._plan_fault()
 
     def _crash_loop(self) -> None:
-        """Kill the newest process of the first run once it runs, and start it again under the same id or a new one."""
+        """Kill the first run's newest process, and restart it with the same id or a new one."""
         if not self._faults_left:
             return
         for agent in self.of_run("run0")[-1:]:

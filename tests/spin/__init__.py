@@ -1,1 +1,1 @@
-"""The Promela model of joins, losses and barriers, and the mutants that show that it can find something."""
+"""A Promela model of joins, losses and barriers, with its own mutants."""

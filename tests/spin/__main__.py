@@ -1,7 +1,6 @@
-"""`python -m tests.spin [--short]`: every state of the model, and the mutants that must be found.
+"""Search all states of the model, and then its mutants.
 
-Prints for each scene how many states there are and how many errors, then for each mutant what was
-found to be broken; the last line holds the sums. Exits 1 if there is an error or a mutant was not found.
+The exit code is 1 if the model has an error or a mutant is not found.
 """
 
 import argparse
@@ -21,7 +20,7 @@ def scene_line(scene: Scene, verdict: Verdict) -> str:
 
 
 def found(mutant: Mutant, verdict: Verdict) -> bool:
-    """By the property that it breaks, not by any other."""
+    """True if the mutant fails the expected assertion."""
     return verdict.errors > 0 and mutant.broken in verdict.broken
 
 
@@ -31,7 +30,7 @@ def mutant_line(mutant: Mutant, verdict: Verdict) -> str:
 
 
 def check(scenes: Sequence[Scene]) -> tuple[int, int]:
-    """States and errors of all scenes."""
+    """Verify the scenes and return the total states and errors."""
     states = errors = 0
     for scene in scenes:
         verdict = verify(scene.defines, large=scene in FULL)

@@ -1,4 +1,4 @@
-"""What is verified: scenes, each with faults of its own, and mutants of the model that must be found."""
+"""The configurations of the model that are verified, and the mutants that must be found."""
 
 from dataclasses import dataclass
 
@@ -7,19 +7,7 @@ MEMORY, DURABLE = 0, 1
 
 @dataclass(frozen=True)
 class Scene:
-    """One state space, looked at completely.
-
-    Args:
-        name: for people.
-        starts: of new processes.
-        breaks: of connections.
-        losses: of sessions.
-        crashes: of the server.
-        generations: in all.
-        rounds: of the barrier in each.
-        late_calls: with the fence of an older generation.
-        durable: the server keeps its state.
-    """
+    """The bounds of one state space. The top of rendezvous.pml explains each of them."""
 
     name: str
     starts: int = 0
@@ -33,7 +21,6 @@ class Scene:
 
     @property
     def defines(self) -> dict[str, int]:
-        """For the model."""
         return {
             "STARTS": self.starts, "BREAKS": self.breaks, "LOSSES": self.losses, "CRASHES": self.crashes,
             "FAULTS": self.starts + self.breaks + self.losses + self.crashes,
@@ -70,14 +57,7 @@ SHORT = (
 
 @dataclass(frozen=True)
 class Mutant:
-    """A rule that is left out, and where that must be found.
-
-    Args:
-        number: in the model.
-        name: for people.
-        broken: names that stand in the assertion that must fail.
-        scene: faults that are enough.
-    """
+    """The model without one rule. In `scene`, an assertion that contains `broken` must fail."""
 
     number: int
     name: str
@@ -86,7 +66,6 @@ class Mutant:
 
     @property
     def defines(self) -> dict[str, int]:
-        """For the model."""
         return self.scene.defines | {"MUTANT": self.number}
 
 
@@ -115,4 +94,3 @@ MUTANTS = (
     Mutant(12, "an older connection attempt takes the session", "session_attempt", BROKEN),
     Mutant(13, "recorded replies are not stored", "passed_fence", KEPT),
 )
-"""The first six are those of the plan of tests; each of the others was a rule that nothing else here needed."""

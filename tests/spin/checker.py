@@ -1,4 +1,4 @@
-"""Building and running Spin's verifier for one form of the model, in a temporary folder."""
+"""Builds and runs Spin's verifier in a temporary folder."""
 
 import re
 import resource
@@ -12,27 +12,27 @@ from pathlib import Path
 MODEL = Path(__file__).parent / "rendezvous.pml"
 
 GCC = ("gcc", "-w", "-DSAFETY", "-DNOREDUCE", "-DNOFAIR", "-DHC4", "-DMEMLIM=8000")
-"""No partial order reduction: every transition touches what others read. HC4 keeps a hash of each state and
-not its 180 bytes, so that 10^8 states fit into memory; two with the same one (2^-64 for a pair) would be taken for one."""
+"""Partial order reduction is off, because every transition touches shared state. HC4 stores a hash
+instead of a state's 180 bytes, so 10^8 states fit in memory. Two states collide with a chance of
+2^-64.
+"""
 
 DEPTH_MAX = 10_000
-"""Steps of one run. Budgets of faults end runs long before; a run that is cut off is a failure here."""
+"""The fault budgets end every path much earlier. A path that is cut off counts as a failure."""
 
 TIMEOUT_S = 600
-"""Of one verification. The longest takes about a minute."""
+"""The longest verification takes about a minute."""
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """Of one verification."""
-
     states: int
     errors: int
     depth: int
     broken: str = ""
-    """The property that does not hold, as it stands in the model."""
+    """The text of the failed assertion."""
     seconds: float = 0.0
-    """Of one processor."""
+    """CPU time."""
 
 
 class SpinError(Exception):
@@ -40,7 +40,7 @@ class SpinError(Exception):
 
 
 def available() -> str | None:
-    """Why not, or None."""
+    """Return the reason why Spin cannot run, or None."""
     if shutil.which("spin") is None:
         return "needs spin (Debian package spin)"
     if shutil.which("gcc") is None:
@@ -49,15 +49,7 @@ def available() -> str | None:
 
 
 def verify(defines: Mapping[str, int], *, large: bool = False) -> Verdict:
-    """Look at every state that the model has under these definitions, up to the first error.
-
-    Args:
-        defines: for the model.
-        large: it pays to let the compiler optimise, which takes longer than a small state space.
-
-    Raises:
-        SpinError: there is no verdict.
-    """
+    """Search all states up to the first error. Optimized compiling pays only if `large`."""
     with tempfile.TemporaryDirectory(prefix="rdzv-spin-") as folder:
         options = [f"-D{name}={value}" for name, value in defines.items()]
         _run(folder, 60, "spin", *options, "-a", str(MODEL))
@@ -69,11 +61,7 @@ def verify(defines: Mapping[str, int], *, large: bool = False) -> Verdict:
 
 
 def parse(out: str) -> Verdict:
-    """Read what the verifier says.
-
-    Raises:
-        SpinError: it did not look at everything, and found nothing.
-    """
+    """Parse the verifier's output. An incomplete search without errors raises `SpinError`."""
     errors = re.search(r"depth reached (\d+), errors: (\d+)", out)
     states = re.search(r"^\s*([\d.e+]+) states, stored", out, re.MULTILINE)
     broken = re.search(r"^pan:\d+: assertion violated (.*) \(at depth", out, re.MULTILINE)
@@ -81,7 +69,7 @@ def parse(out: str) -> Verdict:
         raise SpinError(f"no verdict:\n{out}")
     cut = "max search depth too small" in out or "reached -DMEMLIM" in out
     if cut and errors[2] == "0":
-        raise SpinError(f"not everything was looked at:\n{out}")
+        raise SpinError(f"the search is incomplete:\n{out}")
     return Verdict(
         states=int(float(states[1])),
         errors=int(errors[2]),

@@ -1,14 +1,14 @@
-/* Join, loss and barriers with incarnations, fences and a server that crashes: `python -m tests.spin`.
+/* Joins, losses and barriers with incarnations, fences and server crashes: `python -m tests.spin`.
  *
- * N nodes, each with one process after the other (incarnations), meet at one server. Between a process and
- * the server there are connections, at most two of a node at a time: the present one and what is left of the
- * one before. A connection keeps its order, and breaks: then nothing comes back on it any more, what was sent
- * on it is lost or arrives late, after whatever came on its successor, and the process asks again there, so
- * requests come twice. Who reads a reply later could as well act on it later, so replies that arrive arrive
- * at once. Time is not modelled: what may happen after a while may happen at any time.
+ * N nodes meet at one server. Each node runs a series of processes (incarnations). It has at most
+ * two connections at a time, the current one and the remains of the previous one. A connection
+ * keeps its order until it breaks. After that its replies are lost, and its requests are lost or
+ * arrive late. The process repeats them on the next connection, so requests can arrive twice.
+ * Replies arrive at once, because reading one late is the same as acting on it late. Time is not
+ * modelled: a timeout may fire at any moment.
  *
- * Each transition is one step of the core, and names the module that it stands for; modules without a folder
- * are those of server/rdzv_server/core. MUTANT leaves one rule out (tests/spin/__main__.py lists them).
+ * Each transition is one step of the core, and names its module in server/rdzv_server/core.
+ * MUTANT removes one rule; campaigns.py lists the mutants.
  *
  * Fences are (epoch, generation) in one number, so that `<` is their order.
  */
@@ -16,7 +16,7 @@
 #define N 3
 #define MIN 2
 
-/* Faults and what people do, all nodes together: the state space ends where these do. */
+/* Budgets for all nodes together. They bound the state space. */
 #ifndef STARTS
 #define STARTS 2        /* new processes; no node has more than three */
 #endif
@@ -33,7 +33,7 @@
 #define FAULTS 2        /* of all these kinds together */
 #endif
 #ifndef LATE_CALLS
-#define LATE_CALLS 1    /* with the fence of a generation that is over */
+#define LATE_CALLS 1    /* barrier calls with the fence of an ended generation */
 #endif
 #ifndef GENERATIONS
 #define GENERATIONS 3   /* at most 3: fences have two bits for them */
@@ -60,7 +60,7 @@
 #define MUTANT 0
 #endif
 #ifndef DURABLE
-#define DURABLE 0       /* 0: --state memory; 1: what was decided outlives the server */
+#define DURABLE 0       /* 0: --state memory; 1: the state survives a crash */
 #endif
 
 #define FENCE(e, g) (((e) << 2) | (g))
@@ -69,12 +69,12 @@
 #define NODE(x) ((x) >> 1)
 #define NOWHERE 255
 
-/* --- connections: x = 2 * node + (0 or 1) ------------------------------------------------------------- */
+/* Connections: x = 2 * node + (0 or 1) */
 
-#define FREE 0          /* there is none */
+#define FREE 0          /* no connection */
 #define DIALLED 1       /* the server has not heard its hello */
-#define ATTACHED 2      /* it is a session's */
-#define CUT 3           /* the server has closed it, and has still to hear that it is gone */
+#define ATTACHED 2      /* it belongs to a session */
+#define CUT 3           /* the server has closed it, and the close event is pending */
 byte line[6];
 byte by[6];             /* incarnation of the process that opened it */
 byte attempt[6];        /* which connection of that process it is */
@@ -88,32 +88,32 @@ byte under_way[6];
 byte about[6];
 byte number[6];
 
-/* --- the processes (client/rdzv) --------------------------------------------------------------- */
+/* Client processes */
 
 #define OUT 0
 #define JOINING 1
 #define IN 2
 #define ARRIVING 3
-#define LATE 4          /* somebody in the process asks with the fence of a generation that it has left */
-#define FENCED 5        /* for ever */
+#define LATE 4          /* the process calls with the fence of a generation that it has left */
+#define FENCED 5        /* permanently */
 byte doing[N];
 byte incarnation[N] = 1;
 byte dialled[N];        /* connections so far */
 byte on[N] = NOWHERE;   /* its connection */
-bool deaf[N];           /* what is sent to it there is lost */
+bool deaf[N];           /* replies on that connection are lost */
 bool welcome[N];        /* its hello was answered there */
 byte my_session[N];
 byte my_epoch[N];
-byte my_fence[N];       /* the newest it was told, 0 for none */
+byte my_fence[N];       /* its newest fence, 0 for none */
 byte my_round[N];       /* barriers it has called in it */
-bool my_join[N];        /* request id of its last join: calls are told apart from retries, no more is needed */
+bool my_join[N];        /* id of its last join; one bit tells a new call from a retry */
 
 #define WELCOME 1
 #define JOINED 2
 #define RELEASED 3
 #define STALE 4
 
-/* --- the server --------------------------------------------------------------------------------------- */
+/* The server */
 
 byte epoch = 1;
 byte generation;
@@ -138,7 +138,7 @@ byte superseded[N];     /* incarnations */
 byte arrivals;
 #endif
 
-/* --- what properties are about, and nobody reads ------------------------------------------------------ */
+/* Ghost variables: only assertions depend on them */
 
 short used;             /* fences */
 byte newest;            /* fence */
@@ -146,7 +146,7 @@ byte formed;            /* generations, of all epochs */
 byte member_by[N];      /* incarnations in the table of the generation; 0: not in it */
 byte asked[N];          /* incarnations that called join */
 byte called[N];         /* the last round that its process called in this very generation */
-byte fenced[N];         /* incarnations, by this server or by one whose state it has */
+byte fenced[N];         /* incarnations that were fenced since the server's state was created */
 byte passed_fence[N];   /* the last round that was released for the node */
 byte passed_round[N];
 
@@ -163,11 +163,11 @@ inline send(i, request, fact, number_) {
     under_way[on[i]] = request; about[on[i]] = fact; number[on[i]] = number_
 }
 
-/* A fence before this one: of the generation before, or of the first one in the epoch before. */
+/* An older fence: the previous generation, or the first one of the previous epoch. */
 #define OLDER(fence) (fence - 4 + 3 * ((fence & 3) > 1))
 
 inline ask_again(i) {
-    /* client/rdzv/inflight: what is not answered is asked again, under its old request id */
+    /* rdzv.session: an unanswered request is sent again with the same id */
     if
     :: doing[i] == JOINING -> send(i, JOIN, my_fence[i], my_join[i])
     :: doing[i] == ARRIVING -> send(i, ARRIVE, my_fence[i], my_round[i])
@@ -185,8 +185,8 @@ inline nobody_here() {
 }
 
 inline tell(i, reply, fact, number_) {
-    /* shell/connection: it goes where the session is now. client/rdzv/session: a reply to a request
-     * that is not in flight any more is passed over. */
+    /* The reply goes to the session's current connection. The client ignores it unless the
+     * request is still in flight. */
     if
     :: session_on[i] == NOWHERE || on[i] != session_on[i] || deaf[i]
     :: else ->
@@ -194,14 +194,14 @@ inline tell(i, reply, fact, number_) {
         :: reply == WELCOME ->
             welcome[i] = true; my_session[i] = fact; my_epoch[i] = epoch; ask_again(i)
         :: reply == JOINED && doing[i] == JOINING && number_ == my_join[i] ->
-            assert(fact > my_fence[i]);                 /* S3: fences only rise, whoever tells them */
-            assert(member_by[i] == incarnation[i]);     /* S4: this very process is in the table */
+            assert(fact > my_fence[i]);                 /* S3: fences only rise */
+            assert(member_by[i] == incarnation[i]);     /* S4: this process is in the table */
             my_fence[i] = fact; my_round[i] = 0; doing[i] = IN
         :: reply == RELEASED && doing[i] == ARRIVING && number_ == my_round[i] ->
             assert(fact == my_fence[i]);
             doing[i] = IN
         :: reply == STALE && doing[i] == ARRIVING && number_ == my_round[i] ->
-            /* S14: one decision, also for whoever asks again */
+            /* S14: a retry gets the same decision */
             assert(passed_fence[i] != my_fence[i] || passed_round[i] < my_round[i]);
             doing[i] = OUT
         :: reply == STALE && doing[i] == LATE && number_ > ROUNDS -> doing[i] = IN
@@ -211,13 +211,13 @@ inline tell(i, reply, fact, number_) {
 }
 
 inline tell_joined(i, fence, number_) {
-    /* S4, S8: you are in, and it is true in this very step */
+    /* S4, S8: an assignment is true in the step that sends it */
     assert(live && fence == NOW && IN_WORLD(i) && member_by[i] == session_by[i]);
     tell(i, JOINED, fence, number_)
 }
 
 inline cut(x) {
-    /* tables.close: nothing that still comes on it is heard; its process notices */
+    /* state/tables: a closed connection is ignored, and its process notices */
     line[x] = CUT;
 #if MUTANT != NO_INCARNATION_CHECK
     under_way[x] = NOTHING; about[x] = 0; number[x] = 0;
@@ -234,7 +234,7 @@ inline clear(x) {
 }
 
 inline end_generation() {
-    /* generations.end, waits.fail_for_generation: who waits at the barrier learns it (S11, L3) */
+    /* rules/generations, rules/waits: members at the barrier learn of the end (S11, L3) */
     live = false;
     j = 0;
     do
@@ -246,7 +246,7 @@ inline end_generation() {
 }
 
 inline session_over(i) {
-    /* generations.session_expired and session_replaced: a member's end is its generation's (S9) */
+    /* rules/generations: losing a member ends the generation (S9) */
     if
     :: live && IN_WORLD(i) && MUTANT != LOSS_NOT_TOLD -> end_generation()
     :: else
@@ -261,7 +261,7 @@ inline session_over(i) {
 }
 
 inline attach(x, i) {
-    /* sessions._attach: the older connection is cut; a hello that comes after a later one changes nothing */
+    /* rules/sessions: the older connection is closed; an outdated hello changes nothing */
     was = session_attempt[i];
     if
     :: attempt[x] < session_attempt[i] && MUTANT != OLD_ATTEMPT_WINS -> cut(x)
@@ -275,11 +275,11 @@ inline attach(x, i) {
         line[x] = ATTACHED;
         tell(i, WELCOME, session[i], 0)
     fi;
-    assert(session_attempt[i] >= was)                   /* S5: nobody is fenced by his own past */
+    assert(session_attempt[i] >= was)                   /* S5: an old attempt never wins */
 }
 
 inline forget_session(x, i) {
-    /* client/rdzv/session: refused with SESSION_LOST or UNKNOWN_EPOCH; its generation is over */
+    /* rdzv.session: SESSION_LOST or UNKNOWN_EPOCH ends the client's generation */
     if
     :: on[i] == x ->
         my_session[i] = 0; my_epoch[i] = 0;
@@ -293,7 +293,7 @@ inline forget_session(x, i) {
 }
 
 inline hear_hello(x, i) {
-    /* sessions.hello_node, _proven, supersede */
+    /* rules/sessions: a node's hello */
     if
     :: (superseded[i] & BIT(by[x])) ->
         if
@@ -315,17 +315,17 @@ inline hear_hello(x, i) {
         :: else
         fi;
         if
-        :: !session[i] ->                               /* sessions._open */
+        :: !session[i] ->                               /* a new session */
             sessions[i]++; session[i] = sessions[i]; session_by[i] = by[x]
         :: else
         fi;
-        assert(!(fenced[i] & BIT(session_by[i])));  /* S5: fenced is for ever */
+        assert(!(fenced[i] & BIT(session_by[i])));  /* S5: fencing is permanent */
         attach(x, i)
     fi
 }
 
 inline park_join(x, i) {
-    /* membership.join */
+    /* rules/membership: a join */
     if
     :: live && IN_WORLD(i) && arg < NOW ->         /* it is in, and does not know it yet */
         joined_fence[i] = NOW; joined_id[i] = id;
@@ -341,7 +341,7 @@ inline park_join(x, i) {
 }
 
 inline hear_join(x, i) {
-    /* coordinator._session_reply, replies.outdated: a recorded "you are in" is repeated while it is true (S8) */
+    /* rules/replies: a recorded assignment is repeated while it is true (S8) */
     if
     :: joined_fence[i] && joined_id[i] == id &&
             ((live && joined_fence[i] == NOW) || MUTANT == NO_RECHECK) ->
@@ -351,13 +351,13 @@ inline hear_join(x, i) {
 }
 
 inline release() {
-    /* barriers._decide, rounds.decide: one decision, and it is recorded for retries (S14) */
+    /* rules/barriers: one decision, which is recorded for retries (S14) */
     rounds++;
     nobody_here();
     j = 0;
     do
     :: j < N && (members & BIT(j)) ->
-        /* S13, S15: every member, by the very process that is in, and in this round */
+        /* S13, S15: each member's own process has called this round */
         assert(called[j] == rounds);
         assert(IN_WORLD(j));                            /* S9 */
         released_fence[j] = NOW; released_id[j] = rounds;
@@ -387,8 +387,8 @@ inline release() {
 #endif
 
 inline hear_arrive(x, i) {
-    /* coordinator._session_reply: a retry is answered as the first time, and not counted again;
-     * waits.generation_of: the fence and the membership are checked (S10, S16); barriers.arrive */
+    /* A retry gets the recorded reply and is not counted again. rules/waits checks the fence and
+     * the membership (S10, S16), and rules/barriers counts the arrival. */
     if
     :: released_fence[i] == arg && released_id[i] == id && MUTANT != RETRY_COUNTS_AGAIN ->
         tell(i, RELEASED, arg, id)
@@ -413,7 +413,7 @@ inline hear_arrive(x, i) {
 #endif
 
 inline hear(x) {
-    /* coordinator.request, or shell/connection for one that was cut: keyed by session, never by node (S6) */
+    /* coordinator: a request belongs to a session, never to a node id (S6) */
     what = under_way[x]; arg = about[x]; id = number[x];
     under_way[x] = NOTHING; about[x] = 0; number[x] = 0;
     if
@@ -425,7 +425,7 @@ inline hear(x) {
 }
 
 inline hear_end(x) {
-    /* sessions.connection_lost: a suspect, if this is the session's present connection (S6) */
+    /* rules/sessions: only the loss of its current connection makes a session suspect (S6) */
     was = session_on[NODE(x)];
     if
     :: session_on[NODE(x)] == x || (MUTANT == STALE_CLOSE && by[x] == session_by[NODE(x)]) ->
@@ -437,7 +437,7 @@ inline hear_end(x) {
 }
 
 inline leave_line(i) {
-    /* its end is on its way, behind what it sent */
+    /* the close arrives after the data */
     if
     :: on[i] != NOWHERE -> ended[on[i]] = true; on[i] = NOWHERE
     :: else
@@ -446,13 +446,13 @@ inline leave_line(i) {
 }
 
 inline dial(i, x) {
-    /* client/rdzv/reconnect, session: a hello, with what proves the session if there is one */
+    /* rdzv.session: a hello, with the proof of the session if there is one */
     dialled[i]++;
     line[x] = DIALLED; by[x] = incarnation[i]; attempt[x] = dialled[i]; on[i] = x;
     send(i, HELLO, my_session[i], my_epoch[i])
 }
 
-/* --- a node: its processes, its connections, and the server's end of them ------------------------------- */
+/* A node: its processes and both ends of its connections */
 
 #define I _pid
 #define QUIET (!welcome[_pid] || !under_way[on[_pid]])
@@ -462,7 +462,7 @@ inline dial(i, x) {
 active [N] proctype node() {
 end:
     do
-    /* A process asks to be in: at first, after its generation, or because it restarts its workers. */
+    /* It joins: at the start, after its generation has ended, or to restart its workers. */
     :: d_step { (doing[I] == OUT || doing[I] == IN) && QUIET ->
         doing[I] = JOINING; my_join[I] = !my_join[I]; asked[I] = asked[I] | BIT(incarnation[I]);
         if
@@ -482,7 +482,7 @@ end:
         :: else
         fi
         }
-    /* Code of it that still holds the generation before this one calls that one's barrier. */
+    /* Code that still holds the previous generation calls that generation's barrier. */
     :: d_step { late_calls < LATE_CALLS && doing[I] == IN && welcome[I] && QUIET &&
             my_fence[I] > FENCE(1, 1) && (used & BIT(OLDER(my_fence[I]))) ->
         late_calls++; doing[I] = LATE;
@@ -491,37 +491,37 @@ end:
     /* It connects. */
     :: d_step { on[I] == NOWHERE && doing[I] != FENCED && line[A] == FREE -> dial(I, A) }
     :: d_step { on[I] == NOWHERE && doing[I] != FENCED && line[A] != FREE && line[B] == FREE -> dial(I, B) }
-    /* Its connection breaks: nothing comes back any more, and some time later it notices. */
+    /* Its connection breaks. Replies are lost, and it notices later. */
     :: d_step { on[I] != NOWHERE && !deaf[I] && breaks < BREAKS && MAY_FAIL(I) ->
         breaks++; FAILS(I); deaf[I] = true
         }
     :: d_step { deaf[I] -> leave_line(I) }
-    /* A new process starts under the same node id; the one before is dead, or is heard no more. */
+    /* A new process starts with the same node id. The old one is dead or unreachable. */
     :: d_step { starts < STARTS && incarnation[I] < 3 && MAY_FAIL(I) ->
         starts++; FAILS(I);
         leave_line(I);
         incarnation[I]++; doing[I] = OUT; dialled[I] = 0; my_session[I] = 0; my_epoch[I] = 0;
         my_fence[I] = 0; my_round[I] = 0; my_join[I] = false
         }
-    /* The server hears what comes first on a connection. */
+    /* The server reads the next message of a connection. */
     :: d_step { under_way[A] -> hear(A) }
     :: d_step { under_way[B] -> hear(B) }
-    /* It hears that one is over: the other end closed it, or it did itself. */
+    /* The server learns that either end has closed a connection. */
     :: d_step { line[A] != FREE && (ended[A] || line[A] == CUT) && !under_way[A] -> hear_end(A) }
     :: d_step { line[B] != FREE && (ended[B] || line[B] == CUT) && !under_way[B] -> hear_end(B) }
-    /* What was under way when it broke is lost. */
+    /* Messages in flight on a broken connection are lost. */
     :: d_step { under_way[A] && ended[A] ->
         under_way[A] = NOTHING; about[A] = 0; number[A] = 0 }
     :: d_step { under_way[B] && ended[B] ->
         under_way[B] = NOTHING; about[B] = 0; number[B] = 0 }
-    /* sessions.expire: silence, or it did not come back. */
+    /* rules/sessions: the session expires. */
     :: d_step { session[I] && losses < LOSSES && MAY_FAIL(I) ->
         losses++; FAILS(I); session_over(I)
         }
     od
 }
 
-/* --- the server, beside what it hears ------------------------------------------------------------------- */
+/* The server's own steps */
 
 #if MUTANT == PHANTOM_QUORUM
 #define READY(i) (parked[i] * BIT(i))
@@ -532,7 +532,7 @@ end:
 #define SEATS(set) (((set) & 1) + (((set) >> 1) & 1) + (((set) >> 2) & 1))
 
 inline form() {
-    /* forming.settle, quorum.decide, generations.form */
+    /* rules/forming, rules/quorum, rules/generations */
     members = ALL_READY;
     generation++; formed++;
     live = true; rounds = 0; nobody_here();
@@ -543,7 +543,7 @@ inline form() {
     j = 0;
     do
     :: j < N && (members & BIT(j)) ->
-        assert(session_on[j] != NOWHERE);               /* S7: nobody counts who is not there */
+        assert(session_on[j] != NOWHERE);               /* S7: only connected nodes count */
         assert(asked[j] & BIT(session_by[j]));          /* S6: it was this process that asked */
         member_session[j] = session[j];
         member_by[j] = session_by[j]; called[j] = 0;
@@ -565,14 +565,14 @@ inline form() {
 }
 
 inline restart() {
-    /* main: a new process of the server. Connections end, and who waits will ask again. */
+    /* The server restarts. Connections end, and waiting clients will ask again. */
     j = 0;
     do
     :: j < N ->
         cut(2 * j); clear(2 * j); cut(2 * j + 1); clear(2 * j + 1);
         session_on[j] = NOWHERE; parked[j] = false; parked_id[j] = false;
 #if DURABLE
-        /* durable/restoring: sessions, the generation and the replies on record are there again */
+        /* durable/restoring: sessions, the generation and recorded replies are restored */
         if
         :: MUTANT == REPLIES_NOT_STORED -> released_fence[j] = 0; released_id[j] = 0
         :: else
@@ -587,7 +587,7 @@ inline restart() {
     od;
     nobody_here();
 #if !DURABLE
-    /* settings.Identity: a start without state has a higher epoch (S29) */
+    /* A start without state has a higher epoch (S29) */
     if
     :: MUTANT != NO_EPOCH_BUMP -> epoch++
     :: else

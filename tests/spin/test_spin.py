@@ -1,4 +1,4 @@
-"""Small state spaces of the model and all of its mutants; `make spin` looks at the large ones."""
+"""Searches the small state spaces and all mutants. `make spin` searches the large ones."""
 
 import pytest
 
@@ -11,6 +11,7 @@ SPIN = pytest.mark.skipif(MISSING is not None, reason=f"the Promela model {MISSI
 
 
 @SPIN
+@pytest.mark.slow
 @pytest.mark.parametrize("scene", SHORT, ids=lambda scene: scene.name)
 def test_no_property_of_the_model_is_broken(scene: Scene) -> None:
     verdict = verify(scene.defines)
@@ -19,8 +20,9 @@ def test_no_property_of_the_model_is_broken(scene: Scene) -> None:
 
 
 @SPIN
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_model_without_one_of_its_rules_breaks_what_the_rule_is_for(mutant: Mutant) -> None:
+def test_a_mutant_of_the_model_fails_the_expected_assertion(mutant: Mutant) -> None:
     verdict = verify(mutant.defines)
     assert spin.found(mutant, verdict), verdict
 
@@ -37,7 +39,7 @@ def test_the_large_state_spaces_have_a_crash_with_and_without_state() -> None:
     assert {scene.durable for scene in FULL if scene.crashes} == {0, 1}
 
 
-def test_a_search_that_was_cut_off_is_no_verdict() -> None:
+def test_an_incomplete_search_is_an_error() -> None:
     said = "error: max search depth too small\nState-vector 180 byte, depth reached 9, errors: 0\n  7 states, stored\n"
     with pytest.raises(SpinError):
         parse(said)

@@ -1,1 +1,1 @@
-"""Judges recorded histories: `python -m tests.sim.check HISTORY…`. The format is told in `entries`."""
+"""The history checker. It sees only what clients saw; `entries` describes the format."""

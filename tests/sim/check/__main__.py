@@ -1,7 +1,6 @@
-"""`python -m tests.sim.check HISTORY…`: judge recorded histories, each by itself.
+"""Check recorded histories, and print each violation with the lines that show it.
 
-Prints for each how many operations were checked, what could not be decided, and each violation with the
-lines that show it. Exits 1 for a violation, 3 if a key was undecided, 2 for a file that is no history.
+The exit code is 1 for a violation, 2 for an unreadable file and 3 if a key stays undecided.
 """
 
 import argparse

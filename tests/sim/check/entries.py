@@ -1,48 +1,48 @@
-"""A recorded history: one JSON object a line, one line for each operation of a client process.
+"""The format of a history: one line of JSON for each operation of a client process.
 
     {"client": str, "run": str, "op": str, "key": str|null, "args": {…}, "start_s": float,
      "end_s": float|null, "ok": bool|null, "result": {…}|null, "epoch": int|null,
      "generation": int|null, "rank": int|null, "world": int|null, "round": int|null}
 
-`client` names one process, times are of one clock. `end_s` null: the outcome is not known, the operation
-may have happened, may still happen, or never. `ok` false: it certainly did not happen (for a barrier: the
-round failed; `result.error` names the error). An operation on a key with a generation is on that
-generation's keys, one without on the run's; the epoch tells lives of a server that lost its memory apart.
+`client` names one process, and all times come from one clock. If `end_s` is null, the outcome is
+unknown: the operation may take effect at any later time, or never. If `ok` is false, it certainly
+had no effect, or its barrier round failed; `result.error` names the error. A key operation without
+a generation uses the run's keys. The epoch changes when the server loses its state.
 
-| op | key | args | result |
-|---|---|---|---|
-| `put` | key | `value` | `revision` |
-| `get` | key | – | `value` (null: not there), `revision` |
-| `add` | key | `delta` | `value` (the sum), `revision` |
-| `append` | key | `value` | `length`, `revision` |
-| `cas` | key | `expected` (null: not there), `value`; or `revision`, `value` | `swapped`, `value`, `revision` |
-| `delete` | key | – | `deleted` (0 or 1), `revision` |
-| `join` | – | – | `digest` |
-| `attach` | – | `agent`: the client that started this process | – |
-| `barrier` | name | `payload`; `members` if not the whole world; `round` if one was asked for | `payloads`, or `error` |
-| `id` | group | `minted` (fingerprint, if this rank did) | `id` (fingerprint), `attempt` |
+| op      | key   | args                                   | result                            |
+|---------|-------|----------------------------------------|-----------------------------------|
+| put     | key   | value                                  | revision                          |
+| get     | key   |                                        | value (null if missing), revision |
+| add     | key   | delta                                  | value (the sum), revision         |
+| append  | key   | value                                  | length, revision                  |
+| cas     | key   | value, and expected or revision        | swapped, value, revision          |
+| delete  | key   |                                        | deleted (0 or 1), revision        |
+| join    |       |                                        | digest                            |
+| attach  |       | agent (the client that started it)     |                                   |
+| barrier | name  | payload, optionally members and round  | payloads or error                 |
+| id      | group | minted (a fingerprint, on the minter)  | id (a fingerprint), attempt       |
 
-What is left out of a result is not checked.
+Fields that a result omits are not checked.
 """
 
 import json
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 Scope = tuple[str, int, int]
-"""Run, epoch, generation; -1 for what there is none of."""
+"""Run, epoch and generation. A missing number is -1."""
 
 ON_KEYS = frozenset({"put", "get", "add", "append", "cas", "delete"})
 OPS = ON_KEYS | {"join", "attach", "barrier", "id"}
 
 _MAIN = {"put": "value", "add": "delta", "append": "value", "cas": "value"}
-"""A bare value in `args` is this one."""
+"""The field that a bare value in `args` stands for."""
 
 
 class FormatError(ValueError):
-    """A line is no operation; says which and why."""
+    """A line is not a valid operation."""
 
 
 @dataclass(slots=True)
@@ -70,27 +70,23 @@ class Entry:
 
     @property
     def known(self) -> bool:
-        """It is known how it went."""
+        """True if the outcome is known."""
         return self.end_s < math.inf
 
     @property
     def scope(self) -> Scope:
-        """Whose keys or barriers."""
         return self.run, _number(self.epoch), _number(self.generation)
 
     @property
     def fence(self) -> tuple[int, int] | None:
-        """Epoch and generation, if it names both."""
         if self.epoch is None or self.generation is None:
             return None
         return self.epoch, self.generation
 
     def line(self) -> str:
-        """As it stands in a history."""
         return self.text or json.dumps(self.row(), separators=(",", ":"))
 
     def row(self) -> dict[str, Any]:
-        """The fields of its line."""
         return {
             "client": self.client, "run": self.run, "op": self.op, "key": self.key or None,
             "args": self.args, "start_s": self.start_s, "end_s": self.end_s if self.known else None,
@@ -101,15 +97,11 @@ class Entry:
 
 
 def entry(row: dict[str, Any], where: str = "", text: str = "") -> Entry:
-    """Make one of the fields of a line.
-
-    Raises:
-        FormatError: a field is missing or wrong.
-    """
+    """Build an entry from the fields of a line, or raise `FormatError`."""
     try:
         op = row["op"]
         if op not in OPS:
-            raise FormatError(f"{where}: {op!r} is no operation")
+            raise FormatError(f"{where}: {op!r} is not an operation")
         end_s = row["end_s"]
         args, result = row.get("args"), row.get("result")
         return Entry(
@@ -127,11 +119,7 @@ def entry(row: dict[str, Any], where: str = "", text: str = "") -> Entry:
 
 
 def read(path: str) -> Iterator[Entry]:
-    """The operations of a file.
-
-    Raises:
-        FormatError: a line is none.
-    """
+    """Yield the operations of a file, or raise `FormatError`."""
     with open(path, encoding="utf-8") as file:
         for number, line in enumerate(file, 1):
             where, text = f"{path}:{number}", line.rstrip("\n")
@@ -140,14 +128,27 @@ def read(path: str) -> Iterator[Entry]:
             try:
                 row = json.loads(text)
             except ValueError as error:
-                raise FormatError(f"{where}: no JSON: {error}") from None
+                raise FormatError(f"{where}: invalid JSON: {error}") from None
             yield entry(row, where, text)
 
 
 def write(path: str, entries: Iterable[Entry]) -> None:
-    """Store a history."""
     with open(path, "w", encoding="utf-8") as file:
         file.writelines(json.dumps(each.row(), separators=(",", ":")) + "\n" for each in entries)
+
+
+def with_highest_before(
+    ops: list[Entry], others: list[Entry], key: Callable[[Entry], Any]
+) -> Iterator[tuple[Entry, Entry]]:
+    """Pair each operation with the highest of the `others` that ended before it began, if any."""
+    pending = sorted(others, key=lambda op: op.end_s, reverse=True)
+    highest = None
+    for op in sorted(ops, key=lambda op: op.start_s):
+        while pending and pending[-1].end_s < op.start_s:
+            ended = pending.pop()
+            highest = max(highest or ended, ended, key=key)
+        if highest is not None:
+            yield op, highest
 
 
 def _fields(given: Any, main: str) -> dict[str, Any]:

@@ -1,8 +1,7 @@
-"""Histories that are good by construction: made by one imagined server that does everything at one instant.
+"""Generates valid histories with an ideal server that executes each operation at one instant.
 
-Clients overlap, some are cut off in the middle of an operation, generations follow each other with changing
-members; there are keys of generations and of the run, barriers with payloads and ids. Every value that is
-written is unlike every other one, which is what lets `mutants` be sure.
+Clients overlap, some are cut off during an operation, and members change between generations. Every
+written value is unique, which `corruptions` relies on.
 """
 
 import itertools
@@ -21,18 +20,11 @@ ROUNDS = 5
 
 VALUES = ("v0", "v1", "kept")
 COUNTER = "n0"
-"""Only added to. `kept` is never deleted."""
+"""Clients only add to the counter. They never delete the key `kept`."""
 
 
 class World:
-    """Makes one history.
-
-    Args:
-        seed: of all choices.
-        clients: of each generation.
-        generations: one after the other.
-        ops: of each client on keys, in each generation.
-    """
+    """Makes one history. Each client has `ops` key operations in each generation."""
 
     def __init__(self, seed: int, clients: int = 4, generations: int = 3, ops: int = 12) -> None:
         self._rng = random.Random(seed)
@@ -124,7 +116,7 @@ class World:
                     made.ok, made.round, made.result = False, None, {"error": "BARRIER_TIMEOUT"}
 
     def _ids(self, members: list[str], begin: float, number: int) -> None:
-        """In the second attempt the server is killed when all have the id but its minter, which learns of a failure."""
+        """In the second attempt the server dies after all ranks but the minter got their reply."""
         rng = self._rng
         for attempt in range(2):
             base = begin + 0.5 + attempt * 1.5
@@ -142,7 +134,7 @@ class World:
 
 
 def _serve(pending: list[tuple[float, Entry]]) -> None:
-    """Do the operations on keys at their instants, and answer them."""
+    """Execute the key operations at their instants and fill in the results."""
     spaces: dict[Scope, dict[str, tuple[str, int]]] = {}
     revisions: dict[Scope, int] = {}
     for at, op in sorted(pending, key=lambda pair: pair[0]):
@@ -182,7 +174,7 @@ def _do(
             return {"deleted": 0, "revision": revisions.get(op.scope, 0)}
         case "delete":
             return {"deleted": 1, "revision": change(None)}
-        case _:  # a compare that sometimes meets what is there
+        case _:  # a compare-and-set that sometimes matches
             op.args["expected"] = value if revision % 3 else f"not {op.args['value']}"
             if op.args["expected"] != value:
                 return {"swapped": False, "value": value, "revision": revision}
@@ -191,5 +183,4 @@ def _do(
 
 
 def history(seed: int, **size: int) -> list[Entry]:
-    """A good history."""
     return World(seed, **size).history()

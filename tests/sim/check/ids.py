@@ -10,16 +10,16 @@ Slot = tuple[str, int, int, str, int]
 """Run, epoch, generation, group, attempt."""
 
 Id = tuple[int | None, str]
-"""Epoch and fingerprint: a server that lost its memory knows of none."""
+"""Epoch and fingerprint. A server that lost its state remembers no ids."""
 
 
 NOT_TAKEN = ("DUPLICATE_ID", "ID_MISMATCH", "UNROUTABLE_ROOT")
-"""Refusals of the id that was offered. Any other failure may come after it was taken and handed out: of a server that
-was killed in between its minter learns only, from the next one, that the communicator failed."""
+"""These errors refuse the offered id. After any other error the id may have been handed out, for
+example by a server that was killed before it answered the minter.
+"""
 
 
 def check(verdict: Verdict, ops: Sequence[Entry]) -> None:
-    """Judge the ids that were handed out."""
     had = [op for op in ops if op.known and op.ok and op.result.get("id") is not None]
     minted: dict[Id, list[Entry]] = defaultdict(list)
     for op in ops:
@@ -40,10 +40,10 @@ def check(verdict: Verdict, ops: Sequence[Entry]) -> None:
 
 
 def _source(verdict: Verdict, op: Entry, minted: list[Entry]) -> None:
-    """Somebody made that id for this communicator, before."""
+    """Check that the id was minted earlier, and for this communicator."""
     here = [one for one in minted if (one.scope, one.key) == (op.scope, op.key)]
     if not minted:
-        verdict.broken("S19", "an id that nobody minted", (op,))
+        verdict.broken("S19", "an id that was never minted", (op,))
     elif not here:
         verdict.broken("S20", "an id that was minted elsewhere", (*minted, op))
     elif all(one.start_s > op.end_s for one in here):
@@ -51,7 +51,7 @@ def _source(verdict: Verdict, op: Entry, minted: list[Entry]) -> None:
 
 
 def _slot_is_good(verdict: Verdict, slot: Slot, own: list[Entry]) -> None:
-    """The same bytes for all, and each rank once."""
+    """Check that all ranks got the same id, each of them once."""
     holder: dict[int, Entry] = {}
     for op in own:
         if op.result["id"] != own[0].result["id"]:

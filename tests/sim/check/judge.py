@@ -1,4 +1,4 @@
-"""All checkers over one history."""
+"""Runs all checks on one history."""
 
 from collections.abc import Iterable
 
@@ -8,19 +8,13 @@ from tests.sim.check.linear import TRIED_MAX
 from tests.sim.check.verdict import Verdict
 
 PATIENCE_S = 60.0
-"""For one key; a search that takes longer is undecided."""
+"""The time limit of the search for one key."""
 
 
 def judge(
     entries: Iterable[Entry], patience_s: float = PATIENCE_S, tried_max: int = TRIED_MAX
 ) -> Verdict:
-    """Judge a history.
-
-    Args:
-        entries: its operations.
-        patience_s: for one key, after which it is undecided.
-        tried_max: the same in configurations (see `linear`).
-    """
+    """Check a history. A key stays undecided after `patience_s` or `tried_max` configurations."""
     ops = list(entries)
     verdict = Verdict(ops=len(ops))
     keys.check(verdict, [op for op in ops if op.op in ON_KEYS], patience_s, tried_max)

@@ -1,22 +1,14 @@
-"""S23: keys are linearizable, one by one; and their revisions count the changes of a space."""
+"""S23: each key is linearizable, and revisions count the changes of a key space."""
 
 from collections import defaultdict
 from collections.abc import Sequence
 
-from tests.sim.check.entries import Entry, Scope
-from tests.sim.check.linear import search, tells_change
+from tests.sim.check.entries import Entry, Scope, with_highest_before
+from tests.sim.check.linear import reports_change, search
 from tests.sim.check.verdict import Verdict
 
 
 def check(verdict: Verdict, ops: Sequence[Entry], patience_s: float, tried_max: int) -> None:
-    """Judge all operations on keys.
-
-    Args:
-        verdict: gets what is wrong.
-        ops: of all runs.
-        patience_s: for one key.
-        tried_max: configurations, for one key.
-    """
     by_space: dict[Scope, list[Entry]] = defaultdict(list)
     for op in ops:
         by_space[op.scope].append(op)
@@ -37,23 +29,19 @@ def check(verdict: Verdict, ops: Sequence[Entry], patience_s: float, tried_max: 
 
 
 def _revisions(verdict: Verdict, space: list[Entry]) -> None:
-    """Each change has a number of its own, and a change that began after another one had ended has a
-    higher one. What a look tells is not newer than the changes that had begun."""
-    told = [(op, op.result["revision"]) for op in space if tells_change(op)]
+    """Check that each change has its own revision, and that later changes have higher ones."""
+    changes = [op for op in space if reports_change(op)]
     seen: dict[int, Entry] = {}
-    for op, revision in told:
-        other = seen.setdefault(revision, op)
+    for op in changes:
+        other = seen.setdefault(_revision(op), op)
         if other is not op:
-            verdict.broken(
-                "S23", f"two changes of {op.scope} have revision {revision}", (other, op)
-            )
-    ended = sorted(told, key=lambda pair: pair[0].end_s)
-    done, highest = 0, None
-    for op, revision in sorted(told, key=lambda pair: pair[0].start_s):
-        while done < len(ended) and ended[done][0].end_s < op.start_s:
-            if highest is None or ended[done][1] > highest[1]:
-                highest = ended[done]
-            done += 1
-        if highest is not None and revision <= highest[1]:
-            what = f"revision {revision} came after {highest[1]} in {op.scope}"
-            verdict.broken("S23", what, (highest[0], op))
+            what = f"two changes of {op.scope} have revision {_revision(op)}"
+            verdict.broken("S23", what, (other, op))
+    for op, highest in with_highest_before(changes, changes, _revision):
+        if _revision(op) <= _revision(highest):
+            what = f"revision {_revision(op)} came after {_revision(highest)} in {op.scope}"
+            verdict.broken("S23", what, (highest, op))
+
+
+def _revision(op: Entry) -> int:
+    return int(op.result["revision"])

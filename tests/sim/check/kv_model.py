@@ -1,7 +1,7 @@
-"""One key as the server means it: what an operation does to it, and whether its answer fits.
+"""The sequential specification of one key.
 
-A state is `(value, revision, exact)`. Numbers of changes are counted for all keys of a space together, so
-what is known of a key's revision after a change that did not tell it is only a lower bound (`exact` False).
+A state is `(value, revision, exact)`. All keys of a space share one revision counter. If the reply
+to a change has no revision, we know only a lower bound, and `exact` is false.
 """
 
 from typing import Any
@@ -14,17 +14,12 @@ NOT_THERE: State = (None, 0, True)
 
 
 def step(state: State, op: Entry) -> State | None:
-    """The state after an operation, or None if its answer cannot come of that state.
-
-    Args:
-        state: before.
-        op: an operation that happened; of one whose outcome is not known the answer is not looked at.
-    """
+    """Return the state after an operation, or None if its result is impossible in this state."""
     value, revision, _ = state
     answer = op.result if op.known else {}
     match op.op:
         case "get":
-            return _looked(state, answer)
+            return _read(state, answer)
         case "put":
             return _changed(op.args["value"], revision, answer)
         case "add":
@@ -42,26 +37,26 @@ def step(state: State, op: Entry) -> State | None:
         case "cas":
             return _compared(state, op.args, answer)
         case _:
-            raise ValueError(f"{op.op} is no operation on a key")
+            raise ValueError(f"{op.op} is not an operation on a key")
 
 
 def _changed(value: str | None, revision: int, answer: dict[str, Any]) -> State | None:
-    told = answer.get("revision")
-    if told is None:
+    reported = answer.get("revision")
+    if reported is None:
         return value, revision + 1, False
-    return (value, told, True) if told > revision else None
+    return (value, reported, True) if reported > revision else None
 
 
-def _looked(state: State, answer: dict[str, Any]) -> State | None:
+def _read(state: State, answer: dict[str, Any]) -> State | None:
     value, revision, exact = state
     if "value" in answer and answer["value"] != value:
         return None
-    told = answer.get("revision")
-    if told is None or value is None:
+    reported = answer.get("revision")
+    if reported is None or value is None:
         return state
-    if told != revision and (exact or told < revision):
+    if reported != revision and (exact or reported < revision):
         return None
-    return value, told, True
+    return value, reported, True
 
 
 def _deleted(state: State, answer: dict[str, Any]) -> State | None:
@@ -81,10 +76,10 @@ def _compared(state: State, args: dict[str, Any], answer: dict[str, Any]) -> Sta
         certain = exact or value is None or not match
     else:
         match, certain = args.get("expected") == value, True
-    if swapped is None:  # not known: it did what it would have done
+    if swapped is None:  # The outcome is unknown.
         return _changed(args["value"], revision, {}) if match else state
     if swapped:
         return _changed(args["value"], revision, answer) if match else None
     if match and certain:
         return None
-    return _looked(state, {k: answer[k] for k in ("value", "revision") if k in answer})
+    return _read(state, {k: answer[k] for k in ("value", "revision") if k in answer})

@@ -1,9 +1,8 @@
-"""Is there an order of a key's operations that explains all answers? (Wing and Gong's search, with Lowe's
-memory of what was tried.)
+"""Searches for an order of a key's operations that explains all results.
 
-An operation takes effect at one instant between its start and its end. One whose outcome is not known may
-take effect at any time after its start, or never. Keys are independent of each other, so each one is
-searched alone (P-compositionality).
+This is Wing and Gong's algorithm with Lowe's memoization. An operation takes effect at one instant
+between its start and its end. If its outcome is unknown, it may take effect at any time after its
+start, or never. Keys are independent, so each is searched alone (P-compositionality).
 """
 
 import time
@@ -15,16 +14,18 @@ from tests.sim.check.entries import Entry
 from tests.sim.check.kv_model import NOT_THERE, State, step
 
 TRIED_MAX = 2_000_000
-"""Remembered configurations of one key: about 1 GiB. Beyond that, or a smaller limit that was asked for, it is undecided."""
+"""This many remembered configurations take about 1 GiB. Beyond that the key stays undecided."""
 
-LOOK_EVERY = 512
-"""Steps between two looks at the clock."""
+CLOCK_EVERY = 512
+"""The search reads the clock once in this many steps."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """Of a search. `linear` None: not decided. `stuck` are the operations none of which could come next,
-    where the longest explanation ended."""
+    """The result of a search. `linear` is None if it is undecided.
+
+    `stuck` holds the operations that could not extend the longest valid order.
+    """
 
     linear: bool | None
     stuck: tuple[Entry, ...] = ()
@@ -32,17 +33,13 @@ class Answer:
 
 _Turn = tuple[int, int]
 _Place = tuple[int, int, int, State]
-"""All of `certain` before an index, those behind it as bits, unknown ones as bits, and the state."""
+"""A configuration: the length of the finished prefix of `_certain`, a bit set of the finished
+operations after it, a bit set of the applied unknown operations, and the key's state.
+"""
 
 
 class Search:
-    """Over the operations of one key.
-
-    Args:
-        ops: of one key, in any order.
-        patience_s: after which it is undecided.
-        tried_max: the same in configurations, which are as many on every machine.
-    """
+    """The search for one key. Unlike `patience_s`, `tried_max` acts the same on every machine."""
 
     def __init__(self, ops: Sequence[Entry], patience_s: float, tried_max: int = TRIED_MAX) -> None:
         self._tried_max = tried_max
@@ -51,11 +48,11 @@ class Search:
         self._unknown = sorted(
             (op for op in ops if not op.known and op.op != "get"), key=lambda op: op.start_s
         )
-        self._alike = [self._effect(op) for op in self._unknown]
+        self._same = [self._effect(op) for op in self._unknown]
         self._turns = [_turn(op) for op in self._certain]
         self._in_turn = sorted((turn, i) for i, turn in enumerate(self._turns) if turn is not None)
         self._first: list[int] = []
-        """For each place in `_certain`: how many of `_in_turn` go before the first that stands there or later."""
+        """For each index of `_certain`, the first position in `_in_turn` with at least that index."""
         for number, (_, index) in enumerate(self._in_turn):
             self._first += [number] * (index + 1 - len(self._first))
         self._deadline = time.monotonic() + patience_s
@@ -63,7 +60,6 @@ class Search:
         self._stuck: tuple[Entry, ...] = ()
 
     def run(self) -> Answer:
-        """Search."""
         begin: _Place = (0, 0, 0, NOT_THERE)
         tried = {begin}
         path = [self._next(begin)]
@@ -71,7 +67,7 @@ class Search:
         while path:
             found = next(path[-1], None)
             steps += 1
-            if steps % LOOK_EVERY == 0 and time.monotonic() > self._deadline:
+            if steps % CLOCK_EVERY == 0 and time.monotonic() > self._deadline:
                 return Answer(None, self._stuck)
             if found is None:
                 path.pop()
@@ -85,7 +81,7 @@ class Search:
         return Answer(not self._certain, self._stuck)
 
     def _next(self, place: _Place) -> Iterator[_Place]:
-        """Where one more operation leads, those whose outcome is known first."""
+        """Yield the configurations after one more operation, known outcomes first."""
         low, bits, used, state = place
         candidates, horizon = self._candidates(low, bits)
         count = low + bits.bit_count()
@@ -102,10 +98,10 @@ class Search:
             new_low, new_bits = low, bits | 1 << (index - low)
             while new_bits & 1:
                 new_low, new_bits = new_low + 1, new_bits >> 1
-            if after == state and _looks(self._certain[index]):
-                # It fits here, and makes no difference to any of the others: if there is an order at
-                # all, then there is one in which it comes now. Many looks that wait for each other
-                # would otherwise be tried in every order.
+            if after == state and _only_reads(self._certain[index]):
+                # This read fits here and affects no other operation. If any order is valid, then
+                # one with this read next is too. Otherwise we would try concurrent reads in every
+                # order.
                 yield new_low, new_bits, used, after
                 return
             changes.append((new_low, new_bits, used, after))
@@ -116,16 +112,16 @@ class Search:
             begun = self._likely_first(begun, low, bits, state[0] or "")
         for number in begun:
             op = self._unknown[number]
-            # Of those that do the same the earliest can stand wherever a later one could.
-            if used >> number & 1 or self._alike[number] in seen:
+            # Among operations with the same effect, the earliest can stand in for the later ones.
+            if used >> number & 1 or self._same[number] in seen:
                 continue
-            seen.add(self._alike[number])
+            seen.add(self._same[number])
             after = step(state, op)
             if after is not None and after != state:
                 yield low, bits, used | 1 << number, after
 
     def _candidates(self, low: int, bits: int) -> tuple[list[int], float]:
-        """Operations that may come next: those that began before any other of the rest had ended."""
+        """Return the operations that began before any remaining one ended, and that end time."""
         horizon = float("inf")
         found: list[int] = []
         for index in range(low, len(self._certain)):
@@ -138,11 +134,10 @@ class Search:
         return [i for i in found if self._certain[i].start_s <= horizon], horizon
 
     def _due(self, low: int, bits: int) -> _Turn | None:
-        """Whose turn it is of those that tell the key's revision."""
         return next((turn for turn, _ in self._to_come(low, bits)), None)
 
     def _to_come(self, low: int, bits: int) -> Iterator[tuple[_Turn, int]]:
-        """Of those that tell the key's revision: who is left, in turn."""
+        """Yield the remaining operations that report a revision, in the order of revisions."""
         if low >= len(self._first):
             return
         for number in range(self._first[low], len(self._in_turn)):
@@ -151,10 +146,14 @@ class Search:
                 yield turn, index
 
     def _likely_first(self, begun: list[int], low: int, bits: int, here: str) -> list[int]:
-        """Unknown operations; those before the others whose value is in the next one that is told, behind the one that is
-        here, and as they are there. This only makes the search of a good history short: all are tried if need be."""
-        told = (self._certain[index].result.get("value") for _, index in self._to_come(low, bits))
-        next_value = next((value for value in told if isinstance(value, str)), "").removeprefix(
+        """Sort unknown operations by where their values appear in the next reported value.
+
+        This only shortens the search of a valid history. All of them are tried if necessary.
+        """
+        reported = (
+            self._certain[index].result.get("value") for _, index in self._to_come(low, bits)
+        )
+        next_value = next((value for value in reported if isinstance(value, str)), "").removeprefix(
             here
         )
 
@@ -178,16 +177,18 @@ class Search:
 
 
 def _turn(op: Entry) -> _Turn | None:
-    """Where its answer puts it among the others: a key's revision only grows, and a look comes after the change whose
-    revision it tells. None: it may be anywhere."""
-    if tells_change(op):
+    """Return a sort key from the reported revision, or None if there is no revision.
+
+    Revisions only grow, and a read follows the change whose revision it reports.
+    """
+    if reports_change(op):
         return op.result["revision"], 0
     found = op.result.get("value") is not None and op.result.get("revision") is not None
     return (op.result["revision"], 1) if found and op.op in ("get", "cas") else None
 
 
-def tells_change(op: Entry) -> bool:
-    """It certainly changed something, and tells the number of that change."""
+def reports_change(op: Entry) -> bool:
+    """True if the operation certainly changed the key and reports the revision."""
     if op.op == "get" or not op.known or not op.ok or op.result.get("revision") is None:
         return False
     if op.op == "cas":
@@ -195,8 +196,8 @@ def tells_change(op: Entry) -> bool:
     return op.op != "delete" or bool(op.result.get("deleted"))
 
 
-def _looks(op: Entry) -> bool:
-    """It changed nothing, and says so."""
+def _only_reads(op: Entry) -> bool:
+    """True if the result shows that the operation changed nothing."""
     match op.op:
         case "get":
             return True
@@ -209,9 +210,9 @@ def _looks(op: Entry) -> bool:
 
 
 def search(ops: Sequence[Entry], patience_s: float = 60.0, tried_max: int = TRIED_MAX) -> Answer:
-    """Whether the operations of one key are linearizable."""
+    """Decide whether the operations of one key are linearizable."""
     done = [op for op in ops if op.known and op.ok is not False]
-    # Each took effect at its start, or each at its end: mostly one of these explains them all, without a search.
+    # The order of the starts or of the ends is usually valid, which saves the search.
     if _explains(sorted(done, key=_start)) or _explains(sorted(done, key=_end)):
         return Answer(True)
     return Search(ops, patience_s, tried_max).run()

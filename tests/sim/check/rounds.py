@@ -1,15 +1,8 @@
-"""S13 to S17: barriers of nodes, in time that grows with their length only.
+"""Checks barriers. All ranks of the world take part unless the calls name the members.
 
-What is checked of a barrier `(generation, name)`:
-
-- a round is released only after every rank that takes part has begun to arrive for it, and a rank is counted
-  once (S13);
-- all who are told how a round ended are told the same, payloads included (S14, S17);
-- a member's calls and the rounds are in step (S15): its n-th call is about round n as long as it knows of
-  every call before how it ended, and at most n otherwise;
-- nobody who does not take part gets a release (S16).
-
-All ranks of the world take part, or those that the calls name.
+A round is released only after every member has arrived, and a member counts once (S13). All members
+get the same outcome and payloads (S14, S17). A member's n-th call belongs to round n, or to an
+earlier round if one of its calls had an unknown outcome (S15). Only members are released (S16).
 """
 
 from collections import defaultdict
@@ -19,11 +12,10 @@ from tests.sim.check.entries import Entry
 from tests.sim.check.verdict import Verdict
 
 DECIDED = frozenset({"BARRIER_TIMEOUT", "BARRIER_BROKEN", "BARRIER_MISMATCH"})
-"""Errors that are the end of a round, for all its members alike. Others are of the caller only."""
+"""These errors end a round for all members. Other errors concern only the caller."""
 
 
 def check(verdict: Verdict, ops: Sequence[Entry]) -> None:
-    """Judge all barriers."""
     by_place: dict[tuple[object, str], list[Entry]] = defaultdict(list)
     for op in ops:
         by_place[op.scope, op.key].append(op)
@@ -43,21 +35,21 @@ class _Barrier:
         self._where = f"barrier {ops[0].key!r} of {ops[0].scope}"
         self._world = range(max((op.world or 0 for op in ops), default=0))
         self._came: dict[int, dict[int, Entry]] = defaultdict(dict)
-        """For each round the call of each rank that is known to be about it."""
+        """The calls whose round is known, by round and rank."""
 
     def check(self) -> None:
         for rank, own in self._by_rank.items():
             self._in_step(rank, own)
         for number, came in sorted(self._came.items()):
-            self._alike(number, came)
+            self._same(number, came)
             self._after_all(number, came)
 
     def _in_step(self, rank: int, own: list[Entry]) -> None:
-        """Give every call its round, and hold what is told against it."""
+        """Assign a round to each call of a rank, and compare it with the reported round."""
         low, high = 0, 0
-        """The last round this rank has had: at least, and at most."""
+        """The bounds of the last round that this rank completed."""
         for op in own:
-            if op.args.get("round") is not None:  # it asked for one: an old one may be told again
+            if op.args.get("round") is not None:  # It may ask for an old round again.
                 continue
             if not op.known:
                 high += 1
@@ -66,8 +58,8 @@ class _Barrier:
                 if op.round is None:
                     self._broken("S15", "a release without a round", op)
                 elif not low < op.round <= high + 1:
-                    said = f"round {op.round} is told where {low + 1} to {high + 1} may be"
-                    self._broken("S15", said, op)
+                    what = f"round {op.round} is outside {low + 1} to {high + 1}"
+                    self._broken("S15", what, op)
                     self._came[op.round].setdefault(rank, op)
                     low = high = max(low, op.round)
                 else:
@@ -76,31 +68,34 @@ class _Barrier:
                 if op.world is not None and not rank < op.world:
                     self._broken("S16", f"rank {rank} in a world of {op.world}", op)
                 if rank not in self._members(op):
-                    self._broken("S16", f"rank {rank} is none of those that take part", op)
+                    self._broken("S16", f"rank {rank} is not a member", op)
             elif op.result.get("error") in DECIDED:
                 low, high = self._failed(low, high, op)
                 if low == high:
                     self._came[low][rank] = op
 
     def _failed(self, low: int, high: int, op: Entry) -> tuple[int, int]:
-        """The last round that a rank has had, at least and at most, after one of them failed. Once somebody can not
-        come any more every call is a round that is broken at once, and who calls later does not hear of them all."""
+        """Return the new bounds after a failed round.
+
+        Once a member is gone, every call opens a round that breaks at once. A slow caller may skip
+        some of these.
+        """
         if op.round is None:
             return low + 1, high + 1
         if op.round <= low or (op.round > high + 1 and op.result.get("error") != "BARRIER_BROKEN"):
-            said = f"the failure of round {op.round} is told where {low + 1} to {high + 1} may be"
-            self._broken("S15", said, op)
+            what = f"the failure of round {op.round} is outside {low + 1} to {high + 1}"
+            self._broken("S15", what, op)
         return max(low, op.round), max(low, op.round)
 
     def _members(self, op: Entry) -> Sequence[int]:
         """Ranks that take part, in the order of the payloads."""
         return sorted(op.args.get("members") or self._world)
 
-    def _alike(self, number: int, came: dict[int, Entry]) -> None:
-        """One decision."""
-        told = list(came.values())
-        first = told[0]
-        for op in told[1:]:
+    def _same(self, number: int, came: dict[int, Entry]) -> None:
+        """Check that all members got the same decision."""
+        reported = list(came.values())
+        first = reported[0]
+        for op in reported[1:]:
             if _decision(op) != _decision(first):
                 self._broken("S14", f"round {number} ended in two ways", first, op)
         payloads = first.result.get("payloads") if first.ok else None
@@ -112,7 +107,7 @@ class _Barrier:
                 self._broken("S14", f"round {number} has another payload of rank {rank}", op, first)
 
     def _after_all(self, number: int, came: dict[int, Entry]) -> None:
-        """Released after all have come: each rank has a call that is about this round, or may be."""
+        """Check that every member had arrived, or may have, before the release."""
         released = [op for op in came.values() if op.ok]
         if not released:
             return
@@ -120,14 +115,14 @@ class _Barrier:
         for rank in self._members(first):
             call = came.get(rank) or self._may_be(rank, number)
             if call is None:
-                said = f"round {number} was released although rank {rank} never came"
-                self._broken("S13", said, first)
+                what = f"round {number} was released although rank {rank} never came"
+                self._broken("S13", what, first)
             elif call.start_s > first.end_s:
-                said = f"round {number} was released before rank {rank} came"
-                self._broken("S13", said, first, call)
+                what = f"round {number} was released before rank {rank} came"
+                self._broken("S13", what, first, call)
 
     def _may_be(self, rank: int, number: int) -> Entry | None:
-        """A call of which it is not known how it ended, and that may be about this round."""
+        """Return a call with an unknown outcome that may belong to this round."""
         own = self._by_rank.get(rank, [])
         decided = [r for r, came in self._came.items() if rank in came and r < number]
         after = self._came[max(decided)][rank].start_s if decided else float("-inf")
@@ -141,7 +136,7 @@ class _Barrier:
 
 
 def _lost_with_its_caller(op: Entry) -> bool:
-    """It failed for a reason of its own, which says nothing of whether it had arrived."""
+    """True if the error concerns only the caller, who may still have arrived."""
     return op.ok is False and op.result.get("error") not in DECIDED
 
 

@@ -1,4 +1,4 @@
-"""The checkers are good for something: good histories pass, and wrong ones are all found."""
+"""The history checker accepts valid histories and rejects wrong ones."""
 
 import itertools
 import math
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.sim.check import __main__ as command
-from tests.sim.check import mutants
+from tests.sim.check.corruptions import CORRUPTIONS, corrupted
 from tests.sim.check.entries import Entry, FormatError, entry, read, write
 from tests.sim.check.good import history
 from tests.sim.check.judge import judge
@@ -19,12 +19,10 @@ from tests.sim.check.linear import search
 
 PATIENCE_S = 20.0
 SEEDS = range(8)
-"""For each of the mutants: 47 × 8 histories."""
 
 
-def recorded() -> list[Entry]:
-    """What the clients of a chaos campaign saw in its first seconds."""
-    return list(read(str(Path(__file__).parent / "recorded.jsonl")))
+RECORDED = list(read(str(Path(__file__).parent / "recorded.jsonl")))
+"""The first seconds of a history from `tests.chaos`."""
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -34,38 +32,29 @@ def test_good_histories_pass(seed: int) -> None:
 
 
 def test_a_recorded_history_passes() -> None:
-    assert judge(recorded(), PATIENCE_S).good
+    assert judge(RECORDED, PATIENCE_S).good
 
 
-@pytest.mark.parametrize("name", mutants.MUTANTS)
-def test_every_wrong_history_is_found(name: str) -> None:
-    tried = [mutants.mutated(name, history(seed), random.Random(seed)) for seed in SEEDS]
+@pytest.mark.parametrize("name", CORRUPTIONS)
+def test_every_corruption_is_found(name: str) -> None:
+    tried = [corrupted(name, history(seed), random.Random(seed)) for seed in SEEDS]
     wrong = [ops for ops in tried if ops is not None]
-    assert len(wrong) >= len(SEEDS) // 2, "it finds something to change"
+    assert len(wrong) >= len(SEEDS) // 2, "it rarely applies"
     assert all(judge(ops, PATIENCE_S).violations for ops in wrong)
 
 
-@pytest.mark.parametrize("name", mutants.MUTANTS)
-def test_every_wrong_history_is_found_that_was_a_recorded_one(name: str) -> None:
-    """There is not something to change for all of them."""
-    for seed in SEEDS:
-        wrong = mutants.mutated(name, recorded(), random.Random(seed))
-        assert wrong is None or judge(wrong, PATIENCE_S).violations
-
-
-def test_there_are_enough_wrong_histories() -> None:
-    for good in (recorded(), history(1)):
-        made = sum(
-            mutants.mutated(name, good, random.Random(seed)) is not None
-            for name in mutants.MUTANTS
-            for seed in SEEDS
-        )
-        assert made >= 200
+def test_every_corruption_of_a_recorded_history_is_found() -> None:
+    applied = 0
+    for name, seed in itertools.product(CORRUPTIONS, SEEDS):
+        if wrong := corrupted(name, RECORDED, random.Random(seed)):
+            assert judge(wrong, PATIENCE_S).violations, (name, seed)
+            applied += 1
+    assert applied >= 200
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_s23_the_search_agrees_with_trying_every_order(seed: int) -> None:
-    """Of few operations with answers drawn at random: most are impossible, some are not."""
+    """The results are random, so most of these short histories are impossible."""
     rng = random.Random(seed)
     for _ in range(30):
         ops = _anything(rng)
@@ -73,8 +62,8 @@ def test_s23_the_search_agrees_with_trying_every_order(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_s23_the_search_agrees_with_trying_every_order_of_what_tells_revisions(seed: int) -> None:
-    """Half of the histories happened, but for one answer in some of them."""
+def test_s23_the_search_agrees_with_trying_every_order_given_revisions(seed: int) -> None:
+    """Half of the histories are valid, or have just one wrong revision."""
     rng = random.Random(seed)
     for number in range(30):
         ops = _anything(rng)
@@ -86,16 +75,15 @@ def test_s23_the_search_agrees_with_trying_every_order_of_what_tells_revisions(s
         assert search(ops, PATIENCE_S).linear is _some_order_fits(ops), ops
 
 
-def test_looks_that_all_wait_for_each_other_take_no_time() -> None:
-    """Each order of them is as good as the others."""
+def test_concurrent_reads_are_not_tried_in_every_order() -> None:
     put = _op("put", 0.0, 50.0, value="v", result={"revision": 4})
     looks = [_op("get", n / 100, 50.0, result={"value": None}) for n in range(40)]
     looks += [_op("get", n / 100, 50.0, result={"value": "v", "revision": 4}) for n in range(40)]
     assert search([put, *looks], PATIENCE_S, tried_max=500).linear
 
 
-def test_what_was_cut_off_is_not_tried_where_revisions_say_otherwise() -> None:
-    """Fifteen appends that may have been done; the answers of the others say which one was, and where."""
+def test_revisions_narrow_the_search_among_unknown_outcomes() -> None:
+    """Fifteen appends have unknown outcomes. The other results show which one took effect."""
     cut = [_op("append", 0.0, math.inf, value=f"<{n:02}>") for n in range(15)]
     known, text = [], "<07>"
     for n in range(20, 40):
@@ -106,14 +94,14 @@ def test_what_was_cut_off_is_not_tried_where_revisions_say_otherwise() -> None:
     assert search([*cut, *known], PATIENCE_S, tried_max=5_000).linear
 
 
-def test_the_search_is_undecided_when_it_has_tried_so_much() -> None:
+def test_the_search_is_undecided_at_its_limit_of_configurations() -> None:
     ops = [_op("put", 0.0, 1.0, value=f"v{n}") for n in range(30)]
     ops.append(_op("get", 2.0, 3.0, result={"value": "another"}))
     assert search(ops, PATIENCE_S, tried_max=100).linear is None
 
 
 def test_the_search_is_undecided_when_its_time_is_up() -> None:
-    """Thirty writes at once and a look at what none of them wrote: any order must be tried."""
+    """Thirty concurrent writes and an impossible read force it to try every order."""
     ops = [_op("put", 0.0, 1.0, value=f"v{n}") for n in range(30)]
     ops.append(_op("get", 2.0, 3.0, result={"value": "another"}))
     assert search(ops, 0.05).linear is None
@@ -147,11 +135,11 @@ def test_s11_the_same_key_of_two_epochs_has_nothing_in_common() -> None:
     assert not judge([put, get]).good
 
 
-# --- what only some of the clients do -----------------------------------------------------------
+# Workers, barriers of subsets, and refused ids
 
 
 def _act(client: str, op: str, start_s: float, rank: int | None = None, **more: Any) -> Entry:
-    """It took a second and went well, in the generation of three nodes, if nothing else is said."""
+    """By default the operation succeeds after a second, in a generation of three nodes."""
     fields = {"args": {}, "result": {}, "ok": True, "end_s": start_s + 1, "epoch": 1, "generation": 1, "world": 3,
               "key": "", **more}  # fmt: skip
     return Entry(client=client, run="r", op=op, start_s=start_s, rank=rank, **fields)
@@ -198,7 +186,7 @@ JOINS = [_act("a", "join", 0.0, 0), _act("b", "join", 0.0, 1)]
                 _met("c", 0.0, 2, args=PAIR, round=1),
                 _met("b", 0.0, 1, args=PAIR, round=1),
             ],
-            "S16: .* rank 1 is none of those that take part",
+            "S16: .* rank 1 is not a member",
         ),
         (
             [
@@ -207,7 +195,7 @@ JOINS = [_act("a", "join", 0.0, 0), _act("b", "join", 0.0, 1)]
             ],
             "S14: .* another payload of rank 2",
         ),
-        # A failure that tells its round.
+        # A failure reports its round.
         ([_met("a", 0.0, 0, round=1, **LATE), _met("a", 2.0, 0, round=2, **LATE)], ""),
         ([_met("a", 0.0, 0, round=1, **LATE), _met("a", 2.0, 0, round=3, **LATE)], "S15"),
         ([_met("a", 0.0, 0, round=1, **LATE), _met("a", 2.0, 0, round=1, **LATE)], "S15"),
@@ -221,7 +209,7 @@ JOINS = [_act("a", "join", 0.0, 0), _act("b", "join", 0.0, 1)]
             "S15",
         ),
         ([_met("a", 0.0, 0, round=1, **LATE), _met("b", 0.0, 1, round=1, **BROKEN)], "S14"),
-        # An id that was refused, as somebody else's, was not made by who offered it.
+        # A refused id does not count as minted.
         (
             [
                 _act("a", "id", 0.0, key="dp", args={"minted": "x"}),
@@ -236,9 +224,9 @@ JOINS = [_act("a", "join", 0.0, 0), _act("b", "join", 0.0, 1)]
                 _act("b", "id", 4.0, key="tp", args={"minted": "y"}),
                 _act("b", "id", 4.0, key="dp", result={"id": "x"}),
             ],
-            "S19: .* nobody minted",
+            "S19: .* was never minted",
         ),
-        # The server was killed after it had handed the id to some, and before its minter heard of it.
+        # The server handed out the id and was killed before it answered the minter.
         (
             [
                 _act("a", "id", 0.0, key="dp", args={"minted": "x"}, **FAILED_ID),
@@ -260,7 +248,7 @@ JOINS = [_act("a", "join", 0.0, 0), _act("b", "join", 0.0, 1)]
             ],
             "S20: .* minted elsewhere",
         ),
-        # A server without its memory knows of no ids.
+        # A server that lost its state remembers no ids.
         (
             [
                 _act("a", "id", float(at), key=key, epoch=epoch, args={"minted": "x"}, result={"id": "x"})
@@ -273,11 +261,11 @@ JOINS = [_act("a", "join", 0.0, 0), _act("b", "join", 0.0, 1)]
                 _act("a", "id", 0.0, key="dp", args={"minted": "x"}),
                 _act("b", "id", 4.0, key="dp", epoch=2, result={"id": "x"}),
             ],
-            "S19: .* nobody minted",
+            "S19: .* was never minted",
         ),
     ],
 )  # fmt: skip
-def test_what_only_some_of_the_clients_do_is_judged(ops: list[Entry], rule: str) -> None:
+def test_special_cases_get_the_right_verdict(ops: list[Entry], rule: str) -> None:
     there = {op.client for op in ops if op.op in ("join", "attach")}
     joins = {op.client: _act(op.client, "join", -2.0, op.rank) for op in ops if op.rank is not None}
     before = [join for client, join in joins.items() if client not in there]
@@ -305,7 +293,7 @@ def test_the_command_says_what_is_wrong_and_where(
 ) -> None:
     good, bad = str(tmp_path / "good.jsonl"), str(tmp_path / "bad.jsonl")
     write(good, history(1))
-    wrong = mutants.mutated("rank_given_twice", history(1), random.Random(1))
+    wrong = corrupted("rank_given_twice", history(1), random.Random(1))
     assert wrong is not None
     write(bad, wrong)
     assert command.main([good]) == 0
@@ -317,18 +305,18 @@ def test_the_command_says_what_is_wrong_and_where(
     assert '"op":"join"' in shown
 
 
-def test_the_command_refuses_what_is_no_history(
+def test_the_command_refuses_an_invalid_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "h.jsonl"
     path.write_text('{"op": "put"}\n')
     assert command.main([str(path)]) == 2
     assert f"{path}:1" in capsys.readouterr().err
-    with pytest.raises(FormatError, match="no operation"):
+    with pytest.raises(FormatError, match="not an operation"):
         entry({"op": "sing"})
 
 
-# --- the slow and certain way -----------------------------------------------------------------
+# The brute-force reference
 
 
 def _op(kind: str, start_s: float, end_s: float, **args: object) -> Entry:
@@ -351,7 +339,7 @@ def _anything(rng: random.Random) -> list[Entry]:
 
 
 def _do_in_some_order(ops: list[Entry], rng: random.Random) -> None:
-    """Give them the answers that they would have had."""
+    """Give the operations the results of one valid order, and sometimes spoil one."""
     order = sorted(ops, key=lambda op: rng.uniform(op.start_s, min(op.end_s, op.start_s + 3)))
     value, revision, told = None, 0, 0
     for op in order:
@@ -368,7 +356,7 @@ def _do_in_some_order(ops: list[Entry], rng: random.Random) -> None:
 
 
 def _answer(op: Entry, value: str | None, revision: int, next_: int) -> tuple[Any, dict[str, Any]]:
-    """The value after an operation (the operation itself: no change), and what is told."""
+    """Return the new value (or `op` itself if nothing changes) and the result."""
     match op.op:
         case "put":
             return op.args["value"], {"revision": next_}

@@ -1,6 +1,6 @@
-"""What the checkers found."""
+"""The result of checking a history."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tests.sim.check.entries import Entry
@@ -26,26 +26,21 @@ class Violation:
 
 @dataclass
 class Verdict:
-    """Of a history."""
-
     ops: int = 0
     keys: int = 0
     undecided: list[str] = field(default_factory=list)
-    """Keys whose search ran out of time, or out of room."""
+    """The keys whose search ran out of time or memory."""
     undecided_ops: int = 0
     violations: list[Violation] = field(default_factory=list)
 
     @property
     def good(self) -> bool:
-        """Everything was decided, and nothing is wrong."""
         return not self.violations and not self.undecided
 
-    def broken(self, rule: str, what: str, entries: Sequence[Entry] | Iterable[Entry]) -> None:
-        """Note a violation."""
+    def broken(self, rule: str, what: str, entries: Iterable[Entry]) -> None:
         self.violations.append(Violation(rule, what, tuple(entries)))
 
     def summary(self) -> str:
-        """One line."""
         return (
             f"{self.ops} operations checked, {self.keys} keys, {len(self.undecided)} keys undecided "
             f"({self.undecided_ops} operations), {len(self.violations)} violations"

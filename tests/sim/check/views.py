@@ -1,16 +1,15 @@
-"""S1 to S4, S8 and S10: who is in a generation, what all are told of it, and that it stays over when it is."""
+"""Checks that members agree on each generation, and that an ended one stays ended (S1-S4, S10)."""
 
 from collections import defaultdict
 from collections.abc import Sequence
 
-from tests.sim.check.entries import Entry
+from tests.sim.check.entries import Entry, with_highest_before
 from tests.sim.check.verdict import Verdict
 
 Fence = tuple[int, int]
 
 
 def check(verdict: Verdict, ops: Sequence[Entry]) -> None:
-    """Judge the assignments, and every operation that names one."""
     by_run: dict[str, list[Entry]] = defaultdict(list)
     for op in ops:
         if op.generation is not None or op.op == "join":
@@ -28,7 +27,7 @@ def check(verdict: Verdict, ops: Sequence[Entry]) -> None:
 
 
 def _agree(verdict: Verdict, joins: list[Entry]) -> None:
-    """One world for all of a generation, and each rank in it once."""
+    """Check that a generation has one size and member table, and each rank once."""
     first: dict[Fence, Entry] = {}
     holder: dict[tuple[Fence, int], Entry] = {}
     for op in joins:
@@ -46,20 +45,13 @@ def _agree(verdict: Verdict, joins: list[Entry]) -> None:
 
 
 def _rise(verdict: Verdict, joins: list[Entry]) -> None:
-    """Nobody is told of an earlier generation after a later one: not the same client, and not one that
-    asked after the later one had been told to anybody (S2)."""
-    ended = sorted(joins, key=lambda op: op.end_s)
-    done, newest = 0, None
-    for op in sorted(joins, key=lambda op: op.start_s):
-        while done < len(ended) and ended[done].end_s < op.start_s:
-            if newest is None or _fence(ended[done]) > _fence(newest):
-                newest = ended[done]
-            done += 1
-        if newest is not None and _fence(op) < _fence(newest):
-            what = f"generation {op.fence} was told after {newest.fence}"
+    """Check that generations never go back, within a client or across clients (S2, S3)."""
+    for op, newest in with_highest_before(joins, joins, _fence):
+        if _fence(op) < _fence(newest):
+            what = f"generation {op.fence} was assigned after {newest.fence}"
             verdict.broken("S2", what, (newest, op))
     last: dict[str, Entry] = {}
-    for op in ended:
+    for op in sorted(joins, key=lambda op: op.end_s):
         before = last.get(op.client)
         if before is not None and _fence(op) < _fence(before):
             what = f"{op.client} fell from generation {before.fence} to {op.fence}"
@@ -68,7 +60,7 @@ def _rise(verdict: Verdict, joins: list[Entry]) -> None:
 
 
 def _same_place(verdict: Verdict, joins: list[Entry], own: list[Entry]) -> None:
-    """A client has one place in a generation, in all that it does there; a training process has its agent's."""
+    """Check that a client keeps its rank within a generation. A worker has its agent's rank."""
     place: dict[tuple[str, Fence], Entry] = {}
     for op in joins:
         assert op.fence is not None
@@ -88,23 +80,17 @@ def _same_place(verdict: Verdict, joins: list[Entry], own: list[Entry]) -> None:
             continue
         joined = place.get((op.client, op.fence))
         if joined is None:
-            what = f"{op.client} acts in generation {op.fence}, which it was never told of"
+            what = f"{op.client} acts in generation {op.fence}, which it never joined"
             verdict.broken("S4", what, (op,))
         elif op.rank != joined.rank or op.world not in (None, joined.world):
             verdict.broken("S4", f"{op.client} acts in another place", (joined, op))
 
 
 def _over_stays_over(verdict: Verdict, joins: list[Entry], own: list[Entry]) -> None:
-    """Nothing succeeds in a generation that was begun after a later one had been told to anybody."""
-    ended = sorted(joins, key=lambda op: op.end_s)
-    done, newest = 0, None
+    """Check that no new operation succeeds in a generation once a later one has formed."""
     inside = [op for op in own if op.op != "join" and op.fence is not None and op.ok and op.known]
-    for op in sorted(inside, key=lambda op: op.start_s):
-        while done < len(ended) and ended[done].end_s < op.start_s:
-            if newest is None or _fence(ended[done]) > _fence(newest):
-                newest = ended[done]
-            done += 1
-        if newest is not None and _fence(op) < _fence(newest):
+    for op, newest in with_highest_before(inside, joins, _fence):
+        if _fence(op) < _fence(newest):
             what = f"{op.op} succeeded in generation {op.fence} after {newest.fence} had formed"
             verdict.broken("S10", what, (newest, op))
 

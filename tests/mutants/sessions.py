@@ -1,4 +1,4 @@
-"""Mutants of sessions: who may act, who is lost, and when."""
+"""Mutants of sessions, leases and fencing."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -10,19 +10,18 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.events import Close, Lost, Send
 from rdzv_server.core.rules import generations, roster, sessions
+from rdzv_server.core.state import clock
 from rdzv_server.core.state.clock import Deadlines, RunClock
 from rdzv_server.core.state.sessions import ConnectionState, Kind, Session
 from rdzv_server.core.state.tables import Tables
-from tests.sim.mutants.mutant import Collection, Patch
+from tests.invariants import runs
+from tests.mutants.mutant import Patch, mutant
 from tests.sim.world import Mode
 
-MUTANTS = Collection()
-mutant = MUTANTS.mutant
 
-
-@mutant("S6")
+@mutant("S6", seed=0)
 def stale_close(patch: Patch) -> None:
-    """the late end of an old connection cuts the one that took its place"""
+    """The late end of an old connection cuts the one that took its place."""
     handle, forget = Coordinator.handle, Tables.forget_connection
     gone: dict[tuple[int, int], Session] = {}
 
@@ -43,9 +42,9 @@ def stale_close(patch: Patch) -> None:
     patch(Coordinator, "handle", handling)
 
 
-@mutant("S6")
+@mutant("S6", seed=0)
 def fenced_may_speak(patch: Patch) -> None:
-    """a connection that was cut is still heard"""
+    """Requests on a closed connection are still handled."""
 
     def close(tables: Tables, connection: ConnectionState, *_: object) -> None:
         tables.effects.append(Close(connection.id, None))
@@ -53,9 +52,9 @@ def fenced_may_speak(patch: Patch) -> None:
     patch(Tables, "close", close)
 
 
-@mutant("L2")
+@mutant("L2", seed=16)
 def due_is_dropped(patch: Patch) -> None:
-    """what is due, and is more than one step sees to, is forgotten"""
+    """Deadlines beyond the limit of one step are dropped."""
     pop_due = Deadlines.pop_due
 
     def pop(deadlines: Any, now: float, most: int) -> Any:
@@ -64,9 +63,9 @@ def due_is_dropped(patch: Patch) -> None:
     patch(Deadlines, "pop_due", pop)
 
 
-@mutant("S5")
+@mutant("S5", seed=0)
 def incarnation_ignored(patch: Patch) -> None:
-    """a new process is taken for the old one of its node"""
+    """A new process is taken for the old one of its node."""
     hello = sessions.hello_node
 
     def greet(tables: Tables, connection: ConnectionState, message: Any) -> Any:
@@ -78,9 +77,9 @@ def incarnation_ignored(patch: Patch) -> None:
     patch(sessions, "hello_node", greet)
 
 
-@mutant("S5")
+@mutant("S5", seed=2)
 def fences_itself(patch: Patch) -> None:
-    """a process whose first welcome was lost is fenced by its own second hello"""
+    """A process whose first welcome was lost is fenced by its own second hello."""
     hello = sessions.hello_node
 
     def greet(tables: Tables, connection: ConnectionState, message: Any) -> Any:
@@ -92,21 +91,21 @@ def fences_itself(patch: Patch) -> None:
     patch(sessions, "hello_node", greet)
 
 
-@mutant("S5")
+@mutant("S5", seed=1)
 def fenced_may_return(patch: Patch) -> None:
-    """superseded processes are not remembered"""
+    """Superseded processes are not remembered."""
     patch(Tables, "fence_session", lambda tables, session: None)
 
 
-@mutant("S5")
+@mutant("S5", seed=1)
 def lost_may_take_over(patch: Patch) -> None:
-    """a process that was lost and replaced fences the one that took its place"""
+    """A process that was lost and replaced fences the one that took its place."""
     patch(Tables, "fence_lost_predecessor", lambda tables, run_id, node_id, incarnation: None)
 
 
-@mutant("S5")
+@mutant("S5", seed=0)
 def late_attempt_wins(patch: Patch) -> None:
-    """an old connection attempt that arrives late displaces the newer one"""
+    """An old connection attempt that arrives late displaces the newer one."""
     attach = sessions._attach
 
     def attaching(
@@ -118,21 +117,21 @@ def late_attempt_wins(patch: Patch) -> None:
     patch(sessions, "_attach", attaching)
 
 
-@mutant("T5")
+@mutant("T5", seed=0)
 def any_token_resumes(patch: Patch) -> None:
-    """the secret of a session is not compared"""
+    """The secret of a session is not compared."""
     patch(sessions, "hmac", SimpleNamespace(compare_digest=lambda mine, theirs: True))
 
 
-@mutant("T3")
+@mutant("T3", seed=3)
 def any_run_is_covered(patch: Patch) -> None:
-    """a token of one run is good for all"""
+    """A token of one run is good for all."""
     patch(Grant, "covers", lambda grant, run: True)
 
 
-@mutant("S33")
+@mutant("S33", seed=52)
 def no_second_look(patch: Patch) -> None:
-    """a session expires at the first tick that finds its time up"""
+    """A session expires at the first tick that finds its time up."""
 
     def expire(tables: Tables, session: Session) -> None:
         if sessions._expires_at(tables, session) > tables.t:
@@ -145,9 +144,9 @@ def no_second_look(patch: Patch) -> None:
     patch(sessions, "expire", expire)
 
 
-@mutant("S32")
+@mutant("S32", seed=0)
 def stall_is_charged(patch: Patch) -> None:
-    """time in which the server stood still counts"""
+    """A stall of the server counts against leases."""
 
     def advance(clock: RunClock, now: float) -> tuple[float, float]:
         clock._last = now if clock._last is None else max(clock._last, now)
@@ -156,16 +155,16 @@ def stall_is_charged(patch: Patch) -> None:
     patch(RunClock, "advance", advance)
 
 
-@mutant("S33")
+@mutant("S33", seed=0)
 def lease_is_short(patch: Patch) -> None:
-    """a lease ends a second and a half early"""
+    """A lease ends a second and a half early."""
     over_at = sessions._expires_at
     patch(sessions, "_expires_at", lambda tables, session: over_at(tables, session) - 1.5)
 
 
-@mutant("S33")
+@mutant("S33", seed=1)
 def no_grace(patch: Patch) -> None:
-    """a closed connection is a loss at once"""
+    """A closed connection is a loss at once."""
     over_at = sessions._expires_at
 
     def without(tables: Tables, session: Session) -> float:
@@ -174,9 +173,9 @@ def no_grace(patch: Patch) -> None:
     patch(sessions, "_expires_at", without)
 
 
-@mutant("L2")
+@mutant("L2", seed=0)
 def silence_is_free(patch: Patch) -> None:
-    """a session with a connection never expires"""
+    """A session with a connection never expires."""
     over_at = sessions._expires_at
 
     def ever(tables: Tables, session: Session) -> float:
@@ -185,9 +184,9 @@ def silence_is_free(patch: Patch) -> None:
     patch(sessions, "_expires_at", ever)
 
 
-@mutant("S7")
+@mutant("S7", seed=0)
 def phantom_counts(patch: Patch) -> None:
-    """a join whose connection has gone counts towards the minimum"""
+    """A join whose connection has gone counts towards the minimum."""
     kind_of = roster.kind_of
 
     def counted(member: Any) -> Kind:
@@ -199,9 +198,9 @@ def phantom_counts(patch: Patch) -> None:
     patch(roster, "kind_of", counted)
 
 
-@mutant("S29", Mode.CRASHES)
+@mutant("S29", Mode.CRASHES, seed=3)
 def any_epoch_resumes(patch: Patch) -> None:
-    """a session of a server that forgot everything is looked up in the new one"""
+    """A session of a server that forgot everything is looked up in the new one."""
     proven = sessions._proven
 
     def believed(tables: Tables, grant: Any, resume: Any, incarnation: bytes, what: str) -> Session:
@@ -212,9 +211,9 @@ def any_epoch_resumes(patch: Patch) -> None:
     patch(sessions, "_proven", believed)
 
 
-@mutant("S5")
+@mutant("S5", seed=2)
 def old_session_lives_on(patch: Patch) -> None:
-    """the member of a fenced process stays in the run"""
+    """The member of a fenced process stays in the run."""
     replaced = generations.session_replaced
 
     def kept(tables: Tables, session: Session) -> None:
@@ -225,9 +224,9 @@ def old_session_lives_on(patch: Patch) -> None:
     patch(generations, "session_replaced", kept)
 
 
-@mutant("L12")
+@mutant("L12", seed=6)
 def closed_run_waits(patch: Patch) -> None:
-    """joins of a closed run are not answered"""
+    """Joins of a closed run are not answered."""
     refuse = generations.refuse_joins
 
     def refusing(tables: Tables, run: Any, code: Any, text: str, **more: Any) -> None:
@@ -237,9 +236,9 @@ def closed_run_waits(patch: Patch) -> None:
     patch(generations, "refuse_joins", refusing)
 
 
-@mutant("L4")
+@mutant("L4", seed=9)
 def lost_join_is_answered(patch: Patch) -> None:
-    """a join of a session that was lost ends with it, instead of going on in the next one"""
+    """A join of a session that was lost ends with it, instead of going on in the next one."""
     patch(generations, "_GONE", {})
     settle = Tables.settle
 
@@ -257,9 +256,9 @@ def lost_join_is_answered(patch: Patch) -> None:
     patch(Tables, "settle", settling)
 
 
-@mutant("L2", Mode.DURABLE)
+@mutant("L2", Mode.DURABLE, seed=1)
 def recovery_outlasts_the_return(patch: Patch) -> None:
-    """a node that is back after a restart of the server keeps its time to recover"""
+    """A node that is back after a restart of the server keeps its time to recover."""
     attach = sessions._attach
 
     def attaching(
@@ -270,3 +269,30 @@ def recovery_outlasts_the_return(patch: Patch) -> None:
         session.recover_until = until
 
     patch(sessions, "_attach", attaching)
+
+
+@mutant("S7", scenario="join_without_connection")
+def join_without_a_connection_counts(patch: Patch) -> None:
+    """A disconnected node counts for the quorum, and the invariants make the same mistake."""
+    kind_of = roster.kind_of
+
+    def counted(member: Any) -> Kind:
+        if member.join is not None and not member.finished and member.rival is None:
+            return Kind.READY_NEW if member.seat is None else Kind.READY_PRIOR
+        return kind_of(member)
+
+    patch(roster, "kind_of", counted)
+    patch(runs, "kind_of", counted)
+
+
+@mutant("L2", scenario="loss_by_silence")
+def lease_is_half_a_second_longer(patch: Patch) -> None:
+    """A lease ends half a second late."""
+    over_at = sessions._expires_at
+    patch(sessions, "_expires_at", lambda tables, session: over_at(tables, session) + 0.5)
+
+
+@mutant("S32", scenario="server_stall")
+def stall_is_not_noticed(patch: Patch) -> None:
+    """No pause is long enough to count as a stall."""
+    patch(clock, "STALL_S", 1e9)

@@ -9,16 +9,13 @@ from rdzv.session.session import ClientSession
 from rdzv.session.wire import Wire
 from rdzv_proto import codec
 from rdzv_proto.messages import Error, View, Welcome
-from tests.sim.mutants.mutant import Collection, Patch
+from tests.mutants.mutant import Patch, mutant
 from tests.sim.world import Mode
 
-MUTANTS = Collection()
-mutant = MUTANTS.mutant
 
-
-@mutant("S23")
+@mutant("S23", seed=0)
 def retried_under_a_new_id(patch: Patch) -> None:
-    """after a reconnect a request is sent as another one"""
+    """After a reconnect a request is sent again with a new id."""
     welcomed = ClientSession._welcomed
 
     def welcome(session: ClientSession, now: float, message: Welcome) -> None:
@@ -32,16 +29,16 @@ def retried_under_a_new_id(patch: Patch) -> None:
     patch(ClientSession, "_welcomed", welcome)
 
 
-@mutant("S33")
+@mutant("S33", seed=94)
 def pause_after_an_unanswered_hello(patch: Patch) -> None:
-    """after a hello that a server left unanswered a client makes a pause longer than that server's grace"""
+    """After an unanswered hello the client pauses for longer than the server's grace."""
     failed = Reconnect.failed
     patch(Reconnect, "failed", lambda plan, now, unanswered=False: failed(plan, now))
 
 
-@mutant("S10")
+@mutant("S10", seed=10)
 def older_view_believed(patch: Patch) -> None:
-    """the view of a welcome is believed, however old it is"""
+    """The view of a welcome is believed, however old it is."""
 
     def take(watch: ViewCache, view: View) -> bool:
         changed, watch.view = view != watch.view, view
@@ -51,15 +48,15 @@ def older_view_believed(patch: Patch) -> None:
     patch(ViewCache, "catch_up", take)
 
 
-@mutant("S29", Mode.CRASHES)
+@mutant("S29", Mode.CRASHES, seed=1)
 def end_not_noticed(patch: Patch) -> None:
-    """a client whose session is gone believes in its generation"""
+    """A client whose session is gone believes in its generation."""
     patch(ViewCache, "end", lambda watch, kind, reason: False)
 
 
-@mutant("L4")
+@mutant("L4", seed=0)
 def join_given_up(patch: Patch) -> None:
-    """a join ends with the session that it was made in"""
+    """A join ends with the session that it was made in."""
     gone = ClientSession._session_gone
 
     def ended(session: ClientSession, why: Error) -> None:
@@ -71,21 +68,21 @@ def join_given_up(patch: Patch) -> None:
     patch(ClientSession, "_session_gone", ended)
 
 
-@mutant("S23")
+@mutant("S23", seed=0)
 def acknowledges_everything(patch: Patch) -> None:
-    """a heartbeat acknowledges replies that have not come"""
+    """A heartbeat acknowledges replies that have not come."""
     patch(InFlight, "acknowledge", lambda requests: requests._last)
 
 
-@mutant("S23")
+@mutant("S23", seed=54)
 def the_end_is_an_answer(patch: Patch) -> None:
-    """a session that is over for good says of what was under way that it certainly was not done"""
+    """An ended session reports its requests in flight as certainly not executed."""
     patch(InFlight, "without_answer", lambda requests, request_id, why: why)
 
 
-@mutant("L6")
+@mutant("L6", seed=0)
 def nothing_sent_again(patch: Patch) -> None:
-    """requests of a connection that broke are not sent again"""
+    """Requests of a connection that broke are not sent again."""
     welcomed = ClientSession._welcomed
 
     def welcome(session: ClientSession, now: float, message: Any) -> None:
@@ -95,15 +92,15 @@ def nothing_sent_again(patch: Patch) -> None:
     patch(ClientSession, "_welcomed", welcome)
 
 
-@mutant("S31", Mode.CRASHES)
+@mutant("S31", Mode.CRASHES, seed=7)
 def epochs_are_compared(patch: Patch) -> None:
-    """a generation of a server whose clock is behind is taken for an old one"""
+    """A generation of a server whose clock is behind is taken for an old one."""
     patch(ViewCache, "_older", lambda watch, fence, mine: fence < mine)
 
 
-@mutant("S31", Mode.CRASHES)
+@mutant("S31", Mode.CRASHES, seed=15)
 def new_epoch_only_when_refused(patch: Patch) -> None:
-    """a session that was lost before the server restarted does not notice the new epoch"""
+    """A session that was lost before the server restarted does not notice the new epoch."""
     new_epoch = ViewCache.new_epoch
 
     def noticed(watch: ViewCache) -> None:
@@ -114,7 +111,7 @@ def new_epoch_only_when_refused(patch: Patch) -> None:
     patch(ViewCache, "new_epoch", noticed)
 
 
-@mutant("S34")
+@mutant("S34", seed=2)
 def version_not_settled(patch: Patch) -> None:
-    """a client goes on in the oldest version when the server has chosen a newer one"""
+    """A client goes on in the oldest version when the server has chosen a newer one."""
     patch(Wire, "_settle", lambda wire, version: None)

@@ -1,6 +1,8 @@
-"""Mutants of barriers: who counts, what is decided, who learns it."""
+"""Mutants of barriers."""
 
 from typing import Any
+
+from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, Released
@@ -10,10 +12,7 @@ from rdzv_server.core.state.barriers import Arrival, BarrierRounds, Terms
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.tables import Tables
-from tests.sim.mutants.mutant import Collection, Patch
-
-MUTANTS = Collection()
-mutant = MUTANTS.mutant
+from tests.mutants.mutant import Patch, mutant
 
 
 def _release_of_those_here(barrier: BarrierRounds) -> Released:
@@ -24,9 +23,9 @@ def _release_of_those_here(barrier: BarrierRounds) -> Released:
     )  # fmt: skip
 
 
-@mutant("S13")
+@mutant("S13", seed=0)
 def arrival_counted_twice(patch: Patch) -> None:
-    """a repeated arrival of one member counts as another one's"""
+    """A repeated arrival of one member counts as another one's."""
     enter, twice = BarrierRounds.enter, set()
     request = coordinator.Coordinator.request
 
@@ -52,9 +51,9 @@ def arrival_counted_twice(patch: Patch) -> None:
     patch(coordinator.Coordinator, "request", unguarded)
 
 
-@mutant("S13")
+@mutant("S13", seed=0)
 def released_early(patch: Patch) -> None:
-    """a round is released with one member too few"""
+    """A round is released with one member too few."""
 
     def complete(barrier: BarrierRounds) -> bool:
         terms = barrier.terms
@@ -64,9 +63,9 @@ def released_early(patch: Patch) -> None:
     patch(barriers, "_release", _release_of_those_here)
 
 
-@mutant("S17")
+@mutant("S17", seed=9)
 def decision_not_kept(patch: Patch) -> None:
-    """who comes after a round has failed opens the next one alone"""
+    """A member that arrives after a round has failed opens the next one alone."""
     decide = BarrierRounds.decide
 
     def deciding(barrier: BarrierRounds, reply: Released | Error) -> list[Arrival]:
@@ -77,9 +76,9 @@ def decision_not_kept(patch: Patch) -> None:
     patch(BarrierRounds, "decide", deciding)
 
 
-@mutant("S14")
+@mutant("S14", seed=3)
 def decisions_mixed(patch: Patch) -> None:
-    """the last member to come is released from a round that failed for the others"""
+    """The last member to come is released from a round that failed for the others."""
     decide = barriers._decide
 
     def deciding(tables: Tables, barrier: BarrierRounds, reply: Released | Error) -> None:
@@ -94,9 +93,9 @@ def decisions_mixed(patch: Patch) -> None:
     patch(barriers, "_decide", deciding)
 
 
-@mutant("S15")
+@mutant("S15", seed=9)
 def round_skipped(patch: Patch) -> None:
-    """a failure counts as two rounds"""
+    """A failure counts as two rounds."""
     decide = BarrierRounds.decide
 
     def deciding(barrier: BarrierRounds, reply: Released | Error) -> list[Arrival]:
@@ -107,9 +106,9 @@ def round_skipped(patch: Patch) -> None:
     patch(BarrierRounds, "decide", deciding)
 
 
-@mutant("S17")
+@mutant("S17", seed=11)
 def patience_renewed(patch: Patch) -> None:
-    """each arrival gives a round its whole time again"""
+    """Each arrival restarts the timeout of its round."""
     enter = barriers._enter
 
     def entering(
@@ -125,15 +124,15 @@ def patience_renewed(patch: Patch) -> None:
     patch(barriers, "_enter", entering)
 
 
-@mutant("L5")
+@mutant("L5", seed=9)
 def no_deadline(patch: Patch) -> None:
-    """a round has no time limit"""
+    """A round has no time limit."""
     patch(barriers, "expire_round", lambda tables, serial: None)
 
 
-@mutant("S9")
+@mutant("S9", seed=0)
 def lost_member_fails_no_round(patch: Patch) -> None:
-    """the rounds of a generation that ended go on"""
+    """The rounds of a generation that ended go on."""
 
     def over(tables: Tables, run: Run, generation: Generation) -> None:
         text = waits.stale_text(run, generation.fence)
@@ -148,19 +147,53 @@ def lost_member_fails_no_round(patch: Patch) -> None:
     patch(waits, "fail_for_generation", over)
 
 
-@mutant("S9")
+@mutant("S9", seed=1)
 def finished_member_fails_no_round(patch: Patch) -> None:
-    """a round waits for a node whose work is done"""
+    """A round waits for a node whose work is done."""
     patch(barriers, "_finished", lambda generation, barrier: None)
 
 
-@mutant("S16")
+@mutant("S16", seed=0)
 def stranger_counts(patch: Patch) -> None:
-    """a node that a round is not for is counted"""
+    """A round counts a node that is not one of its members."""
     patch(Terms, "includes", lambda terms, member: True)
 
 
-@mutant("S25")
+@mutant("S25", seed=0)
 def decisions_are_free(patch: Patch) -> None:
-    """kept decisions count against no quota"""
+    """Kept decisions count against no quota."""
     patch(BarrierRounds, "keep", lambda barrier, decision: barrier.decisions.append(decision))
+
+
+@mutant("S13", scenario="barrier_twice")
+def barrier_counts_a_member_twice(patch: Patch) -> None:
+    """A member's second call takes the place of a missing member."""
+    enter = BarrierRounds.enter
+
+    def entering(barrier: BarrierRounds, arrival: Arrival) -> None:
+        again = arrival.member in barrier.arrivals
+        enter(barrier, arrival)
+        for rank in barrier.missing(again):
+            barrier.arrivals[rank] = arrival
+
+    patch(BarrierRounds, "enter", entering)
+
+
+@mutant("S17", scenario="barrier_timeout")
+def late_comer_opens_a_round_of_its_own(patch: Patch) -> None:
+    """A late member does not get the decision that it missed."""
+    patch(BarrierRounds, "owed", lambda *_: None)
+
+
+@mutant("S14", scenario="barrier_vote")
+def one_vote_is_enough(patch: Patch) -> None:
+    """A round commits if any member votes yes."""
+    release = barriers._release
+
+    def releasing(barrier: BarrierRounds) -> Released:
+        reply = release(barrier)
+        if reply.committed is False and any(a.vote for a in barrier.arrivals.values()):
+            return replace(reply, committed=True, against=[])
+        return reply
+
+    patch(barriers, "_release", releasing)

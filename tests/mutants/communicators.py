@@ -1,4 +1,4 @@
-"""Mutants of unique ids."""
+"""Mutants of NCCL unique ids."""
 
 from typing import Any
 
@@ -9,21 +9,18 @@ from rdzv_server.core.state.communicators import Attempt, Communicators, SeenIds
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
-from tests.sim.mutants.mutant import Collection, Patch
-
-MUTANTS = Collection()
-mutant = MUTANTS.mutant
+from tests.mutants.mutant import Patch, mutant
 
 
-@mutant("S18")
+@mutant("S18", seed=0)
 def id_serves_twice(patch: Patch) -> None:
-    """nobody remembers which ids were taken"""
+    """Used ids are not remembered."""
     patch(SeenIds, "find", lambda seen, digest: None)
 
 
-@mutant("S19")
+@mutant("S19", seed=0)
 def second_id_wins(patch: Patch) -> None:
-    """a second id of the minter takes the place of the first"""
+    """A second id of the minter takes the place of the first."""
     put = communicators._put
 
     def putting(
@@ -39,9 +36,9 @@ def second_id_wins(patch: Patch) -> None:
     patch(communicators, "_put", putting)
 
 
-@mutant("S19")
+@mutant("S19", seed=0)
 def anybody_mints(patch: Patch) -> None:
-    """an id is taken from a rank that was not told to mint"""
+    """An id is accepted from a rank that is not the minter."""
     put = communicators._put
 
     def putting(
@@ -55,9 +52,9 @@ def anybody_mints(patch: Patch) -> None:
     patch(communicators, "_put", putting)
 
 
-@mutant("S20")
+@mutant("S20", seed=0)
 def ids_are_inherited(patch: Patch) -> None:
-    """a generation hands out the ids of the one before"""
+    """A generation hands out the ids of the one before."""
     form = generations.form
     kept: dict[tuple[int, str], Communicators] = {}
 
@@ -72,15 +69,15 @@ def ids_are_inherited(patch: Patch) -> None:
     patch(communicator_ends, "generation_over", lambda tables, run, generation, text: None)
 
 
-@mutant("S20")
+@mutant("S20", seed=0)
 def every_rank_mints(patch: Patch) -> None:
-    """each rank is told to mint an id of its own"""
+    """Each rank is asked to mint its own id."""
     patch(Shape, "slots", lambda shape, rank: [0])
 
 
-@mutant("L3")
+@mutant("L3", seed=0)
 def id_waits_for_ever(patch: Patch) -> None:
-    """an id that comes wakes nobody, and waits for ids have no end"""
+    """Publishing an id cancels the waits without answering them."""
 
     def published(tables: Tables, run: Run, generation: Generation, record: Attempt) -> None:
         for wait in list(record.waits.values()):
@@ -90,7 +87,7 @@ def id_waits_for_ever(patch: Patch) -> None:
     patch(communicators, "_published", published)
 
 
-@mutant("S19")
+@mutant("S19", seed=1)
 def spent_id_is_given_again(patch: Patch) -> None:
-    """a rank that is ready does not move on to the next attempt"""
+    """A rank that is ready does not move on to the next attempt."""
     patch(Communicators, "finish", lambda ids, record, number: None)

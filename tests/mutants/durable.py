@@ -1,4 +1,4 @@
-"""Mutants of what survives a restart, and of when something is told."""
+"""Mutants of storing and restoring state."""
 
 from typing import Any
 
@@ -6,12 +6,9 @@ from rdzv_proto import codec
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.events import Effect, Persist
 from rdzv_server.core.state.tables import Tables
+from tests.mutants.mutant import Patch, mutant
 from tests.sim.disk import SimLedger
-from tests.sim.mutants.mutant import Collection, Patch
 from tests.sim.world import Mode
-
-MUTANTS = Collection()
-mutant = MUTANTS.mutant
 
 
 def _never_saved(patch: Patch, *kinds: str) -> None:
@@ -28,9 +25,9 @@ def _never_saved(patch: Patch, *kinds: str) -> None:
     patch(Tables, "save_all", saving_all)
 
 
-@mutant("S26", Mode.DURABLE)
+@mutant("S26", Mode.DURABLE, seed=9)
 def told_before_stored(patch: Patch) -> None:
-    """what a step says leaves before what it rests on is stored"""
+    """Replies are sent before their changes are stored."""
     take = SimLedger.take
 
     def taking(ledger: SimLedger, effects: list[Effect]) -> None:
@@ -42,51 +39,51 @@ def told_before_stored(patch: Patch) -> None:
     patch(SimLedger, "take", taking)
 
 
-@mutant("S26", Mode.DURABLE)
+@mutant("S26", Mode.DURABLE, seed=0)
 def keys_not_stored(patch: Patch) -> None:
-    """keys that were set are not written"""
+    """Keys that were set are not written."""
     _never_saved(patch, "key")
 
 
-@mutant("S23", Mode.DURABLE)
+@mutant("S23", Mode.DURABLE, seed=0)
 def replies_not_stored(patch: Patch) -> None:
-    """replies on record are not written"""
+    """Replies on record are not written."""
     _never_saved(patch, "reply")
 
 
-@mutant("S5", Mode.DURABLE)
+@mutant("S5", Mode.DURABLE, seed=1)
 def fences_not_stored(patch: Patch) -> None:
-    """processes that were superseded are not written"""
+    """Processes that were superseded are not written."""
     _never_saved(patch, "fenced")
 
 
-@mutant("S18", Mode.DURABLE)
+@mutant("S18", Mode.DURABLE, seed=1)
 def ids_seen_not_stored(patch: Patch) -> None:
-    """ids that were taken are not written"""
+    """Ids that were taken are not written."""
     _never_saved(patch, "seen")
 
 
-@mutant("S9", Mode.DURABLE)
+@mutant("S9", Mode.DURABLE, seed=0)
 def end_not_stored(patch: Patch) -> None:
-    """that a generation has ended is not written"""
+    """The end of a generation is not written."""
     _never_saved(patch, "end")
 
 
-@mutant("S14", Mode.DURABLE)
+@mutant("S14", Mode.DURABLE, seed=0)
 def decisions_not_stored(patch: Patch) -> None:
-    """decisions of barriers are not written"""
+    """Decisions of barriers are not written."""
     _never_saved(patch, "decision", "barrier")
 
 
-@mutant("S25", Mode.LONG)
+@mutant("S25", Mode.LONG, seed=0)
 def texts_are_not_cut(patch: Patch) -> None:
-    """the server sends its sentences however long they are"""
+    """The server sends texts of any length."""
     patch(codec, "_readable", lambda message: message)
 
 
-@mutant("L7", Mode.DURABLE)
+@mutant("L7", Mode.DURABLE, seed=2)
 def no_time_to_come_back(patch: Patch) -> None:
-    """after a restart everybody who is not back at once is lost"""
+    """After a restart every node that is not back at once is lost."""
     fill = restoring._fill
 
     def filling(tables: Tables, by_kind: Any) -> None:
@@ -98,9 +95,9 @@ def no_time_to_come_back(patch: Patch) -> None:
     patch(restoring, "_fill", filling)
 
 
-@mutant("S19", Mode.DURABLE)
+@mutant("S19", Mode.DURABLE, seed=109)
 def restored_attempt_without_ids(patch: Patch) -> None:
-    """an attempt from before the restart has no places for its ids"""
+    """A restored attempt has no slots for its ids."""
     group = restoring._group
 
     def grouped(tables: Tables, name: str, record: Any) -> Any:

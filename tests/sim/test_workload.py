@@ -1,4 +1,4 @@
-"""How often simulated members take their turns: what the simulator finds depends on it."""
+"""Simulated members keep their pace. If they slowed down, the simulator would find less."""
 
 import itertools
 import random
@@ -9,8 +9,15 @@ from typing import Any, Literal
 import pytest
 
 from rdzv_proto.messages import AnyReply, AnyRequest, Barrier, Fence, Joined, KvAdd
-from tests.sim.meeting import CALM, KEY_TURN_S_MAX, OF_WORKERS, TURN_S_MAX, Ledger, Meetings
 from tests.sim.net import Clock
+from tests.sim.workload import (
+    CALM_FACTOR,
+    KEY_TURN_S_MAX,
+    TURN_S_MAX,
+    WORKER_FACTOR,
+    BarrierRules,
+    Workload,
+)
 
 FENCE = Fence(1, 1)
 MINE = Joined(fence=FENCE, group_rank=0, world_size=2, digest=b"", reason="all are here")
@@ -24,17 +31,17 @@ class _Slowest(random.Random):
 
 
 class _Member:
-    """Notes when it asks for what; only barriers are over at once."""
+    """Records the time of each request. Barriers return at once."""
 
     def __init__(self) -> None:
         self.clock = Clock()
-        ledger = Ledger(lambda run: (1, False))
-        self.world: Any = SimpleNamespace(clock=self.clock, ledger=ledger, calm=False)
+        barrier_rules = BarrierRules()
+        self.world: Any = SimpleNamespace(clock=self.clock, barrier_rules=barrier_rules, calm=False)
         self.client: Any = SimpleNamespace(frozen=False)
         self.run, self.met = "run", dict[Fence, float]()
         self.rng: random.Random = _Slowest(1)
         self.asked: list[tuple[float, AnyRequest]] = []
-        self.meetings: Meetings
+        self.workload: Workload
 
     def runs(self, mine: Joined) -> bool:
         return mine is MINE
@@ -42,10 +49,10 @@ class _Member:
     def ask(self, message: AnyRequest, done: Callable[[AnyReply], None]) -> None:
         self.asked.append((self.clock.now, message))
         if isinstance(message, Barrier):
-            self.meetings.waiting.clear()
+            self.workload.waiting.clear()
 
     def pauses(self, kind: type[AnyRequest]) -> set[float]:
-        """Between requests of that kind, on keys of the generation or at the barrier of all."""
+        """Return the pauses between requests of this kind that concern the whole generation."""
         times = [
             at
             for at, message in self.asked
@@ -58,11 +65,11 @@ class _Member:
 
 def _plays(of: Literal["nodes", "workers"]) -> _Member:
     member = _Member()
-    member.meetings = Meetings(member, MINE, of)
+    member.workload = Workload(member, MINE, of)
     return member
 
 
-@pytest.mark.parametrize(("of", "longer"), [("nodes", 1.0), ("workers", OF_WORKERS)])
+@pytest.mark.parametrize(("of", "longer"), [("nodes", 1.0), ("workers", WORKER_FACTOR)])
 def test_turns_come_as_often_after_a_minute_as_at_first(
     of: Literal["nodes", "workers"], longer: float
 ) -> None:
@@ -72,10 +79,10 @@ def test_turns_come_as_often_after_a_minute_as_at_first(
     assert member.pauses(KvAdd) == {KEY_TURN_S_MAX * longer}
 
 
-def test_in_the_calm_keys_are_asked_for_less_often_and_barriers_as_often() -> None:
+def test_only_key_operations_slow_down_after_the_last_fault() -> None:
     member = _plays("nodes")
     member.clock.run_until(1)
     member.world.calm = True
     member.clock.run_until(60)
     assert member.pauses(Barrier) == {TURN_S_MAX}
-    assert member.pauses(KvAdd) == {KEY_TURN_S_MAX * CALM}
+    assert member.pauses(KvAdd) == {KEY_TURN_S_MAX * CALM_FACTOR}

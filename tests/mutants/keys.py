@@ -1,4 +1,4 @@
-"""Mutants of keys, and of replies that must be given again."""
+"""Mutants of keys and recorded replies."""
 
 from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
@@ -7,26 +7,23 @@ from typing import Any
 from msgspec.structs import replace
 
 from rdzv_proto import messages
-from rdzv_proto.messages import KvCas, KvNumber, KvSwapped
+from rdzv_proto.messages import KvAdd, KvCas, KvNumber, KvSwapped
 from rdzv_server.core.rules import keys, replies
-from rdzv_server.core.state.keys import KeySpace, KeyWait
+from rdzv_server.core.state.keys import KeySpace, KeyWait, keys_of
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
-from tests.sim.mutants.mutant import Collection, Patch
-
-MUTANTS = Collection()
-mutant = MUTANTS.mutant
+from tests.mutants.mutant import Patch, mutant
 
 
-@mutant("S23")
+@mutant("S23", seed=0)
 def replies_are_forgotten(patch: Patch) -> None:
-    """no reply is recorded, so a repeated request is done again"""
+    """No reply is recorded, so a repeated request is done again."""
     patch(Session, "record", lambda session, request_id, reply, **_: None)
 
 
-@mutant("S23")
+@mutant("S23", seed=0)
 def added_twice(patch: Patch) -> None:
-    """a repeated addition is done again, though the reply is that of the first one"""
+    """A repeated addition is done again, though the reply is that of the first one."""
     outdated = replies.outdated
 
     def recounted(tables: Tables, session: Session, recorded: Any) -> bool:
@@ -38,9 +35,9 @@ def added_twice(patch: Patch) -> None:
     patch(replies, "outdated", recounted)
 
 
-@mutant("S23")
+@mutant("S23", seed=0)
 def acknowledged_too_far(patch: Patch) -> None:
-    """one reply more is forgotten than the client has acknowledged"""
+    """One reply more is forgotten than the client has acknowledged."""
     acknowledge = replies.acknowledge
     patch(
         replies,
@@ -49,9 +46,9 @@ def acknowledged_too_far(patch: Patch) -> None:
     )
 
 
-@mutant("S23")
+@mutant("S23", seed=0)
 def change_under_an_old_revision(patch: Patch) -> None:
-    """now and then an append or an addition tells the revision of the change before it"""
+    """Some appends and additions report the previous revision."""
 
     def told(value: int, revision: int = 0) -> KvNumber:
         return KvNumber(value=value, revision=revision - (revision > 0 and revision % 8 == 0))
@@ -59,9 +56,9 @@ def change_under_an_old_revision(patch: Patch) -> None:
     patch(keys, "msg", SimpleNamespace(**{**vars(messages), "KvNumber": told}))
 
 
-@mutant("S23")
+@mutant("S23", seed=0)
 def failed_swap_tells_an_old_revision(patch: Patch) -> None:
-    """a swap that finds another revision than the one it compares with tells the one before"""
+    """A failed swap reports the previous revision."""
     swap = keys._compare_and_set
 
     def swapping(space: KeySpace, ask: KvCas) -> tuple[KvSwapped, Sequence[KeyWait]]:
@@ -72,9 +69,9 @@ def failed_swap_tells_an_old_revision(patch: Patch) -> None:
     patch(keys, "_compare_and_set", swapping)
 
 
-@mutant("S23")
+@mutant("S23", seed=0)
 def swap_without_compare(patch: Patch) -> None:
-    """a swap succeeds from any revision"""
+    """A swap succeeds from any revision."""
     swap = keys._compare_and_set
 
     def swapping(space: KeySpace, ask: Any) -> Any:
@@ -84,9 +81,9 @@ def swap_without_compare(patch: Patch) -> None:
     patch(keys, "_compare_and_set", swapping)
 
 
-@mutant("S23")
+@mutant("S23", seed=0)
 def append_overwrites(patch: Patch) -> None:
-    """two appends within one piece of input keep only the last"""
+    """An append to a long value overwrites its end."""
     append = KeySpace.append
 
     def appending(space: KeySpace, key: str, value: bytes) -> Any:
@@ -98,9 +95,9 @@ def append_overwrites(patch: Patch) -> None:
     patch(KeySpace, "append", appending)
 
 
-@mutant("S24")
+@mutant("S24", seed=4)
 def wake_up_lost(patch: Patch) -> None:
-    """only the first of those who wait for a key is woken"""
+    """Only the first waiter for a key is woken."""
     wake = KeySpace._wake
 
     def waking(space: KeySpace, key: str) -> Iterator[KeyWait]:
@@ -109,9 +106,9 @@ def wake_up_lost(patch: Patch) -> None:
     patch(KeySpace, "_wake", waking)
 
 
-@mutant("S24")
+@mutant("S24", seed=0)
 def set_wakes_nobody(patch: Patch) -> None:
-    """a key that is set in a group wakes nobody"""
+    """Setting several keys at once wakes no waiter."""
     put = KeySpace.set
 
     def setting(space: KeySpace, names: Any, values: Any) -> list[KeyWait]:
@@ -121,15 +118,15 @@ def set_wakes_nobody(patch: Patch) -> None:
     patch(KeySpace, "set", setting)
 
 
-@mutant("S25")
+@mutant("S25", seed=0)
 def replies_keep_their_room(patch: Patch) -> None:
-    """acknowledged replies still count against the run"""
+    """Acknowledged replies still count against the run."""
     patch(Session, "release_forgotten", lambda session: None)
 
 
-@mutant("S25")
+@mutant("S25", seed=0)
 def waits_keep_their_room(patch: Patch) -> None:
-    """waits that are over still count against the run"""
+    """Waits that are over still count against the run."""
     drop = KeySpace.drop
 
     def dropping(space: KeySpace, waiter: Any) -> KeyWait | None:
@@ -138,3 +135,32 @@ def waits_keep_their_room(patch: Patch) -> None:
         return wait
 
     patch(KeySpace, "drop", dropping)
+
+
+@mutant("S23", seed=0)
+def add_is_done_again_when_it_is_sent_again(patch: Patch) -> None:
+    """The reply to an addition is not recorded."""
+    patch(KvAdd, "recorded", False)
+
+
+@mutant("S23", scenario="counter")
+def addition_starts_from_what_it_knew(patch: Patch) -> None:
+    """A counter keeps its cached number when the key is overwritten."""
+    put = KeySpace.put
+
+    def putting(space: KeySpace, key: str, value: bytes, number: int | None = None) -> Any:
+        entry = space.find(key)
+        return put(space, key, value, entry.number if entry and number is None else number)
+
+    patch(KeySpace, "put", putting)
+
+
+@mutant("S24", scenario="keys")
+def wait_does_not_see_a_delete(patch: Patch) -> None:
+    """A wait ends although its keys never existed at the same time."""
+    watch = KeySpace._watch
+
+    def watching(space: KeySpace, wait: KeyWait) -> bool:
+        return bool(space.missing(keys_of(wait.ask)[wait.at :])) and watch(space, wait)
+
+    patch(KeySpace, "_watch", watching)

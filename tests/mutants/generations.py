@@ -1,4 +1,4 @@
-"""Mutants of generations: who is in one, what it is called, when it begins and ends."""
+"""Mutants of forming and ending generations."""
 
 import dataclasses
 from typing import Any
@@ -19,16 +19,13 @@ from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.runs import Flaps, Generation, Run
 from rdzv_server.core.state.sessions import Member
 from rdzv_server.core.state.tables import Tables
-from tests.sim.mutants.mutant import Collection, Patch
+from tests.mutants.mutant import Patch, mutant
 from tests.sim.world import Mode
 
-MUTANTS = Collection()
-mutant = MUTANTS.mutant
 
-
-@mutant("S1")
+@mutant("S1", seed=0)
 def rank_given_twice(patch: Patch) -> None:
-    """the last two nodes of a world are told the same rank"""
+    """The last two nodes of a world get the same rank."""
     joined = generations.joined
 
     def told(tables: Tables, run: Run, session: Any) -> Any:
@@ -38,9 +35,9 @@ def rank_given_twice(patch: Patch) -> None:
     patch(generations, "joined", told)
 
 
-@mutant("S1")
+@mutant("S1", seed=1)
 def below_the_minimum(patch: Patch) -> None:
-    """a world forms with one node too few"""
+    """A world forms with one node too few."""
     patch(
         quorum,
         "seats",
@@ -48,15 +45,15 @@ def below_the_minimum(patch: Patch) -> None:
     )
 
 
-@mutant("S2", Mode.CRASHES)
+@mutant("S2", Mode.CRASHES, seed=0)
 def epoch_not_raised(patch: Patch) -> None:
-    """a server without memory begins with the epoch of the one before"""
+    """A server without memory begins with the epoch of the one before."""
     patch(generations, "Fence", lambda epoch, generation: Fence(1, generation))
 
 
-@mutant("S2")
+@mutant("S2", seed=86)
 def number_not_kept(patch: Patch) -> None:
-    """a run that was forgotten begins with generation 1 again"""
+    """A run that was forgotten begins with generation 1 again."""
     forget = Tables.forget_run
 
     def forgetting(tables: Tables, run: Run) -> None:
@@ -66,15 +63,15 @@ def number_not_kept(patch: Patch) -> None:
     patch(Tables, "forget_run", forgetting)
 
 
-@mutant("S8")
+@mutant("S8", seed=27)
 def reply_without_recheck(patch: Patch) -> None:
-    """a recorded "you are in" is repeated after its generation has ended"""
+    """A recorded assignment is repeated after its generation has ended."""
     patch(replies, "outdated", lambda tables, session, recorded: False)
 
 
-@mutant("S9")
+@mutant("S9", seed=0)
 def loss_is_no_end(patch: Patch) -> None:
-    """a generation goes on without a member that was lost"""
+    """A generation goes on without a member that was lost."""
     end = generations.end
 
     def ending(tables: Tables, run: Run, ended: Ended) -> None:
@@ -84,9 +81,9 @@ def loss_is_no_end(patch: Patch) -> None:
     patch(generations, "end", ending)
 
 
-@mutant("S9")
+@mutant("S9", seed=39)
 def two_reasons(patch: Patch) -> None:
-    """a second reason takes the place of the first"""
+    """A second reason for a generation's end replaces the first."""
     end = generations.end
 
     def ending(tables: Tables, run: Run, ended: Ended) -> None:
@@ -97,15 +94,15 @@ def two_reasons(patch: Patch) -> None:
     patch(generations, "end", ending)
 
 
-@mutant("S9")
+@mutant("S9", seed=0)
 def survivors_are_not_told(patch: Patch) -> None:
-    """the end of a generation is not pushed to its members"""
+    """The end of a generation is not pushed to its members."""
     patch(generations, "push_view", lambda tables, run: None)
 
 
-@mutant("S10")
+@mutant("S10", seed=5)
 def generation_not_fenced(patch: Patch) -> None:
-    """a request of an old generation is done in the present one"""
+    """A request of an old generation is done in the present one."""
 
     def of(tables: Tables, session: Any, fence: Fence) -> tuple[Run, Generation]:
         run = tables.runs[session.run_id]
@@ -116,9 +113,9 @@ def generation_not_fenced(patch: Patch) -> None:
     patch(waits, "generation_of", of)
 
 
-@mutant("S11")
+@mutant("S11", seed=0)
 def keys_are_inherited(patch: Patch) -> None:
-    """a generation begins with the keys of the one before"""
+    """A generation begins with the keys of the one before."""
     form = generations.form
 
     over = waits.fail_for_generation
@@ -139,21 +136,21 @@ def keys_are_inherited(patch: Patch) -> None:
     patch(generations, "form", forming_with)
 
 
-@mutant("S11")
+@mutant("S11", seed=0)
 def keys_are_kept(patch: Patch) -> None:
-    """the keys of a generation that ended stay"""
+    """The keys of a generation that ended stay."""
     patch(KeySpace, "clear", lambda space: None)
 
 
-@mutant("S11")
+@mutant("S11", seed=0)
 def waits_go_on(patch: Patch) -> None:
-    """who waits for a key of a generation that ended is not told"""
+    """Waits for keys continue after their generation has ended."""
     patch(waits, "fail_for_generation", lambda tables, run, generation: generation.kv.clear())
 
 
-@mutant("S12")
+@mutant("S12", seed=0)
 def newcomer_ends_the_world(patch: Patch) -> None:
-    """a join ends the generation that it is not in"""
+    """A join ends the generation that it is not in."""
     park = membership._park
 
     def parking(tables: Tables, run: Run, member: Member, *rest: Any) -> None:
@@ -167,9 +164,9 @@ def newcomer_ends_the_world(patch: Patch) -> None:
     patch(membership, "_park", parking)
 
 
-@mutant("B29")
+@mutant("B29", seed=1)
 def standby_counted(patch: Patch) -> None:
-    """nodes above the maximum are announced"""
+    """Nodes above the maximum are announced."""
     announce = forming._announce
 
     def announcing(tables: Tables, run: Run) -> float | None:
@@ -181,9 +178,9 @@ def standby_counted(patch: Patch) -> None:
     patch(forming, "_announce", announcing)
 
 
-@mutant("L1")
+@mutant("L1", seed=10)
 def last_call_stretched(patch: Patch) -> None:
-    """each join begins the last call anew"""
+    """Each join restarts the last call."""
     note = forming._note_min
 
     def noting(tables: Tables, run: Run, policy: Any) -> None:
@@ -196,9 +193,9 @@ def last_call_stretched(patch: Patch) -> None:
     patch(forming, "_note_min", noting)
 
 
-@mutant("L4")
+@mutant("L4", seed=12)
 def last_call_without_end(patch: Patch) -> None:
-    """nobody looks again when the last call is over"""
+    """No timer is set for the end of the last call."""
     decide = quorum.decide
     patch(
         forming,
@@ -207,9 +204,9 @@ def last_call_without_end(patch: Patch) -> None:
     )
 
 
-@mutant("L8")
+@mutant("L8", seed=1)
 def youngest_first(patch: Patch) -> None:
-    """the newcomer that came last gets the free place"""
+    """The newcomer that came last gets the free place."""
     choose = quorum.choose
 
     def choosing(candidates: Any, size: int) -> Any:
@@ -218,21 +215,21 @@ def youngest_first(patch: Patch) -> None:
     patch(quorum, "choose", choosing)
 
 
-@mutant("S1")
+@mutant("S1", seed=0)
 def survivors_move(patch: Patch) -> None:
-    """survivors lose their order"""
+    """Survivors lose their order."""
     patch(quorum, "arrange", lambda chosen, last: sorted(chosen, key=lambda c: c.name[::-1]))
 
 
-@mutant("S11")
+@mutant("S11", seed=0)
 def store_outlives_its_generation(patch: Patch) -> None:
-    """the workers' store of a generation that ended takes clients"""
+    """The workers' store of a generation that ended takes clients."""
     patch(tcpstore, "retire", lambda tables, generation: None)
 
 
-@mutant("L11")
+@mutant("L11", seed=2)
 def held_newcomer_is_announced(patch: Patch) -> None:
-    """a live job is restarted for a node that comes and goes"""
+    """A live job is restarted for a node that comes and goes."""
     announce = forming._announce
 
     def announcing(tables: Tables, run: Run) -> float | None:
@@ -244,9 +241,9 @@ def held_newcomer_is_announced(patch: Patch) -> None:
     patch(forming, "_announce", announcing)
 
 
-@mutant("L11")
+@mutant("L11", seed=2)
 def held_newcomer_slips_in(patch: Patch) -> None:
-    """a node that is back before the survivors have formed their world gets into it"""
+    """A node that is back before the survivors have formed their world gets into it."""
 
     def decide(now: float, roster: quorum.Roster, policy: Any) -> quorum.Decision:
         return quorum.decide(now, dataclasses.replace(roster, newcomers_held=False), policy)
@@ -254,9 +251,9 @@ def held_newcomer_slips_in(patch: Patch) -> None:
     patch(forming, "decide", decide)
 
 
-@mutant("L11")
+@mutant("L11", seed=2)
 def held_below_the_minimum(patch: Patch) -> None:
-    """newcomers are held back from a job that cannot run without them"""
+    """Newcomers are held back from a job that cannot run without them."""
 
     def decide(now: float, roster: quorum.Roster, policy: Any) -> quorum.Decision:
         if roster.newcomers_held:
@@ -264,3 +261,56 @@ def held_below_the_minimum(patch: Patch) -> None:
         return quorum.decide(now, roster, policy)
 
     patch(forming, "decide", decide)
+
+
+@mutant("B29", scenario="standby")
+def surplus_standby_is_counted(patch: Patch) -> None:
+    """A standby restarts a world that is already full."""
+
+    def seats(policy: Any, nodes: int) -> int:
+        return quorum.seats(replace(policy, max_nodes=policy.max_nodes + 1), nodes)
+
+    patch(forming, "seats", seats)
+
+
+@mutant("S10", scenario="barrier_of_old_generation")
+def stale_fence_is_accepted(patch: Patch) -> None:
+    """A member's request for an older generation is executed in the live one."""
+    generation_of = waits.generation_of
+
+    def of(tables: Tables, session: Any, fence: Fence) -> tuple[Run, Generation]:
+        run = tables.runs.get(session.run_id)
+        live = None if run is None else run.live
+        return generation_of(tables, session, live.fence if live and fence < live.fence else fence)
+
+    patch(waits, "generation_of", of)
+
+
+@mutant("S9", scenario="finished")
+def departure_of_a_finished_node_is_a_loss(patch: Patch) -> None:
+    """A finished node ends the generation when it leaves."""
+    depart = generations.depart
+
+    def departing(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
+        live = run.live
+        depart(tables, run, member, ended)
+        if live is not None and member.session.id in live.rank_of:
+            generations.end(tables, run, ended)
+
+    patch(generations, "depart", departing)
+
+
+@mutant("L8", scenario="scale_up")
+def scale_up_restarts_at_once(patch: Patch) -> None:
+    """Newcomers are announced one by one instead of together."""
+    patch(forming, "_scale_up_delay", lambda *_: 0.0)
+
+
+@mutant("S1", scenario="standby")
+def newcomer_gets_rank_0(patch: Patch) -> None:
+    """Newcomers are ranked before the survivors."""
+
+    def arrange(chosen: Any, last: Any) -> Any:
+        return sorted(chosen, key=lambda c: (c.seat is not None, c.seat or 0, c.order))
+
+    patch(quorum, "arrange", arrange)

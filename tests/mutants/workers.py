@@ -1,4 +1,4 @@
-"""Mutants of training processes that have sessions of their own."""
+"""Mutants of workers' sessions."""
 
 from typing import Any
 
@@ -8,19 +8,15 @@ from rdzv_proto.messages import Ended, Error, HelloWorker
 from rdzv_server.core.rules import generations, rights, sessions
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Run
-from rdzv_server.core.state.sessions import Role
-from rdzv_server.core.state.sessions import Session as Held
+from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
-from tests.sim.mutants.mutant import Collection, Patch
+from tests.mutants.mutant import Patch, mutant
 from tests.sim.world import Mode
 
-MUTANTS = Collection()
-mutant = MUTANTS.mutant
 
-
-@mutant("S9")
+@mutant("S9", seed=177)
 def session_ends_generation(patch: Patch) -> None:
-    """a worker whose session was lost takes its generation for dead"""
+    """A worker whose session was lost takes its generation for dead."""
     gone = ClientSession._session_gone
 
     def ended(session: ClientSession, why: Error) -> None:
@@ -30,12 +26,12 @@ def session_ends_generation(patch: Patch) -> None:
     patch(ClientSession, "_session_gone", ended)
 
 
-@mutant("S9")
+@mutant("S9", seed=11)
 def worker_is_a_member(patch: Patch) -> None:
-    """a generation ends when a worker's session is lost"""
+    """A generation ends when a worker's session is lost."""
     end_waits = generations.end_waits
 
-    def ended(tables: Tables, run: Run | None, session: Held, why: str) -> None:
+    def ended(tables: Tables, run: Run | None, session: Session, why: str) -> None:
         end_waits(tables, run, session, why)
         if run is not None and session.role is Role.WORKER and session.fence == run.fence:
             generations.end(tables, run, Ended(kind="lost", reason=why, node_id=session.node_id))
@@ -43,9 +39,9 @@ def worker_is_a_member(patch: Patch) -> None:
     patch(generations, "end_waits", ended)
 
 
-@mutant("S10", Mode.DURABLE)
+@mutant("S10", Mode.DURABLE, seed=5)
 def token_before_generation(patch: Patch) -> None:
-    """a worker that outlived its node is called an impostor after a restart"""
+    """A worker that outlived its node fails authentication after a restart."""
     hello = sessions.hello_worker
 
     def checked(tables: Tables, connection: Any, ask: HelloWorker) -> Any:
@@ -59,9 +55,9 @@ def token_before_generation(patch: Patch) -> None:
     patch(sessions, "hello_worker", checked)
 
 
-@mutant("S31", Mode.DURABLE)
+@mutant("S31", Mode.DURABLE, seed=5)
 def only_new_worker_tokens(patch: Patch) -> None:
-    """after a restart workers of before are impostors"""
+    """Worker tokens from before a restart are refused."""
     check = rights.check_worker_token
 
     def checked(tables: Tables, hello: HelloWorker) -> None:
