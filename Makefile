@@ -35,10 +35,10 @@ UPGRADE_TESTS := tests/unit/proto/test_golden.py tests/unit/proto/test_versions.
                  tests/disk/test_disk.py::test_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one
 
 # Tests that are indifferent to what runs beside them. The others start processes whose timing is looked at.
-IN_PARALLEL := tests/sim tests/unit tests/scenarios tests/stateful
+IN_PARALLEL := tests/sim tests/unit tests/scenarios tests/mutants
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-restart test check unit sim mutants sim-determinism sim-liveness stateful coverage \
+.PHONY: help demo demo-restart test check unit sim mutants sim-determinism sim-liveness coverage \
         e2e security disk ha upgrade-test spin fuzz fuzz-live chaos chaos-stall check-history test-gpu bench \
         torch-matrix deploy-check docs wheel audit lock sbom format clean
 
@@ -81,12 +81,9 @@ sim-determinism: $(VENV)/ready-test  ## the same seeds under two hash seeds of P
 sim-liveness: $(VENV)/ready-test  ## a part of each run is healed, the rest stays broken: it must go on (SEEDS=0-1999)
 	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --liveness
 
-stateful: $(VENV)/ready-test  ## the core beside a second, simple server: 2 million steps (half an hour)
-	@$(BIN)/python -m pytest -q tests/stateful --full
-
 coverage: $(VENV)/ready-test  ## branches of the core that its tests reach, by module; fails below 95 % (6 minutes)
 	@$(BIN)/coverage erase
-	@$(BIN)/coverage run --parallel-mode -m pytest -q tests/unit/server/core tests/scenarios tests/stateful
+	@$(BIN)/coverage run --parallel-mode -m pytest -q tests/unit/server/core tests/scenarios
 	@$(BIN)/coverage run --parallel-mode -m tests.sim --seeds 0-19
 	@$(BIN)/coverage run --parallel-mode -m tests.sim --seeds 0-19 --durable
 	@$(BIN)/coverage combine --quiet

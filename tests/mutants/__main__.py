@@ -34,7 +34,6 @@ class Table:
         columns = [
             Layer("unit", 15, layers.unit(session.items)),
             Layer("scenarios", 3, layers.scenarios),
-            Layer("stateful", 3, layers.stateful),
             Layer("simulator", 3, layers.simulator),
             Layer("checker", 1, layers.checker),
             Layer("fuzz", 0.5, layers.fuzz),

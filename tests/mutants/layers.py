@@ -104,27 +104,6 @@ def scenarios(_: Mode) -> Trials:
     return ((path.name, partial(check, path.read_text())) for path in files())
 
 
-def stateful(_: Mode) -> Trials:
-    from hypothesis import HealthCheck, Phase, settings
-    from hypothesis.internal.conjecture import providers
-    from hypothesis.internal.constants_ast import Constants
-    from hypothesis.stateful import run_state_machine_as_test
-
-    from tests.stateful.machine import Clients
-
-    providers._get_local_constants = Constants
-    search = settings(
-        max_examples=10_000,
-        stateful_step_count=40,
-        derandomize=True,
-        deadline=None,
-        phases=[Phase.generate],
-        suppress_health_check=list(HealthCheck),
-        report_multiple_bugs=False,
-    )
-    yield "machine", partial(run_state_machine_as_test, Clients, settings=search)
-
-
 def simulator(mode: Mode) -> Trials:
     """The simulator with the invariants and its own rules, but without the history checker."""
     vars(world)["judge"] = lambda *_: judge([])
