@@ -1,7 +1,8 @@
-"""What must hold between any two steps of the core. Tests and the simulator check it after each.
+"""The invariants of the core. The tests and the simulator check them after every step.
 
-`check` looks at one state; `Monitor` also remembers earlier ones and finds what only history shows.
-A breach raises AssertionError naming the rule of SEMANTICS.md and telling the run's story.
+`check` examines one state, and `Monitor` also compares it with earlier ones. A violation raises an
+AssertionError with the code from docs/guarantees.md and the history of the run. Where a function
+takes `only`, that is the one run that the step touched, and the others are skipped.
 """
 
 from collections import deque
@@ -17,51 +18,41 @@ from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
 from rdzv_server.core.state.tcpstore import SHARED, StoreStage
-from tests.invariants.communicators import check_record, check_secrets, check_slots
+from tests.invariants.communicators import check_attempt, check_secrets, check_slots
 from tests.invariants.quotas import check_accounts
 from tests.invariants.runs import check_last_call, check_run
 
 OVERDUE_S = 3 * TICK_S
-"""What is due is done by the next tick, and an expiry by the one after that."""
+"""A deadline fires by the next tick, and an expiry takes one tick more."""
 
 
 def check(tables: Tables, only: str | None = None) -> None:
-    """Check one state.
-
-    Args:
-        only: of the runs, look at this one; the step before touched no other.
-
-    Raises:
-        AssertionError: naming the broken rule.
-    """
     check_times(tables)
     parked = _check_sessions(tables, only)
     held = _check_rounds(tables, only) + sum(map(_waits_of, _runs(tables, only)))
-    # Every wait is parked in its session (checked with the waits); so nobody is parked who waits for nothing, and
-    # would never be answered, if they are as many.
+    # The checks of the waits show that each one is parked in its session. If the counts are equal,
+    # no request is parked without a wait that will answer it.
     assert parked == held, f"L3: {parked} requests wait, {held} of them for something"
     _check_stores(tables)
     check_slots(tables)
     for run in _runs(tables, only):
         try:
             check_run(tables, run)
-            for record in [] if run.generation is None else run.generation.communicators.records():
-                check_record(tables, record)
+            for attempt in (
+                [] if run.generation is None else run.generation.communicators.attempts()
+            ):
+                check_attempt(tables, attempt)
         except AssertionError as error:
-            raise AssertionError(f"run {run.id!r}: {error}; its story:\n{run.history}") from error
+            raise AssertionError(f"run {run.id!r}: {error}; its history:\n{run.history}") from error
     check_accounts(tables, only)
 
 
 def check_times(tables: Tables) -> None:
-    """Check that nothing is overdue: all there is to check when nothing but time has passed since the last check.
-
-    Raises:
-        AssertionError: naming the broken rule.
-    """
+    """Check that nothing is overdue. This is enough if only time has passed."""
     t = tables.t
     for session in tables.sessions.values():
         if t - session.heard_at > session.lease_s + OVERDUE_S and not tables.read_only:
-            # After a stall its last look begins anew: there may be stall after stall.
+            # Each stall restarts the final poll of the sockets.
             past_s = t - max(_over_at(tables, session), tables.stall_ended_at)
             assert past_s <= OVERDUE_S, f"L2: {session.node_id} is lost, unnoticed"
     for _, _, barrier in tables.rounds.values():
@@ -79,20 +70,12 @@ def _runs(tables: Tables, only: str | None) -> Iterable[Run]:
 
 
 def check_effects(tables: Tables, effects: list[Effect], only: str | None = None) -> None:
-    """Check what a step says to the outside: an assignment is only told while it is true (S4, S8),
-    and unique ids go to those who asked for them and to nobody else (S20, S22).
-
-    Args:
-        only: of the runs, only this one was touched by the step.
-
-    Raises:
-        AssertionError: naming the broken rule.
-    """
+    """Check that assignments are current (S4, S8) and that no unique id leaks (S20, S22)."""
     check_secrets(tables, effects, only)
     ended: set[int] = set()
     for effect in effects:
         if isinstance(effect, Close):
-            assert effect.conn not in ended, "a connection is cut twice: the first reason is told"
+            assert effect.conn not in ended, "a connection is closed twice"
             ended.add(effect.conn)
         elif isinstance(effect, Send):
             assert effect.conn not in ended, "something is sent on a connection after its end"
@@ -102,46 +85,42 @@ def check_effects(tables: Tables, effects: list[Effect], only: str | None = None
             continue
         connection = tables.connections.get(effect.conn)
         session = None if connection is None else connection.session
-        assert session is not None, "S4: an assignment for nobody"
+        assert session is not None, "S4: an assignment without a session"
         live = tables.runs[session.run_id].live
-        told = effect.message
-        assert live is not None, f"S8: {session.node_id} is told {told.fence}, which has ended"
-        assert live.fence == told.fence, f"S8: {told.fence} is told while {live.fence} is live"
+        joined = effect.message
+        assert live is not None, (
+            f"S8: {session.node_id} is assigned to {joined.fence}, which has ended"
+        )
+        assert live.fence == joined.fence, (
+            f"S8: {joined.fence} is assigned while {live.fence} is live"
+        )
         rank = live.rank_of.get(session.id)
-        assert rank == told.group_rank, f"S4: {session.node_id} is told a rank it does not have"
+        assert rank == joined.group_rank, f"S4: {session.node_id} is sent a rank it does not have"
 
 
 _ByRound = dict[tuple[str, int], Released | Error]
 _Kept = dict[str, deque[RoundResult]]
-"""By the name of a barrier."""
+"""The decisions that each barrier keeps, by its name."""
 
 
 class Monitor:
-    """Checks that need the past: fences only grow, tables never change, one end with one reason."""
+    """Checks invariants over time, for example that fences grow and generations end once."""
 
     def __init__(self) -> None:
         self._fences: dict[str, Fence] = {}
         self._digests: dict[tuple[str, Fence], bytes] = {}
         self._ends: dict[tuple[str, Fence], Ended] = {}
         self._decisions: dict[tuple[str, Fence], tuple[_ByRound, _Kept]] = {}
-        """By generation: all that there were, and those that a barrier kept when it was looked at."""
+        """By generation: all decisions so far, and those that were kept at the last check."""
         self._attempts: dict[int, int] = {}
         self._members: set[int] = set()
         """Sessions that are, or were, members."""
         self._holders: dict[tuple[str, str], list[bytes]] = {}
-        """Incarnations that had a node's session, in their order."""
+        """The incarnations of each node, oldest first."""
         self._places: dict[str, tuple[int, dict[int, int]]] = {}
-        """Of the last generation of each run's life: its number and ranks."""
+        """The number and the ranks of each run's last generation."""
 
     def check(self, tables: Tables, only: str | None = None) -> None:
-        """Check one state against all earlier ones.
-
-        Args:
-            only: of the runs, look at this one; the step before touched no other.
-
-        Raises:
-            AssertionError: naming the broken rule.
-        """
         check(tables, only)
         attempts, members = self._attempts, self._members
         for session in tables.sessions.values():
@@ -172,13 +151,11 @@ class Monitor:
                 assert key not in self._ends, f"S9: {key} lives again"
 
     def _check_attempt(self, session: Session) -> None:
-        """There was a hello of this process."""
         late = session.attempt < self._attempts.get(session.id, session.attempt)
         assert not late, f"S5: {session.node_id}: a late attempt displaced a newer one"
         self._attempts[session.id] = session.attempt
 
     def _check_holder(self, session: Session) -> None:
-        """It has just become a member."""
         self._members.add(session.id)
         holders = self._holders.setdefault((session.run_id, session.node_id), [])
         if holders[-1:] != [session.incarnation]:
@@ -187,15 +164,14 @@ class Monitor:
             holders.append(session.incarnation)
 
     def _drop_places(self, run: Run) -> None:
-        """Who left and comes again is a newcomer, in the same session too."""
+        """A node that leaves and returns is a newcomer, even in the same session."""
         number, ranks = self._places[run.id]
         here = {member.session.id for member in run.members.values()}
         if not ranks.keys() <= here:
             self._places[run.id] = number, {s: rank for s, rank in ranks.items() if s in here}
 
     def _check_places(self, run: Run, generation: Generation) -> None:
-        """Who was in the last world keeps its order, newcomers come in the order of their arrival (L8). A wished
-        rank goes before both."""
+        """Without rank hints, survivors keep their order and newcomers follow by arrival (L8)."""
         number, ranks = self._places.get(run.id, (0, {}))
         self._places[run.id] = (generation.fence.generation, generation.rank_of)
         members = [run.members.get(p.node_id) for p in generation.participants]
@@ -222,7 +198,7 @@ class Monitor:
         known, looked_at = self._decisions.setdefault((run_id, generation.fence), ({}, {}))
         for barrier in generation.barriers.all():
             if looked_at.get(barrier.name) == barrier.decisions:
-                continue  # mostly: there is nothing new
+                continue
             looked_at[barrier.name] = barrier.decisions.copy()
             for decision in barrier.decisions:
                 key = (barrier.name, decision.round)
@@ -240,7 +216,7 @@ def _check_newcomers_needed(run: Run, generation: Generation, before: dict[int, 
 
 
 def _check_end(tables: Tables, generation: Generation, ended: Ended) -> None:
-    """Who is said to have ended it can have done so."""
+    """Check that the node named in the reason could have ended the generation."""
     who = ended.node_id
     ends = [p.session_id for p in generation.participants if p.node_id == who]
     if ended.kind in ("scale_up", "rejoined"):
@@ -253,7 +229,7 @@ def _check_end(tables: Tables, generation: Generation, ended: Ended) -> None:
 
 
 def _check_sessions(tables: Tables, only: str | None) -> int:
-    """Returns how many requests are parked in them."""
+    """Return the number of parked requests."""
     connections, sessions = tables.connections, tables.sessions
     for connection in connections.values():
         session = connection.session
@@ -279,7 +255,7 @@ def _check_sessions(tables: Tables, only: str | None) -> int:
 
 
 def _over_at(tables: Tables, session: Session) -> float:
-    """The latest time at which a session that is not heard again may still be there (L2)."""
+    """Return the time by which a silent session must have expired (L2)."""
     heard = max(session.heard_at, session.stored_again_at) + session.lease_s
     if session.dropped_at is None:
         return heard
@@ -289,7 +265,7 @@ def _over_at(tables: Tables, session: Session) -> float:
 
 
 def _check_rounds(tables: Tables, only: str | None) -> int:
-    """Returns how many requests wait in them."""
+    """Return the number of arrivals in open rounds."""
     sessions, waiting = tables.sessions, 0
     for serial, (run, generation, barrier) in tables.rounds.items():
         if only is not None and run.id != only:
@@ -298,8 +274,8 @@ def _check_rounds(tables: Tables, only: str | None) -> int:
         waiting += len(arrivals)
         assert barrier.serial == serial, "L5: a barrier round with another's deadline"
         assert terms is not None, "an open barrier round without terms"
-        assert arrivals, "an open barrier round that nobody waits in"
-        assert len(arrivals) < terms.needed, "S13: all are there, and nobody noticed"
+        assert arrivals, "an open barrier round without arrivals"
+        assert len(arrivals) < terms.needed, "S13: a complete round is still open"
         assert generation is None or generation.usable, "S11: a barrier round of a dead generation"
         if generation is not None and generation.finished and terms.of == "nodes":
             done = any(terms.includes(generation.rank_of[one]) for one in generation.finished)
@@ -309,8 +285,8 @@ def _check_rounds(tables: Tables, only: str | None) -> int:
             session = arrival.session
             here = sessions.get(session.id) is session
             assert here, "S13: an arrival of a removed session"
-            assert arrival.request_id in session.parked, "L3: an arrival that nobody waits for"
-            assert terms.includes(member), "S16: a stranger is counted"
+            assert arrival.request_id in session.parked, "L3: an arrival that is not parked"
+            assert terms.includes(member), "S16: a non-member is counted"
             if nodes is not None:
                 assert nodes[session.id] == member, "S13: counted under another rank"
         assert run.id in tables.runs, "a barrier round of a forgotten run"
@@ -322,7 +298,7 @@ def _check_rounds(tables: Tables, only: str | None) -> int:
 
 
 def _waits_of(run: Run) -> int:
-    """Requests of a run that wait, but for its barriers."""
+    """Count the waiting requests of a run, except for arrivals at barriers."""
     waits = len(run.joins) + len(run.kv.waiters())
     if run.generation is not None:
         waits += len(run.generation.kv.waiters()) + len(run.generation.communicators.waiters())
@@ -340,7 +316,7 @@ def _check_stores(tables: Tables) -> None:
             assert store.clients, "a closing store without clients"
         elif store.fence is None:
             assert run is not None, "a waiting store without its run"
-            assert run.store is store, "a store waits for a generation that nobody forms"
+            assert run.store is store, "a store waits for a generation that is not forming"
         else:
             live = None if run is None else run.live
             assert live is not None, f"S11: the store of {store.fence} takes clients after its end"

@@ -1,4 +1,4 @@
-"""Counts everything that a quota covers again, from the things themselves: a part of `invariants`."""
+"""Recounts everything that a quota covers and compares the result with the counters."""
 
 from collections import Counter
 

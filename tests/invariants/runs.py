@@ -1,4 +1,4 @@
-"""What must hold of one run between any two steps of the core: a part of `invariants`."""
+"""The invariants of one run."""
 
 from rdzv_server.core.rules.quorum import REJOIN_S, seats
 from rdzv_server.core.rules.roster import is_unused_spare, kind_of, spares_resume
@@ -10,7 +10,7 @@ from tests.invariants.quotas import check_quotas
 
 
 def check_run(tables: Tables, run: Run) -> None:
-    """Its members, joins, phase, generation and waits; times are looked at by `invariants.check_times`."""
+    """Check everything but deadlines, which `core.check_times` covers."""
     _check_members(tables, run)
     _check_joins(run)
     _check_phase(run)
@@ -33,7 +33,7 @@ def _check_members(tables: Tables, run: Run) -> None:
         tally[kind] += 1
         assert (join is not None) == (node_id in joins), f"{node_id}: joins disagree"
         assert join is None or not member.finished, f"{node_id} finished and joins"
-        assert not member.successor or (run.live and run.live.finished), f"{node_id} follows nobody"
+        assert not member.successor or (run.live and run.live.finished), f"{node_id} follows no job"
         assert join is None or member.successor == bool(join.deferred), "a join stays deferred"
     ready = {name for m in run.members.values() if m.ready for name in (m.name, m.node_id)}
     assert ready == run.ready_names.keys(), "the tally of ready names is wrong"
@@ -49,10 +49,10 @@ def _check_members(tables: Tables, run: Run) -> None:
 def _check_joins(run: Run) -> None:
     since = float("-inf")
     for member in run.joins.values():
-        assert member.join is not None, "a join that is none"
+        assert member.join is not None, "a joining member without a join"
         assert member.join.since >= since, "joins are out of order"
         since = member.join.since
-        assert member.join.request_id in member.session.parked, "a join that nobody waits for"
+        assert member.join.request_id in member.session.parked, "a join that is not parked"
 
 
 def _check_phase(run: Run) -> None:
@@ -64,11 +64,11 @@ def _check_phase(run: Run) -> None:
         enough = seats(run.policy, run.counts.ready) > 0
         if not run.formed and not spares_resume(run):
             enough &= any(m.ready and not is_unused_spare(m) for m in run.joins.values())
-        assert enough == (run.phase is Phase.LAST_CALL), "L1: min is met and nobody noticed"
+        assert enough == (run.phase is Phase.LAST_CALL), "L1: the phase does not match the minimum"
         assert any(not m.finished for m in run.members.values()), "an empty run is forming"
     if run.announced:
         live, policy = run.live, run.policy
-        assert live is not None, "newcomers announced to nobody"
+        assert live is not None, "newcomers announced without a live generation"
         assert policy is not None, "newcomers announced without a policy"
         assert not live.finished, "newcomers announced to a run that is finishing"
         world = len(live.participants)
@@ -85,18 +85,20 @@ def _check_generation(tables: Tables, run: Run, generation: Generation) -> None:
     if generation.live:
         assert policy is not None, "a live run without a policy"
         served = generation.store is not None and generation.store.port > 0
-        lost = generation.served and generation.store is None  # it ended with a server before this
+        lost = generation.served and generation.store is None  # a restart closed it
         assert (served or lost) == (policy.worker_store == "server"), "the workers' store is wrong"
         assert seats(policy, len(participants)) == len(participants), "S1: a world of wrong size"
         for participant in participants:
             here = participant.session_id in sessions or participant.session_id in finished
             assert here, f"S9: {participant.node_id} is gone and the generation lives"
-        assert len(finished) < len(participants), "all finished, and nobody noticed"
+        assert len(finished) < len(participants), "all finished, but it is still live"
 
 
 def check_last_call(tables: Tables, run: Run) -> None:
-    """It is counted once, from the moment the minimum is met, and never stretched (L1). A port for the
-    workers' store may keep a decided world waiting; then the joins' own patience is the bound."""
+    """The last call starts when the minimum is met and is never extended (L1).
+
+    A run that waits for the port of its store is bounded by the join timeout instead.
+    """
     policy = run.policy
     if run.phase is not Phase.LAST_CALL or policy is None or run.store is not None:
         return
@@ -108,7 +110,7 @@ def check_last_call(tables: Tables, run: Run) -> None:
 
 
 def _check_keys(tables: Tables, run: Run) -> None:
-    """A counter says what its digits say (S23), and nobody waits for keys that are there (S24)."""
+    """Counters match their digits (S23), and no request waits for a key that exists (S24)."""
     spaces = [run.kv] if run.generation is None else [run.kv, run.generation.kv]
     for space in spaces:
         for key, entry in space.entries():
@@ -127,4 +129,4 @@ def _check_generation_waits(tables: Tables, generation: Generation) -> None:
     for session_id, request_id in generation.kv.waiters() + generation.communicators.waiters():
         session = tables.sessions.get(session_id)
         assert session is not None, "L3: a wait of a removed session"
-        assert request_id in session.parked, "L3: a wait that nobody waits for"
+        assert request_id in session.parked, "L3: a wait that is not parked"

@@ -97,4 +97,4 @@ def published() -> tuple[Lab, Generation, Attempt]:
     publish(all_of)
     generation = lab.run().generation
     assert generation is not None
-    return lab, generation, generation.communicators.records()[0]
+    return lab, generation, generation.communicators.attempts()[0]

@@ -102,7 +102,7 @@ def restored_attempt_without_ids(patch: Patch) -> None:
 
     def grouped(tables: Tables, name: str, record: Any) -> Any:
         restored = group(tables, name, record)
-        for attempt in restored.records.values():
+        for attempt in restored.attempts.values():
             attempt.digests = []
         return restored
 

@@ -364,7 +364,7 @@ def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
             attempt.revoked = {session for _, session, _ in old.holders}
             for number, _, _ in old.holders:
                 group.next[number] = max(group.next.get(number, 0), old.attempt + 1)
-        group.records[old.attempt] = attempt
+        group.attempts[old.attempt] = attempt
     return group
 
 

@@ -251,7 +251,7 @@ def _end(generation: Generation) -> records.StoredEnd:
 
 
 def _group(group: Group) -> records.StoredGroup:
-    attempts = [r for r in group.records.values() if r.state is not AttemptState.OPEN]
+    attempts = [r for r in group.attempts.values() if r.state is not AttemptState.OPEN]
     return records.StoredGroup(
         floor=group.floor, next=group.next, attempts=[_attempt(record) for record in attempts]
     )
@@ -262,7 +262,7 @@ def _attempt(record: Attempt) -> records.StoredAttempt:
     why = record.failure
     ranks = [] if over else sorted(record.ranks.items())
     return records.StoredAttempt(
-        attempt=record.attempt,
+        attempt=record.number,
         nranks=record.shape.nranks,
         n_ids=record.shape.n_ids,
         minter=record.shape.minter,

@@ -38,11 +38,11 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
 def expire_attempt(tables: Tables, run: Run, serial: int) -> None:
     """The ids are there for long and not all ranks are ready."""
     generation = run.generation
-    record = None if generation is None else generation.communicators.by_serial(serial)
-    if generation is None or record is None or record.state is not AttemptState.PUBLISHED:
+    attempt = None if generation is None else generation.communicators.by_serial(serial)
+    if generation is None or attempt is None or attempt.state is not AttemptState.PUBLISHED:
         return
-    text = f"not all ranks got ready within {words.seconds(record.init_timeout_s)}; "
-    fail(tables, run, generation, record, ErrorCode.ID_TIMEOUT, text + three_lists(record))
+    text = f"not all ranks got ready within {words.seconds(attempt.init_timeout_s)}; "
+    fail(tables, run, generation, attempt, ErrorCode.ID_TIMEOUT, text + three_lists(attempt))
 
 
 def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
@@ -50,43 +50,43 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
     generation = run.generation
     if generation is None:
         return
-    for record in list(generation.communicators.of_session(session.id)):
-        numbers = record.of_session[session.id]
+    for attempt in list(generation.communicators.of_session(session.id)):
+        numbers = attempt.of_session[session.id]
         who = f"rank {numbers[0]} ({process(session)})"
-        if record.state is AttemptState.PUBLISHED:
+        if attempt.state is AttemptState.PUBLISHED:
             text = f"{who} was lost before all ranks were ready: {why}"
-            fail(tables, run, generation, record, ErrorCode.ID_FAILED, text, but=session.id)
-        elif any(record.shape.slots(number) for number in numbers):
+            fail(tables, run, generation, attempt, ErrorCode.ID_FAILED, text, but=session.id)
+        elif any(attempt.shape.slots(number) for number in numbers):
             text = f"{who}, which mints, was lost before all ids were there: {why}"
-            fail(tables, run, generation, record, ErrorCode.MINTER_LOST, text, but=session.id)
+            fail(tables, run, generation, attempt, ErrorCode.MINTER_LOST, text, but=session.id)
         else:
-            for waiter in [w for w in record.waits if w[0] == session.id]:
+            for waiter in [w for w in attempt.waits if w[0] == session.id]:
                 generation.communicators.drop(waiter)
                 tables.deadlines.cancel(("wait", *waiter))
-            generation.communicators.release(record, session.id, why)
-            tables.save("nccl", run.id, record.group)
+            generation.communicators.release(attempt, session.id, why)
+            tables.save("nccl", run.id, attempt.group)
 
 
 def generation_over(tables: Tables, run: Run, generation: Generation, text: str) -> None:
     """Nothing of a generation's ids survives it (S11, S20)."""
-    for record in generation.communicators.active():
-        fail(tables, run, generation, record, ErrorCode.STALE_GENERATION, text, quiet=True)
+    for attempt in generation.communicators.active():
+        fail(tables, run, generation, attempt, ErrorCode.STALE_GENERATION, text, quiet=True)
 
 
 def resend_revocations(tables: Tables, session: Session) -> None:
     """A push may have been lost while its session had no connection: tell it again."""
     run = tables.runs.get(session.run_id)
     generation = None if run is None else run.generation
-    for record in [] if generation is None else generation.communicators.records():
-        if generation is not None and session.id in record.revoked:
-            tables.push(session, _revocation(generation, record))
+    for attempt in [] if generation is None else generation.communicators.attempts():
+        if generation is not None and session.id in attempt.revoked:
+            tables.push(session, _revocation(generation, attempt))
 
 
 def fail(
     tables: Tables,
     run: Run,
     generation: Generation,
-    record: Attempt,
+    attempt: Attempt,
     code: ErrorCode,
     text: str,
     *,
@@ -100,72 +100,72 @@ def fail(
         but: a session that knows, or is gone.
         quiet: the end of the generation is told to everybody anyhow.
     """
-    where = communicator_name(run, generation, record)
+    where = communicator_name(run, generation, attempt)
     why = Refused(code, text if quiet else f"{where}: {text}")
-    tables.save("nccl", run.id, record.group)
-    holders = {r.session_id for r in record.ranks.values() if r.fetched} - {but}
-    tables.deadlines.cancel(("nccl", run.id, record.serial))
-    waits = generation.communicators.close(record, AttemptState.FAILED, tables.t, why)
+    tables.save("nccl", run.id, attempt.group)
+    holders = {r.session_id for r in attempt.ranks.values() if r.fetched} - {but}
+    tables.deadlines.cancel(("nccl", run.id, attempt.serial))
+    waits = generation.communicators.close(attempt, AttemptState.FAILED, tables.t, why)
     for wait in waits:
-        generation.communicators.finish(record, wait.rank)
+        generation.communicators.finish(attempt, wait.rank)
     answer(tables, waits, why.reply())
     if quiet:
         return
     tables.report(
-        "nccl_failed", level="warning", run=run.id, fence=generation.fence, group=record.group,
-        attempt=record.attempt, code=code.name, told=len(waits) + len(holders), reason=text,
+        "nccl_failed", level="warning", run=run.id, fence=generation.fence, group=attempt.group,
+        attempt=attempt.number, code=code.name, told=len(waits) + len(holders), reason=text,
     )  # fmt: skip
     told = [tables.sessions[i] for i in sorted(holders) if i in tables.sessions]
-    for number, rank in record.ranks.items():
+    for number, rank in attempt.ranks.items():
         if rank.session_id in holders:
-            generation.communicators.finish(record, number)
-    record.revoked = {session.id for session in told}
-    tables.broadcast(told, _revocation(generation, record))
+            generation.communicators.finish(attempt, number)
+    attempt.revoked = {session.id for session in told}
+    tables.broadcast(told, _revocation(generation, attempt))
 
 
 def over(
-    tables: Tables, generation: Generation, record: Attempt, number: int, session: Session
+    tables: Tables, generation: Generation, attempt: Attempt, number: int, session: Session
 ) -> Refused:
     """What somebody is told who comes to an attempt that is over."""
-    record.revoked.discard(session.id)
-    generation.communicators.finish(record, number)
-    age = words.seconds(tables.t - record.since)
-    if record.failure is not None:
-        why = record.failure
+    attempt.revoked.discard(session.id)
+    generation.communicators.finish(attempt, number)
+    age = words.seconds(tables.t - attempt.since)
+    if attempt.failure is not None:
+        why = attempt.failure
         return Refused(why.code, f"{why.message} ({age} ago)", why.action)
     return Refused(
         ErrorCode.ALREADY_USED,
-        f"attempt {record.attempt} of communicator {record.group!r} is spent: all "
-        f"{record.shape.nranks} ranks were ready {age} ago",
+        f"attempt {attempt.number} of communicator {attempt.group!r} is spent: all "
+        f"{attempt.shape.nranks} ranks were ready {age} ago",
     )
 
 
-def _revocation(generation: Generation, record: Attempt) -> NcclRevoked:
-    why = record.failure
+def _revocation(generation: Generation, attempt: Attempt) -> NcclRevoked:
+    why = attempt.failure
     return NcclRevoked(
         fence=generation.fence,
-        group=record.group,
-        attempt=record.attempt,
+        group=attempt.group,
+        attempt=attempt.number,
         code=ErrorCode.ID_FAILED if why is None else why.code,
         message="" if why is None else why.message,
     )
 
 
 def no_id(
-    tables: Tables, run: Run, generation: Generation, record: Attempt, wait: IdWait
+    tables: Tables, run: Run, generation: Generation, attempt: Attempt, wait: IdWait
 ) -> Refused:
     """A rank's patience is at its end: who owes it the id, and how that process is."""
-    state = minters(tables, run, generation, record)
+    state = minters(tables, run, generation, attempt)
     return Refused(
         ErrorCode.ID_TIMEOUT,
-        f"{communicator_name(run, generation, record)}: rank {wait.rank} has no id within "
+        f"{communicator_name(run, generation, attempt)}: rank {wait.rank} has no id within "
         f"{words.seconds(wait.timeout_s)}: {state}",
     )
 
 
-def ids_of(record: Attempt) -> NcclIds:
+def ids_of(attempt: Attempt) -> NcclIds:
     """The ids, for a rank that asked for them."""
-    return NcclIds(attempt=record.attempt, ids=list(record.ids), version=record.version)
+    return NcclIds(attempt=attempt.number, ids=list(attempt.ids), version=attempt.version)
 
 
 def answer(tables: Tables, waits: Sequence[IdWait], reply: NcclIds | Error) -> None:
@@ -193,11 +193,11 @@ def process(session: Session) -> str:
     return words.node(session)
 
 
-def communicator_name(run: Run, generation: Generation, record: Attempt) -> str:
+def communicator_name(run: Run, generation: Generation, attempt: Attempt) -> str:
     """What it is about."""
     return (
-        f"{words.place(run.id, generation.fence)}: communicator {record.group!r}"
-        f"{f' attempt {record.attempt}' if record.attempt else ''}"
+        f"{words.place(run.id, generation.fence)}: communicator {attempt.group!r}"
+        f"{f' attempt {attempt.number}' if attempt.number else ''}"
     )
 
 
@@ -207,28 +207,28 @@ def version(code: int) -> str:
     return f"{code // major}.{code % major // 100}.{code % 100}"
 
 
-def rank_name(record: Attempt, number: int) -> str:
+def rank_name(attempt: Attempt, number: int) -> str:
     """A rank, with its process if it asked."""
-    known = record.ranks.get(number)
+    known = attempt.ranks.get(number)
     return f"rank {number}" if known is None else f"rank {number} ({known.who})"
 
 
-def minters(tables: Tables, run: Run, generation: Generation, record: Attempt) -> str:
+def minters(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> str:
     """Who has not minted yet, and how that process is."""
-    indices = record.to_mint
-    leaders = list(dict.fromkeys(record.shape.leader(i) for i in indices))
-    told = [_minter(tables, run, generation, record, n) for n in leaders[: words.NAMES_SHOWN_MAX]]
-    more = record.unminted - len(told) if record.shape.minter is None else 0
+    indices = attempt.to_mint
+    leaders = list(dict.fromkeys(attempt.shape.leader(i) for i in indices))
+    told = [_minter(tables, run, generation, attempt, n) for n in leaders[: words.NAMES_SHOWN_MAX]]
+    more = attempt.unminted - len(told) if attempt.shape.minter is None else 0
     return "; ".join(told) + (f"; and {more} more" if more > 0 else "")
 
 
-def three_lists(record: Attempt) -> str:
+def three_lists(attempt: Attempt) -> str:
     """Who fetched, who never asked, who never got ready."""
-    fetched = [n for n, at in sorted(record.ranks.items()) if at.fetched]
+    fetched = [n for n, at in sorted(attempt.ranks.items()) if at.fetched]
     parts = [
-        f"fetched: {_ranks(record, fetched, len(fetched))}",
-        f"never asked: {_ranks(record, *record.without('asked'))}",
-        f"not ready: {_ranks(record, *record.without('ready'))}",
+        f"fetched: {_ranks(attempt, fetched, len(fetched))}",
+        f"never asked: {_ranks(attempt, *attempt.without('asked'))}",
+        f"not ready: {_ranks(attempt, *attempt.without('ready'))}",
     ]
     return "; ".join(parts)
 
@@ -236,52 +236,52 @@ def three_lists(record: Attempt) -> str:
 def show(tables: Tables, run: Run) -> list[CommunicatorStatus]:
     """The communicators of a run's generation; never an id."""
     generation = run.generation
-    records = [] if generation is None else generation.communicators.records()
-    records.sort(key=lambda r: (r.state.over, -r.serial))
-    return [_status(tables, record) for record in records[:SHOWN_MAX]]
+    attempts = [] if generation is None else generation.communicators.attempts()
+    attempts.sort(key=lambda r: (r.state.over, -r.serial))
+    return [_status(tables, attempt) for attempt in attempts[:SHOWN_MAX]]
 
 
-def _status(tables: Tables, record: Attempt) -> CommunicatorStatus:
-    nranks = record.shape.nranks
-    spent = record.state is AttemptState.SPENT
-    fetched, ready = record.count("fetched"), record.count("ready")
+def _status(tables: Tables, attempt: Attempt) -> CommunicatorStatus:
+    nranks = attempt.shape.nranks
+    spent = attempt.state is AttemptState.SPENT
+    fetched, ready = attempt.count("fetched"), attempt.count("ready")
     flag = "ready" if fetched == nranks else "fetched"
-    if record.state in (AttemptState.OPEN, AttemptState.MINTING):
+    if attempt.state in (AttemptState.OPEN, AttemptState.MINTING):
         flag = "asked"
-    missing = [] if spent else record.without(flag)[0]
-    first = record.shape.leader(record.to_mint[0] if record.to_mint else 0)
+    missing = [] if spent else attempt.without(flag)[0]
+    first = attempt.shape.leader(attempt.to_mint[0] if attempt.to_mint else 0)
     return CommunicatorStatus(
-        name=record.group,
+        name=attempt.group,
         via="broker",
-        state=record.state.value,
-        attempt=record.attempt,
-        minter=rank_name(record, first),
+        state=attempt.state.value,
+        attempt=attempt.number,
+        minter=rank_name(attempt, first),
         fetched=fetched,
         ready=ready,
         needed=nranks,
-        missing=[_missing(record, n) for n in missing],
-        age_ms=max(0, round((tables.t - record.opened_at) * 1000)),
-        reason="" if record.failure is None else record.failure.message,
+        missing=[_missing(attempt, n) for n in missing],
+        age_ms=max(0, round((tables.t - attempt.opened_at) * 1000)),
+        reason="" if attempt.failure is None else attempt.failure.message,
     )
 
 
-def _missing(record: Attempt, number: int) -> str:
-    gone = record.gone.get(number)
-    return rank_name(record, number) if gone is None else f"rank {number} (lost: {gone})"
+def _missing(attempt: Attempt, number: int) -> str:
+    gone = attempt.gone.get(number)
+    return rank_name(attempt, number) if gone is None else f"rank {number} (lost: {gone})"
 
 
-def _ranks(record: Attempt, numbers: list[int], count: int) -> str:
-    names = [_missing(record, n) for n in numbers[: words.NAMES_SHOWN_MAX]]
+def _ranks(attempt: Attempt, numbers: list[int], count: int) -> str:
+    names = [_missing(attempt, n) for n in numbers[: words.NAMES_SHOWN_MAX]]
     more = count - len(names)
     return (", ".join(names) or "none") + (f" and {more} more" if more > 0 else "")
 
 
-def _minter(tables: Tables, run: Run, generation: Generation, record: Attempt, number: int) -> str:
-    known = record.ranks.get(number)
+def _minter(tables: Tables, run: Run, generation: Generation, attempt: Attempt, number: int) -> str:
+    known = attempt.ranks.get(number)
     if known is None:
-        likely = _likely(tables, run, generation, record, number)
+        likely = _likely(tables, run, generation, attempt, number)
         if likely is None:
-            return f"{_missing(record, number)}, which mints, has not asked yet"
+            return f"{_missing(attempt, number)}, which mints, has not asked yet"
         name = process(likely)
         return f"rank {number} ({name}), which mints, has not asked yet; {_health(tables, likely)}"
     told = ""
@@ -289,7 +289,7 @@ def _minter(tables: Tables, run: Run, generation: Generation, record: Attempt, n
         told = f" {words.seconds(tables.t - known.told_at)} ago"
     session = tables.sessions.get(known.session_id)
     health = "it is gone" if session is None else _health(tables, session)
-    return f"{rank_name(record, number)} was told to mint{told} and has not; {health}"
+    return f"{rank_name(attempt, number)} was told to mint{told} and has not; {health}"
 
 
 def _health(tables: Tables, session: Session) -> str:
@@ -298,12 +298,12 @@ def _health(tables: Tables, session: Session) -> str:
 
 
 def _likely(
-    tables: Tables, run: Run, generation: Generation, record: Attempt, number: int
+    tables: Tables, run: Run, generation: Generation, attempt: Attempt, number: int
 ) -> Session | None:
     """The process that should have a rank, if the others have in the communicator the rank that they
     have in the generation."""
     roles = set()
-    for at, known in islice(record.ranks.items(), RANKS_COMPARED_MAX):
+    for at, known in islice(attempt.ranks.items(), RANKS_COMPARED_MAX):
         session = tables.sessions.get(known.session_id)
         if session is None:
             return None

@@ -53,8 +53,8 @@ def _needs_room(generation: Generation, ask: Requests) -> bool:
     """A rank that is in an attempt can always bring it to an end, which frees room."""
     if isinstance(ask, msg.NcclGet):
         return True
-    record = generation.communicators.find(ask.group, ask.attempt)
-    return record is not None and ask.rank not in record.ranks
+    attempt = generation.communicators.find(ask.group, ask.attempt)
+    return attempt is not None and ask.rank not in attempt.ranks
 
 
 def _get(
@@ -78,21 +78,21 @@ def _get(
             f"rank {ask.rank} is not among the ranks 0 to {ask.nranks - 1} of communicator "
             f"{ask.group!r}",
         )
-    attempt = _attempt(generation, ask)
-    record = ids.find(ask.group, attempt)
-    if ids.forgotten(ask.group, attempt):
+    number = _attempt(generation, ask)
+    attempt = ids.find(ask.group, number)
+    if ids.forgotten(ask.group, number):
         raise Refused(
             ErrorCode.ALREADY_USED,
-            f"attempt {attempt} of communicator {ask.group!r} is over for long",
+            f"attempt {number} of communicator {ask.group!r} is over for long",
         )
-    if record is not None and record.state.over:
-        raise communicator_ends.over(tables, generation, record, ask.rank, session)
+    if attempt is not None and attempt.state.over:
+        raise communicator_ends.over(tables, generation, attempt, ask.rank, session)
     who = communicator_ends.process(session)
-    if record is None:
-        record = ids.open(
+    if attempt is None:
+        attempt = ids.open(
             Attempt(
                 ask.group,
-                attempt,
+                number,
                 0,
                 shape,
                 f"rank {ask.rank} ({who})",
@@ -101,28 +101,28 @@ def _get(
                 since=tables.t,
             )
         )
-    _check_agreement(record, shape, ask, who)
-    rank = ids.enter(record, ask.rank, Rank(session.id, who, host_of(session), tables.t))
-    if ask.version and not record.version:
-        record.version, record.version_by = ask.version, f"rank {ask.rank} ({who})"
-    mint = [i for i in shape.slots(ask.rank) if not record.digests[i]]
+    _check_agreement(attempt, shape, ask, who)
+    rank = ids.enter(attempt, ask.rank, Rank(session.id, who, host_of(session), tables.t))
+    if ask.version and not attempt.version:
+        attempt.version, attempt.version_by = ask.version, f"rank {ask.rank} ({who})"
+    mint = [i for i in shape.slots(ask.rank) if not attempt.digests[i]]
     if mint:
         if rank.told_at is None:
             rank.told_at = tables.t
-        if record.state is AttemptState.OPEN:
-            record.state, record.since = AttemptState.MINTING, tables.t
-        return msg.NcclIds(attempt=attempt, mint=mint, version=record.version)
+        if attempt.state is AttemptState.OPEN:
+            attempt.state, attempt.since = AttemptState.MINTING, tables.t
+        return msg.NcclIds(attempt=number, mint=mint, version=attempt.version)
     if rank.ready:
         raise Refused(
             ErrorCode.ALREADY_USED,
-            f"rank {ask.rank} of communicator {ask.group!r} is ready in attempt {attempt} already; the "
+            f"rank {ask.rank} of communicator {ask.group!r} is ready in attempt {number} already; the "
             "next one needs a new id",
         )
-    if record.state is AttemptState.PUBLISHED:
-        _check_reachable(tables, run, generation, record)
+    if attempt.state is AttemptState.PUBLISHED:
+        _check_reachable(tables, run, generation, attempt)
         rank.fetched = True
-        return communicator_ends.ids_of(record)
-    _park(tables, run, generation, session, record, waiter, ask)
+        return communicator_ends.ids_of(attempt)
+    _park(tables, run, generation, session, attempt, waiter, ask)
     return None
 
 
@@ -131,16 +131,16 @@ def _park(
     run: Run,
     generation: Generation,
     session: Session,
-    record: Attempt,
+    attempt: Attempt,
     waiter: Waiter,
     ask: msg.NcclGet,
 ) -> None:
     request_id = waiter[1]
     if ask.timeout_ms == 0:
         wait = IdWait(waiter, ask.rank, 0.0)
-        raise communicator_ends.no_id(tables, run, generation, record, wait)
+        raise communicator_ends.no_id(tables, run, generation, attempt, wait)
     waits.park(session, request_id, msg.NcclGet)
-    generation.communicators.wait(record, IdWait(waiter, ask.rank, ask.timeout_ms / 1000))
+    generation.communicators.wait(attempt, IdWait(waiter, ask.rank, ask.timeout_ms / 1000))
     tables.deadlines.set(("wait", *waiter), tables.t + ask.timeout_ms / 1000)
 
 
@@ -149,32 +149,32 @@ def _put(
 ) -> msg.AnyReply:
     """Raises MALFORMED, UNROUTABLE_ROOT, DUPLICATE_ID, ID_MISMATCH, ALREADY_USED, and with what the
     attempt failed."""
-    record = _record(generation, ask.group, ask.attempt)
-    if ask.index >= record.shape.n_ids:
+    attempt = _record(generation, ask.group, ask.attempt)
+    if ask.index >= attempt.shape.n_ids:
         raise Refused(
             ErrorCode.MALFORMED,
-            f"communicator {record.group!r} has the ids 0 to {record.shape.n_ids - 1}, not {ask.index}",
+            f"communicator {attempt.group!r} has the ids 0 to {attempt.shape.n_ids - 1}, not {ask.index}",
         )
     communicators.check(ask.id)
     digest = communicators.digest(ask.id)
-    if record.digests[ask.index] == digest:
+    if attempt.digests[ask.index] == digest:
         return msg.Done()
-    leader = record.shape.leader(ask.index)
-    if record.digests[ask.index]:
+    leader = attempt.shape.leader(ask.index)
+    if attempt.digests[ask.index]:
         raise Refused(
             ErrorCode.DUPLICATE_ID,
-            f"{communicator_ends.communicator_name(run, generation, record)}: id {ask.index} is there already, from "
-            f"{communicator_ends.rank_name(record, leader)}; the first one counts, that of rank {ask.rank} "
+            f"{communicator_ends.communicator_name(run, generation, attempt)}: id {ask.index} is there already, from "
+            f"{communicator_ends.rank_name(attempt, leader)}; the first one counts, that of rank {ask.rank} "
             "does not",
         )
-    if record.state.over:
-        raise communicator_ends.over(tables, generation, record, ask.rank, session)
-    holder = record.ranks.get(leader)
+    if attempt.state.over:
+        raise communicator_ends.over(tables, generation, attempt, ask.rank, session)
+    holder = attempt.ranks.get(leader)
     if ask.rank != leader or holder is None or holder.session_id != session.id:
         raise Refused(
             ErrorCode.ID_MISMATCH,
-            f"{communicator_ends.communicator_name(run, generation, record)}: id {ask.index} is minted by "
-            f"{communicator_ends.rank_name(record, leader)}, not by rank {ask.rank} "
+            f"{communicator_ends.communicator_name(run, generation, attempt)}: id {ask.index} is minted by "
+            f"{communicator_ends.rank_name(attempt, leader)}, not by rank {ask.rank} "
             f"({communicator_ends.process(session)})",
             "Put an id only after being told to mint it.",
         )
@@ -183,17 +183,17 @@ def _put(
         place = seen.where if seen.run == run.id else "another run"
         raise Refused(
             ErrorCode.DUPLICATE_ID,
-            f"{communicator_ends.communicator_name(run, generation, record)}: the id of rank {ask.rank} was offered "
+            f"{communicator_ends.communicator_name(run, generation, attempt)}: the id of rank {ask.rank} was offered "
             f"before, for {place}; a second use would hang",
         )
     root = communicators.root_of(ask.id)
-    _check_loopback(run, generation, record, str(root) if root.loopback else "")
+    _check_loopback(run, generation, attempt, str(root) if root.loopback else "")
     tables.remember_id(
-        StoredSeen(digest, run.id, communicator_ends.communicator_name(run, generation, record))
+        StoredSeen(digest, run.id, communicator_ends.communicator_name(run, generation, attempt))
     )
-    if generation.communicators.put(record, ask.index, ask.id, tables.t):
-        _check_reachable(tables, run, generation, record)
-        _published(tables, run, generation, record)
+    if generation.communicators.put(attempt, ask.index, ask.id, tables.t):
+        _check_reachable(tables, run, generation, attempt)
+        _published(tables, run, generation, attempt)
     return msg.Done()
 
 
@@ -201,24 +201,24 @@ def _ready(
     tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclReady
 ) -> msg.AnyReply:
     """Raises MALFORMED, DUPLICATE_RANK, and with what the attempt failed."""
-    record = _record(generation, ask.group, ask.attempt)
-    if record.state is AttemptState.FAILED:
-        raise communicator_ends.over(tables, generation, record, ask.rank, session)
-    rank = _own_rank(record, session, ask.rank)
-    if record.state is AttemptState.SPENT:
+    attempt = _record(generation, ask.group, ask.attempt)
+    if attempt.state is AttemptState.FAILED:
+        raise communicator_ends.over(tables, generation, attempt, ask.rank, session)
+    rank = _own_rank(attempt, session, ask.rank)
+    if attempt.state is AttemptState.SPENT:
         return msg.Done()
     if not rank.fetched:
         raise Refused(
             ErrorCode.MALFORMED,
-            f"rank {ask.rank} of communicator {record.group!r} is ready without having its ids",
+            f"rank {ask.rank} of communicator {attempt.group!r} is ready without having its ids",
         )
-    if generation.communicators.ready(record, ask.rank):
-        tables.deadlines.cancel(("nccl", run.id, record.serial))
-        took_s = round(tables.t - record.since, 3)
-        generation.communicators.close(record, AttemptState.SPENT, tables.t)
+    if generation.communicators.ready(attempt, ask.rank):
+        tables.deadlines.cancel(("nccl", run.id, attempt.serial))
+        took_s = round(tables.t - attempt.since, 3)
+        generation.communicators.close(attempt, AttemptState.SPENT, tables.t)
         tables.report(
-            "nccl_ready", run=run.id, fence=generation.fence, group=record.group,
-            attempt=record.attempt, ranks=record.shape.nranks, took_s=took_s,
+            "nccl_ready", run=run.id, fence=generation.fence, group=attempt.group,
+            attempt=attempt.number, ranks=attempt.shape.nranks, took_s=took_s,
         )  # fmt: skip
     return msg.Done()
 
@@ -226,23 +226,23 @@ def _ready(
 def _fail_by_rank(
     tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclFail
 ) -> msg.AnyReply:
-    record = _record(generation, ask.group, ask.attempt)
-    record.revoked.discard(session.id)
-    if record.state.over:
+    attempt = _record(generation, ask.group, ask.attempt)
+    attempt.revoked.discard(session.id)
+    if attempt.state.over:
         return msg.Done()
-    rank = _own_rank(record, session, ask.rank)
-    generation.communicators.finish(record, ask.rank)
+    rank = _own_rank(attempt, session, ask.rank)
+    generation.communicators.finish(attempt, ask.rank)
     reason = ask.reason or "no reason given"
-    if record.state is AttemptState.PUBLISHED:
+    if attempt.state is AttemptState.PUBLISHED:
         code, what = ErrorCode.ID_FAILED, "could not make its communicator"
     else:
         code, what = ErrorCode.MINT_FAILED, "could not mint its id"
-        if not record.shape.slots(ask.rank):
+        if not attempt.shape.slots(ask.rank):
             what = "gave up before the ids were there"
     text = f"rank {ask.rank} ({rank.who}) {what}: {reason}"
-    alone = len(record.of_session[session.id]) == 1
+    alone = len(attempt.of_session[session.id]) == 1
     communicator_ends.fail(
-        tables, run, generation, record, code, text, but=session.id if alone else 0
+        tables, run, generation, attempt, code, text, but=session.id if alone else 0
     )
     return msg.Done()
 
@@ -257,85 +257,85 @@ def host_of(session: Session) -> str:
     return "" if beside or peer == session.local_host else peer
 
 
-def _check_agreement(record: Attempt, shape: Shape, ask: msg.NcclGet, who: str) -> None:
+def _check_agreement(attempt: Attempt, shape: Shape, ask: msg.NcclGet, who: str) -> None:
     """NCCL itself would hang where these differ. Only the one who disagrees is told."""
-    if shape != record.shape:
+    if shape != attempt.shape:
         raise Refused(
             ErrorCode.ID_MISMATCH,
-            f"communicator {record.group!r}: rank {ask.rank} ({who}) says {shape}; {record.by}, which "
-            f"came first, says {record.shape}",
+            f"communicator {attempt.group!r}: rank {ask.rank} ({who}) says {shape}; {attempt.by}, which "
+            f"came first, says {attempt.shape}",
         )
-    if ask.version and record.version and ask.version != record.version:
+    if ask.version and attempt.version and ask.version != attempt.version:
         raise Refused(
             ErrorCode.NCCL_VERSION_MISMATCH,
-            f"communicator {record.group!r}: rank {ask.rank} ({who}) has NCCL "
-            f"{communicator_ends.version(ask.version)}, {record.version_by} has "
-            f"{communicator_ends.version(record.version)}",
+            f"communicator {attempt.group!r}: rank {ask.rank} ({who}) has NCCL "
+            f"{communicator_ends.version(ask.version)}, {attempt.version_by} has "
+            f"{communicator_ends.version(attempt.version)}",
         )
 
 
-def _published(tables: Tables, run: Run, generation: Generation, record: Attempt) -> None:
-    tables.deadlines.set(("nccl", run.id, record.serial), tables.t + record.init_timeout_s)
+def _published(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> None:
+    tables.deadlines.set(("nccl", run.id, attempt.serial), tables.t + attempt.init_timeout_s)
     tables.report(
-        "nccl_published", run=run.id, fence=generation.fence, group=record.group,
-        attempt=record.attempt, ranks=record.shape.nranks, waiting=len(record.waits),
-        after_s=round(tables.t - record.opened_at, 3),
-        roots=words.names([communicators.show(raw) for raw in record.ids]),
+        "nccl_published", run=run.id, fence=generation.fence, group=attempt.group,
+        attempt=attempt.number, ranks=attempt.shape.nranks, waiting=len(attempt.waits),
+        after_s=round(tables.t - attempt.opened_at, 3),
+        roots=words.names([communicators.show(raw) for raw in attempt.ids]),
     )  # fmt: skip
-    waiting = list(record.waits.values())
+    waiting = list(attempt.waits.values())
     for wait in waiting:
         generation.communicators.drop(wait.waiter)
-        record.ranks[wait.rank].fetched = True
-    communicator_ends.answer(tables, waiting, communicator_ends.ids_of(record))
+        attempt.ranks[wait.rank].fetched = True
+    communicator_ends.answer(tables, waiting, communicator_ends.ids_of(attempt))
 
 
-def _check_loopback(run: Run, generation: Generation, record: Attempt, root: str) -> None:
-    if root and len(record.hosts) > 1:
+def _check_loopback(run: Run, generation: Generation, attempt: Attempt, root: str) -> None:
+    if root and len(attempt.hosts) > 1:
         raise Refused(
             ErrorCode.UNROUTABLE_ROOT,
-            f"{communicator_ends.communicator_name(run, generation, record)}: the unique id's root is at {root}, which "
-            f"only its own host can reach; the ranks are on {len(record.hosts)} hosts",
+            f"{communicator_ends.communicator_name(run, generation, attempt)}: the unique id's root is at {root}, which "
+            f"only its own host can reach; the ranks are on {len(attempt.hosts)} hosts",
         )
 
 
-def _check_reachable(tables: Tables, run: Run, generation: Generation, record: Attempt) -> None:
+def _check_reachable(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> None:
     """A rank on another host came after a root on loopback was published: nobody's init completes."""
     try:
-        _check_loopback(run, generation, record, record.loopback)
+        _check_loopback(run, generation, attempt, attempt.loopback)
     except Refused as refused:
-        communicator_ends.fail(tables, run, generation, record, refused.code, refused.message)
+        communicator_ends.fail(tables, run, generation, attempt, refused.code, refused.message)
         raise
 
 
 def _attempt(generation: Generation, ask: msg.NcclGet) -> int:
     ids = generation.communicators
-    attempt = ids.attempt_of(ask.group, ask.rank) if ask.attempt is None else ask.attempt
-    if attempt >= limits.GENERATION_MAX:  # the number of the next one would not fit a message
+    number = ids.attempt_of(ask.group, ask.rank) if ask.attempt is None else ask.attempt
+    if number >= limits.GENERATION_MAX:  # the number of the next one would not fit a message
         text = f"communicator {ask.group!r}: attempts must stay below {limits.GENERATION_MAX}"
         raise Refused(ErrorCode.LIMIT_EXCEEDED, text)
+    return number
+
+
+def _record(generation: Generation, group: str, number: int) -> Attempt:
+    attempt = generation.communicators.find(group, number)
+    if attempt is None:
+        over = generation.communicators.forgotten(group, number)
+        raise Refused(
+            ErrorCode.ALREADY_USED if over else ErrorCode.MALFORMED,
+            f"attempt {number} of communicator {group!r} is over for long"
+            if over
+            else f"nobody asked for the ids of communicator {group!r}, attempt {number}",
+        )
     return attempt
 
 
-def _record(generation: Generation, group: str, attempt: int) -> Attempt:
-    record = generation.communicators.find(group, attempt)
-    if record is None:
-        over = generation.communicators.forgotten(group, attempt)
-        raise Refused(
-            ErrorCode.ALREADY_USED if over else ErrorCode.MALFORMED,
-            f"attempt {attempt} of communicator {group!r} is over for long"
-            if over
-            else f"nobody asked for the ids of communicator {group!r}, attempt {attempt}",
-        )
-    return record
-
-
-def _own_rank(record: Attempt, session: Session, number: int) -> Rank:
-    rank = record.ranks.get(number)
+def _own_rank(attempt: Attempt, session: Session, number: int) -> Rank:
+    rank = attempt.ranks.get(number)
     if rank is None or rank.session_id != session.id:
         holder = "nobody" if rank is None else rank.who
         raise Refused(
             ErrorCode.DUPLICATE_RANK,
-            f"rank {number} of communicator {record.group!r} is {holder}, not "
+            f"rank {number} of communicator {attempt.group!r} is {holder}, not "
             f"{communicator_ends.process(session)}",
         )
     return rank

@@ -221,7 +221,7 @@ class Attempt:
     """One attempt to make one communicator."""
 
     group: str
-    attempt: int
+    number: int
     serial: int
     """Names its deadline."""
     shape: Shape
@@ -286,7 +286,7 @@ class Attempt:
 class Group:
     """One communicator's attempts."""
 
-    records: dict[int, Attempt] = field(default_factory=dict)
+    attempts: dict[int, Attempt] = field(default_factory=dict)
     next: dict[int, int] = field(default_factory=dict)
     """By rank: the attempt that it has not finished yet."""
     floor: int = 0
@@ -294,7 +294,9 @@ class Group:
 
     def size(self) -> int:
         """The memory that it takes."""
-        return NEXT_BYTES * len(self.next) + sum(record.size() for record in self.records.values())
+        return NEXT_BYTES * len(self.next) + sum(
+            attempt.size() for attempt in self.attempts.values()
+        )
 
 
 class Communicators:
@@ -314,9 +316,9 @@ class Communicators:
 
     # --- looking ------------------------------------------------------------------------------
 
-    def records(self) -> list[Attempt]:
+    def attempts(self) -> list[Attempt]:
         """All that are remembered, oldest group first."""
-        return [r for group in self.groups.values() for r in group.records.values()]
+        return [r for group in self.groups.values() for r in group.attempts.values()]
 
     def active(self) -> list[Attempt]:
         """Those that are not over, oldest first."""
@@ -326,20 +328,20 @@ class Communicators:
         """The active record of a deadline."""
         return self._active.get(serial)
 
-    def find(self, group: str, attempt: int) -> Attempt | None:
+    def find(self, group: str, number: int) -> Attempt | None:
         """One record, over or not."""
         known = self.groups.get(group)
-        return None if known is None else known.records.get(attempt)
+        return None if known is None else known.attempts.get(number)
 
     def attempt_of(self, group: str, rank: int) -> int:
         """The attempt that a rank means if it does not say: the first it has not finished."""
         known = self.groups.get(group)
         return 0 if known is None else max(known.next.get(rank, 0), known.floor)
 
-    def forgotten(self, group: str, attempt: int) -> bool:
+    def forgotten(self, group: str, number: int) -> bool:
         """That attempt is over for so long that only its number is known."""
         known = self.groups.get(group)
-        return known is not None and attempt < known.floor
+        return known is not None and number < known.floor
 
     def of_session(self, session_id: int) -> Iterator[Attempt]:
         """Active records with ranks of a session."""
@@ -367,7 +369,7 @@ class Communicators:
                     "Make fewer communicators at a time.",
                 )
 
-    def open(self, record: Attempt) -> Attempt:
+    def open(self, attempt: Attempt) -> Attempt:
         """Enter a new record.
 
         Raises:
@@ -378,49 +380,49 @@ class Communicators:
                 ErrorCode.LIMIT_EXCEEDED,
                 f"{limits.NCCL_GROUPS_MAX} communicators of this generation are in the making",
             )
-        group = self.groups.get(record.group)
+        group = self.groups.get(attempt.group)
         if group is None:
             self._make_room()
-            group = self.groups[record.group] = Group()
+            group = self.groups[attempt.group] = Group()
         self._serial += 1
-        record.serial = self._serial
-        record.ids = [b""] * record.shape.n_ids
-        record.digests = [b""] * record.shape.n_ids
-        record.unready = record.shape.nranks
-        group.records[record.attempt] = self._active[record.serial] = record
-        self.bytes_used += record.size()
-        over = [r for r in sorted(group.records) if group.records[r].state.over]
-        for attempt in over[:-ATTEMPTS_KEPT]:
-            self.bytes_used -= group.records.pop(attempt).size()
-            group.floor = max(group.floor, attempt + 1)
-        return record
+        attempt.serial = self._serial
+        attempt.ids = [b""] * attempt.shape.n_ids
+        attempt.digests = [b""] * attempt.shape.n_ids
+        attempt.unready = attempt.shape.nranks
+        group.attempts[attempt.number] = self._active[attempt.serial] = attempt
+        self.bytes_used += attempt.size()
+        over = [r for r in sorted(group.attempts) if group.attempts[r].state.over]
+        for number in over[:-ATTEMPTS_KEPT]:
+            self.bytes_used -= group.attempts.pop(number).size()
+            group.floor = max(group.floor, number + 1)
+        return attempt
 
-    def enter(self, record: Attempt, number: int, rank: Rank) -> Rank:
+    def enter(self, attempt: Attempt, number: int, rank: Rank) -> Rank:
         """A rank asks, for the first time or again.
 
         Raises:
             Refused: DUPLICATE_RANK; another process has that rank.
         """
-        known = record.ranks.get(number)
+        known = attempt.ranks.get(number)
         if known is None:
-            record.ranks[number] = known = rank
-            record.of_session.setdefault(rank.session_id, []).append(number)
-            if record.gone.pop(number, None) is None:
+            attempt.ranks[number] = known = rank
+            attempt.of_session.setdefault(rank.session_id, []).append(number)
+            if attempt.gone.pop(number, None) is None:
                 self.bytes_used += RANK_BYTES
-            record.hosts[rank.host] += 1
+            attempt.hosts[rank.host] += 1
         elif known.session_id != rank.session_id:
             raise Refused(
                 ErrorCode.DUPLICATE_RANK,
-                f"rank {number} of communicator {record.group!r} is {known.who} already; "
+                f"rank {number} of communicator {attempt.group!r} is {known.who} already; "
                 f"{rank.who} asks for the same rank",
                 "Give each process its own rank in the communicator.",
             )
         return known
 
-    def wait(self, record: Attempt, wait: IdWait) -> None:
+    def wait(self, attempt: Attempt, wait: IdWait) -> None:
         """Enter a request that waits."""
-        record.waits[wait.waiter] = wait
-        self._waits[wait.waiter] = record
+        attempt.waits[wait.waiter] = wait
+        self._waits[wait.waiter] = attempt
         self.bytes_used += WAIT_BYTES
 
     def waiting(self, waiter: Waiter) -> bool:
@@ -433,57 +435,57 @@ class Communicators:
 
     def drop(self, waiter: Waiter) -> tuple[Attempt, IdWait] | None:
         """Remove a request that waits, if it is there."""
-        record = self._waits.pop(waiter, None)
-        if record is None:
+        attempt = self._waits.pop(waiter, None)
+        if attempt is None:
             return None
         self.bytes_used -= WAIT_BYTES
-        return record, record.waits.pop(waiter)
+        return attempt, attempt.waits.pop(waiter)
 
-    def put(self, record: Attempt, index: int, raw: bytes, at: float) -> bool:
+    def put(self, attempt: Attempt, index: int, raw: bytes, at: float) -> bool:
         """An id is there; True if it was the last one that was missing."""
-        record.ids[index], record.digests[index] = raw, digest(raw)
+        attempt.ids[index], attempt.digests[index] = raw, digest(raw)
         root = root_of(raw)
         if root.loopback:
-            record.loopback = str(root)
-        if record.unminted:
+            attempt.loopback = str(root)
+        if attempt.unminted:
             return False
-        record.state, record.since = AttemptState.PUBLISHED, at
+        attempt.state, attempt.since = AttemptState.PUBLISHED, at
         return True
 
-    def release(self, record: Attempt, session_id: int, why: str) -> None:
+    def release(self, attempt: Attempt, session_id: int, why: str) -> None:
         """A process is lost that the communicator can still do without: another may take its place."""
-        for number in record.of_session.pop(session_id, ()):
-            rank = record.ranks.pop(number)
-            record.gone[number] = f"{rank.who}: {why}"
-            record.hosts[rank.host] -= 1
-            if not record.hosts[rank.host]:
-                del record.hosts[rank.host]
+        for number in attempt.of_session.pop(session_id, ()):
+            rank = attempt.ranks.pop(number)
+            attempt.gone[number] = f"{rank.who}: {why}"
+            attempt.hosts[rank.host] -= 1
+            if not attempt.hosts[rank.host]:
+                del attempt.hosts[rank.host]
 
-    def ready(self, record: Attempt, number: int) -> bool:
+    def ready(self, attempt: Attempt, number: int) -> bool:
         """A rank's communicator stands; True if it was the last one."""
-        rank = record.ranks[number]
-        record.unready -= not rank.ready
+        rank = attempt.ranks[number]
+        attempt.unready -= not rank.ready
         rank.ready = True
-        self.finish(record, number)
-        return not record.unready
+        self.finish(attempt, number)
+        return not attempt.unready
 
-    def finish(self, record: Attempt, number: int) -> None:
+    def finish(self, attempt: Attempt, number: int) -> None:
         """A rank is done with an attempt: it got ready, or learned that it failed."""
-        group = self.groups[record.group]
+        group = self.groups[attempt.group]
         if number not in group.next:
             self.bytes_used += NEXT_BYTES
-        group.next[number] = max(group.next.get(number, 0), record.attempt + 1)
+        group.next[number] = max(group.next.get(number, 0), attempt.number + 1)
 
     def close(
-        self, record: Attempt, state: AttemptState, at: float, why: Refused | None = None
+        self, attempt: Attempt, state: AttemptState, at: float, why: Refused | None = None
     ) -> list[IdWait]:
         """The record is over; its ids are forgotten. Returns the requests that still waited."""
-        record.state, record.since, record.failure = state, at, why
-        record.ids = []
-        waits = list(record.waits.values())
+        attempt.state, attempt.since, attempt.failure = state, at, why
+        attempt.ids = []
+        waits = list(attempt.waits.values())
         for wait in waits:
             self.drop(wait.waiter)
-        self._active.pop(record.serial, None)
+        self._active.pop(attempt.serial, None)
         return waits
 
     def _make_room(self) -> None:
@@ -498,7 +500,7 @@ class Communicators:
     def _drop_finished(self, but: str = "") -> bool:
         """Forget the oldest communicator whose attempts are all over. Returns False if there is none."""
         for name, group in self.groups.items():
-            if name != but and all(record.state.over for record in group.records.values()):
+            if name != but and all(attempt.state.over for attempt in group.attempts.values()):
                 self.bytes_used -= self.groups.pop(name).size()
                 self.dropped.append(name)
                 return True

@@ -141,7 +141,7 @@ def test_a_rank_outside_the_communicator_is_refused_and_opens_nothing() -> None:
     error(a.get(minter=9), ErrorCode.MALFORMED)
     generation = lab.run().generation
     assert generation is not None
-    assert generation.communicators.records() == []
+    assert generation.communicators.attempts() == []
 
 
 # --- put --------------------------------------------------------------------------------------

@@ -167,7 +167,7 @@ def test_finished_attempts_are_forgotten_but_never_open_again() -> None:
     ids = Communicators()
     for attempt in range(ATTEMPTS_KEPT + 3):
         ids.close(record(ids, attempt=attempt), AttemptState.SPENT, 1.0)
-    kept = [r.attempt for r in ids.records()]
+    kept = [r.number for r in ids.attempts()]
     assert len(kept) <= ATTEMPTS_KEPT + 1
     assert ids.forgotten("dp", 0)
     assert not ids.forgotten("dp", kept[0])
@@ -182,7 +182,7 @@ def test_s25_a_communicator_that_is_over_makes_way_and_one_in_the_making_does_no
     names = (f"step {n}" for n in itertools.count())
     for _ in range(5):
         ids.close(record(ids, next(names)), AttemptState.SPENT, 1.0)
-    assert len(ids.records()) == 3
+    assert len(ids.attempts()) == 3
     for _ in range(3):
         record(ids, next(names))
     with pytest.raises(Refused) as caught:
