@@ -7,41 +7,35 @@ runs that the rule touched. A step never blocks and is never re-entered.
 requests: `begin` once for a batch of input, then `request` and `outcome`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import Any
 
-from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core import events, requests
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.durable.saving import Saves
-from rdzv_server.core.rules import (
-    barriers,
-    communicator_ends,
-    forming,
-    membership,
-    replies,
-    rights,
-    sessions,
-    status,
-    tcpstore,
-    waits,
-)
+from rdzv_server.core.rules import barriers, communicator_ends, forming, sessions, tcpstore, waits
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.quotas import LARGE_REPLIES
-from rdzv_server.core.state.refusal import Refused, RefusedUnread
-from rdzv_server.core.state.sessions import ConnectionState, Role, Session
+from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.sessions import ConnectionState, Role
 from rdzv_server.core.state.tables import Tables
 
-_HELLOS = (msg.HelloNode, msg.HelloWorker, msg.HelloAdmin)
-_LOOKING = (msg.Status, msg.ListRuns, msg.Members, msg.ShowGeneration)
-_SHOWN = (msg.Welcome, msg.ServerStatus, msg.Runs, msg.MemberPage, msg.GenerationStatus)
+DUE_PER_STEP = 256
+"""Deadlines handled in one tick. An expiry costs up to 40 µs, so a tick takes 10 ms at most. If a
+switch fails and thousands of nodes expire, other runs are still served in between.
+"""
 
-WITHOUT_SESSION: Mapping[Role | None, frozenset[type[msg.AnyRequest]]] = {
-    None: frozenset(_HELLOS),
-    Role.ADMIN: frozenset((msg.Heartbeat, msg.CloseRun, *_LOOKING)),
+_QUERY_REPLIES = (msg.Welcome, msg.ServerStatus, msg.Runs, msg.MemberPage, msg.GenerationStatus)
+
+_STORE_HANDLERS: Mapping[type[events.Event], Callable[[Tables, Any], None]] = {
+    events.StoreReceived: tcpstore.received,
+    events.StoreOpened: tcpstore.opened,
+    events.StoreLost: tcpstore.lost,
+    events.ListenerOpened: tcpstore.listener_opened,
+    events.ListenerFailed: tcpstore.listener_failed,
 }
-"""Operations before a hello (None) and of tools; those of sessions are in `dispatch`. Everything else is refused."""
 
 
 class Coordinator:
@@ -57,44 +51,37 @@ class Coordinator:
 
     def resume(self, now: float, records: Mapping[bytes, bytes]) -> list[events.Effect]:
         """Restore the state that an earlier server process stored, or raise `UnreadableError`."""
-        self._enter(now)
+        self.begin(now)
         restoring.restore(self.tables, self._saves, records)
         sessions = len(self.tables.sessions)
         self.tables.report("resumed", runs=len(self.tables.runs), sessions=sessions)
-        return self._leave()
+        return self._finish()
 
     def handle(self, now: float, event: events.Event) -> list[events.Effect]:
         """Handle one event. The caller must execute the effects in order."""
-        self._enter(now)
-        match event:
-            case events.Opened():
-                self._opened(event)
-            case events.Received(conn, request_id, message):
-                reply = self.request(conn, request_id, message)
-                if reply is not None:
-                    self.tables.effects.append(events.Send(conn, request_id, reply))
-            case events.Lost():
-                connection = self.tables.connections.get(event.conn)
-                if connection is not None:
-                    sessions.connection_lost(self.tables, connection, event.reason)
-            case events.ProcessHealth():
-                self.tables.condition = event
-            case (
-                events.VersionAgreed()
-                | events.Authenticated()
-                | events.AuthFailed()
-                | events.PeerActive()
-                | events.StorageTrouble()
-                | events.AcceptBacklog()
-            ):
-                of_shell(self.tables, event)
-            case _:
-                of_stores(self.tables, event)
-        return self._leave()
+        self.begin(now)
+        if (handler := _STORE_HANDLERS.get(type(event))) is not None:
+            handler(self.tables, event)
+        elif isinstance(event, events.Received):
+            reply = self.request(event.conn, event.request_id, event.message)
+            if reply is not None:
+                self.tables.effects.append(events.Send(event.conn, event.request_id, reply))
+        else:
+            _on_event(self.tables, event)
+        return self._finish()
 
     def begin(self, now: float) -> None:
-        """Read the clock, once for all requests that came in one piece."""
-        self._enter(now)
+        """Start a step by advancing the clock. One call serves a whole batch of requests."""
+        tables = self.tables
+        tables.t, stall_s = tables.clock.advance(now)
+        if tables.started_at is None:
+            tables.started_at = tables.t
+        if stall_s:
+            tables.stall_ended_at = tables.t
+            tables.report(
+                "server_stalled", level="warning", stalled_s=round(stall_s, 3),
+                text="the server did not run for this long; all deadlines were moved by as much",
+            )  # fmt: skip
 
     def request(
         self, conn: int, request_id: int, message: msg.AnyRequest, committing: bool = False
@@ -123,14 +110,14 @@ class Coordinator:
             else:
                 sessions.heard(tables, session)
             if request_id in session.parked:
-                self._asked_again(conn, session, request_id, message)
+                waits.check_retry(tables, conn, session, request_id, message)
                 return None
         keep = message.recorded
         try:
             reply = (
-                self._without_session(connection, message)
+                requests.without_session(tables, connection, message)
                 if session is None
-                else self._of_session(session, request_id, message)
+                else requests.from_session(tables, session, request_id, message)
             )
         except Refused as refused:
             reply = refused.reply()
@@ -140,12 +127,12 @@ class Coordinator:
             return None
         marks = tables.marks
         storing = marks is not None and (keep or marks.pending)
-        among_others = storing or tables.effects or tables.dirty or type(reply) is msg.Welcome
-        if (among_others or (committing and type(reply) is not msg.Alive)) and not (
+        has_effects = storing or tables.effects or tables.dirty or type(reply) is msg.Welcome
+        if (has_effects or (committing and type(reply) is not msg.Alive)) and not (
             tables.read_only and _inspects(connection, message)
         ):
-            if among_others:
-                self._reply_among_others(connection, request_id, reply, keep=keep)
+            if has_effects:
+                self._queue_reply(connection, request_id, reply, keep=keep)
             else:
                 tables.effects.append(events.Send(conn, request_id, reply))
             return None
@@ -161,15 +148,54 @@ class Coordinator:
         tables = self.tables
         marks = tables.marks
         if tables.dirty or (marks is not None and marks.pending):
-            return self._leave()
+            return self._finish()
         effects, tables.effects = tables.effects, []
         return effects
+
+    def tick(self, now: float) -> list[events.Effect]:
+        """Handle the deadlines that are due, at most `due_per_step` of them.
+
+        Call this at `next_deadline`, and at least once every `TICK_S`.
+        """
+        self.begin(now)
+        for kind, name, number in self.tables.deadlines.pop_due(self.tables.t, self.due_per_step):
+            _on_deadline(self.tables, kind, name, number)
+        return self._finish()
+
+    def next_deadline(self) -> float | None:
+        """Return when `tick` should be called next, or None if there is no deadline."""
+        due = self.tables.deadlines.next()
+        if due is None:
+            return None
+        return self.tables.clock.monotonic(max(due, self.tables.t + sessions.SOCKET_POLL_S))
+
+    def quiet_until(self, at: float) -> bool:
+        """Return True if no deadline can fall before `at`. This is cheaper than `next_deadline`."""
+        tables = self.tables
+        return tables.deadlines.none_before(at - tables.clock.stalled_s)
+
+    def shut_down(self, now: float, retry_after_ms: int) -> list[events.Effect]:
+        """Say goodbye on every connection, and refuse new clients from now on.
+
+        Later requests of existing sessions get no reply, so clients retry them on the next server.
+        """
+        self.begin(now)
+        tables = self.tables
+        tables.shutting_down = True
+        goodbye = msg.Goodbye(
+            code=ErrorCode.SHUTTING_DOWN,
+            message=f"the server is shutting down (instance {tables.identity.instance})",
+            retry_after_ms=retry_after_ms,
+        )
+        tables.report("shutting_down", connections=len(tables.connections))
+        tables.effects.append(events.Broadcast(tuple(tables.connections), goodbye))
+        return self._finish()
 
     def answers_look(self, send: events.Send) -> bool:
         """Return True if this answers a tool's query, and therefore acknowledges no change."""
         connection = self.tables.connections.get(send.conn)
         admin = connection is not None and connection.role is Role.ADMIN
-        return admin and isinstance(send.message, _SHOWN)
+        return admin and isinstance(send.message, _QUERY_REPLIES)
 
     def run_of(self, conn: int) -> str:
         """Return the run id of a connection, or an empty string if it has no session."""
@@ -191,58 +217,8 @@ class Coordinator:
         client = self.tables.store_clients.get(conn)
         return client is not None and client.parser.greeted
 
-    def quiet_until(self, at: float) -> bool:
-        """Return True if no deadline can fall before `at`. This is cheaper than `next_deadline`."""
-        tables = self.tables
-        return tables.deadlines.none_before(at - tables.clock.stalled_s)
-
-    def tick(self, now: float) -> list[events.Effect]:
-        """Handle the deadlines that are due, at most `due_per_step` of them.
-
-        Call this at `next_deadline`, and at least once every `TICK_S`.
-        """
-        self._enter(now)
-        for kind, name, number in self.tables.deadlines.pop_due(self.tables.t, self.due_per_step):
-            do(self.tables, kind, name, number)
-        return self._leave()
-
-    def next_deadline(self) -> float | None:
-        """Return when `tick` should be called next, or None if there is no deadline."""
-        due = self.tables.deadlines.next()
-        if due is None:
-            return None
-        return self.tables.clock.monotonic(max(due, self.tables.t + sessions.SOCKET_POLL_S))
-
-    def shut_down(self, now: float, retry_after_ms: int) -> list[events.Effect]:
-        """Say goodbye on every connection, and refuse new clients from now on.
-
-        Later requests of existing sessions get no reply, so clients retry them on the next server.
-        """
-        self._enter(now)
-        tables = self.tables
-        tables.shutting_down = True
-        goodbye = msg.Goodbye(
-            code=ErrorCode.SHUTTING_DOWN,
-            message=f"the server is shutting down (instance {tables.identity.instance})",
-            retry_after_ms=retry_after_ms,
-        )
-        tables.report("shutting_down", connections=len(tables.connections))
-        tables.effects.append(events.Broadcast(tuple(tables.connections), goodbye))
-        return self._leave()
-
-    def _enter(self, now: float) -> None:
-        tables = self.tables
-        tables.t, stall_s = tables.clock.advance(now)
-        if tables.started_at is None:
-            tables.started_at = tables.t
-        if stall_s:
-            tables.stall_ended_at = tables.t
-            tables.report(
-                "server_stalled", level="warning", stalled_s=round(stall_s, 3),
-                text="the server did not run for this long; all deadlines were moved by as much",
-            )  # fmt: skip
-
-    def _leave(self) -> list[events.Effect]:
+    def _finish(self) -> list[events.Effect]:
+        """Settle the touched runs, and return the step's effects with `Persist` first."""
         tables = self.tables
         while tables.dirty:
             run_id, _ = tables.dirty.popitem()
@@ -254,85 +230,17 @@ class Coordinator:
             effects.insert(0, events.Persist(changes))
         return effects
 
-    def _opened(self, event: events.Opened) -> None:
-        tables = self.tables
-        tables.connections[event.conn] = ConnectionState(
-            event.conn, event.peer_host, event.local_host
-        )
-        tables.deadlines.set(("hello", event.conn, 0), tables.t + tables.settings.hello_timeout_s)
-
-    def _asked_again(
-        self, conn: int, session: Session, request_id: int, message: msg.AnyRequest
-    ) -> None:
-        if (error := waits.check_retry(session, request_id, message)) is not None:
-            self.tables.effects.append(events.Send(conn, request_id, error))
-
-    def _reply_among_others(
+    def _queue_reply(
         self, connection: ConnectionState, request_id: int, reply: msg.AnyReply, *, keep: bool
     ) -> None:
         tables, session = self.tables, connection.session
-        if session is None or isinstance(
-            reply, msg.Welcome
-        ):  # which ends no request of the session
+        # A hello may share its id with a parked request, which must keep waiting.
+        if session is None or isinstance(reply, msg.Welcome):
             tables.effects.append(events.Send(connection.id, request_id, reply))
         else:
             tables.answer(session, request_id, reply, keep=keep)
         if session is not None and isinstance(reply, msg.Welcome) and reply.resumed:
             communicator_ends.resend_revocations(tables, session)
-
-    def _of_session(
-        self, session: Session, request_id: int, message: msg.AnyRequest
-    ) -> msg.AnyReply | None:
-        """Return the reply to a node or worker, or None if the request has to wait."""
-        tables = self.tables
-        handler = requests.HANDLERS[session.role].get(type(message))
-        if handler is None:
-            raise _not_allowed(session.role, message)
-        if tables.shutting_down and type(message) is not msg.Heartbeat:
-            return None
-        if message.recorded:
-            recorded = session.replies.get(request_id)
-            if recorded is not None and not replies.outdated(tables, session, recorded):
-                return recorded
-            if (
-                request_id <= session.acknowledged
-                or len(session.replies) >= limits.REPLIES_RECORDED_MAX
-            ):
-                raise replies.cannot_record(session, request_id)
-        return handler(tables, session, request_id, message)
-
-    def _without_session(
-        self, connection: ConnectionState, message: msg.AnyRequest
-    ) -> msg.AnyReply:
-        """The answer to somebody who says hello, or to a tool."""
-        tables = self.tables
-        if type(message) not in WITHOUT_SESSION[connection.role]:
-            raise _not_allowed(connection.role, message)
-        if tables.shutting_down and type(message) is not msg.Heartbeat:
-            raise Refused(ErrorCode.SHUTTING_DOWN, "the server is shutting down")
-        match message:
-            case msg.HelloNode():
-                return sessions.hello_node(tables, connection, message)
-            case msg.HelloWorker():
-                return sessions.hello_worker(tables, connection, message)
-            case msg.HelloAdmin():
-                return sessions.hello_admin(tables, connection, message)
-            case msg.Heartbeat():
-                return msg.Alive()
-            case msg.Status():
-                return status.server_status(tables, connection.grant)
-            case msg.ListRuns():
-                return status.list_runs(tables, connection.grant, message)
-            case msg.ShowGeneration():
-                return status.show_generation(tables, connection.grant, message)
-            case msg.Members():
-                return status.members(tables, connection.grant, message)
-            case msg.CloseRun():
-                rights.check_admin(connection, message)
-                who = f"an operator at {connection.peer_host}"
-                return membership.close_run(tables, connection.grant, message.run, who, message)
-            case _:
-                raise AssertionError(f"{message.op} of somebody who has no session")
 
 
 def _inspects(connection: ConnectionState, message: msg.AnyRequest) -> bool:
@@ -340,31 +248,38 @@ def _inspects(connection: ConnectionState, message: msg.AnyRequest) -> bool:
     return connection.role is Role.ADMIN and type(message) is not msg.CloseRun
 
 
-def _not_allowed(role: Role | None, message: msg.AnyRequest) -> Refused:
-    if role is None:
-        return Refused(ErrorCode.NOT_A_MEMBER, f"{message.op} before a hello", "Say hello first.")
-    if type(message) in _HELLOS:
-        return Refused(ErrorCode.MALFORMED, "a second hello on one connection")
-    return RefusedUnread(
-        ErrorCode.UNSUPPORTED,
-        f"{message.op} is not for {role.value} connections",
-        "Use the right kind of client.",
-    )
+def _on_event(tables: Tables, event: events.Event) -> None:
+    """Apply an event about a connection or the process."""
+    connections = tables.connections
+    match event:
+        case events.Opened(conn, peer_host, local_host):
+            connections[conn] = ConnectionState(conn, peer_host, local_host)
+            tables.deadlines.set(("hello", conn, 0), tables.t + tables.settings.hello_timeout_s)
+        case events.VersionAgreed(conn, version) if conn in connections:
+            connections[conn].protocol = version
+        case events.Authenticated(conn, grant, names) if conn in connections:
+            connections[conn].grant, connections[conn].names = grant, names
+        case events.AuthFailed():
+            tables.denied += 1
+        case events.PeerActive(conn) if conn in connections:
+            if (session := connections[conn].session) is not None:
+                sessions.heard(tables, session)
+        case events.Lost(conn, reason) if conn in connections:
+            sessions.connection_lost(tables, connections[conn], reason)
+        case events.AcceptBacklog(behind):
+            sessions.set_backlog(tables, behind)
+        case events.StorageTrouble(reason):
+            tables.read_only = reason
+            if not reason:
+                sessions.storage_recovered(tables)
+        case events.ProcessHealth():
+            tables.condition = event
+        case _:
+            pass  # The core has already closed that connection.
 
 
-DUE_PER_STEP = 256
-"""An expiry costs up to 40 µs, so such a step takes 10 ms. A switch may take thousands of nodes along, and the
-other runs are heard between their ends (L10)."""
-
-
-def do(tables: Tables, kind: str, name: str | int, number: int) -> None:
-    """Do what a deadline was set for; what it was for may be gone meanwhile.
-
-    Args:
-        kind: see `tables.DeadlineKey`.
-        name: whose it is.
-        number: which one of these.
-    """
+def _on_deadline(tables: Tables, kind: str, name: str | int, number: int) -> None:
+    """Handle the deadline with this `DeadlineKey`. Ignore it if its subject is gone."""
     match kind, name:
         case "run", str(run_id) if run_id in tables.runs:
             tables.touch(tables.runs[run_id])
@@ -391,58 +306,3 @@ def do(tables: Tables, kind: str, name: str | int, number: int) -> None:
             connection = tables.connections[conn]
             tables.report(f"{kind}_timeout", level="debug", peer=connection.peer_host)
             tables.close(connection, ErrorCode.SESSION_LOST, text)
-
-
-def of_shell(
-    tables: Tables,
-    event: events.VersionAgreed
-    | events.Authenticated
-    | events.AuthFailed
-    | events.PeerActive
-    | events.StorageTrouble
-    | events.AcceptBacklog,
-) -> None:
-    """What the shell found out."""
-    match event:
-        case events.VersionAgreed(conn, version):
-            connection = tables.connections.get(conn)
-            if connection is not None:
-                connection.protocol = version
-        case events.Authenticated(conn, grant, names):
-            connection = tables.connections.get(conn)
-            if connection is not None:
-                connection.grant, connection.names = grant, names
-        case events.AuthFailed():
-            tables.denied += 1
-        case events.PeerActive(conn):
-            connection = tables.connections.get(conn)
-            if connection is not None and connection.session is not None:
-                sessions.heard(tables, connection.session)
-        case events.StorageTrouble(reason):
-            tables.read_only = reason
-            if not reason:
-                sessions.storage_recovered(tables)
-        case events.AcceptBacklog(behind):
-            sessions.set_backlog(tables, behind)
-
-
-def of_stores(
-    tables: Tables,
-    event: events.StoreReceived
-    | events.StoreOpened
-    | events.StoreLost
-    | events.ListenerOpened
-    | events.ListenerFailed,
-) -> None:
-    """From the ports and clients of workers' stores."""
-    match event:
-        case events.StoreReceived():
-            tcpstore.received(tables, event)
-        case events.StoreOpened():
-            tcpstore.opened(tables, event)
-        case events.StoreLost():
-            tcpstore.lost(tables, event)
-        case events.ListenerOpened():
-            tcpstore.listener_opened(tables, event)
-        case events.ListenerFailed():
-            tcpstore.listener_failed(tables, event)

@@ -137,7 +137,8 @@ class StoreLost:
 
 
 Event = (
-    Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | AcceptBacklog | StorageTrouble | ProcessHealth | Received | Lost
+    Opened | VersionAgreed | Authenticated | AuthFailed | Received | PeerActive | Lost
+    | AcceptBacklog | StorageTrouble | ProcessHealth
     | ListenerOpened | ListenerFailed | StoreOpened | StoreReceived | StoreLost
 )  # fmt: skip
 

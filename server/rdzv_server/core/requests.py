@@ -7,6 +7,7 @@ its rule in `rules/` and enter it here.
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import (
@@ -18,10 +19,12 @@ from rdzv_server.core.rules import (
     membership,
     probes,
     replies,
+    rights,
+    sessions,
     status,
 )
-from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.sessions import Role, Session
+from rdzv_server.core.state.refusal import Refused, RefusedUnread
+from rdzv_server.core.state.sessions import ConnectionState, Role, Session
 from rdzv_server.core.state.tables import Tables
 
 ROUND_TRIP_S_MAX = 2.0
@@ -31,6 +34,81 @@ needs a limit because the claim keeps a disconnected session alive.
 
 Handler = Callable[[Tables, Session, int, Any], msg.AnyReply | None]
 """A handler returns the reply, returns None if the request waits, or raises `Refused`."""
+
+_HELLOS = (msg.HelloNode, msg.HelloWorker, msg.HelloAdmin)
+_QUERIES = (msg.Status, msg.ListRuns, msg.Members, msg.ShowGeneration)
+
+WITHOUT_SESSION: Mapping[Role | None, frozenset[type[msg.AnyRequest]]] = {
+    None: frozenset(_HELLOS),
+    Role.ADMIN: frozenset((msg.Heartbeat, msg.CloseRun, *_QUERIES)),
+}
+"""The requests allowed before a hello and from tools. Sessions use `HANDLERS` below."""
+
+
+def from_session(
+    tables: Tables, session: Session, request_id: int, message: msg.AnyRequest
+) -> msg.AnyReply | None:
+    """Return the reply to a node or worker, or None if the request has to wait."""
+    handler = HANDLERS[session.role].get(type(message))
+    if handler is None:
+        raise _not_allowed(session.role, message)
+    if tables.shutting_down and type(message) is not msg.Heartbeat:
+        return None
+    if message.recorded:
+        recorded = session.replies.get(request_id)
+        if recorded is not None and not replies.outdated(tables, session, recorded):
+            return recorded
+        if (
+            request_id <= session.acknowledged
+            or len(session.replies) >= limits.REPLIES_RECORDED_MAX
+        ):
+            raise replies.cannot_record(session, request_id)
+    return handler(tables, session, request_id, message)
+
+
+def without_session(
+    tables: Tables, connection: ConnectionState, message: msg.AnyRequest
+) -> msg.AnyReply:
+    """Return the reply to a hello or to a tool's request."""
+    if type(message) not in WITHOUT_SESSION[connection.role]:
+        raise _not_allowed(connection.role, message)
+    if tables.shutting_down and type(message) is not msg.Heartbeat:
+        raise Refused(ErrorCode.SHUTTING_DOWN, "the server is shutting down")
+    match message:
+        case msg.HelloNode():
+            return sessions.hello_node(tables, connection, message)
+        case msg.HelloWorker():
+            return sessions.hello_worker(tables, connection, message)
+        case msg.HelloAdmin():
+            return sessions.hello_admin(tables, connection, message)
+        case msg.Heartbeat():
+            return msg.Alive()
+        case msg.Status():
+            return status.server_status(tables, connection.grant)
+        case msg.ListRuns():
+            return status.list_runs(tables, connection.grant, message)
+        case msg.ShowGeneration():
+            return status.show_generation(tables, connection.grant, message)
+        case msg.Members():
+            return status.members(tables, connection.grant, message)
+        case msg.CloseRun():
+            rights.check_admin(connection, message)
+            who = f"an operator at {connection.peer_host}"
+            return membership.close_run(tables, connection.grant, who, message)
+        case _:
+            raise AssertionError(f"{message.op} has no handler")
+
+
+def _not_allowed(role: Role | None, message: msg.AnyRequest) -> Refused:
+    if role is None:
+        return Refused(ErrorCode.NOT_A_MEMBER, f"{message.op} before a hello", "Say hello first.")
+    if type(message) in _HELLOS:
+        return Refused(ErrorCode.MALFORMED, "a second hello on one connection")
+    return RefusedUnread(
+        ErrorCode.UNSUPPORTED,
+        f"{message.op} is not for {role.value} connections",
+        "Use the right kind of client.",
+    )
 
 
 def time_out(tables: Tables, session: Session, request_id: int) -> None:
@@ -52,17 +130,15 @@ def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: msg.Hear
     return msg.Alive()
 
 
-def _members(
-    tables: Tables, session: Session, _request_id: int, ask: msg.Members
-) -> msg.MemberPage:
+def _members(tables: Tables, session: Session, ask: msg.Members) -> msg.MemberPage:
     _check_own_run(session, ask.run)
     return status.members(tables, session.grant, ask)
 
 
-def _close_run(tables: Tables, session: Session, _request_id: int, ask: msg.CloseRun) -> msg.Done:
+def _close_run(tables: Tables, session: Session, ask: msg.CloseRun) -> msg.Done:
     _check_own_run(session, ask.run)
     who = f"node {session.node_id}"
-    return membership.close_run(tables, session.grant, session.run_id, who, ask)
+    return membership.close_run(tables, session.grant, who, ask)
 
 
 def _check_own_run(session: Session, run_id: str) -> None:
@@ -79,9 +155,9 @@ def _at_once(answer: Callable[[Tables, Session, Any], msg.AnyReply]) -> Handler:
     return lambda tables, session, _, message: answer(tables, session, message)
 
 
-_OF_BOTH: dict[type[msg.AnyRequest], Handler] = {
+_COMMON: dict[type[msg.AnyRequest], Handler] = {
     msg.Heartbeat: _heartbeat,
-    msg.Members: _members,
+    msg.Members: _at_once(_members),
     msg.Barrier: barriers.arrive,
     msg.KvGet: keys.get,
     **_each(keys.MultiRead, keys.read),
@@ -97,12 +173,13 @@ _OF_BOTH: dict[type[msg.AnyRequest], Handler] = {
 
 HANDLERS: Mapping[Role, Mapping[type[msg.AnyRequest], Handler]] = {
     Role.NODE: {
-        **_OF_BOTH,
+        **_COMMON,
         msg.Join: membership.join,
         msg.Finished: _at_once(membership.finished),
         msg.Leave: _at_once(membership.leave),
-        msg.CloseRun: _close_run,
-        **_each(probes.Reports, _at_once(probes.take)),
+        msg.CloseRun: _at_once(_close_run),
+        msg.MasterProbe: _at_once(probes.master_probed),
+        msg.WorkersStarted: _at_once(probes.workers_started),
     },
-    Role.WORKER: _OF_BOTH,
+    Role.WORKER: _COMMON,
 }

@@ -9,18 +9,18 @@ from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.tables import Tables
 
 HELD_PER_FREE = 7
-"""A run holds at most this many descriptors for each free one: seven eighths of what the others leave. A fixed
-share would waste most of a server that has only one job."""
+"""A run may hold this many descriptors for each free one, or seven eighths of what the others
+leave. A fixed share would waste most of a server that has only one job.
+"""
 
 RETRY_AFTER_MS = 1_000
 """Sessions of processes that have ended are gone after about this long."""
 
 
 def shortage(tables: Tables, run_id: str) -> str:
-    """Why a run may have no further connection; empty if it may.
+    """Return why a run may not open another connection, or an empty string if it may.
 
-    Args:
-        run_id: for a tool, the run of its token. Tools with a token for all runs count as one more run.
+    A tool counts for the run of its token. Tools with a token for all runs count as one more run.
     """
     settings = tables.settings
     if not settings.guarded:
@@ -38,16 +38,12 @@ def shortage(tables: Tables, run_id: str) -> str:
         return ""
     who = f"run {run_id!r} holds" if run_id else "clients without a run hold"
     return (
-        f"{who} {held} of the server's {settings.connections_max} connections, and the rest is in use or "
-        "kept for other runs; close unused clients, or raise the limit of open files of rdzv-server"
+        f"{who} {held} of the server's {settings.connections_max} connections, and the rest is in "
+        "use or kept for other runs; close unused clients, or raise the limit of open files of "
+        "rdzv-server"
     )
 
 
 def check_room(tables: Tables, run_id: str) -> None:
-    """Check that a run may have one more session or tool.
-
-    Raises:
-        Refused: SERVER_BUSY.
-    """
     if why := shortage(tables, run_id):
         raise Refused(ErrorCode.SERVER_BUSY, why, retry_after_ms=RETRY_AFTER_MS)

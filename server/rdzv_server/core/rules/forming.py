@@ -60,11 +60,13 @@ def settle(tables: Tables, run: Run) -> None:
 
 def forget(tables: Tables, run: Run) -> None:
     """Drop an ended or closed run after its keep time, unless it is still in use."""
-    if run.phase in (Phase.ENDED, Phase.CLOSED) and not run.members and not run.has_waiters:
+    if run.phase not in (Phase.ENDED, Phase.CLOSED):
+        return
+    if run.members or run.has_waiters:
+        tables.deadlines.set(("forget", run.id, 0), tables.t + tables.settings.run_keep_s)
+    else:
         tables.report("run_forgotten", run=run.id, fence=run.fence)
         tables.forget_run(run)
-    elif run.phase in (Phase.ENDED, Phase.CLOSED):
-        tables.deadlines.set(("forget", run.id, 0), tables.t + tables.settings.run_keep_s)
 
 
 def time_out_join(tables: Tables, session: Session) -> None:
@@ -99,10 +101,7 @@ def time_out_join(tables: Tables, session: Session) -> None:
     if member.seat is None:
         generations.note_flap(tables, run, member)
         member.admitted_at = None
-    generations.refuse_join(tables, run, member, Refused(ErrorCode.JOIN_TIMEOUT, text).reply())
-    tables.report(
-        "join_timeout", level="warning", run=run.id, fence=run.fence, nodes=1, reason=text
-    )
+    _time_out(tables, run, [member], text)
 
 
 def _try_to_form(tables: Tables, run: Run) -> float | None:
@@ -152,21 +151,22 @@ def _refuse_late(tables: Tables, run: Run, obstacle: str) -> None:
     policy = run.policy
     if policy is None or _joins_end_at(run) > tables.t:
         return
-    late = [
-        m for m in run.joins.values()
-        if m.join is not None
-        and max(m.join.since, run.renewed_at) + policy.join_timeout_ms / 1000 <= tables.t
-    ]  # fmt: skip
-    for member in late:
-        if (
-            member.join is not None and member.join.timeout_s is not None
-        ):  # It has its own deadline.
-            member.join.since = tables.t
+    timeout_s = policy.join_timeout_ms / 1000
+    late = []
+    for member in list(run.joins.values()):
+        join = member.join
+        if join is None or max(join.since, run.renewed_at) + timeout_s > tables.t:
+            continue
+        if join.timeout_s is None:
+            late.append(member)
+        else:  # It has its own deadline, so it only moves to the back of the queue.
+            join.since = tables.t
             run.joins[member.node_id] = run.joins.pop(member.node_id)
-    late = [m for m in late if m.join is not None and m.join.timeout_s is None]
-    if not late:
-        return
-    text = _timeout_text(tables, run, obstacle, policy.join_timeout_ms / 1000)
+    if late:
+        _time_out(tables, run, late, _timeout_text(tables, run, obstacle, timeout_s))
+
+
+def _time_out(tables: Tables, run: Run, late: list[Member], text: str) -> None:
     refusal = Refused(ErrorCode.JOIN_TIMEOUT, text).reply()
     for member in late:
         generations.refuse_join(tables, run, member, refusal)

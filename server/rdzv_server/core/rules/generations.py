@@ -42,8 +42,6 @@ older generation should learn that it has ended.
 _GONE = {"lost": ErrorCode.SESSION_LOST, "replaced": ErrorCode.FENCED}
 """The error for a removed member's waiting requests. A member that left gets NOT_A_MEMBER."""
 
-_digest_of = msgspec.msgpack.Encoder().encode
-
 
 def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> None:
     """Form the next generation from these nodes, in rank order, and answer their joins."""
@@ -228,9 +226,8 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     session = member.session
     generation = run.live
     in_world = generation is not None and session.id in generation.rank_of
-    failed = ended.kind == "failed" and member.seat is not None
-    if ended.kind == "failed" and run.policy is not None and run.policy.below_min == "wait":
-        failed = False
+    awaits_replacement = run.policy is not None and run.policy.below_min == "wait"
+    failed = ended.kind == "failed" and member.seat is not None and not awaits_replacement
     communicator_ends.session_gone(tables, run, session, ended.reason)
     join, member.join = member.join, None
     tables.save_hints(run, member)
@@ -242,13 +239,12 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         tables.settle(session, join.request_id, gone, keep=False)
     elif join is not None:
         tables.answer(session, join.request_id, gone, keep=True)
+    if failed and not member.finished:
+        _note_departure(run, ended.reason)
     if in_world and not member.finished:
         if failed:
-            _note_departure(run, ended.reason)
             ended = msgspec.structs.replace(ended, reason=_with_shortfall(run, ended.reason))
         end(tables, run, ended)
-    elif failed and not member.finished:
-        _note_departure(run, ended.reason)
     barriers.withdraw_session(tables, run, session, ended.reason)
     waits.fail_for_session(tables, session, gone)
     tables.touch(run)
@@ -286,7 +282,7 @@ def session_expired(tables: Tables, session: Session) -> None:
     if run is None or member is None:
         end_waits(tables, run, session, why)
         return
-    rank = _rank(run, session)
+    rank = group_rank(run, session)
     if not member.finished:
         tables.report(
             "node_lost", level="warning", run=run.id, node=session.node_id, fence=run.fence,
@@ -309,7 +305,7 @@ def session_replaced(tables: Tables, session: Session) -> None:
     if run is None or member is None:
         end_waits(tables, run, session, "a new process has taken over its node id")
         return
-    who = words.node(session, _rank(run, session))
+    who = words.node(session, group_rank(run, session))
     text = f"{who} was replaced by a new process with the same node id"
     depart(tables, run, member, Ended(kind="replaced", reason=text, node_id=session.node_id))
 
@@ -367,7 +363,7 @@ def _with_shortfall(run: Run, reason: str) -> str:
     return f"{reason}; {run.counts.possible} of min {run.policy.min_nodes} are left"
 
 
-def _rank(run: Run, session: Session) -> int | None:
+def group_rank(run: Run, session: Session) -> int | None:
     return None if run.generation is None else run.generation.rank_of.get(session.id)
 
 
@@ -397,7 +393,7 @@ def _digest(fence: Fence, participants: Sequence[Participant]) -> bytes:
     table = [
         (p.node_id, p.name, p.session_id, p.address.host, p.address.port) for p in participants
     ]
-    return hashlib.sha256(_digest_of((fence, table))).digest()[:16]
+    return hashlib.sha256(msgspec.msgpack.encode((fence, table))).digest()[:16]
 
 
 def _master(members: Sequence[Member]) -> tuple[Address, str]:

@@ -62,7 +62,10 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
 
 def finished(tables: Tables, session: Session, ask: msg.Finished) -> msg.Done:
     """Mark the node's work as done. This is also accepted just after the generation has ended."""
-    run, member = _membership(tables, session)
+    run, member = tables.runs.get(session.run_id), session.member
+    if run is None or member is None:
+        text = f"node {session.node_id!r} is not a member of run {session.run_id!r}"
+        raise Refused(ErrorCode.NOT_A_MEMBER, text)
     generation = run.generation
     if generation is None or generation.fence != ask.fence:
         raise Refused(ErrorCode.STALE_GENERATION, f"generation {ask.fence} is over")
@@ -84,11 +87,9 @@ def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
     if run is None or member is None:
         generations.end_waits(tables, run, session, "it left")
         return msg.Done()
-    generation = run.generation
-    in_world = generation is not None and session.id in generation.rank_of
-    if ask.kind == "finished" and in_world:
+    rank = generations.group_rank(run, session)
+    if ask.kind == "finished" and rank is not None:
         generations.finish(tables, run, member)
-    rank = generation.rank_of.get(session.id) if generation is not None else None
     verb = {"finished": "finished", "failed": "failed", "drained": "was drained"}[ask.kind]
     text = f"{words.node(member, rank)} {verb}"
     if ask.exit_code is not None:
@@ -98,20 +99,15 @@ def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
     tables.report(
         "node_left", run=run.id, node=member.node_id, fence=run.fence, kind=ask.kind, reason=text
     )
-    ended = msg.Ended(
-        kind=ask.kind,
-        reason=text,
-        node_id=member.node_id,
-        exit_code=ask.exit_code,
-    )
+    ended = msg.Ended(kind=ask.kind, reason=text, node_id=member.node_id, exit_code=ask.exit_code)
     generations.depart(tables, run, member, ended)
     _admit_successors(tables, run)
     return msg.Done()
 
 
-def close_run(tables: Tables, grant: Grant, run_id: str, who: str, ask: msg.CloseRun) -> msg.Done:
+def close_run(tables: Tables, grant: Grant, who: str, ask: msg.CloseRun) -> msg.Done:
     """End the run for all nodes. It then refuses joins for its keep time."""
-    run = rights.visible_run(tables, grant, run_id)
+    run = rights.visible_run(tables, grant, ask.run)
     if run.phase is Phase.CLOSED:
         return msg.Done()
     reason = f"run {run.id!r} was closed by {who}" + (f": {ask.detail}" if ask.detail else "")
@@ -144,14 +140,8 @@ def _defer(tables: Tables, run: Run, session: Session, request_id: int, ask: msg
     """Park a successor's join without applying its policy, launch or rank hint to this job."""
     member = session.member or _enter(tables, run, session)
     member.successor = True
-    _park(
-        tables,
-        run,
-        member,
-        request_id,
-        msg.Join(policy=ask.policy, timeout_ms=ask.timeout_ms),
-        None,
-    )
+    bare = msg.Join(policy=ask.policy, timeout_ms=ask.timeout_ms)
+    _park(tables, run, member, request_id, bare, None)
     assert member.join is not None, "a parked join is missing"
     member.join.deferred = ask
     text = (
@@ -217,16 +207,12 @@ def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy
         raise Refused(ErrorCode.POLICY_MISMATCH, f"run {run.id!r}: {values}", advice)
     differs = [name for name in _MAY_DIFFER if getattr(fixed, name) != getattr(policy, name)]
     if differs and (session.member is None or session.member.join is None):
-        tables.push(
-            session,
-            msg.Notice(
-                message="; ".join(
-                    f"{name.removesuffix('_ms')}: the run keeps {getattr(fixed, name)!r} from its "
-                    f"first node, {getattr(policy, name)!r} is not used"
-                    for name in differs
-                )
-            ),
+        text = "; ".join(
+            f"{name.removesuffix('_ms')}: the run keeps {getattr(fixed, name)!r} from its "
+            f"first node, {getattr(policy, name)!r} is not used"
+            for name in differs
         )
+        tables.push(session, msg.Notice(message=text))
 
 
 def _check_possible(policy: msg.Policy) -> None:
@@ -303,14 +289,9 @@ def _rank_rival(tables: Tables, run: Run, member: Member, hint: int | None) -> M
     if holder.session.suspect:
         return holder
     if member.join is None and member.seat is None:
-        _leave(tables, run, member)
-        member.session.member = None
+        tables.save_hints(run, member)
+        generations.turn_away(tables, run, member)
     raise duplicate_rank(run, member, holder, hint)
-
-
-def _leave(tables: Tables, run: Run, member: Member) -> None:
-    tables.save_hints(run, member)
-    roster.leave(run, member)
 
 
 def _end_without_store(tables: Tables, run: Run, generation: Generation) -> None:
@@ -407,13 +388,3 @@ def _renew_join_timeouts(tables: Tables, run: Run, member: Member) -> None:
     if policy is not None and member.node_id not in run.seen and run.renewals < policy.max_nodes:
         run.renewals += 1
         run.renewed_at = tables.t
-
-
-def _membership(tables: Tables, session: Session) -> tuple[Run, Member]:
-    run, member = tables.runs.get(session.run_id), session.member
-    if run is None or member is None:
-        raise Refused(
-            ErrorCode.NOT_A_MEMBER,
-            f"node {session.node_id!r} is not a member of run {session.run_id!r}",
-        )
-    return run, member

@@ -1,4 +1,4 @@
-"""Where a run can go from where it is. A pair that is absent is a fault of the server.
+"""The phases of a run. A transition that is not in the table is a bug.
 
 ENDED ── JOINED ──► FORMING ◄── MIN_UNMET ── LAST_CALL ── FORMED ──► LIVE
   ▲                    │ ───── MIN_MET ─────────►                     │
@@ -54,7 +54,7 @@ def move(tables: Tables, run: Run, cause: Cause) -> None:
     after = TRANSITIONS.get((run.phase, cause))
     if after is None:
         raise InvalidTransitionError(
-            f"run {run.id!r}: {cause.name} in phase {run.phase.name}; its story:\n{run.history}"
+            f"run {run.id!r}: {cause.name} in phase {run.phase.name}; its history:\n{run.history}"
         )
     run.history.add(tables.t, f"{run.phase.name} -> {after.name} ({cause.name})")
     run.phase, run.phase_at = after, tables.t

@@ -13,26 +13,14 @@ from rdzv_proto.messages import Address, Done, MasterProbe, ProbeStatus, Workers
 from rdzv_server.core.events import Level
 from rdzv_server.core.rules import waits, words
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.runs import Generation, Run
+from rdzv_server.core.state.runs import Generation
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
-
-Reports = MasterProbe | WorkersStarted
 
 WARNINGS_MAX = 8
 """Warnings for each generation. A firewall that blocks every node must not flood the log. `rdzv
 status` still lists the nodes.
 """
-
-
-def take(tables: Tables, session: Session, report: Reports) -> Done:
-    run, generation = waits.generation_of(tables, session, report.fence)
-    match report:
-        case MasterProbe():
-            _probed(tables, run, generation, session, report)
-        case WorkersStarted():
-            _started(generation, session, report)
-    return Done()
 
 
 def show(generation: Generation) -> list[ProbeStatus]:
@@ -50,30 +38,26 @@ def show(generation: Generation) -> list[ProbeStatus]:
     ]
 
 
-def _probed(
-    tables: Tables, run: Run, generation: Generation, session: Session, probe: MasterProbe
-) -> None:
+def master_probed(tables: Tables, session: Session, probe: MasterProbe) -> Done:
+    run, generation = waits.generation_of(tables, session, probe.fence)
     before = generation.probes.get(session.id)
     generation.probes[session.id] = probe
-    if before is not None and (before.error, before.master) == (probe.error, probe.master):
-        return
-    level, event, text = _in_words(session, probe)
-    if level == "warning" and _many_unreachable(generation):
-        return
-    tables.report(
-        event, level=level, run=run.id, node=session.node_id, fence=generation.fence,
-        after_s=round(probe.after_ms / 1000, 1), text=text,
-    )  # fmt: skip
+    changed = before is None or (before.error, before.master) != (probe.error, probe.master)
+    level, event, text = _describe(session, probe)
+    if changed and not (level == "warning" and _many_unreachable(generation)):
+        tables.report(
+            event, level=level, run=run.id, node=session.node_id, fence=generation.fence,
+            after_s=round(probe.after_ms / 1000, 1), text=text,
+        )  # fmt: skip
+    return Done()
 
 
-def _in_words(session: Session, probe: MasterProbe) -> tuple[Level, str, str]:
+def _describe(session: Session, probe: MasterProbe) -> tuple[Level, str, str]:
     where = master_text(probe.master)
     if not probe.error:
         return "debug", "master_reached", f"{session.name} reached {where}"
     if probe.refused:
-        return (
-            "info", "master_not_listening", f"{session.name} reached {where}, but {probe.error}"
-        )  # fmt: skip
+        return "info", "master_not_listening", f"{session.name} reached {where}, but {probe.error}"
     return "warning", "master_unreachable", f"{session.name} cannot reach {where} ({probe.error})"
 
 
@@ -82,7 +66,8 @@ def _many_unreachable(generation: Generation) -> bool:
     return next(islice(failed, WARNINGS_MAX, None), None) is not None
 
 
-def _started(generation: Generation, session: Session, report: WorkersStarted) -> None:
+def workers_started(tables: Tables, session: Session, report: WorkersStarted) -> Done:
+    _, generation = waits.generation_of(tables, session, report.fence)
     if len(report.ranks) != len(report.pids):
         raise Refused(
             ErrorCode.MALFORMED, f"{len(report.ranks)} ranks and {len(report.pids)} process ids"
@@ -98,9 +83,9 @@ def _started(generation: Generation, session: Session, report: WorkersStarted) -
     generation.workers_reported += grown
     generation.worker_pids[session.id] = workers
     generation.worker_world = max(generation.worker_world, report.world_size)
+    return Done()
 
 
 def master_text(master: Address) -> str:
-    """`10.0.0.1:43211`, `[fd00::1]:43211`."""
     host = f"[{master.host}]" if ":" in master.host else master.host
     return f"{host}:{master.port}"

@@ -22,6 +22,14 @@ from msgspec import Struct
 from rdzv_proto.messages import Policy
 from rdzv_server.core.state.runs import Seat, Tally
 
+REJOIN_S = 35.0
+"""The shortest wait for survivors, however short the last call is. torch gives workers 30 s to stop
+(`--shutdown-timeout`) before their agent rejoins. A world that formed without that agent would be
+torn down when it arrives, and this could repeat forever.
+"""
+
+ONLY_SPARES = "only spares have joined, and a job needs a node without spare=yes to start"
+
 _DIGITS = re.compile(r"(\d+)")
 
 
@@ -37,71 +45,6 @@ class Candidate(Struct, frozen=True, gc=False):
     hint: int | None = None
     spare: bool = False
     """It gets only a place that no other node wants."""
-
-
-@lru_cache(maxsize=32_768)
-def natural_key(text: str) -> tuple[str | int, ...]:
-    """Return a sort key that puts node7 before node66."""
-    parts = _DIGITS.split(text)  # Texts and numbers alternate, so like is compared with like.
-    parts[1::2] = map(int, parts[1::2])
-    return tuple(parts)
-
-
-def choose(candidates: Sequence[Candidate], size: int) -> list[Candidate]:
-    """Choose `size` candidates: survivors by rank, then newcomers by arrival, then spares."""
-    ranked = sorted(
-        candidates,
-        key=lambda c: (c.seat is None, c.spare, c.order if c.seat is None else c.seat),
-    )
-    return ranked[:size]
-
-
-def arrange(chosen: Sequence[Candidate], last: Sequence[Seat]) -> list[Candidate]:
-    """Sort the chosen candidates by their new group ranks. `last` is the previous generation."""
-    if all(c.hint is not None for c in chosen) or not any(c.seat is not None for c in chosen):
-        return sorted(chosen, key=_first_world_key)
-    survivors = sorted((c for c in chosen if c.seat is not None), key=lambda c: c.seat or 0)
-    places: dict[int, Candidate] = {c.seat or 0: c for c in survivors}
-    lowest = survivors[0]
-    del places[lowest.seat or 0]
-    places[0] = lowest
-    newcomers = sorted((c for c in chosen if c.seat is None), key=lambda c: c.order)
-    _fill(places, newcomers, last)
-    return [places[place] for place in sorted(places)]
-
-
-def _first_world_key(c: Candidate) -> tuple[object, ...]:
-    # A hint only sets an order. It is not the rank itself.
-    return (c.hint is None, c.hint or 0, natural_key(c.name), natural_key(c.node_id))
-
-
-def _fill(places: dict[int, Candidate], newcomers: list[Candidate], last: Sequence[Seat]) -> None:
-    """Give each vacant place to the same node id, else to the same host, else to the earliest."""
-    waiting = dict(enumerate(newcomers))
-    keys: tuple[Callable[[Candidate | Seat], str], ...] = (
-        lambda node: node.node_id,
-        lambda node: node.name,
-        lambda node: "",
-    )
-    for key in keys:
-        queues: defaultdict[str, deque[int]] = defaultdict(deque)
-        for number, candidate in waiting.items():
-            queues[key(candidate)].append(number)
-        for place, seat in enumerate(last):
-            if place not in places and (queue := queues.get(key(seat))):
-                places[place] = waiting.pop(queue.popleft())
-    behind = max(len(last), max(places) + 1)
-    for place, candidate in enumerate(waiting.values(), start=behind):
-        places[place] = candidate
-
-
-REJOIN_S = 35.0
-"""The shortest wait for survivors, however short the last call is. torch gives workers 30 s to stop
-(`--shutdown-timeout`) before their agent rejoins. A world that formed without that agent would be
-torn down when it arrives, and this could repeat forever.
-"""
-
-ONLY_SPARES = "only spares have joined, and a job needs a node without spare=yes to start"
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,10 +104,10 @@ def decide(now: float, roster: Roster, policy: Policy) -> Decision:
     why = _complete(tally, roster, policy, size)
     if why is None:
         began = now if roster.min_met_at is None else roster.min_met_at
-        patience_s = policy.last_call_timeout_ms / 1000
+        wait_s = policy.last_call_timeout_ms / 1000
         if tally.awaited_prior and not roster.first:
-            patience_s = max(patience_s, REJOIN_S)
-        ends = min(began + patience_s, roster.joins_end_at)
+            wait_s = max(wait_s, REJOIN_S)
+        ends = min(began + wait_s, roster.joins_end_at)
         if now < ends:
             return Decision(None, _last_call(tally, roster, policy), ends)
         why = f"the last call is over with {tally.ready} of max {policy.max_nodes} nodes"
@@ -212,3 +155,59 @@ def _last_call(tally: Tally, roster: Roster, policy: Policy) -> str:
         f"{tally.ready} of {tally.possible} living nodes joined, min {policy.min_nodes} is met: "
         f"last call for the other {tally.awaited}"
     )
+
+
+@lru_cache(maxsize=32_768)
+def natural_key(text: str) -> tuple[str | int, ...]:
+    """Return a sort key that puts node7 before node66."""
+    parts = _DIGITS.split(text)  # Texts and numbers alternate, so like is compared with like.
+    parts[1::2] = map(int, parts[1::2])
+    return tuple(parts)
+
+
+def choose(candidates: Sequence[Candidate], size: int) -> list[Candidate]:
+    """Choose `size` candidates: survivors by rank, then newcomers by arrival, then spares."""
+    ranked = sorted(
+        candidates,
+        key=lambda c: (c.seat is None, c.spare, c.order if c.seat is None else c.seat),
+    )
+    return ranked[:size]
+
+
+def arrange(chosen: Sequence[Candidate], last: Sequence[Seat]) -> list[Candidate]:
+    """Sort the chosen candidates by their new group ranks. `last` is the previous generation."""
+    if all(c.hint is not None for c in chosen) or not any(c.seat is not None for c in chosen):
+        return sorted(chosen, key=_first_world_key)
+    survivors = sorted((c for c in chosen if c.seat is not None), key=lambda c: c.seat or 0)
+    places: dict[int, Candidate] = {c.seat or 0: c for c in survivors}
+    lowest = survivors[0]
+    del places[lowest.seat or 0]
+    places[0] = lowest
+    newcomers = sorted((c for c in chosen if c.seat is None), key=lambda c: c.order)
+    _fill(places, newcomers, last)
+    return [places[place] for place in sorted(places)]
+
+
+def _first_world_key(c: Candidate) -> tuple[object, ...]:
+    # A hint only sets an order. It is not the rank itself.
+    return (c.hint is None, c.hint or 0, natural_key(c.name), natural_key(c.node_id))
+
+
+def _fill(places: dict[int, Candidate], newcomers: list[Candidate], last: Sequence[Seat]) -> None:
+    """Give each vacant place to the same node id, else to the same host, else to the earliest."""
+    waiting = dict(enumerate(newcomers))
+    keys: tuple[Callable[[Candidate | Seat], str], ...] = (
+        lambda node: node.node_id,
+        lambda node: node.name,
+        lambda node: "",
+    )
+    for key in keys:
+        queues: defaultdict[str, deque[int]] = defaultdict(deque)
+        for number, candidate in waiting.items():
+            queues[key(candidate)].append(number)
+        for place, seat in enumerate(last):
+            if place not in places and (queue := queues.get(key(seat))):
+                places[place] = waiting.pop(queue.popleft())
+    behind = max(len(last), max(places) + 1)
+    for place, candidate in enumerate(waiting.values(), start=behind):
+        places[place] = candidate

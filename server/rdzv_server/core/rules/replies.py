@@ -24,17 +24,7 @@ def acknowledge(tables: Tables, session: Session, up_to: int) -> None:
     """Forget all replies up to this request id, because the client has them."""
     if up_to > session.acknowledged:
         session.acknowledged = up_to
-        done = list(session.replies)
-        if max(done, default=0) <= up_to:  # This is the usual case, so it is kept fast.
-            session.replies.clear()
-            session.transient.clear()
-        else:
-            done = [request_id for request_id in done if request_id <= up_to]
-            for request_id in done:
-                del session.replies[request_id]
-            session.transient.difference_update(done)
-        session.release_forgotten()
-        tables.save_later(("reply", session.id, request_id) for request_id in done)
+        forget(tables, session, up_to, set())
         tables.save_later([("session", session.id)])
 
 
@@ -44,10 +34,15 @@ def forget(tables: Tables, session: Session, up_to: int, pending: set[int]) -> N
     The client does not retry these requests. An earlier copy cannot arrive late either, because a
     session has only one connection at a time.
     """
-    done = [i for i in session.replies if i <= up_to and i not in pending]
-    for request_id in done:
-        del session.replies[request_id]
-    session.transient.difference_update(done)
+    done = list(session.replies)
+    if not pending and max(done, default=0) <= up_to:  # The usual case is kept fast.
+        session.replies.clear()
+        session.transient.clear()
+    else:
+        done = [i for i in done if i <= up_to and i not in pending]
+        for request_id in done:
+            del session.replies[request_id]
+        session.transient.difference_update(done)
     session.release_forgotten()
     tables.save_later(("reply", session.id, request_id) for request_id in done)
 

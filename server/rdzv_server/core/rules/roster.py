@@ -130,6 +130,7 @@ def min_met(run: Run, policy: Policy) -> bool:
 def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
     tally = run.counts
     enough = run.policy is not None and tally.ready >= run.policy.min_nodes
+    missing = len(run.expected) - run.expected_ready
     return Roster(
         tally=tally,
         candidates=lambda: [
@@ -142,9 +143,7 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         first=run.formed == 0,
         min_met_at=run.min_met_at,
         joins_end_at=joins_end_at,
-        expected_missing=len(run.expected) - run.expected_ready
-        if run.expected and enough
-        else None,
+        expected_missing=missing if run.expected and enough else None,
         last=run.seats,
         newcomers_held=run.flaps.holds(now),
         spares=early_spares(run),

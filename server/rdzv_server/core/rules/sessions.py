@@ -65,7 +65,7 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
         session = None
     resumed = session is not None
     if session is None:
-        session = _open(tables, Role.NODE, hello.run, hello.node_id, hello)
+        session = _open(tables, Role.NODE, hello)
         tables.fence_lost_predecessor(*key, hello.incarnation)
         session.name = hello.name
         tables.nodes[key] = session
@@ -97,8 +97,7 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
     resumed = session is not None
     if session is None:
         descriptors.check_room(tables, hello.run)
-        session = _open(tables, Role.WORKER, hello.run, hello.node_id, hello)
-        session.name = hello.node_id
+        session = _open(tables, Role.WORKER, hello)
         session.fence, session.rank = hello.fence, hello.rank
         tables.workers[key] = session
         run.add_worker(session)
@@ -254,9 +253,8 @@ def remove(tables: Tables, session: Session) -> None:
         )
 
 
-def _open(
-    tables: Tables, role: Role, run_id: str, node_id: str, hello: HelloNode | HelloWorker
-) -> Session:
+def _open(tables: Tables, role: Role, hello: HelloNode | HelloWorker) -> Session:
+    run_id, node_id = hello.run, hello.node_id
     account = tables.accounts.get(run_id)
     if account is not None and account.sessions[role.value] >= limits.SESSIONS_PER_RUN_MAX:
         raise Refused(
@@ -323,8 +321,8 @@ def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: b
         if resume is not None
         else tables.session_token(session.id, session.run_id, session.node_id)
     )
-    if session.token_hash != hash_of(token):
-        session.token_hash = hash_of(token)
+    if session.token_hash != (token_hash := hash_of(token)):
+        session.token_hash = token_hash
         tables.save("session", session.id)
     return Welcome(
         server=tables.identity.version,
@@ -372,20 +370,20 @@ def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
 
 def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
     """If most of a run disconnects at once, blame the network and allow more time to return."""
-    burst = run.disconnects
-    burst.add(session.id, tables.t)
-    if not burst.is_network(len(run.members)):
+    disconnects = run.disconnects
+    disconnects.add(session.id, tables.t)
+    if not disconnects.is_network(len(run.members)):
         return
-    for one in burst.take_new():
+    for one in disconnects.take_new():
         other = tables.sessions[one]
         recovery_s = max(other.lease_s, len(run.members) * RECOVERY_S_PER_NODE)
         other.recover_until = (other.dropped_at or tables.t) + recovery_s
         _arm(tables, other)
-    if not burst.reported:
-        burst.reported = True
+    if not disconnects.reported:
+        disconnects.reported = True
         tables.report(
             "connections_lost_together", level="warning", run=run.id, fence=run.fence,
-            lost=len(burst.away), members=len(run.members),
+            lost=len(disconnects.away), members=len(run.members),
             text="so many at once is the network or a proxy: the lease decides",
         )  # fmt: skip
 

@@ -7,6 +7,7 @@ met, its deadline passes, its generation ends or its session ends.
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyRequest, Error, Fence
+from rdzv_server.core.events import Send
 from rdzv_server.core.state.records import OF_GENERATION
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_space
@@ -50,16 +51,17 @@ def park(session: Session, request_id: int, kind: type[AnyRequest]) -> None:
     session.parked[request_id] = kind
 
 
-def check_retry(session: Session, request_id: int, message: AnyRequest) -> Error | None:
+def check_retry(
+    tables: Tables, conn: int, session: Session, request_id: int, message: AnyRequest
+) -> None:
     """Ignore the retry of a parked request, and refuse a different request that reuses its id.
 
     The refusal bypasses `Tables.answer`, which would unpark the original request.
     """
     kind = session.parked[request_id]
-    if type(message) is kind:
-        return None
-    text = f"request id {request_id} is that of a {kind.op} that still waits"
-    return Refused(ErrorCode.MALFORMED, text).reply()
+    if type(message) is not kind:
+        text = f"request id {request_id} belongs to a {kind.op} that is still waiting"
+        tables.effects.append(Send(conn, request_id, Refused(ErrorCode.MALFORMED, text).reply()))
 
 
 def fail_for_generation(tables: Tables, run: Run, generation: Generation) -> None:

@@ -3,7 +3,7 @@
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core import requests
-from rdzv_server.core.coordinator import WITHOUT_SESSION
+from rdzv_server.core.requests import WITHOUT_SESSION
 from rdzv_server.core.state.sessions import Role
 from tests.lab import Lab, policy
 
