@@ -100,7 +100,7 @@ class Credentials:
         if not self.token_file:
             return []
         try:
-            return token_file.load(self.token_file)
+            return token_file.read_tokens(self.token_file)
         except OSError as error:
             raise ValueError(f"token file {self.token_file}: {error.strerror}") from None
 

@@ -32,7 +32,7 @@ class BadRequestError(Exception):
     """The peer broke the protocol or a limit. The text never quotes a key or value."""
 
 
-class Request(msgspec.Struct, frozen=True):
+class StoreRequest(msgspec.Struct, frozen=True):
     """The base of all requests. `repr` hides the fields, because values may be secret."""
 
     op: ClassVar[int]
@@ -41,7 +41,7 @@ class Request(msgspec.Struct, frozen=True):
         return type(self).__name__
 
 
-class Set(Request, frozen=True):
+class Set(StoreRequest, frozen=True):
     """Set a key. No answer."""
 
     op = 1
@@ -49,7 +49,7 @@ class Set(Request, frozen=True):
     value: bytes
 
 
-class CompareSet(Request, frozen=True):
+class CompareSet(StoreRequest, frozen=True):
     """Set a key if it has the expected value; answered with the resulting value."""
 
     op = 2
@@ -58,14 +58,14 @@ class CompareSet(Request, frozen=True):
     desired: bytes
 
 
-class Get(Request, frozen=True):
+class Get(StoreRequest, frozen=True):
     """Get a key's value, which is empty if the key does not exist."""
 
     op = 3
     key: bytes
 
 
-class Add(Request, frozen=True):
+class Add(StoreRequest, frozen=True):
     """Add to a decimal counter; answered with the new number."""
 
     op = 4
@@ -73,34 +73,34 @@ class Add(Request, frozen=True):
     delta: int
 
 
-class Check(Request, frozen=True):
+class Check(StoreRequest, frozen=True):
     """Ask whether all keys exist."""
 
     op = 5
     keys: tuple[bytes, ...]
 
 
-class Wait(Request, frozen=True):
+class Wait(StoreRequest, frozen=True):
     """Wait until all keys exist."""
 
     op = 6
     keys: tuple[bytes, ...]
 
 
-class GetNumKeys(Request, frozen=True):
+class GetNumKeys(StoreRequest, frozen=True):
     """Count the keys."""
 
     op = 7
 
 
-class DeleteKey(Request, frozen=True):
+class DeleteKey(StoreRequest, frozen=True):
     """Delete a key; answered with 1 if it was there."""
 
     op = 8
     key: bytes
 
 
-class Append(Request, frozen=True):
+class Append(StoreRequest, frozen=True):
     """Append to a key's value. No answer."""
 
     op = 9
@@ -108,14 +108,14 @@ class Append(Request, frozen=True):
     value: bytes
 
 
-class MultiGet(Request, frozen=True):
+class MultiGet(StoreRequest, frozen=True):
     """Get several values."""
 
     op = 10
     keys: tuple[bytes, ...]
 
 
-class MultiSet(Request, frozen=True):
+class MultiSet(StoreRequest, frozen=True):
     """Set several keys. No answer."""
 
     op = 11
@@ -123,20 +123,20 @@ class MultiSet(Request, frozen=True):
     values: tuple[bytes, ...]
 
 
-class CancelWait(Request, frozen=True):
+class CancelWait(StoreRequest, frozen=True):
     """Give up the pending wait."""
 
     op = 12
 
 
-class Ping(Request, frozen=True):
+class Ping(StoreRequest, frozen=True):
     """Echo a number. torch sends its process id."""
 
     op = 13
     nonce: int
 
 
-class QueuePush(Request, frozen=True):
+class QueuePush(StoreRequest, frozen=True):
     """Append to a queue. No answer."""
 
     op = 14
@@ -144,27 +144,27 @@ class QueuePush(Request, frozen=True):
     value: bytes
 
 
-class QueuePop(Request, frozen=True):
+class QueuePop(StoreRequest, frozen=True):
     """Get a queue's length, and take its first value if there is one."""
 
     op = 15
     key: bytes
 
 
-class QueueLen(Request, frozen=True):
+class QueueLen(StoreRequest, frozen=True):
     """Get a queue's length."""
 
     op = 16
     key: bytes
 
 
-class ListKeys(Request, frozen=True):
+class ListKeys(StoreRequest, frozen=True):
     """List all keys."""
 
     op = 17
 
 
-class Barrier(Request, frozen=True):
+class Barrier(StoreRequest, frozen=True):
     """Count an arrival, and wait until `world_size` clients have arrived."""
 
     op = 18
@@ -370,6 +370,8 @@ def nonce(value: int) -> bytes:
     """Encode the answer to a ping."""
     return _U32.pack(value)
 
+
+# --- counters -----------------------------------------------------------------------------------
 
 INT64_MIN, INT64_MAX = -(1 << 63), (1 << 63) - 1
 

@@ -18,7 +18,6 @@ from rdzv import endpoint, operations, options
 from rdzv.blocking import Client
 from rdzv.cli import show
 from rdzv.cli.admin import Admin
-from rdzv.cli.show import table
 from rdzv.credentials import Credentials, shown, variable
 from rdzv.errors import RdzvError
 from rdzv_proto import __version__, auth
@@ -26,6 +25,9 @@ from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.text import visible
 
 Function = Callable[..., Any]
+
+EXIT_FAILED = 1
+EXIT_USAGE = 2
 
 _FILES = (
     ("token_file", "FILE", "File with your access token."),
@@ -84,100 +86,6 @@ def say(text: str, *, err: bool = False) -> None:
     click.echo("\n".join(visible(line) for line in text.split("\n")), err=err)
 
 
-@click.group()
-def token() -> None:
-    """Create and inspect access tokens."""
-
-
-@token.command("new")
-@click.option("--run", default="", show_default=False, help="Limit the token to this run.")
-@click.option(
-    "--scope",
-    type=click.Choice([scope.value for scope in Scope]),
-    help="read: see the status. join: also take part in runs. admin: also manage runs. "
-    "The default with --run is join.",
-)
-@click.pass_obj
-def token_new(target: Target, run: str, scope: str | None) -> None:
-    """Print a new token.
-
-    Without options this is a master token. With --run or --scope it is a token with fewer rights,
-    derived from the master token in --token-file. The server accepts every token derived from its
-    master token.
-
-    `rdzv token new > rdzv.token` also makes the file readable only by you.
-    """
-    _guard_stdout()
-    if not run and scope is None:
-        click.echo(Token(EVERYTHING, secrets.token_bytes(auth.SECRET_BYTES)).text())
-        return
-    grant = Grant(Scope(scope or Scope.JOIN.value), run)
-    if grant == EVERYTHING:
-        raise click.UsageError(
-            "a token for everything is a master token: `rdzv token new` makes one without --scope"
-        )
-    click.echo(_master(target).derive(grant).text())
-
-
-@token.command("show")
-@click.pass_obj
-def token_show(target: Target) -> None:
-    """Show what the tokens in --token-file allow, without their secrets."""
-    rows = [
-        (
-            one.key,
-            one.grant.scope.value,
-            one.grant.run or "all runs",
-            "master" if one.master else "derived",
-        )
-        for one in _tokens(target)
-    ]
-    say(table(("KEY", "SCOPE", "RUN", "KIND"), rows))
-
-
-def _tokens(target: Target) -> list[Token]:
-    tokens = target.credentials.tokens()
-    if not tokens:
-        raise click.UsageError("no token file was given; use --token-file or set RDZV_TOKEN_FILE")
-    return tokens
-
-
-def _master(target: Target) -> Token:
-    tokens = _tokens(target)
-    master = auth.choose(tokens, EVERYTHING)
-    if master is None:
-        there = ", ".join(shown(one.grant) for one in tokens)
-        raise ValueError(
-            f"token file {target.credentials.token_file}: tokens are derived from a master token, and "
-            f"there is only: {there}"
-        )
-    return master
-
-
-def _guard_stdout() -> None:
-    """Make a redirected stdout private, since the shell usually creates world-readable files."""
-    try:
-        file = sys.stdout.fileno()
-    except (OSError, ValueError):
-        return  # the output is captured in memory
-    if os.isatty(file):
-        say("rdzv: a token is a secret: `rdzv token new > FILE` keeps it out of sight", err=True)
-        return
-    found = os.fstat(file)
-    if not stat.S_ISREG(found.st_mode):
-        return
-    # An existing file may be shared with a group on purpose. A new one is only for its owner.
-    if found.st_uid == os.geteuid():
-        if not found.st_size or found.st_mode & (stat.S_IRWXO | stat.S_IWGRP):
-            os.fchmod(file, 0o600)
-    elif found.st_mode & (stat.S_IRWXO | stat.S_IRWXG):
-        say("rdzv: others can read the file this token goes to: `chmod 600` it", err=True)
-
-
-EXIT_FAILED = 1
-EXIT_USAGE = 2
-
-
 class _Group(click.Group):
     """Turns the library's errors into one line and an exit code."""
 
@@ -214,9 +122,6 @@ class _Group(click.Group):
 def command(ctx: click.Context, /, server: str | None, timeout: float, **files: str | None) -> None:
     """Inspect and manage the runs on an rdzv server."""
     ctx.obj = Target(server, timeout, Credentials.find({}, **files))
-
-
-command.add_command(token)
 
 
 @command.command()
@@ -417,6 +322,96 @@ def kv_list(target: Target, run: str, prefix: str, values: bool, output: str) ->
         click.echo(show.keys_document(rows))
     else:
         say(show.keys_table(rows, values=values) if rows else "no keys")
+
+
+@command.group()
+def token() -> None:
+    """Create and inspect access tokens."""
+
+
+@token.command("new")
+@click.option("--run", default="", show_default=False, help="Limit the token to this run.")
+@click.option(
+    "--scope",
+    type=click.Choice([scope.value for scope in Scope]),
+    help="read: see the status. join: also take part in runs. admin: also manage runs. "
+    "The default with --run is join.",
+)
+@click.pass_obj
+def token_new(target: Target, run: str, scope: str | None) -> None:
+    """Print a new token.
+
+    Without options this is a master token. With --run or --scope it is a token with fewer rights,
+    derived from the master token in --token-file. The server accepts every token derived from its
+    master token.
+
+    `rdzv token new > rdzv.token` also makes the file readable only by you.
+    """
+    _guard_stdout()
+    if not run and scope is None:
+        click.echo(Token(EVERYTHING, secrets.token_bytes(auth.SECRET_BYTES)).text())
+        return
+    grant = Grant(Scope(scope or Scope.JOIN.value), run)
+    if grant == EVERYTHING:
+        raise click.UsageError(
+            "a token for everything is a master token: `rdzv token new` makes one without --scope"
+        )
+    click.echo(_master(target).derive(grant).text())
+
+
+@token.command("show")
+@click.pass_obj
+def token_show(target: Target) -> None:
+    """Show what the tokens in --token-file allow, without their secrets."""
+    rows = [
+        (
+            one.key,
+            one.grant.scope.value,
+            one.grant.run or "all runs",
+            "master" if one.master else "derived",
+        )
+        for one in _tokens(target)
+    ]
+    say(show.table(("KEY", "SCOPE", "RUN", "KIND"), rows))
+
+
+def _tokens(target: Target) -> list[Token]:
+    tokens = target.credentials.tokens()
+    if not tokens:
+        raise click.UsageError("no token file was given; use --token-file or set RDZV_TOKEN_FILE")
+    return tokens
+
+
+def _master(target: Target) -> Token:
+    tokens = _tokens(target)
+    master = auth.choose(tokens, EVERYTHING)
+    if master is None:
+        there = ", ".join(shown(one.grant) for one in tokens)
+        raise ValueError(
+            f"token file {target.credentials.token_file}: tokens are derived from a master token, and "
+            f"there is only: {there}"
+        )
+    return master
+
+
+def _guard_stdout() -> None:
+    """Make a redirected stdout private, since the shell usually creates world-readable files."""
+    try:
+        file = sys.stdout.fileno()
+    except (OSError, ValueError):
+        return  # the output is captured in memory
+    if os.isatty(file):
+        say("rdzv: a token is a secret: `rdzv token new > FILE` keeps it out of sight", err=True)
+        return
+    found = os.fstat(file)
+    if not stat.S_ISREG(found.st_mode):
+        return
+    # An existing file may be shared with a group on purpose. A new one is only for its owner.
+    if found.st_uid == os.geteuid():
+        if not found.st_size or found.st_mode & (stat.S_IRWXO | stat.S_IWGRP):
+            os.fchmod(file, 0o600)
+    elif found.st_mode & (stat.S_IRWXO | stat.S_IRWXG):
+        say("rdzv: others can read the file this token goes to: `chmod 600` it", err=True)
 
 
 def main() -> None:

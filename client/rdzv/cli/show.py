@@ -15,6 +15,17 @@ _NONE = "–"
 NAMES_SHOWN_MAX = 8
 """More node names would not fit on one line."""
 
+VALUE_CHARS_SHOWN = 60
+"""Longer values are cut, so that a row fits on one line."""
+
+STORE_LOST = (
+    "master: the workers' store was lost when the server restarted; "
+    "running workers continue, and the next generation gets a new store"
+)
+
+RANKS_SHOWN_MAX = 16
+"""More ranks and ranges would not fit on one line."""
+
 
 def duration(ms: float) -> str:
     """Format a duration as `850 ms`, `41 s`, `12 min`, `3.5 h` or `2.1 d`."""
@@ -202,18 +213,6 @@ def _address(member: msg.MemberStatus) -> str:
         return member.peer or _NONE
     host = f"[{address.host}]" if ":" in address.host else address.host
     return f"{host}:{address.port}" if address.port else host
-
-
-VALUE_CHARS_SHOWN = 60
-"""Longer values are cut, so that a row fits on one line."""
-
-STORE_LOST = (
-    "master: the workers' store was lost when the server restarted; "
-    "running workers continue, and the next generation gets a new store"
-)
-
-RANKS_SHOWN_MAX = 16
-"""More ranks and ranges would not fit on one line."""
 
 
 def generation_lines(status: msg.GenerationStatus) -> str:

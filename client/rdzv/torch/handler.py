@@ -27,18 +27,26 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rdzv import endpoint, operations
-from rdzv import options as names
 from rdzv.blocking import Client, Generation
 from rdzv.errors import RdzvError, RunFinished
 from rdzv.operations import LeaveKind
+from rdzv.options import NODE_ID_VARIABLE
 from rdzv.torch import conf, logs
-from rdzv.torch import launch as command
 from rdzv.torch.agent_store import AgentStore
 from rdzv.torch.export import WorkerExport
-from rdzv.torch.launch import identify
-from rdzv.torch.port import ReservedPort
-from rdzv.torch.probe import Probe
-from rdzv_proto.messages import Address, Done, Finished
+from rdzv.torch.launch import find_command, given_run_id, identify
+from rdzv.torch.node import LEAVE_S, Node
+from rdzv_proto.messages import Done, Finished
+
+log = logging.getLogger("rdzv")
+
+DRAINED = (api.RendezvousError, SignalException, SystemExit, KeyboardInterrupt)
+"""If torch shuts down with one of these, the node is leaving but its workers did not fail."""
+
+AGENT_SHUTS_DOWN_FIRST = "_rdzv_handler" in LocalElasticAgent._shutdown.__code__.co_names
+"""Up to torch 2.7 the agent calls `shutdown()` before the launcher knows the result. The launcher
+then calls it again.
+"""
 
 
 class Terminated(BaseException):
@@ -73,20 +81,6 @@ def termination_raises() -> Iterator[None]:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-log = logging.getLogger("rdzv")
-
-LAST_WORDS_S = 2.0
-"""What a node that is ending may spend on saying so: schedulers kill what does not end."""
-
-DRAINED = (api.RendezvousError, SignalException, SystemExit, KeyboardInterrupt)
-"""If torch shuts down with one of these, the node is leaving but its workers did not fail."""
-
-AGENT_SHUTS_DOWN_FIRST = "_rdzv_handler" in LocalElasticAgent._shutdown.__code__.co_names
-"""Up to torch 2.7 the agent calls `shutdown()` before the launcher knows the result. The launcher
-then calls it again.
-"""
-
-
 class RdzvHandler(RendezvousHandler):
     """Connects one torchrun agent to the server."""
 
@@ -96,16 +90,11 @@ class RdzvHandler(RendezvousHandler):
         self._backend = backend
         self._client = client
         self._settings = settings
-        self._local_addr = local_addr
-        self._server_store = settings.options["worker_store"] == "server"
-        self._port: ReservedPort | None = None
-        self._next_port: ReservedPort | None = None
-        self._reserve_port()  # now, before other nodes are waiting for this one
+        self._node = Node(client, local_addr or "")
+        self._node.reserve_port()  # now, before other nodes are waiting for this one
         self._was_in_world = False
         self._export = WorkerExport(client)
-        self._probe: Probe | None = None
         self._finished = False
-        self._over = False
         self._reason_follows = False
         self._pid = os.getpid()
         self._nat_warned = False
@@ -117,16 +106,16 @@ class RdzvHandler(RendezvousHandler):
         logs.set_up()
         settings = conf.read(params.config, os.environ)
         run, launch = identify(
-            command.given_run_id(params.run_id),
+            given_run_id(params.run_id),
             params.max_nodes,
-            command.find(),
+            find_command(),
             os.environ,
             spare=settings.spare,
         )
         options = dict(settings.options)
         # Two jobs of one pod may both lack a run id. The second must not fence the first.
         if not options["node_id"] and not launch.exclusive:
-            options["node_id"] = os.environ.get(names.NODE_ID_VARIABLE, "")
+            options["node_id"] = os.environ.get(NODE_ID_VARIABLE, "")
         for warning in settings.warnings:
             log.warning("rdzv[%s] %s", run, warning)
         given = settings.endpoint or params.endpoint or os.environ.get(endpoint.VARIABLE, "")
@@ -158,10 +147,10 @@ class RdzvHandler(RendezvousHandler):
     @property
     def use_agent_store(self) -> bool:
         """True if the server hosts the workers' store. Otherwise worker 0 hosts it."""
-        return self._server_store
+        return self._node.server_store
 
     def is_closed(self) -> bool:
-        ended = self._client._engine.view.ended
+        ended = self._node.engine.view.ended
         return ended is not None and ended.kind == "closed"
 
     def set_closed(self) -> None:
@@ -170,7 +159,7 @@ class RdzvHandler(RendezvousHandler):
 
     def num_nodes_waiting(self) -> int:
         """A positive result makes the agent stop its workers and rejoin. Pushes keep it current."""
-        return self._client._engine.view.waiting
+        return self._node.engine.view.waiting
 
     def next_rendezvous(self) -> RendezvousInfo:
         """Block until this node is in a generation, or raise one of torch's rendezvous errors.
@@ -180,24 +169,25 @@ class RdzvHandler(RendezvousHandler):
         self._finished = False
         try:
             with termination_raises():
-                generation = self._join()
+                self._client.connect()
+                generation = self._node.join()
         except RunFinished as done:
             raise self._not_needed(done) from None
         except RdzvError as error:
             raise self._torch_error(error) from None
         except Terminated as terminated:
-            self._leave("drained", "SIGTERM while waiting for the rendezvous", LAST_WORDS_S)
+            self._node.leave("drained", "SIGTERM while waiting for the rendezvous")
             terminated.die()
             raise
         except BaseException as error:  # a signal that torch turned into an exception
-            self._leave("drained", f"{type(error).__name__}: {error}", LAST_WORDS_S)
+            self._node.leave("drained", f"{type(error).__name__}: {error}")
             raise
-        self._take_port()
+        self._was_in_world = True
         return self._info(generation)
 
     def shutdown(self) -> bool:
         """Leave the run, and tell the server why."""
-        if self._over:
+        if self._node.ended:
             return True
         if AGENT_SHUTS_DOWN_FIRST and self._workers_failed():
             self._reason_follows = True
@@ -207,14 +197,6 @@ class RdzvHandler(RendezvousHandler):
         if self._finished:
             log.info("rdzv[%s] the workers of this node ran and succeeded", self.get_run_id())
         return True
-
-    def _join(self) -> Generation:
-        self._client.connect()
-        host = self._local_addr or self._client._engine.local_host
-        self._reserve_port()
-        port = 0 if self._next_port is None else self._next_port.port
-        address = Address(host=host, port=port, explicit=bool(self._local_addr))
-        return self._client.join(address=address)
 
     def _not_needed(self, done: RunFinished) -> BaseException:
         """Choose how a standby exits. Code 0 tells a scheduler that the work is done, so it needs
@@ -250,27 +232,16 @@ class RdzvHandler(RendezvousHandler):
         kind: type[Exception] = getattr(api, error.info.torch)
         return kind(str(error) if self._was_in_world else f"your script never ran: {error}")
 
-    def _reserve_port(self) -> None:
-        if self._next_port is None and not self._server_store:
-            self._next_port = ReservedPort()
-
-    def _take_port(self) -> None:
-        """The new generation has its own port; the last one's is free again."""
-        self._was_in_world = True
-        old, self._port, self._next_port = self._port, self._next_port, None
-        if old is not None:
-            old.release()
-
     def _info(self, generation: Generation) -> RendezvousInfo:
         log.info(
             "rdzv[%s] generation %d: group rank %d of %d (%s)",
             generation.run, generation.number, generation.rank, generation.world_size,
             generation.reason,
         )  # fmt: skip
-        host, port = self._store_address(generation)
-        generation.lifetime.over.then(lambda: self._note_end(generation))
+        store = self._node.store_address(generation, api.RendezvousStateError)
+        self._log_store(generation, store)
         self._export.publish(generation)
-        self._probe_master(generation, host, port)
+        self._node.watch(generation, store)
         return RendezvousInfo(
             store=AgentStore(
                 generation,
@@ -279,57 +250,23 @@ class RdzvHandler(RendezvousHandler):
             ),
             rank=generation.rank,
             world_size=generation.world_size,
-            bootstrap_store_info=RendezvousStoreInfo(host, port),
+            bootstrap_store_info=RendezvousStoreInfo(store.host, store.port),
         )
 
-    def _store_address(self, generation: Generation) -> tuple[str, int]:
-        """MASTER_ADDR and MASTER_PORT: where the workers find their store."""
-        if self._server_store:
-            return self._server_address(generation)
-        master = generation.master
-        if generation.rank == 0:
-            log.info(
-                "rdzv[%s] workers' store: worker 0. MASTER_ADDR=%s MASTER_PORT=%d chosen because: %s",
-                generation.run, master.host, master.port, generation.master_reason,
-            )  # fmt: skip
+    def _log_store(self, generation: Generation, store: endpoint.Endpoint) -> None:
+        address = f"MASTER_ADDR={store.host} MASTER_PORT={store.port}"
+        if self._node.server_store:
+            text = f"the server. {address}, for this generation only"
+            log.info("rdzv[%s] workers' store: %s", generation.run, text)
+        elif generation.rank == 0:
+            text = f"worker 0. {address} chosen because: {generation.master_reason}"
+            log.info("rdzv[%s] workers' store: %s", generation.run, text)
             self._warn_of_nat()
-        return master.host, master.port
-
-    def _server_address(self, generation: Generation) -> tuple[str, int]:
-        """The address at which this very node reaches the server: nodes may have different ones."""
-        host, port = self._client._engine.remote_host, generation.store_port
-        if not port:
-            raise api.RendezvousStateError(
-                f"rdzv[{generation.run}] worker_store=server: the server at "
-                f"{self._client._engine.where} serves no workers' stores; update it, or use "
-                "worker_store=rank0"
-            )
-        log.info(
-            "rdzv[%s] workers' store: the server. MASTER_ADDR=%s MASTER_PORT=%d, for this generation "
-            "only",
-            generation.run, host, port,
-        )  # fmt: skip
-        return host, port
-
-    def _probe_master(self, generation: Generation, host: str, port: int) -> None:
-        if self._probe is not None:
-            self._probe.cancel()
-        where = endpoint.Endpoint(host, port)
-        self._probe = Probe(generation, where, self._client._engine, self._client.options.name)
-
-    def _note_end(self, generation: Generation) -> None:
-        if self._over:  # this node is leaving, and has said why
-            return
-        self._client._engine.log.log(
-            logging.INFO if generation.over.kind == "finished" else logging.WARNING,
-            "rdzv[%s] generation %d ended: %s",
-            generation.run, generation.number, generation.over.reason,
-        )  # fmt: skip
 
     def _note_finished(self, generation: Generation) -> None:
         """The agent's workers succeeded; it is about to enter the exit barrier."""
         self._finished = True
-        # Spares wait this long for a server that is down. Without this message they would run the job again.
+        # Spares wait this long for a server that is down, and would rerun the job without this.
         timeout_s = max(operations.OPERATION_S, self._client.options.reconnect_timeout_s)
         try:
             self._client._calls.ask(Finished(fence=generation.fence), Done, timeout_s)
@@ -338,9 +275,9 @@ class RdzvHandler(RendezvousHandler):
 
     def _warn_of_nat(self) -> None:
         """The server sees another address than this node has: others may not reach this one."""
-        engine = self._client._engine
+        engine = self._node.engine
         welcome = engine.welcome
-        if self._local_addr or self._nat_warned or welcome is None:
+        if self._node.local_addr or self._nat_warned or welcome is None:
             return
         if welcome.observed_host and welcome.observed_host != engine.local_host:
             self._nat_warned = True
@@ -368,39 +305,16 @@ class RdzvHandler(RendezvousHandler):
 
     def _at_exit(self) -> None:
         """Leave at interpreter exit, because torch does not call `shutdown()` after a signal."""
-        if self._over or os.getpid() != self._pid:  # a forked child must not leave for its parent
+        if (
+            self._node.ended or os.getpid() != self._pid
+        ):  # a forked child must not leave for its parent
             return
         kind: LeaveKind = "finished" if self._finished else "drained"
         if self._reason_follows:
             kind = "failed"
-        self._end(kind, "the agent ended", None, LAST_WORDS_S)
+        self._end(kind, "the agent ended", None, LEAVE_S)
 
     def _end(self, kind: LeaveKind, detail: str, exit_code: int | None, limit_s: float) -> None:
-        self._over = True
-        if self._probe is not None:
-            self._probe.cancel()
-        self._leave(kind, detail, limit_s, exit_code)
-        self._client.close()
+        self._node.close(kind, detail, exit_code, limit_s)
         self._export.remove()
-        if self._probe is not None:
-            self._probe.join()
-        for port in (self._port, self._next_port):
-            if port is not None:
-                port.release()
         atexit.unregister(self._at_exit)
-
-    def _leave(
-        self, kind: LeaveKind, detail: str, limit_s: float, exit_code: int | None = None
-    ) -> None:
-        """Tell the server, within a limit; nothing to tell it if there never was a contact."""
-        engine = self._client._engine
-        if engine.welcome is None:
-            return
-        if not engine.connected:
-            limit_s = min(limit_s, LAST_WORDS_S)
-        try:
-            self._client.leave(kind, detail, exit_code=exit_code, timeout=limit_s)
-        except RdzvError as error:
-            log.warning(
-                "rdzv[%s] left without telling the server: %s", self.get_run_id(), error.message
-            )

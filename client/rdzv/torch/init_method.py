@@ -19,7 +19,8 @@ import torch.distributed as dist
 
 from rdzv.blocking import Generation
 from rdzv.torch import logs
-from rdzv.torch.node import ExitWatch, ProcessNode, why_it_ends
+from rdzv.torch.exit_status import ExitWatch, why_it_ends
+from rdzv.torch.node import ProcessNode
 from rdzv.torch.url import SCHEME, InitUrl, parse
 
 DEFAULT_TIMEOUT = timedelta(minutes=30)
@@ -65,7 +66,7 @@ def handler(
 
 def _rejoin_or_make(node: ProcessNode | None, target: InitUrl) -> ProcessNode:
     """Reuse the node as long as the URL stays the same."""
-    if node is not None and node.goes_on and node.target == target:
+    if node is not None and not node.ended and node.target == target:
         return node
     if node is not None:
         node.end("finished")

@@ -17,6 +17,14 @@ from rdzv.torch.schedulers import Job, find_job
 from rdzv_proto import limits
 from rdzv_proto.messages import Launch
 
+log = logging.getLogger("rdzv")
+
+NO_RUN_ID = "none"
+"""The default of torchrun and Accelerate. All jobs without an id would meet under it."""
+
+DIGEST_ROUNDS = 20_000
+"""Arguments may hold a password. This many rounds make each guess cost several milliseconds."""
+
 _PLAIN = (str, int, float, os.PathLike)
 
 _random_run_ids: set[str] = set()
@@ -34,7 +42,7 @@ class Command(NamedTuple):
     """Script and arguments do not say everything. Equal commands may then be different jobs."""
 
 
-def find() -> Command:
+def find_command() -> Command:
     """Return the command of the agent that is being created, or else that of this process.
 
     torch does not pass the command to a rendezvous handler, and each launcher has its own command
@@ -96,15 +104,6 @@ def _of_this_process() -> Command:
     if script is None:  # The command line of a notebook says nothing about the job.
         return Command(os.path.abspath("<interactive>"), [])
     return Command(os.path.abspath(script), sys.argv[1:])
-
-
-log = logging.getLogger("rdzv")
-
-NO_RUN_ID = "none"
-"""The default of torchrun and Accelerate. All jobs without an id would meet under it."""
-
-DIGEST_ROUNDS = 20_000
-"""Arguments may hold a password. This many rounds make each guess cost several milliseconds."""
 
 
 def identify(

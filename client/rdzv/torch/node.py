@@ -1,81 +1,28 @@
-"""This process as a node of a run: what stands behind `init_method="rdzv://…"`.
+"""A node as torch needs it: a client, plus the address and the probe of the workers' store."""
 
-Without torchrun there is no agent; each process joins for itself and its rank is the node's rank. It
-stays a member until it ends: heartbeats go on between two process groups, and a second
-`init_process_group` is a rejoin that makes a new generation. Nothing restarts a process whose peer
-was lost; `generation.ended` says so.
-
-Learns the exit code of the main process, which Python hides from exit handlers.
-"""
-
-import dis
-import functools
-import inspect
 import logging
-import multiprocessing
 import os
-import signal
-import sys
-import threading
 import time
-import traceback
+from collections.abc import Callable
 from datetime import timedelta
-from types import FrameType
-from typing import Any, NamedTuple, NoReturn
 
 from torch.distributed import Store, TCPStore
 
 from rdzv.blocking import Client, Generation
 from rdzv.endpoint import Endpoint
 from rdzv.errors import RdzvError, RunFinished
-from rdzv.exits import in_signal_handler, raised_by_signal
 from rdzv.operations import CONNECT_S, LeaveKind
-from rdzv.torch import launch as command
-from rdzv.torch.launch import identify
+from rdzv.torch.launch import find_command, identify
 from rdzv.torch.port import ReservedPort
 from rdzv.torch.probe import Probe
 from rdzv.torch.url import InitUrl
 from rdzv.torch.workers import Workers
 from rdzv_proto.messages import Address
 
-
-class Exit(NamedTuple):
-    """A request to end the process."""
-
-    code: object
-    by_signal: bool
-
-
-class ExitWatch:
-    """Wraps `sys.exit` and remembers its last call in the main thread."""
-
-    def __init__(self) -> None:
-        self._last: tuple[Exit, FrameType] | None = None
-        original = sys.exit
-
-        @functools.wraps(original)
-        def noting(code: Any = None, /) -> NoReturn:
-            if threading.current_thread() is threading.main_thread():
-                frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe())][::-1]
-                self._last = Exit(code, in_signal_handler(frames)), frames[0]
-                del frames  # A cycle would keep the callers' variables alive.
-            original(code)
-
-        sys.exit = noting
-
-    def pending(self) -> Exit | None:
-        """The call that ends the main process. There is none if the program caught it and returned."""
-        if self._last is None or multiprocessing.parent_process() is not None:
-            return None
-        call, outermost = self._last
-        instruction = dis.opname[outermost.f_code.co_code[outermost.f_lasti]]
-        return None if instruction.startswith("RETURN") else call
-
-
 log = logging.getLogger("rdzv")
 
-LAST_WORDS_S = 2.0
-"""What a process that is ending may spend on saying so."""
+LEAVE_S = 2.0
+"""The timeout for leaving in a hurry. Schedulers kill a process that takes too long to exit."""
 
 LOOPBACK = "127.0.0.1"
 """Rank 0 connects to its own store here, whatever address the others use."""
@@ -87,11 +34,102 @@ connects, whereas a wait for this key ends with the generation and says why.
 """
 
 
-class ProcessNode:
-    """A client with the newest generation of its run, and the store of that.
+class Node:
+    """The part that a torchrun agent and a process without torchrun have in common."""
 
-    Args:
-        target: the run.
+    def __init__(self, client: Client, local_addr: str) -> None:
+        self.client = client
+        self.engine = client._engine
+        self.local_addr = local_addr
+        self.server_store = client.options.worker_store == "server"
+        self.ended = False
+        self._port: ReservedPort | None = None
+        self._next_port: ReservedPort | None = None
+        self._probe: Probe | None = None
+
+    def reserve_port(self) -> None:
+        """Reserve the next generation's MASTER_PORT, in case this node becomes rank 0."""
+        if self._next_port is None and not self.server_store:
+            self._next_port = ReservedPort()
+
+    def join(self, timeout_s: float | None = None) -> Generation:
+        """Join the next generation. The client must be connected, so that it knows its address."""
+        self.reserve_port()
+        address = Address(
+            host=self.local_addr or self.engine.local_host,
+            port=0 if self._next_port is None else self._next_port.port,
+            explicit=bool(self.local_addr),
+        )
+        generation = self.client.join(timeout_s, address=address)
+        if self._port is not None:
+            self._port.release()
+        self._port, self._next_port = self._next_port, None
+        return generation
+
+    def store_address(self, generation: Generation, error: type[Exception]) -> Endpoint:
+        """Return MASTER_ADDR and MASTER_PORT, or raise `error` if the server lacks its store."""
+        if not self.server_store:
+            return Endpoint(generation.master.host, generation.master.port)
+        if not generation.store_port:
+            raise error(
+                f"rdzv[{generation.run}] worker_store=server: the server at {self.engine.where} "
+                "serves no workers' stores; update it, or use worker_store=rank0"
+            )
+        # Each node may reach the server at a different address.
+        return Endpoint(self.engine.remote_host, generation.store_port)
+
+    def watch(
+        self, generation: Generation, store: Endpoint, find: Callable[[], Workers] | None = None
+    ) -> None:
+        """Probe the generation's store in the background, and log when the generation ends."""
+        generation.lifetime.over.then(lambda: self._log_end(generation))
+        if self._probe is not None:
+            self._probe.cancel()
+        self._probe = Probe(generation, store, self.engine, self.client.options.name, find)
+
+    def leave(
+        self, kind: LeaveKind, detail: str, exit_code: int | None = None, timeout_s: float = LEAVE_S
+    ) -> None:
+        """Tell the server that this node leaves, if it ever connected. A failure is only logged."""
+        if self.engine.welcome is None:
+            return
+        if not self.engine.connected:
+            timeout_s = min(timeout_s, LEAVE_S)
+        try:
+            self.client.leave(kind, detail, exit_code=exit_code, timeout=timeout_s)
+        except RdzvError as error:
+            run = self.client.options.run
+            log.warning("rdzv[%s] left without telling the server: %s", run, error.message)
+
+    def close(self, kind: LeaveKind, detail: str, exit_code: int | None, timeout_s: float) -> None:
+        """Leave the run and release everything. A second call does nothing."""
+        if self.ended:
+            return
+        self.ended = True
+        if self._probe is not None:
+            self._probe.cancel()
+        self.leave(kind, detail, exit_code, timeout_s)
+        self.client.close()
+        if self._probe is not None:
+            self._probe.join()
+        for port in (self._port, self._next_port):
+            if port is not None:
+                port.release()
+
+    def _log_end(self, generation: Generation) -> None:
+        if not self.ended:
+            self.engine.log.log(
+                logging.INFO if generation.over.kind == "finished" else logging.WARNING,
+                "rdzv[%s] generation %d ended: %s",
+                generation.run, generation.number, generation.over.reason,
+            )  # fmt: skip
+
+
+class ProcessNode(Node):
+    """A process that joins by itself, through `init_method="rdzv://…"`. Its rank is the node's.
+
+    It stays a member until it exits, and each `init_process_group` joins a new generation. There is
+    no agent to restart it when a peer is lost, so it must watch `generation.ended` itself.
     """
 
     def __init__(self, target: InitUrl) -> None:
@@ -99,39 +137,25 @@ class ProcessNode:
         self.generation: Generation | None = None
         self.store: Store | None = None
         run, launch = identify(
-            target.run, target.options["max_nodes"], command.find(), os.environ, spare=target.spare
+            target.run, target.options["max_nodes"], find_command(), os.environ, spare=target.spare
         )
-        self._client = Client(
+        client = Client(
             target.servers or None,
             run=run,
             launch=launch,
             credentials=target.credentials,
             **target.options,
         )
-        self._port: ReservedPort | None = None
-        self._probe: Probe | None = None
-        self._over = False
-
-    @property
-    def goes_on(self) -> bool:
-        """It has not left."""
-        return not self._over
+        super().__init__(client, target.local_addr)
 
     def rendezvous(self, timeout: timedelta) -> Generation:
-        """Join, again if need be, and open the store of the new generation.
+        """Join a new generation and open its store, each within the process group's `timeout`.
 
-        Args:
-            timeout: of the process group: for joining (if shorter than `join_timeout`), and of the
-                store.
-
-        Raises:
-            ValueError: the rank that was asked for is not the one this process got.
-            RdzvError, RuntimeError: no generation, or no store; this node has left then.
-            SystemExit: 0 when this node is a spare and the run finished without it.
+        On any error the node leaves. A spare exits with 0 if the run finishes without it.
         """
         self.store = None
         try:
-            generation = self._join(timeout.total_seconds())
+            generation = self._connect_and_join(timeout.total_seconds())
             self._check_rank(generation)
             self.store = self._open_store(generation, timeout)
         except (RdzvError, KeyboardInterrupt, SystemExit) as error:
@@ -150,50 +174,16 @@ class ProcessNode:
         return generation
 
     def end(self, kind: LeaveKind, detail: str = "", exit_code: int | None = None) -> None:
-        """Leave the run, within a limit. Never raises; safe to call twice."""
-        if self._over:
-            return
-        self._over = True
-        if self._probe is not None:
-            self._probe.cancel()
-        engine = self._client._engine
-        limit_s = self.target.close_timeout_s if engine.connected else LAST_WORDS_S
-        try:
-            if engine.welcome is not None:
-                self._client.leave(kind, detail, exit_code=exit_code, timeout=limit_s)
-        except RdzvError as error:
-            log.warning("rdzv[%s] left without telling the server: %s", self.target.run, error)
-        self._client.close()
-        if self._probe is not None:
-            self._probe.join()
+        self.close(kind, detail, exit_code, self.target.close_timeout_s)
         self.store = None  # Its port closes once no process group uses it.
-        if self._port is not None:
-            self._port.release()
 
-    # --- inside -------------------------------------------------------------------------------
-
-    def _join(self, patience_s: float) -> Generation:
-        timeout_s = min(self._client.options.join_timeout_s, patience_s)
+    def _connect_and_join(self, timeout_s: float) -> Generation:
+        timeout_s = min(self.client.options.join_timeout_s, timeout_s)
         deadline = time.monotonic() + timeout_s
-        self._client.connect(max(timeout_s, CONNECT_S))
-        port = ReservedPort()
-        address = Address(
-            host=self.target.local_addr or self._client._engine.local_host,
-            port=port.port,
-            explicit=bool(self.target.local_addr),
-        )
+        self.client.connect(max(timeout_s, CONNECT_S))
         # A spare stands by for as long as the job runs.
         stands_by = self.target.spare and self.generation is None
-        left_s = None if stands_by else max(0.0, deadline - time.monotonic())
-        try:
-            generation = self._client.join(left_s, address=address)
-        except BaseException:
-            port.release()
-            raise
-        if self._port is not None:
-            self._port.release()
-        self._port = port
-        generation.lifetime.over.then(lambda: self._note_end(generation))
+        generation = self.join(None if stands_by else max(0.0, deadline - time.monotonic()))
         log.info(
             "rdzv[%s] generation %d: rank %d of %d (%s)",
             generation.run, generation.number, generation.rank, generation.world_size,
@@ -211,56 +201,14 @@ class ProcessNode:
             )
 
     def _open_store(self, generation: Generation, timeout: timedelta) -> Store:
-        """Rank 0 serves the store, or the server does; everybody else is its client."""
-        engine = self._client._engine
-        server_store = self._client.options.worker_store == "server"
-        master = Endpoint(generation.master.host, generation.master.port)
-        if server_store:
-            master = Endpoint(engine.remote_host, generation.store_port)
-            if not master.port:
-                raise RuntimeError(
-                    f"worker_store=server: the server at {engine.where} serves no workers' "
-                    "stores; update it, or use worker_store=rank0"
-                )
+        master = self.store_address(generation, RuntimeError)
         here = Workers({os.getpid(): generation.rank}, 1, generation.world_size)
-        if self._probe is not None:
-            self._probe.cancel()
-        self._probe = Probe(generation, master, engine, self._client.options.name, lambda: here)
+        self.watch(generation, master, lambda: here)
         world = generation.world_size
-        if generation.rank == 0 and not server_store:
+        if generation.rank == 0 and not self.server_store:
             store = TCPStore(LOOPBACK, master.port, world, True, timeout, wait_for_workers=False)
             generation.kv.set(STORE_SERVED, b"")
             return store
-        if not server_store:
+        if not self.server_store:
             generation.kv.wait([STORE_SERVED], timeout.total_seconds())
         return TCPStore(master.host, master.port, world, False, timeout)
-
-    def _note_end(self, generation: Generation) -> None:
-        if not self._over:
-            self._client._engine.log.log(
-                logging.INFO if generation.over.kind == "finished" else logging.WARNING,
-                "rdzv[%s] generation %d ended: %s",
-                generation.run, generation.number, generation.over.reason,
-            )  # fmt: skip
-
-
-def why_it_ends(call: Exit | None = None) -> tuple[LeaveKind, str, int | None]:
-    """Work out, during exit, whether this process finished, failed or was told to stop.
-
-    In a `multiprocessing` child the last exception is still being handled. The main process has
-    already printed it. There `sys.exit` leaves no trace, so the caller passes it as `call`.
-    """
-    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
-    if isinstance(error, SystemExit):
-        call, error = Exit(error.code, raised_by_signal(error)), None
-    if error is None and call is not None:
-        if call.by_signal or call.code == 128 + signal.SIGTERM:
-            return "drained", "it exited on a signal", None
-        if call.code not in (None, 0):
-            code = int(call.code) if isinstance(call.code, int) else 1
-            return "failed", f"exit code {code}", code
-    if error is None:
-        return "finished", "", None
-    if isinstance(error, KeyboardInterrupt):
-        return "drained", "KeyboardInterrupt", None
-    return "failed", f"{type(error).__name__}: {error}", None

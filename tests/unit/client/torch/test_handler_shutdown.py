@@ -185,9 +185,8 @@ def test_the_end_of_a_forked_child_says_nothing_about_the_node(
 def test_shutdown_neither_raises_nor_waits_long_when_the_server_is_gone(
     server: FakeServer, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from rdzv.torch import handler as module
 
-    monkeypatch.setattr(module, "LAST_WORDS_S", 0.05)
+    monkeypatch.setattr("rdzv.torch.node.LEAVE_S", 0.05)
     handler = create(server)
     handler.next_rendezvous()
     server.stop_listening()

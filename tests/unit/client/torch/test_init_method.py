@@ -96,7 +96,7 @@ def test_rpc_that_asks_for_another_world_is_refused_and_harms_nobody(
     monkeypatch.setattr(module, "_in_use", lambda: True)
     with pytest.raises(ValueError, match="is rank 0 of 2 in generation 1 of that run already"):
         rendezvous(server, "min=3")
-    assert module._nodes["llama"].goes_on
+    assert not module._nodes["llama"].ended
 
 
 def test_the_package_gives_the_present_generation_without_being_asked_for_torch_before() -> None:

@@ -150,7 +150,7 @@ def test_a_rank_that_does_not_come_out_is_an_error_and_the_others_are_told(
         node.rendezvous(TIMEOUT)
     assert server.wait_for(Join).rank_hint == 1
     assert server.wait_for(Leave).kind == "failed"
-    assert not node.goes_on
+    assert node.ended
 
 
 def test_a_join_that_fails_leaves_nothing_behind(server: FakeServer) -> None:
@@ -159,7 +159,7 @@ def test_a_join_that_fails_leaves_nothing_behind(server: FakeServer) -> None:
     with pytest.raises(JoinTimeout, match="1 of min 2 joined"):
         node.rendezvous(TIMEOUT)
     assert server.wait_for(Leave).kind == "drained"
-    assert not node.goes_on
+    assert node.ended
 
 
 def test_a_local_address_that_was_given_is_passed_on_as_it_is(server: FakeServer) -> None:
@@ -198,7 +198,7 @@ def test_the_way_a_process_ends_is_told_as_far_as_it_can_be_known(
     monkeypatch: pytest.MonkeyPatch, error: BaseException | None, why: tuple[object, ...]
 ) -> None:
     pytest.importorskip("torch")
-    from rdzv.torch.node import why_it_ends
+    from rdzv.torch.exit_status import why_it_ends
 
     monkeypatch.setattr(sys, "last_value", error, raising=False)
     assert why_it_ends() == why, "the main process, after the traceback was printed"

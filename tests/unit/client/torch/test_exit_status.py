@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from rdzv.torch.node import Exit, ExitWatch
+from rdzv.torch.exit_status import Exit, ExitWatch
 
 
 def test_only_an_exit_of_the_main_thread_counts(monkeypatch: pytest.MonkeyPatch) -> None:
