@@ -1,1 +1,1 @@
-"""What survives a restart of the server: records of the core's state, and how they become state again."""
+"""Turns the core's state into stored records, and back again after a restart."""

@@ -1,7 +1,7 @@
-"""A large reply is stored once, however many requests it answered.
+"""Stores a large reply once, however many requests it answered.
 
-The record of each request then holds only a pointer. It names a record of the kind `content` by the digest of
-the reply. That record is written with its first pointer and removed with its last one.
+The record of each request holds only a pointer, which is the digest of a `content` record. That
+record is written with its first pointer and removed with its last one.
 """
 
 import hashlib
@@ -17,11 +17,11 @@ INLINE_BYTES_MAX = 1_024
 """A copy of a smaller reply costs less than a second record."""
 
 POINTER = b"\xc1"
-"""Begins a pointer. No reply begins so, because msgpack never uses this byte."""
+"""The first byte of a pointer. No reply starts with it, because msgpack never uses it."""
 
 
 def pointer_of(session: Session, request_id: int) -> bytes:
-    """The pointer to a recorded reply; empty if the reply is small."""
+    """Return the pointer to a recorded reply, or empty bytes if the reply is small."""
     reply = session.large.get(request_id)
     if reply is None:
         return b""
@@ -35,7 +35,7 @@ def pointer_of(session: Session, request_id: int) -> bytes:
 
 
 def target(pointer: bytes) -> Key:
-    """The record that a pointer names."""
+    """Return the key of the record that a pointer refers to."""
     return ("content", pointer.removeprefix(POINTER).hex())
 
 
@@ -47,7 +47,7 @@ class Contents:
         self._counts: Counter[bytes] = Counter()
 
     def add(self, key: Key, record: bytes) -> bool:
-        """A reply's record is stored. Returns True if it is the first pointer to its content."""
+        """Count a stored reply. Returns True if it is the first pointer to its content."""
         if not record.startswith(POINTER):
             return False
         self._pointers[key] = record
@@ -55,7 +55,7 @@ class Contents:
         return self._counts[record] == 1
 
     def remove(self, key: Key, changes: dict[bytes, bytes | None]) -> None:
-        """A reply's record goes. The last pointer takes its content along."""
+        """Stop counting a stored reply, and delete its content if this was the last pointer."""
         pointer = self._pointers.pop(key, None)
         if pointer is not None:
             self._counts[pointer] -= 1

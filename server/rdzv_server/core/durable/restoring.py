@@ -1,13 +1,8 @@
-"""From records back to state: what a server begins with that resumes an earlier one.
+"""Rebuilds the state from the stored records after a restart.
 
-Nobody is connected yet. Every session is under suspicion, and has a whole lease (or 2 ms for each session, if
-there are thousands) to come back; what waited (joins, barriers, waits for keys) is asked again by those who wait.
-
-How a server starts although some of its records cannot be restored.
-
-The record that is lost may be the one that knew a generation's number or members. So the server begins a new epoch,
-as after a repair, and no fence is given out twice. Whatever a new epoch would keep and cannot be restored stays in
-the storage under the kind `aside`, where it can be examined. The next new epoch removes it.
+No client is connected yet, so every session starts as a suspect. It has a full lease to come back,
+or longer if there are thousands. Waiting requests are not stored, because clients repeat them.
+Records that make no sense raise `UnreadableError`.
 """
 
 from collections.abc import Mapping
@@ -37,10 +32,14 @@ Changes = dict[bytes, bytes | None]
 
 
 def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list[str]]:
-    """The changes after which the records can be restored in a new epoch, and the reasons for what is set aside.
+    """Return the changes that let a server start despite bad records, and what was wrong with
+    those.
 
-    Raises:
-        UnknownKindError: a later version wrote the records. They are not bad, and must not be touched.
+    A bad record may have held a generation's number or members. The server therefore starts a new
+    epoch, as after a repair, so that no fence is issued twice. Bad records that a new epoch would
+    keep move to the kind `aside` for inspection, and the next new epoch removes them.
+
+    Raises `UnknownKindError` if a later version wrote the records. Those must not be touched.
     """
     bad: dict[bytes, bytes] = {}
     reasons = []
@@ -59,7 +58,7 @@ def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list
 
 
 def changed(records: Mapping[bytes, bytes], changes: Changes) -> dict[bytes, bytes]:
-    """The records after the changes."""
+    """Return the records with the changes applied."""
     return {raw: data for raw, data in {**records, **changes}.items() if data is not None}
 
 
@@ -84,15 +83,14 @@ KINDS = frozenset(
         "barrier", "decision", "nccl", "seen", "lost", "aside", "content",
     )
 )  # fmt: skip
-"""Of records."""
 
 
 _NOT_READ = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""What reading bytes that are no record can raise."""
+"""Decoding arbitrary bytes can raise these."""
 
 
 class UnreadableError(Exception):
-    """Records that this server does not understand; the text names one."""
+    """This server cannot understand the stored records."""
 
 
 class UnknownKindError(UnreadableError):
@@ -100,21 +98,15 @@ class UnknownKindError(UnreadableError):
 
 
 def epoch_of(records: Mapping[bytes, bytes]) -> int | None:
-    """The epoch that the records belong to; None if there are none of a server.
-
-    Raises:
-        UnreadableError
-    """
+    """Return the epoch of the records, or None if no server has written any."""
     data = records.get(stored.key_bytes(("meta",)))
     return None if data is None else _unpack(("meta",), data, stored.StoredMeta).epoch
 
 
 def in_new_epoch(records: Mapping[bytes, bytes], epoch: int) -> dict[bytes, bytes | None]:
-    """What has to change so that no session and no generation goes on: for records of which some may be missing.
-    Runs that are closed stay closed, keys of runs are kept, and no generation number is used twice.
+    """Return the changes that end all sessions and generations, for when records may be missing.
 
-    Raises:
-        UnreadableError
+    Closed runs stay closed, runs keep their own keys, and no generation number is used twice.
     """
     changes: dict[bytes, bytes | None] = {}
     keys = {raw: known_key(raw) for raw in records}
@@ -143,11 +135,7 @@ def in_new_epoch(records: Mapping[bytes, bytes], epoch: int) -> dict[bytes, byte
 
 
 def restore(tables: Tables, saves: Saves, records: Mapping[bytes, bytes]) -> None:
-    """Fill the tables of a server that has just begun, of the same epoch.
-
-    Raises:
-        UnreadableError: nothing can be done with these records.
-    """
+    """Fill the empty tables of a server that has the same epoch as the records."""
     by_kind: dict[str, list[tuple[Key, bytes]]] = {}
     for raw, data in sorted(records.items()):
         key = known_key(raw)
@@ -162,11 +150,7 @@ def restore(tables: Tables, saves: Saves, records: Mapping[bytes, bytes]) -> Non
 
 
 def known_key(raw: bytes) -> Key:
-    """The key of a record.
-
-    Raises:
-        UnreadableError
-    """
+    """Decode and validate the key of a record."""
     try:
         key = stored.key_of(raw)
     except _NOT_READ:
@@ -211,7 +195,7 @@ def _fill(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
 
 
 def _memories(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
-    """Who may not come back, and which ids may not serve again."""
+    """Restore what outlives runs: fenced and lost processes, and used ids."""
     for key, data in by_kind.get("fenced", []):
         old = _unpack(key, data, stored.StoredFenced)
         tables.fenced.add(old.run, int(key[1]), old)
@@ -287,7 +271,7 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         member.seat, member.finished = part.seat, part.finished
         member.successor = part.successor
         roster.enter(run, member)
-        # Who waited for another one's hint asks for it again.
+        # A member that waited for another's hint asks for it again.
         roster.take_hint(run, member, None if part.hint in run.hints else part.hint, None)
         roster.recount(run, member)
         run.seen[member.node_id] = None
@@ -343,8 +327,10 @@ def _decision(
 
 
 def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
-    """Ids are not stored. So an attempt that was under way has failed: whoever holds one of its ids is told when
-    it comes back, and whoever waited learns it when it asks again."""
+    """Restore a communicator. Ids are not stored, so an unfinished attempt has failed.
+
+    Ranks that hold its ids learn this when they resume, and the others when they ask again.
+    """
     group = Group(next=dict(record.next), floor=record.floor)
     for old in record.attempts:
         shape = Shape(old.nranks, old.n_ids, old.minter)
@@ -352,7 +338,7 @@ def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
         attempt.state = (
             AttemptState.SPENT if old.state == AttemptState.SPENT.value else AttemptState.FAILED
         )
-        attempt.digests = [b""] * shape.n_ids  # whoever puts once more learns how it ended
+        attempt.digests = [b""] * shape.n_ids  # a repeated put must learn how it ended
         attempt.revoked = set(old.revoked)
         if old.code:
             attempt.failure = Refused(ErrorCode(old.code), old.message)

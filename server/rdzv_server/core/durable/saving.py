@@ -1,8 +1,8 @@
-"""From state to records: which record belongs to which part, and what has to be written after a step.
+"""Turns state into records, and works out what a step must write.
 
-Rules say what may have changed (`Tables.save`); this reads it off the state as it is at the end of the step. So a
-mark too many costs a comparison, and what is gone by then is a record that is removed. `image` is the whole of it:
-the tests compare it after every step with what was written piece by piece.
+Rules mark the records that may have changed (`Tables.save`). At the end of the step, each marked
+record is built from the current state, or removed if its subject is gone. A needless mark is
+therefore harmless. The tests catch a missing one by comparing the storage with `image`.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from rdzv_server.core.state.tables import Marks, Tables
 
 
 class Saves:
-    """What has to be written, and what was written last of small records."""
+    """Tracks what is stored, so that only changes are written."""
 
     def __init__(self) -> None:
         self._written: dict[Key, int] = {}
@@ -26,7 +26,7 @@ class Saves:
         self._contents = contents.Contents()
 
     def changes(self, tables: Tables, marks: Marks) -> dict[bytes, bytes | None]:
-        """Records that differ from what was written before; empty if none does."""
+        """Consume the marks and return the records to write. None deletes a record."""
         changes: dict[bytes, bytes | None] = {}
         for key in marks.pending:
             self._add(tables, key, changes)
@@ -38,7 +38,7 @@ class Saves:
         return changes
 
     def remember(self, key: Key, record: bytes) -> None:
-        """A record that is stored already."""
+        """Take note of a record that was loaded from the storage."""
         if key[0] in _COMPARED:
             self._written[key] = hash(record)
         elif key[0] == "reply":
@@ -62,7 +62,7 @@ class Saves:
 
 
 def _content(tables: Tables, key: Key, pointer: bytes) -> dict[bytes, bytes]:
-    """The record that the record of a reply points to."""
+    """Build the content record that a reply points to."""
     reply = tables.sessions[int(key[1])].replies[int(key[2])]
     return {records.key_bytes(contents.target(pointer)): codec.encode_tail(reply)}
 
@@ -73,7 +73,7 @@ _COMPARED = frozenset(
 
 
 def image(tables: Tables) -> dict[bytes, bytes]:
-    """All records of the present state."""
+    """Build all records of the current state."""
     found = {}
     pointers = contents.Contents()
     for key in _keys(tables):
@@ -86,7 +86,7 @@ def image(tables: Tables) -> dict[bytes, bytes]:
 
 
 def record_of(tables: Tables, key: Key) -> bytes | None:
-    """The record of one part of the state; None if it is not there."""
+    """Build one record, or return None if its subject does not exist."""
     match key:
         case ("meta",):
             return pack(
@@ -203,7 +203,7 @@ def _session(session: Session) -> records.StoredSession:
         else records.StoredMember(
             member.order,
             member.seat,
-            member.hint if member.rival is None else None,  # it is another one's, until he is gone
+            member.hint if member.rival is None else None,  # the rival still holds the hint
             member.finished,
             member.successor,
         ),
@@ -214,7 +214,7 @@ def _run(run: Run) -> records.StoredRun:
     over = run.phase in (Phase.ENDED, Phase.CLOSED)
     return records.StoredRun(
         number=run.number,
-        # That the minimum is there depends on who waits, and they ask again after a restart.
+        # The last call depends on pending joins, which clients repeat after a restart.
         phase=(Phase.FORMING if run.phase is Phase.LAST_CALL else run.phase).value,
         policy=run.policy,
         policy_from=run.policy_from,

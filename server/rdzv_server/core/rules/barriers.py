@@ -1,11 +1,9 @@
-"""Requests to meet at a barrier, and what breaks a round.
+"""Arrivals at barriers, and the ways in which a round ends.
 
-Who meets: the nodes of a generation by group rank, its training processes by rank, or (for shell
-scripts) any so many clients of a run. A round is decided once, for all alike: released, timed out,
-broken by the loss of a member, or refused because its members disagree. A stranger is turned away and
-harms nobody (S16). The end of the generation ends all its rounds (`waits.fail_for_generation`).
-
-What is said of barriers: which one, who is there, and who has not come.
+A barrier is for the nodes of a generation, for its workers, or for a count of arbitrary clients of
+a run, such as shell scripts. A round has one result for all members: it is released, times out,
+loses a member, or fails because the members disagree on its terms. A refused arrival changes
+nothing for the others. When a generation ends, `waits` fails its open rounds.
 """
 
 import re
@@ -26,12 +24,7 @@ _PRINTABLE = re.compile(PRINTABLE)
 
 
 def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> AnyReply | None:
-    """A member is there. None: its answer comes with the round's decision.
-
-    Raises:
-        Refused: STALE_GENERATION, NOT_A_MEMBER, MALFORMED, BAD_ROUND, DUPLICATE_RANK,
-            LIMIT_EXCEEDED; nothing is changed, and the others do not notice.
-    """
+    """Handle an arrival. Returns None if the decision on the open round answers it."""
     session.account.check_room_for_reply(session.run_id)
     run, generation, terms, member = _place(tables, session, ask)
     barrier = _barriers(run, generation).find(ask.name) or _new(tables, run, generation, ask.name)
@@ -43,7 +36,7 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
             return known
     elif ask.round not in (None, barrier.round):
         raise bad_round(barrier, ask.round)
-    if not barrier.arrivals:  # the first of a round: its terms and its patience count for all (S17)
+    if not barrier.arrivals:  # The first arrival sets the terms and the timeout for all.
         barrier.terms, barrier.began_at = terms, tables.t
         barrier.timeout_s = ask.timeout_ms / 1000
     elif barrier.terms is not None and not barrier.terms.includes(member):
@@ -73,7 +66,7 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
 
 
 def expire_round(tables: Tables, serial: int) -> None:
-    """A round's time is up: say who is missing, to all of its members alike."""
+    """Fail a round that has timed out, and name the missing members."""
     place = tables.rounds.get(serial)
     if place is None:
         return
@@ -93,8 +86,7 @@ def expire_round(tables: Tables, serial: int) -> None:
 
 
 def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> None:
-    """A session is gone. Where anybody may come, its arrival is withdrawn; where it is needed, the
-    round is broken."""
+    """Withdraw an ended session from `count` rounds, and break the other rounds that it waits in."""
     for barrier in run.barriers.waiting():
         if session.id in barrier.arrivals:
             barrier.withdraw(session.id)
@@ -114,7 +106,7 @@ def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> No
 
 
 def node_finished(tables: Tables, generation: Generation) -> None:
-    """A node's work is done: rounds that need it can never be complete."""
+    """Break the rounds that need a node that has finished."""
     for barrier in generation.barriers.waiting():
         _broken_by_finished(tables, generation, barrier)
 
@@ -125,7 +117,7 @@ def node_finished(tables: Tables, generation: Generation) -> None:
 def _place(
     tables: Tables, session: Session, ask: Barrier
 ) -> tuple[Run, Generation | None, Terms, int]:
-    """Where the barrier is, what the caller takes it for, and which member of it the caller is."""
+    """Validate an arrival and return its run, generation, terms and member number."""
     if ask.of == "count":
         if ask.fence is not None or ask.members or not ask.count:
             raise Refused(
@@ -167,7 +159,7 @@ def _place(
 
 @lru_cache(maxsize=256)
 def _all_of(of: str, needed: int) -> Terms:
-    """The terms of most rounds; every arrival of a round has the same object."""
+    """Return shared terms for the common case, so that arrivals can compare them by identity."""
     return Terms(of, needed)
 
 
@@ -226,7 +218,7 @@ def _trim_history(
 
 
 def _store_apart(tables: Tables, decision: RoundResult) -> None:
-    """The decision is forgotten; whoever has not had its reply finds it with his session."""
+    """Store an evicted decision with each session that has not acknowledged it."""
     for session_id, request_id in decision.answered:
         session = tables.sessions.get(session_id)
         if session is not None and request_id in session.transient:
@@ -235,7 +227,6 @@ def _store_apart(tables: Tables, decision: RoundResult) -> None:
 
 
 def scope_of(generation: Generation | None) -> int:
-    """Whose barrier it is, for its records."""
     return OF_RUN if generation is None else OF_GENERATION
 
 
@@ -246,7 +237,7 @@ def _enter(
     barrier: BarrierRounds,
     arrival: Arrival,
 ) -> None:
-    """Count a member, once; nothing is changed if it is refused."""
+    """Park an arrival in the open round, or refuse it without changing anything."""
     old = barrier.arrivals.get(arrival.member)
     if old is not None and old.session is not arrival.session and not old.session.suspect:
         raise Refused(
@@ -313,7 +304,7 @@ def _fail(tables: Tables, barrier: BarrierRounds, code: ErrorCode, text: str) ->
 
 
 def _decide(tables: Tables, barrier: BarrierRounds, reply: Released | Error) -> None:
-    """One decision for everybody who waits, and for those who come later (S14)."""
+    """Answer all arrivals, and keep the decision for late members."""
     run, generation, _ = tables.rounds[barrier.serial]
     if isinstance(reply, Released):
         tables.totals.rounds_released += 1
@@ -335,7 +326,7 @@ def _decide(tables: Tables, barrier: BarrierRounds, reply: Released | Error) -> 
 
 
 def _broken_by_finished(tables: Tables, generation: Generation, barrier: BarrierRounds) -> bool:
-    """Fail a round that needs a node whose work is done; True if it does."""
+    """Fail the open round if it needs a finished node, and return True in that case."""
     gone = _finished(generation, barrier)
     if gone is not None:
         text = f"{title(barrier)}: {gone} has finished its work and will not come"
@@ -344,7 +335,7 @@ def _broken_by_finished(tables: Tables, generation: Generation, barrier: Barrier
 
 
 def _finished(generation: Generation, barrier: BarrierRounds) -> str | None:
-    """A node that the open round needs and that has finished its work."""
+    """Name a finished node that the open round needs, if there is one."""
     terms = barrier.terms
     if terms is None or terms.of != "nodes":
         return None
@@ -356,17 +347,14 @@ def _finished(generation: Generation, barrier: BarrierRounds) -> str | None:
 
 
 def scope_name(run: Run, generation: Generation | None) -> str:
-    """Whose barrier it is."""
     return words.place(run.id, None if generation is None else generation.fence)
 
 
 def title(barrier: BarrierRounds) -> str:
-    """Which barrier, and which round of it."""
     return f"barrier {barrier.name!r} of {barrier.where}, round {barrier.round}"
 
 
 def caller_name(session: Session, member: int, terms: Terms) -> str:
-    """Who came, or wanted to."""
     if terms.of == "workers":
         return f"rank {member} on {words.node(session)}"
     return words.node(session, member if terms.of == "nodes" else None)
@@ -375,7 +363,7 @@ def caller_name(session: Session, member: int, terms: Terms) -> str:
 def describe(
     tables: Tables, run: Run, generation: Generation | None, barrier: BarrierRounds
 ) -> str:
-    """The missing by node and rank, and what the server last heard of them."""
+    """List the missing members and when the server last heard from them."""
     terms = barrier.terms
     assert terms is not None, "a description of a round that is not open"
     shown = []
@@ -389,7 +377,7 @@ def describe(
 def member_name(
     tables: Tables, run: Run, generation: Generation | None, of: str, rank: int
 ) -> tuple[str, str]:
-    """Name and state of one member of a round."""
+    """Return the name and the state of a member."""
     session: Session | None = None
     if generation is not None and of == "nodes":
         participant = generation.participants[rank]
@@ -406,14 +394,12 @@ def member_name(
 
 
 def stranger(session: Session, barrier: BarrierRounds, terms: Terms) -> Refused:
-    """Somebody who does not take part in the open round."""
     return Refused(
         ErrorCode.NOT_A_MEMBER, f"{title(barrier)}: {words.node(session)} is not one of {terms}"
     )
 
 
 def bad_round(barrier: BarrierRounds, number: int | None) -> Refused:
-    """A round that is over and forgotten, or not there yet."""
     kept = barrier.decisions[0].round if barrier.decisions else barrier.round
     return Refused(
         ErrorCode.BAD_ROUND,
@@ -425,7 +411,7 @@ def bad_round(barrier: BarrierRounds, number: int | None) -> Refused:
 def missing_names(
     tables: Tables, run: Run, generation: Generation | None, barrier: BarrierRounds
 ) -> list[str]:
-    """Who has not come to the open round, for people; at most `words.NAMES_SHOWN_MAX`."""
+    """Name the first members that are missing from the open round."""
     of = "count" if barrier.terms is None else barrier.terms.of
     missing = barrier.missing(words.NAMES_SHOWN_MAX)
     return [member_name(tables, run, generation, of, rank)[0] for rank in missing]

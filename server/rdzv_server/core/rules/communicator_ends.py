@@ -1,11 +1,7 @@
-"""What happens to the unique ids of a generation's communicators: handed out, spent, failed.
+"""The ways in which an attempt at a communicator fails, and the messages that explain it.
 
-NCCL itself cannot tell a rank that another one is not coming: a root waits for ever, and so do the
-ranks. So whatever goes wrong is told here, to all who hold an id or wait for one, at once. The server
-never mints; it carries what an elected rank minted, to one communicator, once. Requests are in
-`requests`.
-
-How communicators, their ranks and what is missing are told, in errors and to tools.
+NCCL cannot notice that a rank is not coming, so its root and the other ranks wait forever. The
+server therefore reports every failure at once to all ranks that hold an id or wait for one.
 """
 
 from collections.abc import Sequence
@@ -22,7 +18,7 @@ from rdzv_server.core.state.tables import Tables
 
 
 def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
-    """A wait's time is up: say whose id it waited for. False if it is none of these waits."""
+    """Fail a wait for ids that has timed out. Returns False if the request is not such a wait."""
     run = tables.runs.get(session.run_id)
     generation = None if run is None else run.generation
     dropped = (
@@ -36,7 +32,7 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
 
 
 def expire_attempt(tables: Tables, run: Run, serial: int) -> None:
-    """The ids are there for long and not all ranks are ready."""
+    """Fail an attempt whose ranks did not all become ready in time."""
     generation = run.generation
     attempt = None if generation is None else generation.communicators.by_serial(serial)
     if generation is None or attempt is None or attempt.state is not AttemptState.PUBLISHED:
@@ -46,7 +42,7 @@ def expire_attempt(tables: Tables, run: Run, serial: int) -> None:
 
 
 def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
-    """A process is lost. Its ids lead nowhere, and those who hold them would wait for ever (S21)."""
+    """Fail the attempts that depend on a lost process, and free its ranks in the others."""
     generation = run.generation
     if generation is None:
         return
@@ -68,13 +64,13 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
 
 
 def generation_over(tables: Tables, run: Run, generation: Generation, text: str) -> None:
-    """Nothing of a generation's ids survives it (S11, S20)."""
+    """Fail all active attempts, because no id may outlive its generation."""
     for attempt in generation.communicators.active():
         fail(tables, run, generation, attempt, ErrorCode.STALE_GENERATION, text, quiet=True)
 
 
 def resend_revocations(tables: Tables, session: Session) -> None:
-    """A push may have been lost while its session had no connection: tell it again."""
+    """Repeat the revocations that a session may have missed while it was disconnected."""
     run = tables.runs.get(session.run_id)
     generation = None if run is None else run.generation
     for attempt in [] if generation is None else generation.communicators.attempts():
@@ -93,12 +89,10 @@ def fail(
     but: int = 0,
     quiet: bool = False,
 ) -> None:
-    """The attempt is over. Who waits gets an error, who holds ids gets a push (S21).
+    """Fail an attempt. Waiting ranks get an error, and ranks that hold ids get a revocation.
 
-    Args:
-        text: what happened, to whom.
-        but: a session that knows, or is gone.
-        quiet: the end of the generation is told to everybody anyhow.
+    The session `but` gets none, because it knows already or is gone. `quiet` omits the revocations
+    and the log line, because the end of a generation is announced anyway.
     """
     where = communicator_name(run, generation, attempt)
     why = Refused(code, text if quiet else f"{where}: {text}")
@@ -126,7 +120,7 @@ def fail(
 def over(
     tables: Tables, generation: Generation, attempt: Attempt, number: int, session: Session
 ) -> Refused:
-    """What somebody is told who comes to an attempt that is over."""
+    """Move a rank past an attempt that has ended, and return the refusal for it."""
     attempt.revoked.discard(session.id)
     generation.communicators.finish(attempt, number)
     age = words.seconds(tables.t - attempt.since)
@@ -154,7 +148,7 @@ def _revocation(generation: Generation, attempt: Attempt) -> NcclRevoked:
 def no_id(
     tables: Tables, run: Run, generation: Generation, attempt: Attempt, wait: IdWait
 ) -> Refused:
-    """A rank's patience is at its end: who owes it the id, and how that process is."""
+    """Build the timeout error, which names the minters and their state."""
     state = minters(tables, run, generation, attempt)
     return Refused(
         ErrorCode.ID_TIMEOUT,
@@ -164,12 +158,11 @@ def no_id(
 
 
 def ids_of(attempt: Attempt) -> NcclIds:
-    """The ids, for a rank that asked for them."""
     return NcclIds(attempt=attempt.number, ids=list(attempt.ids), version=attempt.version)
 
 
 def answer(tables: Tables, waits: Sequence[IdWait], reply: NcclIds | Error) -> None:
-    """Give all who waited the same answer. It is not recorded: one who missed it asks again."""
+    """Answer waiting ranks. The reply is not recorded, so a rank that misses it asks again."""
     waiting = [
         (tables.sessions[session_id], request_id)
         for session_id, request_id in (wait.waiter for wait in waits)
@@ -179,22 +172,21 @@ def answer(tables: Tables, waits: Sequence[IdWait], reply: NcclIds | Error) -> N
 
 
 SHOWN_MAX = 256
-"""Communicators in one answer; those in the making come first."""
+"""A status reply lists at most this many communicators, the active ones first."""
 
 RANKS_COMPARED_MAX = 32
-"""Ranks from which the process of an absent minter is guessed. Every waiting rank gets that guess when it times
-out, so comparing all of them would take quadratic time."""
+"""The process of an absent minter is guessed from this many ranks. Every waiting rank gets that
+guess when it times out, so comparing all of them would take quadratic time.
+"""
 
 
 def process(session: Session) -> str:
-    """The process that has a rank in a communicator."""
     if session.role is Role.WORKER:
         return f"worker {session.rank} of {session.node_id}"
     return words.node(session)
 
 
 def communicator_name(run: Run, generation: Generation, attempt: Attempt) -> str:
-    """What it is about."""
     return (
         f"{words.place(run.id, generation.fence)}: communicator {attempt.group!r}"
         f"{f' attempt {attempt.number}' if attempt.number else ''}"
@@ -208,13 +200,12 @@ def version(code: int) -> str:
 
 
 def rank_name(attempt: Attempt, number: int) -> str:
-    """A rank, with its process if it asked."""
     known = attempt.ranks.get(number)
     return f"rank {number}" if known is None else f"rank {number} ({known.who})"
 
 
 def minters(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> str:
-    """Who has not minted yet, and how that process is."""
+    """Describe the ranks that have not minted yet."""
     indices = attempt.to_mint
     leaders = list(dict.fromkeys(attempt.shape.leader(i) for i in indices))
     told = [_minter(tables, run, generation, attempt, n) for n in leaders[: words.NAMES_SHOWN_MAX]]
@@ -223,7 +214,7 @@ def minters(tables: Tables, run: Run, generation: Generation, attempt: Attempt) 
 
 
 def three_lists(attempt: Attempt) -> str:
-    """Who fetched, who never asked, who never got ready."""
+    """List the ranks that fetched, that never asked and that are not ready."""
     fetched = [n for n, at in sorted(attempt.ranks.items()) if at.fetched]
     parts = [
         f"fetched: {_ranks(attempt, fetched, len(fetched))}",
@@ -234,7 +225,7 @@ def three_lists(attempt: Attempt) -> str:
 
 
 def show(tables: Tables, run: Run) -> list[CommunicatorStatus]:
-    """The communicators of a run's generation; never an id."""
+    """Describe the communicators of a run's generation, without their ids."""
     generation = run.generation
     attempts = [] if generation is None else generation.communicators.attempts()
     attempts.sort(key=lambda r: (r.state.over, -r.serial))
@@ -300,8 +291,7 @@ def _health(tables: Tables, session: Session) -> str:
 def _likely(
     tables: Tables, run: Run, generation: Generation, attempt: Attempt, number: int
 ) -> Session | None:
-    """The process that should have a rank, if the others have in the communicator the rank that they
-    have in the generation."""
+    """Guess the process of a rank, if the known ranks equal their ranks in the generation."""
     roles = set()
     for at, known in islice(attempt.ranks.items(), RANKS_COMPARED_MAX):
         session = tables.sessions.get(known.session_id)

@@ -1,7 +1,8 @@
-"""Requests on the unique ids of a generation's communicators: get, put, ready, fail.
+"""Requests for NCCL unique ids: get, put, ready and fail.
 
-Whatever NCCL itself would answer with a hang (ranks that disagree, an id that serves twice, a root
-that nobody can reach) is refused here, to the one who is wrong, before anybody holds an id.
+The server never mints an id. It passes the id from an elected rank to one communicator, once. NCCL
+would hang if ranks disagreed, an id were reused or a root were unreachable, so these cases are
+refused here.
 """
 
 import ipaddress
@@ -23,13 +24,9 @@ Requests = msg.NcclGet | msg.NcclPut | msg.NcclReady | msg.NcclFail
 
 
 def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> msg.AnyReply | None:
-    """Do a request; None if it waits.
-
-    Raises:
-        Refused: STALE_GENERATION, NOT_A_MEMBER, and what the single requests name.
-    """
+    """Handle a request. Returns None if it waits."""
     run, generation = waits.generation_of(tables, session, ask.fence)
-    if generation.ended is not None:  # in success: its keys still answer, its work is done
+    if generation.ended is not None:  # After a successful end, only its keys still work.
         raise Refused(ErrorCode.STALE_GENERATION, waits.stale_text(run, ask.fence))
     try:
         if _needs_room(generation, ask):
@@ -43,14 +40,14 @@ def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> 
                 return _ready(tables, run, generation, session, ask)
             case msg.NcclFail():
                 return _fail_by_rank(tables, run, generation, session, ask)
-    finally:  # a refusal may be what tells a rank that it is done with an attempt
+    finally:  # A refusal can also move a rank to the next attempt.
         for group in (ask.group, *generation.communicators.dropped):
             tables.save("nccl", run.id, group)
         generation.communicators.dropped.clear()
 
 
 def _needs_room(generation: Generation, ask: Requests) -> bool:
-    """A rank that is in an attempt can always bring it to an end, which frees room."""
+    """A rank that is in an attempt may always finish it, since that frees memory."""
     if isinstance(ask, msg.NcclGet):
         return True
     attempt = generation.communicators.find(ask.group, ask.attempt)
@@ -65,8 +62,7 @@ def _get(
     request_id: int,
     ask: msg.NcclGet,
 ) -> msg.AnyReply | None:
-    """Raises ID_MISMATCH, NCCL_VERSION_MISMATCH, DUPLICATE_RANK, ALREADY_USED, ID_TIMEOUT,
-    LIMIT_EXCEEDED, and with what an attempt failed."""
+    """Ask a rank to mint, give it the ids, or let it wait for them."""
     ids = generation.communicators
     waiter = (session.id, request_id)
     if ids.waiting(waiter):
@@ -147,8 +143,7 @@ def _park(
 def _put(
     tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclPut
 ) -> msg.AnyReply:
-    """Raises MALFORMED, UNROUTABLE_ROOT, DUPLICATE_ID, ID_MISMATCH, ALREADY_USED, and with what the
-    attempt failed."""
+    """Accept an id from its minter, and publish the ids if it was the last one."""
     attempt = _record(generation, ask.group, ask.attempt)
     if ask.index >= attempt.shape.n_ids:
         raise Refused(
@@ -200,7 +195,6 @@ def _put(
 def _ready(
     tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclReady
 ) -> msg.AnyReply:
-    """Raises MALFORMED, DUPLICATE_RANK, and with what the attempt failed."""
     attempt = _record(generation, ask.group, ask.attempt)
     if attempt.state is AttemptState.FAILED:
         raise communicator_ends.over(tables, generation, attempt, ask.rank, session)
@@ -248,7 +242,7 @@ def _fail_by_rank(
 
 
 def host_of(session: Session) -> str:
-    """Where a process runs, as the server sees it; empty: on the server's own host."""
+    """Return the address of a process, or an empty string if it is on the server's host."""
     peer = session.peer_host
     try:
         beside = ipaddress.ip_address(peer.partition("%")[0]).is_loopback
@@ -258,7 +252,7 @@ def host_of(session: Session) -> str:
 
 
 def _check_agreement(attempt: Attempt, shape: Shape, ask: msg.NcclGet, who: str) -> None:
-    """NCCL itself would hang where these differ. Only the one who disagrees is told."""
+    """Refuse a rank that disagrees with the earlier ones. They are not affected."""
     if shape != attempt.shape:
         raise Refused(
             ErrorCode.ID_MISMATCH,
@@ -299,7 +293,7 @@ def _check_loopback(run: Run, generation: Generation, attempt: Attempt, root: st
 
 
 def _check_reachable(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> None:
-    """A rank on another host came after a root on loopback was published: nobody's init completes."""
+    """Fail the attempt if a rank on another host has appeared after a loopback root was accepted."""
     try:
         _check_loopback(run, generation, attempt, attempt.loopback)
     except Refused as refused:

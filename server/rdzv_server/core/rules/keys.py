@@ -1,10 +1,8 @@
-"""Reads of keys, of a generation or of the run itself. Those that wait are parked and answered by the write that
-completes them (`key_writes`), by their deadline, or by the end of the generation, whichever comes first.
+"""Reads and writes of keys.
 
-Writes on keys, of a generation or of the run itself: a function for each kind. Each gives its answer, and answers
-the reads that it completes.
-
-All raise `Refused`: STALE_GENERATION, NOT_A_MEMBER, LIMIT_EXCEEDED, and what is said at each.
+A request with a fence uses the keys of that generation, and one without uses those of the run. A
+read of missing keys is parked, and its handler returns None. It ends with the write that completes
+it, at its deadline or with its generation, whichever comes first.
 """
 
 from collections import Counter
@@ -32,11 +30,6 @@ _REPLY_BYTES_MAX = limits.FRAME_BYTES_MAX_CLIENT - limits.FRAME_BYTES_MAX_CONTRO
 
 
 def get(tables: Tables, session: Session, request_id: int, ask: msg.KvGet) -> msg.KvValue | None:
-    """Answer with a value, or wait for it (None).
-
-    Raises:
-        Refused: as `read`.
-    """
     run, space = _space_to_read(tables, session, ask.fence, make=ask.timeout_ms > 0)
     entry = space.find(ask.key)
     if entry is not None:
@@ -46,11 +39,7 @@ def get(tables: Tables, session: Session, request_id: int, ask: msg.KvGet) -> ms
 
 
 def read(tables: Tables, session: Session, request_id: int, ask: MultiRead) -> msg.AnyReply | None:
-    """Answer when all keys are there, at once or later (None).
-
-    Raises:
-        Refused: STALE_GENERATION, NOT_A_MEMBER, WAIT_TIMEOUT (no time was given), LIMIT_EXCEEDED.
-    """
+    """Answer as soon as all keys exist."""
     run, space = _space_to_read(tables, session, ask.fence, make=ask.timeout_ms > 0)
     entries = space.get(ask.keys)
     if entries is not None:
@@ -60,13 +49,8 @@ def read(tables: Tables, session: Session, request_id: int, ask: MultiRead) -> m
 
 
 def query(tables: Tables, session: Session, _request_id: int, ask: Query) -> msg.AnyReply:
-    """Say what is there.
-
-    Raises:
-        Refused: STALE_GENERATION, NOT_A_MEMBER.
-    """
     if ask.fence is None and session.run_id not in tables.runs:
-        space = Run(session.run_id, 0).kv  # A new run has no keys, and a look does not make it.
+        space = Run(session.run_id, 0).kv  # A query must not create the run.
     else:
         _, space = _space_to_read(tables, session, ask.fence, make=False)
     match ask:
@@ -81,7 +65,7 @@ def query(tables: Tables, session: Session, _request_id: int, ask: Query) -> msg
 def drop_old(tables: Tables, run: Run) -> None:
     """Delete the keys of a job that finished or was closed.
 
-    This happens before any use once its last node has left, and before the next job joins or writes.
+    This runs before any use after its last node has left, and before the next job joins or writes.
     """
     if run.kv_over:
         run.kv_over = run.kv_abandoned = False
@@ -91,7 +75,7 @@ def drop_old(tables: Tables, run: Run) -> None:
 
 
 def claim(tables: Tables, run: Run, session: Session) -> None:
-    """A client joins or writes. It gets the keys of an abandoned job only if it was one of its processes."""
+    """Drop the keys of an abandoned job, unless this joining or writing process was part of it."""
     if run.kv_abandoned and not run.kv_over:
         last = () if run.generation is None else run.generation.participants
         if all(one.incarnation != session.incarnation for one in last):
@@ -103,7 +87,7 @@ def claim(tables: Tables, run: Run, session: Session) -> None:
 
 
 def expire_wait(tables: Tables, session: Session, request_id: int) -> None:
-    """A wait's time is up: say which keys are missing."""
+    """Fail a wait that has timed out, and name the missing keys."""
     run = tables.runs.get(session.run_id)
     if run is None:
         return
@@ -122,8 +106,10 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> None:
 def _space_to_read(
     tables: Tables, session: Session, fence: msg.Fence | None, *, make: bool
 ) -> tuple[Run, KeySpace]:
-    """The key space that a request means: of a generation it is in, or of its run. A run that is not
-    there is made only by those who wait (or write: `key_writes`), so that a wrong name is noticed."""
+    """Find the key space for a read.
+
+    Only waits and writes create a run, so that a plain read reports a misspelled run id.
+    """
     if fence is not None:
         run, generation = waits.generation_of(tables, session, fence)
         return run, generation.kv
@@ -140,7 +126,7 @@ def _space_to_read(
 def _wait(
     tables: Tables, session: Session, request_id: int, ask: Reading, run: Run, space: KeySpace
 ) -> None:
-    """Park a read until its keys are there, if it gives them time."""
+    """Park a read, or refuse it if its timeout is 0."""
     if ask.timeout_ms == 0:
         raise _timeout(run, ask.fence, space.missing(keys_of(ask)), 0.0)
     waits.park(session, request_id, type(ask))
@@ -174,7 +160,6 @@ def _page(space: KeySpace, ask: msg.KvList) -> msg.KvPage:
 
 
 def answer_woken(tables: Tables, space: KeySpace, woken: Iterable[KeyWait]) -> None:
-    """These waits are over: their keys are there."""
     sent: Counter[int] = Counter()
     for wait in woken:
         entries = space.get(keys_of(wait.ask))
@@ -225,7 +210,6 @@ def _timeout(run: Run, fence: msg.Fence | None, missing: Iterable[str], waited_s
 
 
 def put(tables: Tables, session: Session, _request_id: int, ask: msg.KvSet) -> msg.Done:
-    """Set a key."""
     fence = ask.fence
     space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
     woken = space.put(ask.key, ask.value)
@@ -235,7 +219,6 @@ def put(tables: Tables, session: Session, _request_id: int, ask: msg.KvSet) -> m
 
 
 def add(tables: Tables, session: Session, _request_id: int, ask: msg.KvAdd) -> msg.KvNumber:
-    """Add to a counter; NOT_A_NUMBER if it is none."""
     fence = ask.fence
     space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
     total, woken = space.add(ask.key, ask.delta)
@@ -245,7 +228,6 @@ def add(tables: Tables, session: Session, _request_id: int, ask: msg.KvAdd) -> m
 
 
 def multi_set(tables: Tables, session: Session, _request_id: int, ask: msg.KvMultiSet) -> msg.Done:
-    """Set several keys in one change; MALFORMED if a value is missing."""
     space = _space_to_write(tables, session, ask.fence)
     if len(ask.keys) != len(ask.values):
         raise Refused(ErrorCode.MALFORMED, f"{len(ask.keys)} keys and {len(ask.values)} values")
@@ -257,7 +239,7 @@ def multi_set(tables: Tables, session: Session, _request_id: int, ask: msg.KvMul
 def compare_and_set(
     tables: Tables, session: Session, _request_id: int, ask: msg.KvCas
 ) -> msg.KvSwapped:
-    """Set a key if it is as the client thinks; otherwise say what it is."""
+    """Set a key if it has the expected value or revision. Otherwise return what it holds."""
     session.account.check_room_for_reply(session.run_id)
     space = _space_to_write(tables, session, ask.fence)
     reply, woken = _compare_and_set(space, ask)
@@ -266,7 +248,6 @@ def compare_and_set(
 
 
 def append(tables: Tables, session: Session, _request_id: int, ask: msg.KvAppend) -> msg.KvNumber:
-    """Append to a value."""
     space = _space_to_write(tables, session, ask.fence)
     length, woken = space.append(ask.key, ask.value)
     _written(tables, session, ask.fence, space, (ask.key,), woken)
@@ -274,7 +255,7 @@ def append(tables: Tables, session: Session, _request_id: int, ask: msg.KvAppend
 
 
 def delete(tables: Tables, session: Session, _request_id: int, ask: msg.KvDelete) -> msg.KvNumber:
-    """Delete keys; says how many there were."""
+    """Delete keys and return how many existed."""
     space = _space_to_write(tables, session, ask.fence)
     there = [key for key in ask.keys if space.find(key) is not None]
     found = space.delete(there)
@@ -283,12 +264,12 @@ def delete(tables: Tables, session: Session, _request_id: int, ask: msg.KvDelete
 
 
 def _space_to_write(tables: Tables, session: Session, fence: msg.Fence | None) -> KeySpace:
-    """The key space that a write means. `put` and `add`, which are most of all writes, have this line themselves."""
+    """Find the key space for a write. `put` and `add` inline this, because they are hot."""
     return _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
 
 
 def _own(tables: Tables, session: Session) -> KeySpace:
-    """The key space of the run itself, of this life of it."""
+    """Return the run's own keys for a write. An outsider first clears those of an ended job."""
     run = tables.use_run(session.run_id)
     of_the_job = session.member is not None or (session.role is Role.WORKER and bool(run.members))
     if not of_the_job:
@@ -318,8 +299,10 @@ def _written(
     changed: Sequence[str],
     woken: Sequence[KeyWait],
 ) -> None:
-    """Keys may have changed, and these waits are over. `put` and `add`, which are most of all writes, ask first whether
-    there is anything to do: a call costs them a fiftieth."""
+    """Mark changed keys and answer the waits that they complete.
+
+    `put` and `add` skip the call if there is nothing to do, which saves them 2%.
+    """
     if tables.marks is not None:
         scope = OF_RUN if fence is None else OF_GENERATION
         for key in changed:

@@ -1,13 +1,4 @@
-"""What tools see of a generation's store: who is connected, and which unique ids are on their way.
-
-Ranks are known as far as keys, or process ids that the agents reported, tell them. A process id is
-only meant together with the host it was seen from, and counts for nobody if two ranks claim it. No
-value is ever shown.
-
-What tools see of the server: its health, the runs, the members. Read-only and paged.
-
-What goes on inside a run's generation, for tools: barriers, keys and what else its members share.
-"""
+"""Read-only views for tools: the server, its runs, their members and their generations."""
 
 from collections.abc import Iterable
 
@@ -36,7 +27,6 @@ from rdzv_server.core.state.tcpstore import Exchange, StoreClient
 
 
 def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
-    """How the server is."""
     started = tables.t if tables.started_at is None else tables.started_at
     spoken = codec.SUPPORTED
     return msg.ServerStatus(
@@ -62,11 +52,7 @@ def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
 
 
 def list_runs(tables: Tables, grant: Grant, ask: msg.ListRuns) -> msg.Runs:
-    """One page of the runs that somebody may see.
-
-    Raises:
-        Refused: UNKNOWN_RUN if one run was asked for that is not there.
-    """
+    """Return one page of the runs that the grant covers, or the one run that was asked for."""
     if ask.only:
         return msg.Runs(runs=[_run_status(tables, rights.visible_run(tables, grant, ask.only))])
     names = sorted(name for name in tables.runs if name > ask.after and grant.covers(name))
@@ -78,11 +64,7 @@ def list_runs(tables: Tables, grant: Grant, ask: msg.ListRuns) -> msg.Runs:
 
 
 def members(tables: Tables, grant: Grant, ask: msg.Members) -> msg.MemberPage:
-    """One page of the members: participants of the live generation by rank, then by arrival.
-
-    Raises:
-        Refused: UNKNOWN_RUN, STALE_GENERATION.
-    """
+    """Return one page of the members: participants by rank, then the others by arrival."""
     run = rights.visible_run(tables, grant, ask.run)
     if ask.fence is not None:
         return _participants(run, ask.fence, ask.offset)
@@ -169,15 +151,11 @@ def _ms(duration_s: float) -> int:
 
 
 BARRIERS_SHOWN_MAX = 64
-"""Open rounds in one answer, those that have waited longest first."""
+"""A reply lists at most this many open rounds, the oldest first."""
 
 
 def show_generation(tables: Tables, grant: Grant, ask: msg.ShowGeneration) -> msg.GenerationStatus:
-    """What goes on inside the run's generation (the live one, or the last one).
-
-    Raises:
-        Refused: UNKNOWN_RUN.
-    """
+    """Describe the live or last generation of a run. The reply never contains a value or an id."""
     run = rights.visible_run(tables, grant, ask.run)
     generation = run.generation
     reply = msg.GenerationStatus(
@@ -235,7 +213,7 @@ COMMUNICATORS_SHOWN_MAX = 256
 """Those that somebody waits for come first."""
 
 ASSIGNED_RANKS = "torchelastic/assigned_ranks/{}"
-"""Where torch's agents exchange ranks: `[first rank, world size, …]` for each node."""
+"""torch's agents publish `[first rank, world size, …]` for each node under this key."""
 
 _ASSIGNED = msgspec.json.Decoder(list[int])
 

@@ -1,13 +1,11 @@
-"""The clients of the stores: torch's TCPStore connections, from the first byte to the last.
+"""The ports and clients of the workers' stores (`worker_store=server`).
 
-What is wrong is closed without an answer, as torch's own server does; the log says why.
+Each generation has its own store, so it never sees the keys of another. It forms only after its
+port is open, and the port closes when it ends. Open connections last a few seconds longer, so that
+a worker does not fail on its store just before its agent stops it.
 
-The workers' stores that the server serves (`worker_store=server`): one for each generation.
-
-A generation does not form before the shell has opened a port for it; it ends with its port. Nothing
-that was set in one generation is ever visible in another, for each has a key space of its own. A
-worker that its agent is about to stop must not fail on its store first, so present connections
-outlive the generation by some seconds.
+A client that sends a bad request is closed without an answer, as in torch's own server. The reason
+goes to the log.
 """
 
 from rdzv_proto import limits, tcpstore
@@ -38,18 +36,17 @@ from rdzv_server.core.state.tcpstore import (
 )
 
 LINGER_S = 5.0
-"""Agents learn of the end within milliseconds and poll ten times a second; loaded ones need longer."""
+"""Agents learn of the end at once and poll ten times a second, but overloaded ones take longer."""
 
 RETRY_S = 1.0
-"""After a port could not be opened. Ports come free when some other generation ends."""
+"""The pause after a port could not be opened. Ports become free when other generations end."""
 
 WORKER_STORES = ("rank0", "server")
-"""What a policy may ask for."""
+"""The valid values of `Policy.worker_store`."""
 
 
 def obstacle(tables: Tables, run: Run) -> str:
-    """Why the run's next generation, though decided, cannot form now; empty if it can. The port it
-    needs is asked for here."""
+    """Request the port of the next generation. Returns why it cannot form yet, or an empty string."""
     if run.policy is None or run.policy.worker_store != "server":
         return ""
     store = run.store
@@ -73,28 +70,27 @@ def obstacle(tables: Tables, run: Run) -> str:
 
 
 def retry_at(run: Run) -> float | None:
-    """When a failed attempt will be repeated; None if nothing failed."""
+    """Return the time of the next try if the port could not be opened."""
     store = run.store
     return store.retry_at if store is not None and store.stage is StoreStage.FAILED else None
 
 
 def being_opened(run: Run) -> bool:
-    """The shell has been asked, and answers in this very batch."""
+    """True if a port was requested. The result arrives in the same batch of events."""
     return run.store is not None and run.store.stage is StoreStage.OPENING
 
 
 def listener_opened(tables: Tables, event: events.ListenerOpened) -> None:
-    """The port is there."""
     store = tables.stores.get(event.listener)
     if store is None:
-        tables.effects.append(events.CloseListener(event.listener))  # given back meanwhile
+        tables.effects.append(events.CloseListener(event.listener))  # no longer needed
         return
     store.stage, store.port, store.reason = StoreStage.OPEN, event.port, ""
     _touch(tables, store)
 
 
 def listener_failed(tables: Tables, event: events.ListenerFailed) -> None:
-    """There is no port. One line in the log for each new reason, not for each attempt."""
+    """Schedule another try, and log the reason if it is new."""
     store = tables.stores.get(event.listener)
     if store is None:
         return
@@ -117,7 +113,7 @@ def adopt(tables: Tables, run: Run, fence: Fence) -> Store | None:
 
 
 def retire(tables: Tables, generation: Generation) -> None:
-    """The generation is over: no new clients from now on, and the present ones go soon."""
+    """Close the port of an ended generation now, and its clients after `LINGER_S`."""
     store = generation.store
     if store is None or store.stage is not StoreStage.OPEN:
         return
@@ -134,7 +130,7 @@ def retire(tables: Tables, generation: Generation) -> None:
 
 
 def close_unused(tables: Tables, run: Run) -> None:
-    """No generation will form now: the port that waited for one is closed."""
+    """Close the port of a generation that will not form."""
     store, run.store = run.store, None
     if store is None:
         return
@@ -144,7 +140,7 @@ def close_unused(tables: Tables, run: Run) -> None:
 
 
 def linger_over(tables: Tables, listener: int) -> None:
-    """The last connections of an ended generation are cut."""
+    """Close the last connections of an ended generation."""
     discard(tables, tables.stores[listener])
 
 
@@ -155,24 +151,27 @@ def _touch(tables: Tables, store: Store) -> None:
 
 
 REFUSALS_TOLD_S = 1.0
-"""Between two lines in the log about one store: a port scan must not fill the disk."""
+"""A store logs at most one refusal in this time, so that a port scan cannot fill the disk."""
 
 HELD_FREE_BYTES = 64 * 1024
 """An incomplete request of up to this size does not count against the quota."""
 
 KEYS_PER_MIB = 1_600
-"""Keys that a store may hold for each MiB of its room. A key costs about 100 bytes beside its name and value."""
+"""The key limit for each MiB of quota. A key costs about 100 bytes besides its name and value."""
 
 
 def new_quota(tables: Tables) -> Quota:
-    """The room of one run's stores. It is apart from the room for the run's keys, because it grows with the square
-    of the world and is never written to disk."""
+    """Create the quota for a run's stores.
+
+    It is separate from that of the run's keys, because a store grows with the square of the world
+    size and is never written to disk.
+    """
     mib = tables.settings.store_mib
     return Quota(mib << 20, mib * KEYS_PER_MIB)
 
 
 def opened(tables: Tables, event: events.StoreOpened) -> None:
-    """A client connected to a store's port, or said a TCPStore hello at the main port."""
+    """Accept a client of a store's port, or one that sent a TCPStore hello to the main port."""
     store = tables.stores.get(event.listener)
     if store is None and event.listener == SHARED:
         store = _open_shared(tables)
@@ -195,10 +194,10 @@ def opened(tables: Tables, event: events.StoreOpened) -> None:
 
 
 def received(tables: Tables, event: events.StoreReceived) -> None:
-    """Bytes came: do every request that is complete, and answer them all at once."""
+    """Execute all complete requests and send their answers together."""
     client = tables.store_clients.get(event.conn)
     if client is None:
-        return  # closed in this very batch of input
+        return  # closed earlier in this batch
     greeted = client.parser.greeted
     if client.held_bytes:
         _hold(client, 0)
@@ -214,20 +213,18 @@ def received(tables: Tables, event: events.StoreReceived) -> None:
 
 
 def lost(tables: Tables, event: events.StoreLost) -> None:
-    """A client is gone."""
     client = tables.store_clients.get(event.conn)
     if client is not None:
         _forget(tables, client)
 
 
 def hello_timed_out(tables: Tables, conn: int) -> None:
-    """The time for a hello is over."""
     client = tables.store_clients[conn]
     _refuse(tables, client, f"no hello within {tables.settings.hello_timeout_s:g} s")
 
 
 def discard(tables: Tables, store: Store) -> None:
-    """The store is over: its clients are cut, its keys are gone."""
+    """Close the clients of a store and delete its keys."""
     for client in list(store.clients.values()):
         tables.effects.append(events.StoreClose(client.conn))
         _drop(tables, client)
@@ -238,8 +235,7 @@ def discard(tables: Tables, store: Store) -> None:
 
 
 def _open_shared(tables: Tables) -> Store:
-    """The store at the main port lives while it has clients, so that no job finds the keys of an
-    earlier one."""
+    """Open the store at the main port. It ends with its last client, so no job finds old keys."""
     quota = new_quota(tables)
     store = Store(SHARED, "-", StoreKeys(quota), quota, stage=StoreStage.OPEN)
     tables.stores[SHARED] = store
@@ -248,7 +244,7 @@ def _open_shared(tables: Tables) -> Store:
 
 
 def _do_all(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
-    """Returns what was wrong, if something was; answers to what came before are good."""
+    """Collect answers up to the first bad request. Returns the error, or an empty string."""
     store, parser = client.store, client.parser
     size = 0
     try:
@@ -256,7 +252,7 @@ def _do_all(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
             answer = store.keys.do(client, ask)
             _note(tables, client, ask)
             for other in store.keys.woken():
-                if other is client:  # it woke itself: torch's server tells that first
+                if other is client:  # It woke itself, and torch's server sends that first.
                     answers.append(tcpstore.YES)
                 else:
                     tables.effects.append(events.StoreSend(other.conn, tcpstore.YES))
@@ -275,7 +271,7 @@ def _do_all(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
 
 
 def _tell_full(tables: Tables, store: Store, error: StoreFullError) -> None:
-    """The worker only sees its connection reset, so the agents' logs must say why."""
+    """Notify the agents that the store is full, since the worker sees only a connection reset."""
     run = tables.runs.get(store.run_id)
     if run is not None and run.store_quota is store.quota and not store.told_full:
         store.told_full = True
@@ -310,11 +306,7 @@ def _note_set(tables: Tables, client: StoreClient, key: bytes, value: bytes) -> 
 
 
 def _hold(client: StoreClient, held_bytes: int) -> None:
-    """Count what is held for an incomplete request.
-
-    Raises:
-        BadRequestError: it does not fit.
-    """
+    """Charge an incomplete request to the quota, or raise `StoreFullError`."""
     quota = client.store.quota
     grown = held_bytes - client.held_bytes
     if not quota.allows(grown, 0):
@@ -324,8 +316,10 @@ def _hold(client: StoreClient, held_bytes: int) -> None:
 
 
 def _of_a_node(tables: Tables, store: Store, host: str) -> bool:
-    """The nodes' addresses are looked up again only for one that was not there before: a large world
-    connects within a second, and nodes seldom change their address."""
+    """True if a node of the store's generation has this address.
+
+    The addresses are cached, because a large world connects within a second and nodes rarely move.
+    """
     if host not in store.hosts:
         run = tables.runs.get(store.run_id)
         generation = None if run is None else run.generation

@@ -1,9 +1,8 @@
-"""Barrier rounds as data: who must come, who is there, what was decided.
+"""Barriers, their open rounds and their past decisions.
 
-A round is named (scope, name, number). It is decided once, for all of its members alike, and the
-decision is kept for those who have not had it yet: a retry, or a member that comes too late (S14, S17).
-A member's next arrival after a decision counts for the next round, however slow the others are to read
-the release (S15). The rules of asking are in `barriers`.
+A round is decided once, with the same result for all members. The decision is kept for retries and
+for members that arrive too late. After a member has received a decision, its next arrival counts
+for the next round, however slow the others are.
 """
 
 from collections import deque
@@ -21,27 +20,26 @@ from rdzv_server.core.state.sessions import Session
 ARRIVAL_BYTES = 400
 DECISION_BYTES = 500
 MEMBER_BYTES = 100
-"""Memory of an arrival and of a decision without their payloads, and of one member in a set or table."""
+"""The memory of an arrival and of a decision without payloads, and of one member in a table."""
 
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """What the members of a round must agree on."""
+    """The parameters on which all members of a round must agree."""
 
     of: str
     """`nodes`, `workers` or `count`."""
     needed: int
     members: frozenset[int] | None = None
-    """Ranks; None: all from 0 to `needed`, or (`count`) anybody."""
+    """None means all ranks below `needed`, or any clients with `count`."""
 
     def includes(self, member: int) -> bool:
-        """True if that member takes part."""
         if self.members is not None:
             return member in self.members
         return self.of == "count" or member < self.needed
 
     def ranks(self) -> Iterator[int]:
-        """All who take part; none can be named with `count`."""
+        """Yield the ranks that take part. A `count` barrier has none."""
         if self.members is not None:
             yield from sorted(self.members)
         elif self.of != "count":
@@ -60,10 +58,10 @@ class Terms:
 
 
 class Arrival(msgspec.Struct, frozen=True):
-    """A member that is there."""
+    """A member that waits in the open round."""
 
     member: int
-    """Its rank; its session id with `count`."""
+    """Its rank, or its session id with `count`."""
     session: Session
     request_id: int
     payload: bytes | None
@@ -71,7 +69,6 @@ class Arrival(msgspec.Struct, frozen=True):
 
 
 def arrival_bytes(arrival: Arrival) -> int:
-    """The memory that an arrival takes while it waits."""
     return ARRIVAL_BYTES + len(arrival.payload or b"")
 
 
@@ -85,13 +82,13 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class RoundResult:
-    """How a round ended, for all its members."""
+    """The decision on one round."""
 
     round: int
     terms: Terms
     reply: Released | Error
     answered: tuple[tuple[int, int], ...] = ()
-    """(session id, request id) of those that waited for it."""
+    """The (session id, request id) of each arrival that it answered."""
     size: int = field(init=False)
     """The memory that it takes."""
 
@@ -106,51 +103,50 @@ class BarrierRounds:
 
     name: str
     where: str
-    """Run and generation, for texts."""
+    """The run and generation, as error messages name them."""
     round: int = 1
     """The open round, or the next one."""
     terms: Terms | None = None
-    """Of the open round; None while nobody is there."""
+    """None while no round is open."""
     arrivals: dict[int, Arrival] = field(default_factory=dict)
     payload_bytes: int = 0
     began_at: float = 0.0
     timeout_s: float = 0.0
     serial: int = 0
-    """Of the open round; names its deadline."""
+    """Identifies the deadline of the open round."""
     decisions: deque[RoundResult] = field(
         default_factory=lambda: deque(maxlen=limits.BARRIER_ROUNDS_KEPT)
     )
     had: dict[int, int] = field(default_factory=dict)
-    """The last round whose decision a member has had. Empty with `count`, where no decision is owed to anybody."""
+    """The last round whose decision each member has received. It stays empty with `count`."""
     usage: Usage = field(default_factory=Usage)
     """Shared with the other barriers of its owner from `Barriers.add` on."""
 
     @property
     def complete(self) -> bool:
-        """Everybody is there."""
         return self.terms is not None and len(self.arrivals) == self.terms.needed
 
     def missing(self, most: int) -> list[int]:
-        """The lowest ranks that have not come. Never all of them: one small request can name a million."""
+        """Return the lowest missing ranks. One small request can name a million, hence the limit."""
         ranks = () if self.terms is None else self.terms.ranks()
         return list(islice((rank for rank in ranks if rank not in self.arrivals), most))
 
     def owed(self, member: int) -> RoundResult | None:
-        """The oldest decision that this member takes part in and has not had."""
+        """Return the oldest decision that includes this member and that it has not received."""
         decisions, had = self.decisions, self.had.get(member, 0)
         if not decisions or decisions[-1].round <= had:
-            return None  # most of the time
+            return None  # the common case
         for decision in decisions:
             if decision.round > had and decision.terms.includes(member):
                 return decision
         return None
 
     def decision(self, number: int) -> RoundResult | None:
-        """Of one round, if it is still kept."""
+        """Return the decision on a round, if it is still kept."""
         return next((d for d in self.decisions if d.round == number), None)
 
     def decide(self, reply: Released | Error) -> list[Arrival]:
-        """Close the open round; returns those who wait for it."""
+        """Close the open round and return its arrivals."""
         assert self.terms is not None, "a decision on a round that is not open"
         answered = tuple((a.session.id, a.request_id) for a in self.arrivals.values())
         self.keep(RoundResult(self.round, self.terms, reply, answered))
@@ -160,20 +156,20 @@ class BarrierRounds:
         return self.take()
 
     def keep(self, decision: RoundResult) -> None:
-        """Add the newest decision. The oldest one makes way if there are too many."""
+        """Add a decision, and evict the oldest one if there are too many."""
         if len(self.decisions) == self.decisions.maxlen:
             self.usage.history_bytes -= self.decisions[0].size
         self.decisions.append(decision)
         self.usage.history_bytes += decision.size
 
     def note_had(self, members: Iterable[int], number: int) -> None:
-        """These members have had the decision of that round."""
+        """Record that these members have received the decision on round `number`."""
         before = len(self.had)
         self.had.update(dict.fromkeys(members, number))
         self.usage.history_bytes += MEMBER_BYTES * (len(self.had) - before)
 
     def forget_oldest(self) -> RoundResult:
-        """Drop the oldest decision, and the members that have had no later one."""
+        """Drop the oldest decision, and the members that have received no later one."""
         before = self.history_size()
         oldest = self.decisions.popleft()
         self.had = {member: had for member, had in self.had.items() if had > oldest.round}
@@ -190,7 +186,7 @@ class BarrierRounds:
         return terms + arrival_bytes(arrival)
 
     def enter(self, arrival: Arrival) -> None:
-        """Count a member; a newer arrival of it replaces the older one."""
+        """Add an arrival. It replaces an older one of the same member."""
         if arrival.member in self.arrivals:
             self.withdraw(arrival.member)
         self.usage.open_bytes += self.cost(arrival)
@@ -198,7 +194,6 @@ class BarrierRounds:
         self.payload_bytes += len(arrival.payload or b"")
 
     def withdraw(self, member: int) -> None:
-        """It does not count any more, if it did."""
         old = self.arrivals.pop(member, None)
         if old is not None:
             self.payload_bytes -= len(old.payload or b"")
@@ -229,14 +224,12 @@ class Barriers:
         return len(self._by_name)
 
     def find(self, name: str) -> BarrierRounds | None:
-        """The barrier of that name, if it is known."""
         return self._by_name.get(name)
 
     def make_way(self) -> BarrierRounds | None:
-        """Remove the one that has been idle longest, if there are as many as there may be.
+        """Evict and return the least recently used idle barrier if the table is full.
 
-        Raises:
-            OverflowError: all are in use.
+        Raises OverflowError if it is full and no barrier is idle.
         """
         if len(self._by_name) < limits.BARRIER_NAMES_MAX:
             return None
@@ -247,20 +240,19 @@ class Barriers:
         return self._by_name.pop(idle.name)
 
     def add(self, barrier: BarrierRounds) -> None:
-        """Enter a new one, or one that was stored."""
         barrier.usage = self.usage
         self.usage.history_bytes += barrier.history_size()
         self._by_name[barrier.name] = barrier
 
     def used(self, barrier: BarrierRounds) -> None:
-        """A round was decided: it is the last one to make way."""
+        """Mark a barrier as the most recently used one."""
         if self._by_name.pop(barrier.name, None) is not None:
             self._by_name[barrier.name] = barrier
 
     def trim(self, current: BarrierRounds) -> list[tuple[BarrierRounds, RoundResult]]:
-        """Forget decisions until the history fits its quota, and return them.
+        """Evict and return decisions until the history fits its quota.
 
-        The barrier that has been idle longest goes first. The newest decision of `current` always stays.
+        The least recently used barrier goes first. The newest decision of `current` always stays.
         """
         gone: list[tuple[BarrierRounds, RoundResult]] = []
         for barrier in self._by_name.values():
@@ -271,14 +263,12 @@ class Barriers:
         return gone
 
     def clear(self) -> None:
-        """Forget all of them, with their decisions and payloads."""
         self._by_name.clear()
         self.usage = Usage()
 
     def all(self) -> list[BarrierRounds]:
-        """Every barrier that is remembered."""
         return list(self._by_name.values())
 
     def waiting(self) -> list[BarrierRounds]:
-        """Those with somebody in the open round."""
+        """Return the barriers that have an open round."""
         return [barrier for barrier in self._by_name.values() if barrier.arrivals]

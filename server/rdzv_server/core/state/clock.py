@@ -1,14 +1,9 @@
-"""Deadlines by key: setting one again replaces it, and moving one later costs O(1).
+"""Running time and deadlines.
 
-A heartbeat moves its session's deadline; with thousands of sessions that must not touch a heap.
-So the heap keeps the earliest time ever asked for each key and looks up the true one when it fires.
-
-Time in which the server ran. Stalls are taken out, so they are charged to nobody (S32).
-
-Everything in the core reckons in this time. A stopped process, a suspended machine or a starved
-core shows as a gap between two entries into the core, which the shell enters at least once per
-tick. The excess of such a gap is subtracted from all later readings, which moves every deadline by
-the same amount. Redis Sentinel's TILT mode and etcd's lease extension serve the same end.
+The core measures the time in which the server actually ran, so that its own stalls never expire a
+client. A stopped process, a suspended machine or a starved CPU shows up as a gap between two ticks.
+The excess is subtracted from all later readings, which moves every deadline by the same amount.
+Redis Sentinel's TILT mode and etcd's lease extension serve the same purpose.
 """
 
 import heapq
@@ -16,20 +11,16 @@ from collections.abc import Hashable
 from typing import Generic, TypeVar
 
 TICK_S = 0.1
-"""The shell enters the core at least this often. Ten wake-ups a second cost nothing measurable and
-make a stall of a fifth of a second visible."""
+"""The server calls the core at least this often. Ten wake-ups a second cost nothing measurable and
+reveal a stall of a fifth of a second.
+"""
 
 STALL_S = 2 * TICK_S
 """A longer gap than this is a stall."""
 
 
 class RunClock:
-    """Turns monotonic readings into running time.
-
-    Attributes:
-        stalls: gaps seen so far.
-        stalled_s: their sum, in seconds.
-    """
+    """Turns monotonic readings into running time, and counts the stalls."""
 
     __slots__ = ("_last", "stalled_s", "stalls")
 
@@ -39,13 +30,9 @@ class RunClock:
         self.stalled_s = 0.0
 
     def advance(self, now: float) -> tuple[float, float]:
-        """Take a reading.
+        """Return the running time and the length of the stall that just ended, or 0.
 
-        Args:
-            now: monotonic seconds; an earlier reading than the last one counts as the last one.
-
-        Returns:
-            Running time in seconds, and the length of the stall that just ended (0 if none).
+        A reading that is earlier than the last one counts as the last one.
         """
         stall = 0.0
         if self._last is None:
@@ -60,18 +47,22 @@ class RunClock:
         return self._last - self.stalled_s, stall
 
     def monotonic(self, t: float) -> float:
-        """When a running time will be reached, in monotonic seconds, if no stall comes between."""
+        """Convert a running time to monotonic seconds, assuming no further stall."""
         return t + self.stalled_s
 
 
 K = TypeVar("K", bound=Hashable)
 
 STALE_MIN = 1_024
-"""Cancelled and replaced entries that the heap may always hold, so that a small heap is rarely rebuilt."""
+"""The heap may always hold this many stale entries, so that a small heap is rarely rebuilt."""
 
 
 class Deadlines(Generic[K]):
-    """A set of (key, time). Times are running seconds."""
+    """One deadline for each key, in running seconds.
+
+    Sessions postpone their deadlines all the time, so that must not touch the heap. The heap keeps
+    the earliest time that was set for a key, and the true time is looked up when that comes first.
+    """
 
     __slots__ = ("_due", "_heap", "_queued", "_serial")
 
@@ -94,7 +85,6 @@ class Deadlines(Generic[K]):
                 self._compact()
 
     def cancel(self, key: K) -> None:
-        """Forget a key; unknown keys are fine."""
         self._due.pop(key, None)
 
     def next(self) -> float | None:
@@ -103,11 +93,11 @@ class Deadlines(Generic[K]):
         return self._heap[0][0] if self._heap else None
 
     def none_before(self, at: float) -> bool:
-        """True if it is certain, without a closer look, that `next` is not before a time."""
+        """A cheap test that no deadline is before `at`. It may return False although none is."""
         return not self._heap or self._heap[0][0] >= at
 
     def pop_due(self, now: float, most: int) -> list[K]:
-        """Remove and return up to `most` keys whose deadline is at or before `now`, earliest first."""
+        """Remove and return up to `most` keys that are due, earliest first."""
         found: list[K] = []
         while len(found) < most:
             self._settle()
@@ -125,7 +115,7 @@ class Deadlines(Generic[K]):
         heapq.heappush(self._heap, (at, self._serial, key))
 
     def _compact(self) -> None:
-        """Drop stale entries. They leave by themselves only at the head, and a client may ask for ten years."""
+        """Drop stale entries. Otherwise they leave only at the head, which may take years."""
         self._queued = {key: self._queued[key] for key in self._due}
         self._heap = [(at, serial, key) for key, (at, serial) in self._queued.items()]
         heapq.heapify(self._heap)

@@ -1,15 +1,10 @@
-"""The unique ids of one generation's communicators: who asked, who mints, what was handed out.
+"""The NCCL unique ids of a generation, and the ranks that mint and fetch them.
 
-A record is one attempt to make one communicator. It goes OPEN → MINTING → PUBLISHED → SPENT, or to
-FAILED from anywhere before the end. Communicators are held only until it is over, and never again after that:
-a spent or failed record keeps names and counts. The requests on it are in `nccl`.
+An attempt to create a communicator goes OPEN → MINTING → PUBLISHED → SPENT, and can become FAILED
+at any point before that. When it ends, its ids are dropped and only names and counts remain.
 
-What can be seen of a NCCL unique id from outside: its size, its root's address, its fingerprint.
-
-An id is a secret: its first eight bytes are all that guards the bootstrap. Nothing here puts them into
-a text; people are shown the fingerprint and the address of the root.
-
-Which unique ids were taken already: none serves twice, whatever became of its run or of the server since (S18).
+An id is a secret, because its first eight bytes are all that guards NCCL's bootstrap. Messages and
+logs show only its fingerprint and the address of its root.
 """
 
 import enum
@@ -28,28 +23,26 @@ from rdzv_server.core.state.records import StoredSeen
 from rdzv_server.core.state.refusal import Refused
 
 COMM_ID_MAGIC = 0x0280028002800280
-"""What `ncclGetUniqueId` returns as magic when NCCL_COMM_ID is set; then nobody has started a root."""
+"""`ncclGetUniqueId` returns this magic if NCCL_COMM_ID is set. It starts no root in that case."""
 
 _AF_INET, _AF_INET6 = 2, 10
-"""As Linux numbers them; the id holds a `sockaddr` of Linux whatever the server runs on."""
+"""These are the Linux values. An id holds a Linux `sockaddr`, whatever the server runs on."""
 
 
 @dataclass(frozen=True, slots=True)
 class Root:
-    """Where the ranks of a communicator report, as far as it can be read."""
+    """The address in a unique id, to which the ranks of the communicator connect."""
 
     host: str = ""
-    """Empty: of a family that is not known here."""
+    """Empty if the address family is unknown."""
     port: int = 0
 
     @property
     def known(self) -> bool:
-        """It could be read."""
         return bool(self.host)
 
     @property
     def loopback(self) -> bool:
-        """Only processes on the same host can reach it."""
         return self.known and ipaddress.ip_address(self.host).is_loopback
 
     def __str__(self) -> str:
@@ -59,17 +52,17 @@ class Root:
 
 
 def digest(raw: bytes) -> bytes:
-    """Tells ids apart without being one."""
+    """Return a fingerprint that identifies an id without revealing it."""
     return hashlib.sha256(raw).digest()
 
 
 def show(raw: bytes) -> str:
-    """For the log: fingerprint and root."""
+    """Describe an id for the log."""
     return f"sha256 {digest(raw).hex()[:8]} at {root_of(raw)}"
 
 
 def root_of(raw: bytes) -> Root:
-    """The root's address in an id of the right size."""
+    """Parse the root's address from an id of the right size."""
     family = int.from_bytes(raw[8:10], "little")
     port = int.from_bytes(raw[10:12], "big")
     if family == _AF_INET:
@@ -81,11 +74,7 @@ def root_of(raw: bytes) -> Root:
 
 
 def check(raw: bytes) -> None:
-    """Refuse what cannot be an id, or leads nowhere for certain.
-
-    Raises:
-        Refused: MALFORMED, UNROUTABLE_ROOT; neither text holds a byte of it.
-    """
+    """Refuse an id that is malformed or certainly unreachable, without quoting its secret."""
     if len(raw) != limits.NCCL_ID_BYTES:
         raise Refused(
             ErrorCode.MALFORMED,
@@ -115,25 +104,25 @@ def check(raw: bytes) -> None:
 
 
 ATTEMPTS_KEPT = 4
-"""Finished attempts of one communicator that are remembered one by one; older ones only as a number."""
+"""This many finished attempts of a communicator are kept. Older ones only raise `Group.floor`."""
 
 RECORD_BYTES = 3_000
 ID_BYTES = 250
 RANK_BYTES = 550
 WAIT_BYTES = 650
 NEXT_BYTES = 100
-"""Memory of an attempt; of each of its ids, ranks and waits; and of a rank's count of attempts."""
+"""The memory of an attempt, of each of its ids, ranks and waits, and of an entry in `Group.next`."""
 
 SHOWN_MAX = 8
-"""Ranks that are named one by one; a list that is longer is not read."""
+"""Messages name at most this many ranks, because people do not read longer lists."""
 
 
 class AttemptState(enum.Enum):
-    """Of a record."""
+    """The progress of an attempt."""
 
     OPEN = "open"
     MINTING = "minting"
-    """A rank was told to mint."""
+    """A rank was asked to mint."""
     PUBLISHED = "published"
     SPENT = "spent"
     """All ranks are ready."""
@@ -141,26 +130,21 @@ class AttemptState(enum.Enum):
 
     @property
     def over(self) -> bool:
-        """Nothing more can happen to it."""
         return self is AttemptState.SPENT or self is AttemptState.FAILED
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What all ranks of a communicator must agree on."""
+    """The parameters on which all ranks of a communicator must agree."""
 
     nranks: int
     n_ids: int
     minter: int | None
-    """The rank that mints all ids; None: the first rank of each block mints one."""
+    """The rank that mints all ids. With None, the first rank of each block mints one."""
 
     @staticmethod
     def of(nranks: int, n_ids: int, minter: int | None) -> "Shape":
-        """A single id is rank 0's to mint, whether that is said or not.
-
-        Raises:
-            Refused: MALFORMED; the numbers cannot be those of a communicator.
-        """
+        """Validate the parameters. Rank 0 mints a single id unless another minter is given."""
         if n_ids > nranks:
             raise Refused(
                 ErrorCode.MALFORMED, f"{n_ids} ids for {nranks} ranks: at most one for each rank"
@@ -172,14 +156,14 @@ class Shape:
         return Shape(nranks, n_ids, 0 if minter is None and n_ids == 1 else minter)
 
     def leader(self, index: int) -> int:
-        """The rank that mints an id: the first of the block of ranks that reports to its root."""
+        """Return the rank that mints an id: the first of the block that connects to its root."""
         if self.minter is not None:
             return self.minter
         size, larger = divmod(self.nranks, self.n_ids)
         return index * size + min(index, larger)
 
     def slots(self, rank: int) -> list[int]:
-        """The ids that a rank has to mint."""
+        """Return the indexes of the ids that a rank must mint."""
         if self.minter is not None:
             return list(range(self.n_ids)) if rank == self.minter else []
         size, larger = divmod(self.nranks, self.n_ids)
@@ -198,11 +182,11 @@ class Rank:
 
     session_id: int
     who: str
-    """The process, for texts."""
+    """The process, as messages name it."""
     host: str
     asked_at: float
     told_at: float | None = None
-    """When it was told to mint."""
+    """The time at which it was asked to mint."""
     fetched: bool = False
     ready: bool = False
 
@@ -218,44 +202,44 @@ class IdWait:
 
 @dataclass(slots=True, eq=False)
 class Attempt:
-    """One attempt to make one communicator."""
+    """One attempt to create a communicator."""
 
     group: str
     number: int
     serial: int
-    """Names its deadline."""
+    """Identifies its deadline."""
     shape: Shape
     by: str
-    """Who fixed the shape, for the text of a refusal."""
+    """The rank that set the shape. A refusal names it."""
     opened_at: float
     init_timeout_s: float
     version: int = 0
     version_by: str = ""
     state: AttemptState = AttemptState.OPEN
     since: float = 0.0
-    """When its state last changed."""
+    """The time of the last change of state."""
     ids: list[bytes] = field(default_factory=list, repr=False)
-    """By index; empty where one is not there yet. Cleared when it is over."""
+    """An id that is not minted yet is empty. The list is cleared when the attempt ends."""
     digests: list[bytes] = field(default_factory=list, repr=False)
     ranks: dict[int, Rank] = field(default_factory=dict)
     of_session: dict[int, list[int]] = field(default_factory=dict)
     """Ranks by session id."""
     gone: dict[int, str] = field(default_factory=dict)
-    """Ranks whose process was lost before the ids were there."""
+    """Ranks whose process was lost before the ids were published."""
     hosts: Counter[str] = field(default_factory=Counter)
-    """How many of its ranks run on each host, as far as they asked."""
+    """The number of known ranks on each host."""
     loopback: str = ""
     """A root that only its own host can reach."""
     unready: int = 0
-    """Ranks that are not ready yet; those that never asked too."""
+    """The number of ranks that are not ready, including those that never asked."""
     waits: dict[Waiter, IdWait] = field(default_factory=dict)
     failure: Refused | None = None
     revoked: set[int] = field(default_factory=set)
-    """Sessions that hold ids of a failed attempt and have not said that they know."""
+    """Sessions that hold ids of this failed attempt and have not confirmed the revocation."""
 
     @property
     def to_mint(self) -> list[int]:
-        """The first ids that are not there, as many as are shown."""
+        """The indexes of the first `SHOWN_MAX` missing ids."""
         found: list[int] = []
         for _ in range(min(self.unminted, SHOWN_MAX)):
             found.append(self.digests.index(b"", found[-1] + 1 if found else 0))
@@ -263,7 +247,6 @@ class Attempt:
 
     @property
     def unminted(self) -> int:
-        """How many ids are not there."""
         return self.digests.count(b"")
 
     def size(self) -> int:
@@ -272,11 +255,11 @@ class Attempt:
         return RECORD_BYTES + ID_BYTES * self.shape.n_ids + ranks + WAIT_BYTES * len(self.waits)
 
     def count(self, flag: str) -> int:
-        """Ranks with a flag: `fetched` or `ready`."""
+        """Count the ranks that are `fetched` or `ready`."""
         return sum(getattr(rank, flag) for rank in self.ranks.values())
 
     def without(self, flag: str) -> tuple[list[int], int]:
-        """Ranks that lack a flag (`asked`, `fetched`, `ready`): the first ones, and how many."""
+        """Return the first ranks that are not `asked`, `fetched` or `ready`, and their total."""
         have = {r for r, at in self.ranks.items() if flag == "asked" or getattr(at, flag)}
         lack = (rank for rank in range(self.shape.nranks) if rank not in have)
         return list(islice(lack, SHOWN_MAX)), self.shape.nranks - len(have)
@@ -288,9 +271,9 @@ class Group:
 
     attempts: dict[int, Attempt] = field(default_factory=dict)
     next: dict[int, int] = field(default_factory=dict)
-    """By rank: the attempt that it has not finished yet."""
+    """The first attempt that each rank has not finished."""
     floor: int = 0
-    """Attempts below are over and forgotten."""
+    """Attempts below this number have ended and are forgotten."""
 
     def size(self) -> int:
         """The memory that it takes."""
@@ -300,12 +283,12 @@ class Group:
 
 
 class Communicators:
-    """All records of one generation."""
+    """The communicators of one generation."""
 
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
         self.dropped: list[str] = []
-        """Groups that made way, for whoever keeps records of them."""
+        """Evicted groups whose stored records must still be removed."""
         self._active: dict[int, Attempt] = {}
         self._waits: dict[Waiter, Attempt] = {}
         self._serial = 0
@@ -314,52 +297,40 @@ class Communicators:
     def __repr__(self) -> str:
         return f"Ids({len(self.groups)} groups, {len(self._active)} active)"
 
-    # --- looking ------------------------------------------------------------------------------
-
     def attempts(self) -> list[Attempt]:
-        """All that are remembered, oldest group first."""
+        """Return all attempts that are kept, oldest group first."""
         return [r for group in self.groups.values() for r in group.attempts.values()]
 
     def active(self) -> list[Attempt]:
-        """Those that are not over, oldest first."""
+        """Return the attempts that have not ended, oldest first."""
         return list(self._active.values())
 
     def by_serial(self, serial: int) -> Attempt | None:
-        """The active record of a deadline."""
         return self._active.get(serial)
 
     def find(self, group: str, number: int) -> Attempt | None:
-        """One record, over or not."""
         known = self.groups.get(group)
         return None if known is None else known.attempts.get(number)
 
     def attempt_of(self, group: str, rank: int) -> int:
-        """The attempt that a rank means if it does not say: the first it has not finished."""
+        """Return the default attempt of a rank, which is the first one that it has not finished."""
         known = self.groups.get(group)
         return 0 if known is None else max(known.next.get(rank, 0), known.floor)
 
     def forgotten(self, group: str, number: int) -> bool:
-        """That attempt is over for so long that only its number is known."""
         known = self.groups.get(group)
         return known is not None and number < known.floor
 
     def of_session(self, session_id: int) -> Iterator[Attempt]:
-        """Active records with ranks of a session."""
+        """Yield the active attempts in which a session has a rank."""
         return (r for r in self.active() if session_id in r.of_session)
 
-    # --- rules --------------------------------------------------------------------------------
-
     def restore(self, name: str, group: Group) -> None:
-        """Enter a communicator that was stored."""
         self.groups[name] = group
         self.bytes_used += group.size()
 
     def reserve(self, group: str) -> None:
-        """Make room for one more request on a communicator. Finished communicators make way, the oldest first.
-
-        Raises:
-            Refused: LIMIT_EXCEEDED.
-        """
+        """Make room for a request by evicting finished communicators, or raise `Refused`."""
         while self.bytes_used >= limits.NCCL_BYTES_MAX:
             if not self._drop_finished(but=group):
                 raise Refused(
@@ -370,11 +341,7 @@ class Communicators:
                 )
 
     def open(self, attempt: Attempt) -> Attempt:
-        """Enter a new record.
-
-        Raises:
-            Refused: LIMIT_EXCEEDED.
-        """
+        """Add a new attempt, or raise `Refused` if there are too many."""
         if len(self._active) >= limits.NCCL_GROUPS_MAX:
             raise Refused(
                 ErrorCode.LIMIT_EXCEEDED,
@@ -398,11 +365,7 @@ class Communicators:
         return attempt
 
     def enter(self, attempt: Attempt, number: int, rank: Rank) -> Rank:
-        """A rank asks, for the first time or again.
-
-        Raises:
-            Refused: DUPLICATE_RANK; another process has that rank.
-        """
+        """Add a rank or return the known one. Raises `Refused` if another process has it."""
         known = attempt.ranks.get(number)
         if known is None:
             attempt.ranks[number] = known = rank
@@ -420,21 +383,17 @@ class Communicators:
         return known
 
     def wait(self, attempt: Attempt, wait: IdWait) -> None:
-        """Enter a request that waits."""
         attempt.waits[wait.waiter] = wait
         self._waits[wait.waiter] = attempt
         self.bytes_used += WAIT_BYTES
 
     def waiting(self, waiter: Waiter) -> bool:
-        """That request waits."""
         return waiter in self._waits
 
     def waiters(self) -> list[Waiter]:
-        """All requests that wait."""
         return list(self._waits)
 
     def drop(self, waiter: Waiter) -> tuple[Attempt, IdWait] | None:
-        """Remove a request that waits, if it is there."""
         attempt = self._waits.pop(waiter, None)
         if attempt is None:
             return None
@@ -442,7 +401,7 @@ class Communicators:
         return attempt, attempt.waits.pop(waiter)
 
     def put(self, attempt: Attempt, index: int, raw: bytes, at: float) -> bool:
-        """An id is there; True if it was the last one that was missing."""
+        """Add an id. Returns True if it was the last missing one."""
         attempt.ids[index], attempt.digests[index] = raw, digest(raw)
         root = root_of(raw)
         if root.loopback:
@@ -453,7 +412,7 @@ class Communicators:
         return True
 
     def release(self, attempt: Attempt, session_id: int, why: str) -> None:
-        """A process is lost that the communicator can still do without: another may take its place."""
+        """Free the ranks of a lost process, so that another one can take them."""
         for number in attempt.of_session.pop(session_id, ()):
             rank = attempt.ranks.pop(number)
             attempt.gone[number] = f"{rank.who}: {why}"
@@ -462,7 +421,7 @@ class Communicators:
                 del attempt.hosts[rank.host]
 
     def ready(self, attempt: Attempt, number: int) -> bool:
-        """A rank's communicator stands; True if it was the last one."""
+        """Mark a rank as ready. Returns True if it was the last one."""
         rank = attempt.ranks[number]
         attempt.unready -= not rank.ready
         rank.ready = True
@@ -470,7 +429,7 @@ class Communicators:
         return not attempt.unready
 
     def finish(self, attempt: Attempt, number: int) -> None:
-        """A rank is done with an attempt: it got ready, or learned that it failed."""
+        """Move a rank to the next attempt, after it became ready or learned of a failure."""
         group = self.groups[attempt.group]
         if number not in group.next:
             self.bytes_used += NEXT_BYTES
@@ -479,7 +438,7 @@ class Communicators:
     def close(
         self, attempt: Attempt, state: AttemptState, at: float, why: Refused | None = None
     ) -> list[IdWait]:
-        """The record is over; its ids are forgotten. Returns the requests that still waited."""
+        """End an attempt, drop its ids and return the requests that still waited."""
         attempt.state, attempt.since, attempt.failure = state, at, why
         attempt.ids = []
         waits = list(attempt.waits.values())
@@ -489,8 +448,7 @@ class Communicators:
         return waits
 
     def _make_room(self) -> None:
-        """A communicator whose attempts are all over makes way, so that names with a step number in
-        them cannot fill the memory."""
+        """Evict a finished communicator, so that names with a step number cannot fill the memory."""
         if len(self.groups) >= limits.NCCL_GROUPS_MAX and not self._drop_finished():
             raise Refused(
                 ErrorCode.LIMIT_EXCEEDED,
@@ -498,7 +456,7 @@ class Communicators:
             )
 
     def _drop_finished(self, but: str = "") -> bool:
-        """Forget the oldest communicator whose attempts are all over. Returns False if there is none."""
+        """Evict the oldest communicator without an active attempt. Returns False if there is none."""
         for name, group in self.groups.items():
             if name != but and all(attempt.state.over for attempt in group.attempts.values()):
                 self.bytes_used -= self.groups.pop(name).size()
@@ -508,11 +466,14 @@ class Communicators:
 
 
 IDS_SEEN_MAX = 65_536
-"""Fingerprints of one run that are remembered: days of communicators."""
+"""This many fingerprints are kept for each run, which covers days of communicators."""
 
 
 class SeenIds:
-    """Fingerprints in the order of their coming, each under a number that names its record."""
+    """The fingerprints of used ids, each under the number of its stored record.
+
+    They outlive runs and restarts, because NCCL hangs if an id is used twice.
+    """
 
     def __init__(self) -> None:
         self.by_number: BoundedTable[int, StoredSeen] = BoundedTable()
@@ -520,18 +481,16 @@ class SeenIds:
         self._numbers: dict[bytes, int] = {}
 
     def find(self, digest: bytes) -> StoredSeen | None:
-        """What the id with this fingerprint was taken for."""
         number = self._numbers.get(digest)
         return None if number is None else self.by_number[number]
 
     def enter(self, number: int, seen: StoredSeen) -> None:
-        """One that was stored."""
         self.by_number.add(seen.run, number, seen)
         self._numbers[seen.digest] = number
         self._last = max(self._last, number)
 
     def add(self, seen: StoredSeen) -> list[int]:
-        """A new one; returns the numbers of the records that change."""
+        """Add a fingerprint and return the numbers of the records that change."""
         changed = [self._last + 1]
         self.enter(changed[0], seen)
         for oldest, old in self.by_number.trim(seen.run, IDS_SEEN_MAX):

@@ -1,8 +1,8 @@
-"""One key space: values, counters, revisions and the requests that wait for keys.
+"""A key space: values, counters, revisions and the requests that wait for keys.
 
-A key space belongs to a generation and dies with it (S11), or to a run. Waits are entries in a table,
-woken by the write that completes them in the same step (S24). Limits refuse without side effect (S25).
-Every change has a number, the revision; a key's revision is that of its last change.
+A key space belongs to a generation or to a run. Every change raises its revision, and a key has the
+revision of its last change. A write returns the waits that it completes, so that they are answered
+in the same step. A call that would exceed a limit raises `Refused` and changes nothing.
 """
 
 import re
@@ -36,12 +36,12 @@ Reading = KvGet | KvWait | KvMultiGet
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """What a key holds."""
+    """The value of a key."""
 
     value: bytes
     revision: int
     number: int | None = None
-    """The same as a number, where an addition wrote it: the next one need not read the digits."""
+    """The value as an integer if `add` wrote it, so that the next `add` need not parse it."""
 
 
 @dataclass(slots=True)
@@ -54,11 +54,10 @@ class KeyWait:
     """Waits that end together are answered in this order."""
     size: int
     at: int = 0
-    """Index of the one missing key that it watches. An entry for every key would take five times the memory."""
+    """The index of the one missing key that it watches. Watching all takes five times the memory."""
 
     @property
     def key(self) -> str:
-        """The key that it watches."""
         return keys_of(self.ask)[self.at]
 
 
@@ -71,16 +70,11 @@ def wait_bytes(ask: Reading) -> int:
 
 
 def keys_of(ask: Reading) -> list[str]:
-    """The keys that a request reads."""
     return [ask.key] if isinstance(ask, KvGet) else ask.keys
 
 
 class KeySpace:
-    """Keys and values, and who waits for which key.
-
-    Args:
-        quota: what the run's key spaces may hold together.
-    """
+    """The keys of one run or generation. They count against the quota of the run."""
 
     __slots__ = (
         "_by_key",
@@ -105,16 +99,15 @@ class KeySpace:
         """Each wait under the one missing key that it watches."""
         self._serial = 0
         self._order: list[str] | None = None
-        """The sorted keys as of the last listing. Writes do not pay for it until somebody lists."""
+        """The sorted keys as of the last listing. Writes pay nothing for it before the first one."""
         self._moved: dict[str, None] = {}
-        """Keys that came or went since the last listing."""
+        """Keys that were created or deleted since the last listing."""
 
     def __len__(self) -> int:
         return len(self._entries)
 
     @property
     def bytes_used(self) -> int:
-        """Of keys and values together."""
         return self._bytes
 
     # --- reading ------------------------------------------------------------------------------
@@ -127,32 +120,27 @@ class KeySpace:
             return None
 
     def names(self) -> list[str]:
-        """All keys."""
         return list(self._entries)
 
     def entries(self) -> Iterable[tuple[str, Entry]]:
-        """All keys and what they hold."""
         return self._entries.items()
 
     def restore(self, key: str, entry: Entry) -> None:
-        """Enter a key that was stored."""
+        """Add a key from the storage."""
         self._entries[key] = entry
         self._take(len(key.encode()) + len(entry.value), 1)
 
     def find(self, key: str) -> Entry | None:
-        """One entry, or None."""
         return self._entries.get(key)
 
     def missing(self, keys: Sequence[str]) -> list[str]:
-        """Those keys that are not there."""
         return [key for key in keys if key not in self._entries]
 
     def count(self, prefix: str) -> int:
-        """How many keys begin with a prefix."""
         return len(self._span(prefix)[1]) if prefix else len(self)
 
     def page(self, prefix: str, after: str, keys_max: int) -> list[tuple[str, Entry]]:
-        """The first keys behind `after` that begin with a prefix, in order."""
+        """Return the first keys after `after` that start with a prefix, in order."""
         order, span = self._span(prefix)
         start = bisect_right(order, after, span.start, span.stop)
         found = order[start : min(span.stop, start + keys_max)]
@@ -161,11 +149,7 @@ class KeySpace:
     # --- writing: each returns the waits that it completes, removed ---------------------------
 
     def put(self, key: str, value: bytes, number: int | None = None) -> Sequence[KeyWait]:
-        """Set one key; `number` is what the value says, if it is known to be one.
-
-        Raises:
-            Refused: LIMIT_EXCEEDED; nothing is changed.
-        """
+        """Set one key. `number` is the value as an integer, if the caller knows it."""
         old = self._entries.get(key)
         if old is None:
             self._take(len(key.encode()) + len(value), 1)
@@ -178,11 +162,7 @@ class KeySpace:
         return list(self._wake(key)) if self._waits else ()
 
     def set(self, keys: Sequence[str], values: Sequence[bytes]) -> list[KeyWait]:
-        """Set several keys in one change.
-
-        Raises:
-            Refused: LIMIT_EXCEEDED; nothing is changed.
-        """
+        """Set several keys in one change."""
         new = dict(zip(keys, values, strict=True))
         entries = self._entries
         grown = added = 0
@@ -201,11 +181,7 @@ class KeySpace:
         return [wait for key in new for wait in self._wake(key)] if self._waits else []
 
     def add(self, key: str, delta: int) -> tuple[int, Sequence[KeyWait]]:
-        """Add to a decimal counter; a missing key counts as 0.
-
-        Raises:
-            Refused: NOT_A_NUMBER or LIMIT_EXCEEDED; nothing is changed.
-        """
+        """Add to a decimal counter and return the sum. A missing key counts as 0."""
         entry = self._entries.get(key)
         if entry is None:
             old = 0
@@ -221,11 +197,7 @@ class KeySpace:
         return total, self.put(key, b"%d" % total, total)
 
     def append(self, key: str, value: bytes) -> tuple[int, Sequence[KeyWait]]:
-        """Append to a value; a missing key counts as empty. Returns the new length as well.
-
-        Raises:
-            Refused: LIMIT_EXCEEDED; nothing is changed.
-        """
+        """Append to a value and return the new length. A missing key counts as empty."""
         entry = self._entries.get(key)
         joined = value if entry is None else entry.value + value
         if len(joined) > limits.VALUE_BYTES_MAX:
@@ -237,10 +209,9 @@ class KeySpace:
         return len(joined), self.put(key, joined)
 
     def delete(self, keys: Sequence[str]) -> int:
-        """Delete keys in one change; returns how many were there.
+        """Delete keys in one change and return how many existed.
 
-        A wait for several keys is complete when all are there at one time, so those that had seen a
-        deleted key wait for it again.
+        A wait needs all its keys to exist at the same time, so it waits for a deleted key again.
         """
         there = [key for key in dict.fromkeys(keys) if key in self._entries]
         if not there:
@@ -254,17 +225,13 @@ class KeySpace:
         return len(there)
 
     def clear(self) -> None:
-        """Drop all keys and give their room back; waits go on."""
+        """Delete all keys. The waits go on."""
         self.delete(list(self._entries))
 
     # --- waits --------------------------------------------------------------------------------
 
     def wait(self, waiter: Waiter, ask: Reading) -> None:
-        """Enter a wait for all keys of a request; at least one of them must be missing.
-
-        Raises:
-            Refused: LIMIT_EXCEEDED; nothing is changed.
-        """
+        """Wait for all keys of a request. At least one of them must be missing."""
         size = wait_bytes(ask)
         if self._quota.wait_bytes + size > limits.WAIT_BYTES_PER_RUN_MAX:
             raise Refused(
@@ -279,7 +246,6 @@ class KeySpace:
         self._watch(wait)
 
     def drop(self, waiter: Waiter) -> KeyWait | None:
-        """Remove a wait, if it is there."""
         wait = self._waits.pop(waiter, None)
         if wait is not None:
             self._quota.wait_bytes -= wait.size
@@ -289,11 +255,10 @@ class KeySpace:
         return wait
 
     def waiters(self) -> list[Waiter]:
-        """All waits, in the order in which they began."""
+        """Return the waiting requests, oldest first."""
         return list(self._waits)
 
     def waits(self) -> list[KeyWait]:
-        """All requests that wait."""
         return list(self._waits.values())
 
     def _wake(self, key: str) -> Iterator[KeyWait]:
@@ -327,7 +292,7 @@ class KeySpace:
         return order, range(start, stop)
 
     def _merged(self, old: list[str]) -> list[str]:
-        """Bring the sorted keys up to date. Only keys that came or went are compared."""
+        """Update the sorted keys. Only created and deleted keys are compared."""
         new: list[str] = []
         done = 0
         for key in sorted(self._moved):
@@ -340,7 +305,7 @@ class KeySpace:
         return new
 
     def _note_moved(self, keys: Iterable[str]) -> None:
-        """These keys come or go. When they outnumber the keys that are there, sorting anew is cheaper."""
+        """Track created or deleted keys, until there are so many that a full sort is cheaper."""
         if self._order is not None:
             self._moved.update(dict.fromkeys(keys))
             if len(self._moved) > len(self._entries):
@@ -348,7 +313,7 @@ class KeySpace:
                 self._moved.clear()
 
     def _take(self, grown: int, keys_new: int) -> None:
-        """Use room of the run's quota, or give it back."""
+        """Charge a change to the quota. Negative numbers free space."""
         if (grown > 0 or keys_new > 0) and not self._quota.allows(grown, keys_new):
             raise Refused(
                 ErrorCode.LIMIT_EXCEEDED,

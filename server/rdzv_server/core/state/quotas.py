@@ -1,9 +1,4 @@
-"""What the sessions of one run id hold together. Sessions can exist before their run, and outlast it.
-
-A table of things from the past that all runs share, and that no single run can flush.
-
-What one owner may hold: so many keys, so many bytes. All its key spaces share one quota.
-"""
+"""Accounting that keeps one run from using up the server's memory."""
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping
@@ -18,9 +13,7 @@ from rdzv_server.core.state.refusal import RefusedUnread
 class Quota:
     """Counts the keys and bytes of several key spaces against one limit.
 
-    Args:
-        bytes_max: of keys and values together.
-        keys_max: keys, queued values included.
+    The bytes are those of keys and values together. A queued value counts as a key.
     """
 
     __slots__ = ("bytes_max", "bytes_used", "keys_max", "keys_used", "wait_bytes")
@@ -29,16 +22,16 @@ class Quota:
         self.bytes_max, self.keys_max = bytes_max, keys_max
         self.bytes_used = self.keys_used = 0
         self.wait_bytes = 0
-        """Memory of the waits for keys. It has its own limit, so waits never block the write that ends them."""
+        """Waits for keys have their own limit, so that they never block the write that ends them."""
 
     def allows(self, grown_bytes: int, new_keys: int) -> bool:
-        """Whether a change fits. One that grows in neither always does."""
+        """True if a change fits. A change that adds nothing always fits."""
         return (grown_bytes <= 0 or self.bytes_used + grown_bytes <= self.bytes_max) and (
             new_keys <= 0 or self.keys_used + new_keys <= self.keys_max
         )
 
     def take(self, grown_bytes: int, new_keys: int) -> None:
-        """Count a change that was made; negative numbers give back."""
+        """Count a change. Negative numbers free space."""
         self.bytes_used += grown_bytes
         self.keys_used += new_keys
         assert self.bytes_used >= 0, "more bytes given back than taken"
@@ -46,7 +39,7 @@ class Quota:
 
 
 LargeReply = KvSwapped | Released
-"""Recorded replies that can carry values. The others are small, so the limit on their number bounds them."""
+"""Recorded replies that can carry values. The others are small, so limiting their number is enough."""
 
 LARGE_REPLIES = frozenset(LargeReply.__args__)
 
@@ -55,7 +48,7 @@ ITEM_BYTES = 50
 
 
 def has_content(reply: LargeReply) -> bool:
-    """Whether `bytes_of` is above 0. Most barriers carry nothing, and their members skip the accounting."""
+    """True if `bytes_of` is above 0. Most barriers carry nothing and can skip the accounting."""
     if isinstance(reply, KvSwapped):
         return bool(reply.value)
     return bool(reply.payloads or reply.members or reply.against)
@@ -72,7 +65,10 @@ def bytes_of(reply: LargeReply | Error) -> int:
 
 
 class Account:
-    """Counts sessions by role, and the bytes of their recorded replies."""
+    """Counts the sessions of one run id by role, and the bytes of their recorded replies.
+
+    It is separate from the run, because sessions can exist before their run and outlast it.
+    """
 
     __slots__ = ("_holders", "pointers", "reply_bytes", "sessions")
 
@@ -80,19 +76,17 @@ class Account:
         self.sessions: Counter[str] = Counter()
         self.reply_bytes = 0
         self._holders: dict[int, int] = {}
-        """By the identity of a reply. All members of a barrier share one release, so it counts once."""
+        """Reference counts by `id(reply)`. The members of a barrier share one reply."""
         self.pointers: dict[int, bytes] = {}
-        """By the same identity: a cache for `durable.contents`, so that a shared reply is hashed once."""
+        """A cache for `durable.contents` by `id(reply)`, so that a shared reply is hashed once."""
 
     def hold(self, reply: LargeReply) -> None:
-        """A session has recorded this reply."""
         holders = self._holders.get(id(reply), 0)
         self._holders[id(reply)] = holders + 1
         if not holders:
             self.reply_bytes += bytes_of(reply)
 
     def release(self, reply: LargeReply) -> None:
-        """A session has forgotten this reply."""
         holders = self._holders.pop(id(reply)) - 1
         if holders:
             self._holders[id(reply)] = holders
@@ -101,11 +95,7 @@ class Account:
             self.pointers.pop(id(reply), None)
 
     def check_room_for_reply(self, run_id: str) -> None:
-        """Call this before a request with a large reply changes anything.
-
-        Raises:
-            RefusedUnread: LIMIT_EXCEEDED.
-        """
+        """Raise if the quota is used up. Call it before a request with a large reply has an effect."""
         if self.reply_bytes >= limits.REPLY_BYTES_PER_RUN_MAX:
             raise RefusedUnread(
                 ErrorCode.LIMIT_EXCEEDED,
@@ -119,11 +109,11 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 SHARES = 2
-"""The table is this many times what one run may have, so a run can push out at most its older half."""
+"""A table holds this many times the limit of one run, so one run can evict at most the older half."""
 
 
 class BoundedTable(Mapping[K, V]):
-    """Entries in the order of their arrival. A run that is at its limit replaces its own oldest entry."""
+    """A table that all runs share. A run at its limit evicts its own oldest entry."""
 
     def __init__(self) -> None:
         self._entries: OrderedDict[K, tuple[str, V]] = OrderedDict()
@@ -139,13 +129,11 @@ class BoundedTable(Mapping[K, V]):
         return len(self._entries)
 
     def add(self, run_id: str, key: K, value: V) -> None:
-        """Enter something as the newest entry of a run."""
         self.remove(key)
         self._entries[key] = (run_id, value)
         self._of_run.setdefault(run_id, {})[key] = None
 
     def remove(self, key: K) -> V | None:
-        """Remove an entry and return it, if it is there."""
         if key not in self._entries:
             return None
         run_id, value = self._entries.pop(key)
@@ -155,7 +143,7 @@ class BoundedTable(Mapping[K, V]):
         return value
 
     def trim(self, run_id: str, per_run_max: int) -> list[tuple[K, V]]:
-        """Remove and return the oldest entries that exceed the limit of this run, or of the table."""
+        """Evict and return the oldest entries above the limit of this run or of the table."""
         gone: list[tuple[K, V]] = []
         own = self._of_run.get(run_id, {})
         while len(own) > per_run_max or len(self) > SHARES * per_run_max:

@@ -1,7 +1,7 @@
-"""How the durable parts of the core's state are written: one small record for each thing that changes by itself.
+"""The stored format: one small record for each part of the state that changes on its own.
 
-There are no times in here (clocks of two processes have nothing in common) and no secrets: of tokens only hashes.
-Fields are only ever added, with defaults, so that an older file can be read.
+Records hold no times, because the clocks of two processes are unrelated. They hold no secrets, only
+hashes. New fields go at the end and have defaults, so that older files stay readable.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from rdzv_proto import bounds
 from rdzv_proto.messages import Address, Ended, Fence, Launch, Policy
 
 Key = tuple[str | int, ...]
-"""A kind, then what tells one from another."""
+"""The kind of a record, followed by the values that identify it."""
 
 
 class _Stored(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -21,7 +21,7 @@ class _Stored(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class StoredMeta(_Stored, frozen=True, array_like=True):
-    """Of the server itself."""
+    """The counters of the server itself."""
 
     epoch: int
     sessions_reserved: int
@@ -31,7 +31,7 @@ class StoredMeta(_Stored, frozen=True, array_like=True):
 
 
 class StoredSession(_Stored, frozen=True, array_like=True):
-    """A session, and the member that it is."""
+    """A session and its membership."""
 
     role: str
     run: str
@@ -87,7 +87,7 @@ class StoredParticipant(_Stored, frozen=True, array_like=True):
 
 
 class StoredGeneration(_Stored, frozen=True, array_like=True):
-    """What never changes once a generation has formed."""
+    """The part of a generation that is fixed when it forms."""
 
     fence: Fence
     participants: list[StoredParticipant]
@@ -101,21 +101,21 @@ class StoredGeneration(_Stored, frozen=True, array_like=True):
 
 
 class StoredEnd(_Stored, frozen=True, array_like=True):
-    """What does."""
+    """The part of a generation that changes after it has formed."""
 
     finished: list[int]
     ended: Ended | None
 
 
 class StoredEntry(_Stored, frozen=True, array_like=True):
-    """What a key holds."""
+    """The value of a key."""
 
     revision: int
     value: bytes
 
 
 class StoredBarrier(_Stored, frozen=True, array_like=True):
-    """How far the rounds of one name are."""
+    """The progress of a barrier."""
 
     where: str
     round: int
@@ -123,7 +123,7 @@ class StoredBarrier(_Stored, frozen=True, array_like=True):
 
 
 class StoredDecision(_Stored, frozen=True, array_like=True):
-    """How a round ended, and which requests that answered."""
+    """The result of a barrier round, and the requests that it answered."""
 
     of: str
     needed: int
@@ -133,7 +133,7 @@ class StoredDecision(_Stored, frozen=True, array_like=True):
 
 
 class StoredAttempt(_Stored, frozen=True, array_like=True):
-    """One attempt to make a communicator: never an id, only who holds one."""
+    """One attempt to create a communicator. It lists the holders of ids, but never an id."""
 
     attempt: int
     nranks: int
@@ -144,9 +144,9 @@ class StoredAttempt(_Stored, frozen=True, array_like=True):
     """`begun` (ids are being minted or handed out), `spent` or `failed`."""
     code: int
     message: str
-    """Of a failure."""
+    """The code and the message are set only for a failure."""
     holders: list[tuple[int, int, str]]
-    """(rank, session id, process) of those that have fetched its ids."""
+    """The (rank, session id, process) of each rank that has fetched the ids."""
     revoked: list[int]
 
 
@@ -168,7 +168,7 @@ class StoredFenced(_Stored, frozen=True, array_like=True):
 
 
 class StoredLost(_Stored, frozen=True, array_like=True):
-    """A process that was lost, the last one of its node: it may come back unless another takes its place."""
+    """The last process of a node that was lost. It may return until another one replaces it."""
 
     session: int
     incarnation: bytes
@@ -176,7 +176,7 @@ class StoredLost(_Stored, frozen=True, array_like=True):
 
 
 class StoredSeen(_Stored, frozen=True, array_like=True):
-    """A unique id that was taken: none serves twice, whatever happened to its run and to the server since."""
+    """The fingerprint of a unique id that was used."""
 
     digest: bytes
     run: str
@@ -189,7 +189,7 @@ T = TypeVar("T")
 
 
 def pack(value: Any) -> bytes:
-    """A record, fitted to the bounds that `unpack` checks."""
+    """Encode a record, truncated to the bounds that `unpack` checks."""
     kind: Any = type(value)
     if bounds.bounded(kind):
         # Raising would stop every run now. The next start sets such a record aside.
@@ -199,28 +199,23 @@ def pack(value: Any) -> bytes:
 
 
 def unpack(data: bytes, kind: type[T]) -> T:
-    """A record back. Texts that an older server stored too long are cut.
-
-    Raises:
-        msgspec.MsgspecError: it is none of that kind.
-    """
+    """Decode a record or raise `MsgspecError`. Overlong texts from older servers are truncated."""
     found: T = bounds.load(data, kind)
     return found
 
 
 def key_bytes(key: Key) -> bytes:
-    """As it is stored: the kind in clear, for whoever looks into a file."""
+    """Encode a key. The kind stays readable for people who inspect the storage."""
     return str(key[0]).encode() + b"\0" + _encode(key[1:])
 
 
 def key_of(data: bytes) -> Key:
-    """A key back."""
     kind, _, rest = data.partition(b"\0")
     return (kind.decode(), *unpack(rest, list))
 
 
 OF_RUN, OF_GENERATION = 0, 1
-"""Whose keys and barriers."""
+"""The scope in the record key of a value or a barrier."""
 
 SESSIONS_RESERVED = 1_000
-"""Session ids in one reservation: a restart may skip so many, and one write in a thousand joins is for it."""
+"""Session ids are reserved in blocks, so only one new session in a thousand writes the counter."""

@@ -1,16 +1,14 @@
-"""How a rule says no: an exception that becomes an `error` reply."""
+"""The exception that a rule raises to answer a request with an error."""
 
 from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.messages import Error
 
 
 class Refused(Exception):  # noqa: N818  (a refusal is an answer, not a fault)
-    """A request cannot be done. Nothing was changed.
+    """A request cannot be carried out, and nothing was changed.
 
-    Args:
-        code: row of the error table.
-        message: what, who, where, since when.
-        action: what to do; the table's own advice if empty.
+    `message` explains what happened, to whom and when. `action` advises what to do, and defaults to
+    the advice in the error table.
     """
 
     def __init__(
@@ -23,10 +21,9 @@ class Refused(Exception):  # noqa: N818  (a refusal is an answer, not a fault)
         self.retry_after_ms = retry_after_ms
 
     recorded = True
-    """The answer is kept for a retry, if those of such requests are."""
+    """The reply is kept for a retry if the type of the request asks for that."""
 
     def reply(self) -> Error:
-        """The refusal as a message."""
         return Error(
             code=self.code,
             message=self.message,
@@ -36,6 +33,6 @@ class Refused(Exception):  # noqa: N818  (a refusal is an answer, not a fault)
 
 
 class RefusedUnread(Refused):
-    """A request was not even looked at, so no record of it is kept: nothing bounds how many there are."""
+    """A request was refused unread. Nothing limits how many are, so the reply is not recorded."""
 
     recorded = False

@@ -1,14 +1,7 @@
-"""Protects a healthy job from nodes that come and go.
+"""Runs and their generations.
 
-A flap is a newcomer that is gone again within the flap window after it was let in. Flaps are counted for the run and
-not for the node, because a restarted pod may have a new id, name and address each time.
-
-Connections of one run that broke together: then it is the network or a proxy, not the nodes.
-
-Counting is O(1) for each, since they may be thousands, and what takes the server itself a while to notice
-still belongs together.
-
-The last transitions of a run, so that a report of a fault is also its reproduction.
+A run is one training job. A generation is one agreed membership of a run, and a member with a rank
+in it is a participant.
 """
 
 import enum
@@ -35,11 +28,11 @@ from rdzv_server.core.state.sessions import (
 from rdzv_server.core.state.tcpstore import Store
 
 HISTORY_LINES_MAX = 64
-"""Enough for several generations; a run's memory must not grow with its age."""
+"""This covers several generations. The memory of a run must not grow with its age."""
 
 
 class History:
-    """A bounded list of (running time, sentence)."""
+    """The last events of a run. Internal errors include them, so that they can be reproduced."""
 
     __slots__ = ("_lines",)
 
@@ -47,7 +40,6 @@ class History:
         self._lines: deque[tuple[float, str]] = deque(maxlen=HISTORY_LINES_MAX)
 
     def add(self, t: float, line: str) -> None:
-        """Add a transition."""
         self._lines.append((t, line))
 
     def __str__(self) -> str:
@@ -55,11 +47,12 @@ class History:
 
 
 TOGETHER_S = 0.1
-"""Connections that break within this time of the first one broke for one reason."""
+"""Connections that break within this time of the first one have a common cause."""
 
 NEXT_S = 0.03
-"""So did those that the server notices within this time of the one before: thousands of ends that came in one
-moment are read one by one, between the hellos of those who are back already."""
+"""A burst goes on while each disconnect follows the last within this time. The server reads
+thousands of them one by one, between the hellos of nodes that are already back.
+"""
 
 TOGETHER_MIN = 3
 """Two broken connections are still more likely two dead nodes."""
@@ -67,26 +60,29 @@ TOGETHER_MIN = 3
 
 @dataclass(slots=True)
 class Disconnects:
-    """The last ones."""
+    """The latest burst of broken connections in a run.
+
+    If most connections break together, the network or a proxy failed and the nodes are alive. There
+    may be thousands, so each one is counted in constant time.
+    """
 
     _began: float = float("-inf")
     _last: float = float("-inf")
     _away: dict[int, None] = field(default_factory=dict)
     _new: dict[int, None] = field(default_factory=dict)
     reported: bool = False
-    """It was found to be the network, and that was reported."""
+    """This burst was logged as a network fault."""
 
     def __len__(self) -> int:
-        """Those who are away."""
         return len(self._away)
 
     @property
     def away(self) -> list[int]:
-        """Session ids, those that are back left out."""
+        """The ids of the sessions that have not come back."""
         return list(self._away)
 
     def add(self, session_id: int, now: float) -> None:
-        """A connection broke."""
+        """Count a broken connection. After a pause, it starts a new burst."""
         if now - self._began > TOGETHER_S and now - self._last > NEXT_S:
             self._began, self.reported = now, False
             self._away.clear()
@@ -95,19 +91,18 @@ class Disconnects:
         self._away[session_id] = self._new[session_id] = None
 
     def remove(self, session_id: int) -> None:
-        """The session has a connection again, or is over."""
+        """Stop counting a session that has resumed or ended."""
         self._away.pop(session_id, None)
         self._new.pop(session_id, None)
 
     def take_new(self) -> list[int]:
-        """It is the network: session ids of those who are away and were not found to be so before. There may be
-        some from a moment in between in which too few were away."""
+        """Return the sessions that are away and that no earlier call returned."""
         found = list(self._new)
         self._new.clear()
         return found
 
     def is_network(self, members: int) -> bool:
-        """More than half of a run's members, and not just a few, are away since the same moment."""
+        """True if the burst covers more than half of the members, and more than a few."""
         return len(self._away) >= TOGETHER_MIN and 2 * len(self._away) > members
 
 
@@ -115,12 +110,16 @@ FLAPS_MAX = 3
 """Flaps within one window that start a hold. One or two are ordinary bad luck with a replacement."""
 
 HOLD_WINDOWS_MAX = 8
-"""The longest hold, in windows. A repaired node must get in eventually: after 80 minutes by default."""
+"""The longest hold, in windows: 80 minutes by default. A repaired node must get in eventually."""
 
 
 @dataclass(slots=True)
 class Flaps:
-    """The recent flaps of one run, and the hold on newcomers that follows from them."""
+    """Holds newcomers back to protect a healthy job from nodes that come and go.
+
+    A flap is a newcomer that is gone again within the flap window. Flaps are counted for the whole
+    run, because a restarted pod may have a new id, name and address each time.
+    """
 
     held_until: float = -math.inf
     hold_s: float = 0.0
@@ -157,7 +156,7 @@ class Flaps:
         return now < self.held_until
 
     def explain(self, now: float) -> str:
-        """Describe the hold. It counts whole minutes, since each change of the text is pushed to all who wait."""
+        """Describe the hold in whole minutes, since every new text is pushed to all waiting nodes."""
         minutes = max(1, math.ceil(round(self.held_until - now) / 60))
         return (
             f"newcomers are held back for up to {minutes} min: {self.count} times a node joined and "
@@ -166,10 +165,10 @@ class Flaps:
 
 
 class Tally(NamedTuple):
-    """How many living, unfinished nodes there are of each kind.
+    """The number of living, unfinished nodes of each kind.
 
-    `ready` nodes hold a join on a live connection; `awaited` ones are alive but do not (not rejoined
-    yet, or their connection is under suspicion). `prior` nodes had a rank in the last generation.
+    A `ready` node has a pending join on a live connection. An `awaited` node has not rejoined yet,
+    or is a suspect. A `prior` node had a rank in the last generation.
     """
 
     ready_prior: int = 0
@@ -179,29 +178,27 @@ class Tally(NamedTuple):
 
     @property
     def ready(self) -> int:
-        """Nodes that can be in a world formed now."""
         return self.ready_prior + self.ready_new
 
     @property
     def awaited(self) -> int:
-        """Nodes that may still come."""
         return self.awaited_prior + self.awaited_new
 
     @property
     def possible(self) -> int:
-        """Nodes that could be in the next world at best, if no further one appears."""
+        """The largest possible world if no further node appears."""
         return self.ready + self.awaited
 
 
 class Seat(Struct, frozen=True, gc=False):
-    """One place of the last generation, so that whoever comes back can be put there again."""
+    """A place in the last generation. A node that comes back gets it again."""
 
     node_id: str
     name: str
 
 
 class Participant(Struct, frozen=True, gc=False):
-    """A row of a generation's member table. Never changes once the generation has formed."""
+    """A row of a generation's member table."""
 
     node_id: str
     name: str
@@ -227,40 +224,38 @@ class Generation:
     kv: KeySpace
     barriers: Barriers = field(default_factory=Barriers)
     seats: tuple[Seat, ...] = ()
-    """Who sat where, for the next world's ranks."""
+    """The next generation derives its ranks from these."""
     store: Store | None = None
     """The workers' store, if the server serves it."""
     served: bool = False
-    """It had one when it formed; the store itself ends with the server."""
+    """It formed with a store. This flag survives a restart of the server; the store does not."""
     launches: tuple[msg.Launch, ...] = ()
     """The different launches of the participants."""
     finished: set[int] = field(default_factory=set)
     """Session ids of participants whose work is done."""
     probes: dict[int, msg.MasterProbe] = field(default_factory=dict)
-    """By session id: the last word of each node on MASTER_ADDR and MASTER_PORT."""
+    """Each node's latest probe of MASTER_ADDR and MASTER_PORT, by session id."""
     worker_pids: dict[int, dict[int, int]] = field(default_factory=dict)
     """By session id: process id to global rank of the node's workers."""
     workers_reported: int = 0
     """Entries of all nodes in `worker_pids`."""
     worker_world: int = 0
-    """Number of workers of all nodes together; 0: no node has told."""
+    """The number of workers on all nodes, or 0 until a node reports it."""
     ended: msg.Ended | None = None
     communicators: Communicators = field(default_factory=Communicators)
-    """Unique ids of its communicators."""
 
     @property
     def live(self) -> bool:
-        """Not ended."""
         return self.ended is None
 
     @property
     def usable(self) -> bool:
-        """Its KV still answers: live, or ended in success (agents meet once more at the exit)."""
+        """True while its keys work. They outlast a successful end for the agents' exit barrier."""
         return self.ended is None or self.ended.kind == "finished"
 
 
 class Phase(enum.Enum):
-    """Where a run is."""
+    """The stage of a run's life. `rules.phases` has the transitions."""
 
     FORMING = "forming"
     LAST_CALL = "last_call"
@@ -275,24 +270,24 @@ class Run:
 
     id: str
     number: int
-    """Generation number used last; carried over from earlier lives of the same id."""
+    """The last generation number. It carries over from earlier jobs with the same run id."""
     phase: Phase = Phase.ENDED
     phase_at: float = 0.0
     policy: msg.Policy | None = None
     policy_from: str = ""
-    """Who fixed the policy: node id, for the text of a refusal."""
+    """The node that set the policy. A refusal names it."""
     members: dict[str, Member] = field(default_factory=dict)
     workers: dict[int, Session] = field(default_factory=dict)
     workers_by_rank: dict[tuple[msg.Fence | None, int], dict[int, Session]] = field(
         default_factory=dict
     )
-    """The same sessions by generation and rank, oldest first. Timeouts look ranks up to name them."""
+    """The same sessions by generation and rank, oldest first. Timeouts use it to name ranks."""
     joins: dict[str, Member] = field(default_factory=dict)
     """Members whose join waits, in order of arrival."""
     tally: list[int] = field(default_factory=lambda: [0] * len(Kind))
     """Members by kind; kept in step by `roster.recount`."""
     hints: dict[int, Member] = field(default_factory=dict)
-    """Who holds which rank hint."""
+    """The holder of each rank hint."""
     rivals: dict[str, Member] = field(default_factory=dict)
     """Members whose rank hint a suspect holds."""
     ready_names: dict[str, int] = field(default_factory=dict)
@@ -300,80 +295,78 @@ class Run:
     expected_ready: int = 0
     """How many names of `expected` are among these."""
     expected: dict[str, None] = field(default_factory=dict)
-    """Names or node ids that the nodes said to wait for."""
+    """The names or node ids that the joins listed as expected."""
     generation: Generation | None = None
     """The live generation, or the last one."""
     store: Store | None = None
     """The workers' store of the generation that forms next."""
     last_ended: msg.Ended | None = None
-    """How the last generation ended; stays while the next one lives."""
+    """The end of the last generation. It is kept while the next one is live."""
     formed: int = 0
-    """Generations of this life of the run."""
+    """The number of generations that the current job has formed."""
     forming_at: float = 0.0
     min_met_at: float | None = None
     seen: dict[str, None] = field(default_factory=dict)
-    """Node ids met in this life; a new one renews the patience of the others' joins."""
+    """The node ids of the current job. A new one restarts the join timeout of the others."""
     renewed_at: float = 0.0
     renewals: int = 0
     departed: list[str] = field(default_factory=list)
     """Sentences about nodes of the last generation that cannot come back (failed or finished)."""
     departed_order: int = 0
-    """Members that arrived up to here share the fate of the run if too few are left."""
+    """If too few nodes are left, the members with an `order` up to this fail with the run."""
     disconnects: Disconnects = field(default_factory=Disconnects)
-    """Connections that broke within the last moments."""
     newcomer_at: float | None = None
-    """When the first newcomer to the live generation came."""
+    """The time at which the first newcomer to the live generation arrived."""
     newcomer_last_at: float = 0.0
     announced: int = 0
-    """Newcomers the participants were told of."""
+    """The number of newcomers that were announced to the participants."""
     scale_ups: deque[float] = field(default_factory=deque)
     flaps: Flaps = field(default_factory=Flaps)
     arrivals: int = 0
     reason: str = ""
-    """Of the last decision, or how the run ended."""
+    """The reason for the last quorum decision, or for the end of the run."""
     reason_at: float = 0.0
     progress_at: float | None = None
     progress_sent: object = None
     warned: set[str] = field(default_factory=set)
     history: History = field(default_factory=History)
     store_quota: Quota | None = None
-    """Of the workers' stores of all its generations; made with the first one."""
+    """The workers' stores of all generations share this. It is created with the first store."""
     quota: Quota = field(
         default_factory=lambda: Quota(limits.KV_BYTES_PER_RUN_MAX, limits.KV_KEYS_PER_RUN_MAX)
     )
-    """What all key spaces of the run may hold together."""
+    """The key spaces of the run and of its generation share this."""
     spares: dict[str, Member] = field(default_factory=dict)
     """Members that have joined as spares, so that counting them does not visit all members."""
     kv: KeySpace = field(init=False)
-    """The keys of the run itself: they outlive its generations, and end with the job (`keys.drop_old`)."""
+    """The run's own keys. They outlive its generations and end with the job (`keys.drop_old`)."""
     kv_over: bool = False
     """The job finished or was closed. Its keys last only while its nodes are still there."""
     kv_abandoned: bool = False
-    """All nodes went before the job finished. Its keys are kept in case one of those processes returns."""
+    """All nodes left before the job finished. Its keys are kept in case one of those processes
+    returns, unless `kv_over` is also set.
+    """
     barriers: Barriers = field(default_factory=Barriers)
-    """Rounds of any so many clients."""
+    """The barriers that wait for a count of clients and belong to no generation."""
     used_at: float = 0.0
-    """When its keys or barriers were last asked for."""
+    """The time of the last request for the run's own keys or barriers."""
 
     def __post_init__(self) -> None:
         self.kv = KeySpace(self.quota)
 
     @property
     def counts(self) -> Tally:
-        """For the quorum decision."""
         return Tally(*self.tally[: Kind.ASIDE])
 
     def worker(self, rank: int, fence: msg.Fence | None) -> Session | None:
-        """The training process with a global rank of a generation, if it ever attached."""
+        """Return the oldest session of the worker with this global rank, if there is one."""
         return next(iter(self.workers_by_rank.get((fence, rank), {}).values()), None)
 
     def add_worker(self, session: Session) -> None:
-        """Enter the session of a training process."""
         self.workers[session.id] = session
         self.workers_by_rank.setdefault((session.fence, session.rank), {})[session.id] = session
 
     def drop_worker(self, session: Session) -> None:
-        """Remove the session of a training process, if it is there."""
         if self.workers.pop(session.id, None) is not None:
             key = (session.fence, session.rank)
             del self.workers_by_rank[key][session.id]
@@ -382,7 +375,7 @@ class Run:
 
     @property
     def has_waiters(self) -> bool:
-        """Somebody waits for a key or at a barrier: of the run itself, or of a generation that ended well."""
+        """True if a request waits for a key or at a barrier, in the run or in its generation."""
         generation = self.generation
         inside = generation is not None and (
             generation.kv.waiters() or generation.barriers.waiting()
@@ -391,28 +384,26 @@ class Run:
 
     @property
     def forming(self) -> bool:
-        """Joins are being collected."""
         return self.phase in (Phase.FORMING, Phase.LAST_CALL)
 
     @property
     def live(self) -> Generation | None:
-        """The live generation, if there is one."""
         generation = self.generation
         return generation if generation is not None and generation.ended is None else None
 
     @property
     def fence(self) -> msg.Fence | None:
-        """Of the live generation, or of the last one."""
+        """The fence of the live generation, or of the last one."""
         return None if self.generation is None else self.generation.fence
 
     @property
     def seats(self) -> tuple[Seat, ...]:
-        """Places of the last generation of this life."""
+        """The seats of the current job's last generation."""
         return self.generation.seats if self.generation is not None and self.formed else ()
 
 
 def keys_of_run(run: Run) -> Iterator[Key]:
-    """All records of one run."""
+    """Yield the keys of all stored records of a run."""
     yield ("run", run.id)
     yield from keys_of_space(run.id, OF_RUN, run.kv, run.barriers)
     if run.generation is not None:
@@ -420,7 +411,6 @@ def keys_of_run(run: Run) -> Iterator[Key]:
 
 
 def keys_of_generation(run: Run, generation: Generation) -> Iterator[Key]:
-    """All records of a run's generation."""
     yield ("generation", run.id)
     yield ("end", run.id)
     yield from keys_of_space(run.id, OF_GENERATION, generation.kv, generation.barriers)
@@ -429,7 +419,7 @@ def keys_of_generation(run: Run, generation: Generation) -> Iterator[Key]:
 
 
 def keys_of_space(run_id: str, scope: int, kv: KeySpace, barriers: Barriers) -> Iterator[Key]:
-    """Keys and barriers of a run or of its generation."""
+    """Yield the record keys for the values and barriers of a run or of its generation."""
     yield ("revision", run_id, scope)
     for name in kv.names():
         yield ("key", run_id, scope, name)

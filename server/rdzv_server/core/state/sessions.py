@@ -1,8 +1,7 @@
-"""The data of the core: connections, sessions, members, generations, runs. No rules live here.
+"""Connections, sessions and members.
 
-How they hang together: a *connection* carries at most one *session*; a session outlives its
-connections. A node's session that has joined is a *member* of its *run*. A member with a rank in the
-live *generation* is a *participant*. All times are running seconds (`clock.py`).
+A connection carries at most one session, and a session outlives its connections. A node's session
+becomes a member of its run when it joins. All times are running seconds (see `clock`).
 """
 
 import enum
@@ -15,7 +14,7 @@ from rdzv_server.core.state.quotas import Account, LargeReply, has_content
 
 
 class Role(enum.Enum):
-    """What a connection said it is."""
+    """The kind of client, as declared in its hello."""
 
     NODE = "node"
     WORKER = "worker"
@@ -26,7 +25,7 @@ class Role(enum.Enum):
 
 @dataclass(slots=True)
 class ConnectionState:
-    """One TCP connection that sent a good preamble."""
+    """A connection that has sent a valid preamble."""
 
     id: int
     peer_host: str
@@ -35,16 +34,14 @@ class ConnectionState:
     """None until its hello."""
     session: "Session | None" = None
     grant: Grant = EVERYTHING
-    """What it may do."""
     names: tuple[str, ...] | None = None
-    """Whom its certificate is for; none: it was not asked for one."""
+    """The names in the client's certificate, or None if the server asks for no certificate."""
     protocol: int = PROTOCOL_VERSION
-    """Version that is spoken on it."""
 
 
 @dataclass(slots=True)
 class Session:
-    """A node's or worker's standing with the server; survives its connections."""
+    """The server's view of one node or worker process."""
 
     id: int
     role: Role
@@ -61,36 +58,38 @@ class Session:
     peer_host: str = ""
     local_host: str = ""
     grant: Grant = EVERYTHING
-    """Of the last connection."""
+    """The rights of its last connection."""
     protocol: int = 0
-    """Version that was spoken on it; 0: there was none since the server was started."""
+    """The version of its last connection, or 0 if it has had none since the server started."""
     dropped_at: float | None = None
-    """Since when there is no connection: the session is under suspicion."""
+    """The time at which it lost its connection and became a suspect."""
     stored_again_at: float = float("-inf")
-    """The start of the lease that it got because the storage had recovered."""
+    """The start of the extra lease that it got when the storage recovered."""
     round_trip_s: float = 0.0
-    """Of a slow link, from its last heartbeat."""
+    """The round trip time that the client reported in its last heartbeat."""
     recover_until: float = 0.0
-    """Until then a closed connection is no sign of death: most of the run's broke together, or the server
-    was restarted, and clients that were turned away meanwhile try again only every two seconds."""
+    """Until this time, a closed connection does not mean that the process died. It is set after a
+    network fault or a server restart, when refused clients retry only every two seconds.
+    """
     expiring_since: float | None = None
-    """When a tick found its time up; one more look at the sockets decides (S33)."""
+    """The time at which a tick found it overdue. It expires after one more poll of the sockets."""
     token_hash: bytes = b""
-    """Of the secret that proves this session; the secret itself is nowhere."""
+    """The hash of the secret that proves this session. The secret itself is not kept."""
     worker_hashes: tuple[tuple[int, bytes], ...] = ()
-    """Numbers of this node's last generations, and hashes of the tokens with which its workers attach to them."""
+    """The generation number and the hash of the worker token, for the node's last generations."""
     replies: dict[int, msg.AnyReply] = field(default_factory=dict)
-    """Recorded replies by request id, until acknowledged (S23)."""
+    """Replies by request id. They are kept for a retry until the client acknowledges them."""
     transient: set[int] = field(default_factory=set)
-    """Of these, the ones that are not stored: assignments, which are made anew, and decisions of barriers, which are
-    stored with the barrier."""
+    """Recorded replies that are not stored with the session. Assignments are rebuilt after a
+    restart, and barrier decisions are stored with their barrier.
+    """
     large: dict[int, LargeReply] = field(default_factory=dict)
     """The recorded replies whose bytes count against the account."""
     account: Account = field(init=False)
     """Shared by all sessions of the run; set by `Tables.add_session`."""
     acknowledged: int = 0
     parked: dict[int, type[msg.AnyRequest]] = field(default_factory=dict)
-    """Ids of requests that wait for their answer, and what they are."""
+    """The types of the requests that wait for an answer, by request id."""
     member: "Member | None" = None
     fence: msg.Fence | None = None
     """The generation a worker is attached to."""
@@ -99,11 +98,11 @@ class Session:
 
     @property
     def suspect(self) -> bool:
-        """Without a connection right now."""
+        """True while the session has no connection."""
         return self.dropped_at is not None
 
     def record(self, request_id: int, reply: msg.AnyReply, *, apart: bool = False) -> None:
-        """Keep a reply for a retry; with `apart` it is stored somewhere else, if at all."""
+        """Keep a reply for a retry. With `apart`, it is not stored with the session."""
         self.replies[request_id] = reply
         if apart or type(reply) is msg.Joined:
             self.transient.add(request_id)
@@ -114,20 +113,20 @@ class Session:
             self.account.hold(reply)
 
     def release_forgotten(self) -> None:
-        """Give back the room of replies that are no longer recorded."""
+        """Free the quota of replies that are no longer recorded."""
         for request_id in [one for one in self.large if one not in self.replies]:
             self.account.release(self.large.pop(request_id))
 
 
 class Kind(enum.IntEnum):
-    """What a member is to the quorum decision; every member is exactly one of these."""
+    """The way in which the quorum decision counts a member. See `runs.Tally`."""
 
     READY_PRIOR = 0
     READY_NEW = 1
     AWAITED_PRIOR = 2
     AWAITED_NEW = 3
     ASIDE = 4
-    """Finished, or its rank hint is in conflict: not counted."""
+    """Not counted, for example because it has finished or its rank hint is in conflict."""
 
 
 READY = (Kind.READY_PRIOR, Kind.READY_NEW)
@@ -141,7 +140,7 @@ class PendingJoin:
     since: float
     address: msg.Address
     last: msg.Fence | None = None
-    """The last generation that the node says it was in."""
+    """The node's last generation, by its own account."""
     launch: msg.Launch | None = None
     timeout_s: float | None = None
     """The caller's own timeout, which replaces the run's."""
@@ -157,20 +156,20 @@ class Member:
 
     session: Session
     order: int
-    """Arrival in the run; smaller came earlier."""
+    """Its position in the order of arrival."""
     join: PendingJoin | None = None
     seat: int | None = None
     """Group rank in the run's last generation."""
     hint: int | None = None
-    """Wished order among the nodes."""
+    """The position among the nodes that it asked for."""
     rival: "Member | None" = None
     """A suspect that holds the same hint; the join waits until that is settled."""
     finished: bool = False
     kind: Kind = Kind.ASIDE
     gave_up: bool = False
-    """Its join ran into its own timeout. Nobody waits for it until it joins again."""
+    """Its join reached its own timeout. The run does not wait for it until it joins again."""
     admitted_at: float | None = None
-    """When it was announced or let in as a newcomer. Nodes of the first world have none."""
+    """The time at which it was announced or admitted as a newcomer. None in the first world."""
     successor: bool = False
     """It belongs to the next job under this run id, and waits for the live generation to finish."""
     restarted: bool = False
@@ -178,15 +177,13 @@ class Member:
 
     @property
     def node_id(self) -> str:
-        """Of its session."""
         return self.session.node_id
 
     @property
     def name(self) -> str:
-        """Of its session."""
         return self.session.name
 
     @property
     def ready(self) -> bool:
-        """Could be in a world formed now."""
+        """True if it could be part of a world that forms now."""
         return self.kind in READY

@@ -1,9 +1,10 @@
-"""Everything the core knows, and its outbox. The rules are in the modules beside this one.
+"""All state of the core, and the effects of the current step.
 
-One step of the core (one event or one tick) sees one reading of the clock, `t`, and leaves its
-effects in `effects`. Runs touched by a step are settled at its end, once.
+A step handles one event or one tick. It sees one reading of the clock, `t`, and appends to
+`effects`. Each run that it touched is settled once, at the end.
 
-What the core counts since the start, for metrics. Nothing reads it but those.
+The rules decide what happens. The methods here keep the tables consistent with each other and
+within their size limits, which includes evicting old entries.
 """
 
 import hashlib
@@ -29,7 +30,7 @@ from rdzv_server.core.state.tcpstore import Store, StoreClient
 
 @dataclass(slots=True)
 class Totals:
-    """Only ever grows."""
+    """Counters since the start of the server. Only the metrics read them."""
 
     generations_formed: int = 0
     generations_ended: Counter[str] = field(default_factory=Counter)
@@ -39,15 +40,16 @@ class Totals:
 
 
 FENCED_KEPT_MAX = 10_000
-"""Superseded sessions of one run that are remembered, so that their processes learn why they were cut."""
+"""Fenced sessions that are kept for each run, so that their processes learn why they were cut off."""
 
 TOMBSTONES_MAX = 10_000
-"""Run ids whose last generation number is remembered. Evicting one raises the floor for all."""
+"""Forgotten runs whose last generation number is kept. Evicting one raises the floor for all."""
 
 DeadlineKey = tuple[str, str | int, int]
-"""("session", id, 0), ("hello" or "idle", connection, 0), ("run" or "forget", run id, 0),
-("wait", session, request), ("round", serial, 0), ("store", listener, 0),
-("greet", store client's connection, 0), ("nccl", run id, number of a record)."""
+"""One of ("session", id, 0), ("hello" or "idle", connection, 0), ("run" or "forget", run id, 0),
+("wait", session, request), ("round", serial, 0), ("store", listener, 0), ("greet", store
+connection, 0) and ("nccl", run id, serial of an attempt).
+"""
 
 
 @dataclass(slots=True)
@@ -60,10 +62,10 @@ class Marks:
 
 
 class Tables:
-    """State and outbox of one server."""
+    """The state of one server, and its pending effects."""
 
     condition = events.ProcessHealth()
-    """What the shell last said about the process."""
+    """The health of the process, as last reported to the core."""
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
         self.settings = settings
@@ -72,32 +74,31 @@ class Tables:
         self.t = 0.0
         self.started_at: float | None = None
         self.stall_ended_at = 0.0
-        """When the server last ran again after it had stood still, in running seconds."""
+        """The running time at which the last stall ended."""
         self.connections: dict[int, ConnectionState] = {}
         self.tools: Counter[str] = Counter()
-        """Connections of tools, by the run of their token."""
+        """The number of admin connections, by the run of their token."""
         self.sessions: dict[int, Session] = {}
         self.accounts: dict[str, Account] = {}
-        """By run id, while it has sessions."""
+        """A run id has an account while it has sessions."""
         self.nodes: dict[tuple[str, str], Session] = {}
-        """The one live session of each (run, node) (S5)."""
+        """The one live session of each (run, node)."""
         self.workers: dict[tuple[str, str, bytes], Session] = {}
         self.fenced: BoundedTable[int, records.StoredFenced] = BoundedTable()
         """Superseded sessions by their id."""
         self.lost: BoundedTable[tuple[str, str], records.StoredLost] = BoundedTable()
-        """The last process of a node, if its session is over (it was lost, or had left) and nobody has come since."""
+        """The last process of each (run, node) whose session ended and that has no successor yet."""
         self.superseded: OrderedDict[tuple[str, str, bytes], None] = OrderedDict()
-        """(run, node, incarnation) that may never come back."""
+        """The (run, node, incarnation) of each fenced session. It may never come back."""
         self.runs: dict[str, Run] = {}
         self.ids_seen = SeenIds()
-        """Fingerprints of unique ids; survive their generation (S18)."""
         self.tombstones: OrderedDict[str, int] = OrderedDict()
         self.generation_floor = self.listener_last = self.round_last = 0
         self.later_epoch = 0
-        """The newest epoch in any fence, if that is later than the epoch in which the state began."""
+        """The newest epoch in any fence, if it is later than the one in which the state began."""
         self.session_last = self.sessions_reserved = 0
         self.stores: dict[int, Store] = {}
-        """By listener: of forming runs, of live generations, and of those that just ended."""
+        """The stores of forming, live and just ended generations, by listener."""
         self.store_clients: dict[int, StoreClient] = {}
         self.deadlines: Deadlines[DeadlineKey] = Deadlines()
         self.rounds: dict[int, tuple[Run, Generation | None, BarrierRounds]] = {}
@@ -106,43 +107,42 @@ class Tables:
         self.effects: list[events.Effect] = []
         self.shutting_down = False
         self.marks = Marks(pending={("meta",): None}) if durable else None
-        """What must be written; None: nothing survives a restart."""
+        """None if the server stores nothing."""
         self.read_only = ""
-        """Why nothing can be stored now."""
+        """The reason why the storage takes no writes. It is empty while the storage works."""
         self.behind = False
-        """Connections wait to be accepted."""
+        """True while connections wait to be accepted."""
         self.caught_up_at = float("-inf")
-        """Since when none does."""
+        """The time at which the accept backlog last became empty."""
         self.totals = Totals()
         self.denied = 0
-        """Attempts to get in with a wrong token, proof or certificate."""
+        """The number of failed authentications."""
 
     # --- what survives a restart --------------------------------------------------------------
 
     def save(self, *key: str | int) -> None:
-        """This record may have changed: see `durable.saving`."""
+        """Mark a record as possibly changed."""
         if self.marks is not None:
             self.marks.pending[key] = None
 
     def save_all(self, keys: Iterable[records.Key]) -> None:
-        """So may these."""
         if self.marks is not None:
             self.marks.pending.update(dict.fromkeys(keys))
 
     def save_later(self, keys: Iterable[records.Key]) -> None:
-        """So may these, and they can wait for something else to be written."""
+        """Mark records whose change can wait for the next write."""
         if self.marks is not None:
             self.marks.deferred.update(dict.fromkeys(keys))
 
     def save_hints(self, run: Run, member: Member) -> None:
-        """A member changes, and with it who waits for its rank hint."""
+        """Mark a member as changed, and every member that waits for a rank hint."""
         if self.marks is not None:
             self.save("session", member.session.id)
             for other in run.rivals.values():
                 self.save("session", other.session.id)
 
     def next_session(self) -> int:
-        """An id that no session of this epoch ever had, also across restarts."""
+        """Return a session id that is unique in this epoch, even across restarts."""
         self.session_last += 1
         if self.session_last > self.sessions_reserved:
             self.sessions_reserved = self.session_last + records.SESSIONS_RESERVED
@@ -150,13 +150,13 @@ class Tables:
         return self.session_last
 
     def add_session(self, session: Session) -> None:
-        """Enter a session and count it for its run."""
+        """Add a session and charge it to its run."""
         self.sessions[session.id] = session
         session.account = self.accounts.setdefault(session.run_id, Account())
         session.account.sessions[session.role.value] += 1
 
     def drop_session(self, session: Session) -> None:
-        """Remove a session and give back what it held."""
+        """Remove a session and free its share of the run's quota."""
         del self.sessions[session.id]
         session.replies.clear()
         session.release_forgotten()
@@ -172,19 +172,18 @@ class Tables:
             self.effects.append(events.Send(session.connection.id, 0, message))
 
     def broadcast(self, sessions: list[Session], message: AnyPush) -> None:
-        """Send one push to several sessions."""
         conns = tuple(s.connection.id for s in sessions if s.connection is not None)
         if conns:
             self.effects.append(events.Broadcast(conns, message))
 
     def answer(self, session: Session, request_id: int, message: AnyReply, *, keep: bool) -> None:
-        """Answer a request, parked or not; with `keep` the reply is recorded for a retry."""
+        """Answer a request, parked or not. With `keep`, record the reply for a retry."""
         self.settle(session, request_id, message, keep=keep)
         if session.connection is not None:
             self.effects.append(events.Send(session.connection.id, request_id, message))
 
     def settle(self, session: Session, request_id: int, message: AnyReply, *, keep: bool) -> None:
-        """The request does not wait any more; with `keep` its reply is recorded for a retry, and stored."""
+        """Unpark a request without sending its reply. With `keep`, record and store the reply."""
         if session.parked.pop(request_id, None) is not None:
             self.deadlines.cancel(("wait", session.id, request_id))
         if keep and session.replies.get(request_id) is not message:
@@ -195,11 +194,13 @@ class Tables:
     def release(
         self, waiting: Iterable[tuple[Session, int]], message: AnyReply, *, keep: bool
     ) -> None:
-        """Give many parked requests the same answer: what `answer` does for each, encoded once. With `keep` they are
-        arrivals at a barrier."""
+        """Answer many parked requests with one message, which is encoded only once.
+
+        `keep` is only for arrivals at a barrier.
+        """
         to = []
         for session, request_id in waiting:
-            if keep:  # arrivals: their round has the one deadline, and its decision is stored with the barrier
+            if keep:  # The round has the deadline, and the barrier stores the decision.
                 session.parked.pop(request_id, None)
                 session.record(request_id, message, apart=True)
             else:
@@ -212,7 +213,7 @@ class Tables:
     def close(
         self, connection: ConnectionState, code: ErrorCode | None = None, text: str = ""
     ) -> None:
-        """Cut a connection and forget it; with a code, say why first."""
+        """Close and forget a connection. With a code, send a goodbye first."""
         goodbye = Goodbye(code=code, message=text) if code is not None else None
         self.effects.append(events.Close(connection.id, goodbye))
         self.forget_connection(connection)
@@ -239,7 +240,7 @@ class Tables:
         fence: Fence | None = None,
         **fields: str | float,
     ) -> None:
-        """One line for the log, and for the run's story."""
+        """Add a line to the log and to the history of the run."""
         self.effects.append(
             events.Report(event, level, run, node, "-" if fence is None else str(fence), fields)
         )
@@ -250,12 +251,11 @@ class Tables:
     # --- tokens -----------------------------------------------------------------------------
 
     def session_token(self, session_id: int, run_id: str, node_id: str) -> bytes:
-        """128 bits that only the server can make; proves a session on resume. Made anew each time, so
-        that no list of them is kept anywhere."""
+        """Derive the secret that proves a session on resume, so that it need not be kept."""
         return self._mac(f"session\0{session_id}\0{run_id}\0{node_id}")[:16]
 
     def worker_token(self, run_id: str, node_id: str, fence: Fence) -> bytes:
-        """Lets the workers of one node attach to one generation."""
+        """Derive the secret that lets the workers of one node attach to one generation."""
         return self._mac(f"worker\0{run_id}\0{fence}\0{node_id}")
 
     def _mac(self, text: str) -> bytes:
@@ -266,11 +266,7 @@ class Tables:
     # --- runs -------------------------------------------------------------------------------
 
     def open_run(self, run_id: str) -> Run:
-        """The run of that name, made if there is none.
-
-        Raises:
-            Refused: LIMIT_EXCEEDED if there are too many runs and all of them are in use.
-        """
+        """Find or create a run. If the table is full, evict an unused run or raise `Refused`."""
         run = self.runs.get(run_id)
         if run is None:
             if len(self.runs) >= limits.RUNS_MAX:
@@ -282,12 +278,7 @@ class Tables:
         return run
 
     def use_run(self, run_id: str) -> Run:
-        """The run of that name, for its own keys and barriers; made if there is none. A run without
-        nodes stays for its keep time after the last use.
-
-        Raises:
-            Refused: LIMIT_EXCEEDED.
-        """
+        """Open a run for its own keys or barriers. If it has no nodes, its keep time restarts."""
         run = self.open_run(run_id)
         run.used_at = self.t
         if run.phase in (Phase.ENDED, Phase.CLOSED) and not run.members:
@@ -295,20 +286,22 @@ class Tables:
         return run
 
     def open_round(self, run: Run, generation: Generation | None, barrier: BarrierRounds) -> None:
-        """Somebody waits in a barrier round: it has a deadline from now on."""
+        """Register a barrier round and start its deadline."""
         self.round_last += 1
         barrier.serial = self.round_last
         self.rounds[barrier.serial] = (run, generation, barrier)
         self.deadlines.set(("round", barrier.serial, 0), self.t + barrier.timeout_s)
 
     def close_round(self, barrier: BarrierRounds) -> None:
-        """A barrier round is over."""
         self.rounds.pop(barrier.serial, None)
         self.deadlines.cancel(("round", barrier.serial, 0))
 
     def forget_run(self, run: Run) -> None:
-        """Drop everything about a run but its generation number. What is large goes at once: run,
-        sessions and members know each other, and would wait for the collector of an idle server."""
+        """Drop everything about a run except its generation number.
+
+        Keys and barriers are cleared at once. Runs, sessions and members form reference cycles, and
+        an idle server may not collect garbage for a long time.
+        """
         self.save_all(keys_of_run(run))
         self.save("tomb", run.id)
         self.save("meta")
@@ -328,7 +321,9 @@ class Tables:
             self.generation_floor = max(self.generation_floor, number)
 
     def _evict_run(self, for_run: str) -> None:
-        """Forget the unused run that is missed least: an ended job, else a run that only has keys, else a closed one."""
+        """Forget an unused run: an ended job if possible, else one with only keys, else a closed
+        one.
+        """
         unused = [
             r for r in self.runs.values()
             if r.phase in (Phase.ENDED, Phase.CLOSED) and not r.members and not r.has_waiters
@@ -358,12 +353,12 @@ class Tables:
         self.save("run", run.id)
 
     def fence_session(self, session: Session) -> None:
-        """A superseded process may never act again, nor come back under its old incarnation."""
+        """Record that a process was superseded, so that its incarnation can never come back."""
         lost = records.StoredLost(session.id, session.incarnation, session.token_hash)
         self._fence(session.run_id, session.node_id, lost)
 
     def remember_lost(self, session: Session) -> None:
-        """A node's session is over; if another process comes before this one is back, that one is the node's."""
+        """Record that a node's session ended. Its process may return until another one replaces it."""
         key = (session.run_id, session.node_id)
         lost = records.StoredLost(session.id, session.incarnation, session.token_hash)
         self.lost.add(session.run_id, key, lost)
@@ -372,7 +367,7 @@ class Tables:
             self.save("lost", *oldest)
 
     def fence_lost_predecessor(self, run_id: str, node_id: str, incarnation: bytes) -> None:
-        """A process opens a node's session: one that was lost before is superseded, or it is back."""
+        """Fence the lost process of a node, unless that same process is now coming back."""
         lost = self.lost.remove((run_id, node_id))
         if lost is not None:
             self.save("lost", run_id, node_id)
@@ -389,10 +384,10 @@ class Tables:
             self.save("fenced", number)
 
     def remember_id(self, seen: records.StoredSeen) -> None:
-        """A unique id is taken, and never again."""
+        """Record that a unique id was used."""
         self.save_all(("seen", number) for number in self.ids_seen.add(seen))
 
 
 def hash_of(token: bytes) -> bytes:
-    """Of a secret: what is kept instead of it. It has 128 random bits, so nothing slower is needed."""
+    """Hash a secret for storage. It has 128 random bits, so a fast hash is enough."""
     return hashlib.sha256(token).digest()

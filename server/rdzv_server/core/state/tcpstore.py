@@ -1,16 +1,7 @@
-"""One key space with the semantics of torch's TCPStore server: values, queues, waits and barriers.
+"""The stores that the server offers to torch's TCPStore clients.
 
-Pure: a request goes in, the bytes of its answer come out, and waits that it completes are handed back
-for their own answers. What the C++ server does by accident is not copied (see `tests/e2e/
-test_tcpstore_wire.py` for the list).
-
-NCCL unique ids on their way through a store, recognised by their keys and their size.
-
-torch gives each communicator one key: rank 0 of it sets 128 bytes, the others wait for them and get
-them. So the server can tell who has not fetched an id yet, which is what such a job hangs on. The ids
-themselves are never looked at.
-
-The data of the stores that the server serves to torch's TCPStore clients. No rules live here.
+`StoreKeys` has the semantics of torch's own server. It does not copy the accidents of the C++
+implementation, which tests/e2e/test_tcpstore_wire.py lists.
 """
 
 import enum
@@ -59,16 +50,16 @@ _NUMBER_BYTES = 20
 
 WAITED_KEY_BYTES = 280
 WAITER_BYTES = 110
-"""Memory of the table of those who wait for one key, and of each one in it."""
+"""The memory of one key's table of waiters, and of each entry in it."""
 
 
 @dataclass(slots=True, eq=False)
 class Pending(Generic[C]):
-    """A WAIT or BARRIER that is not over."""
+    """A WAIT or BARRIER request that is blocked."""
 
     client: C
     missing: dict[bytes, None]
-    """Keys that have not been there since the wait began."""
+    """The keys that have not existed at any time since the wait began."""
     cost_bytes: int
     table_bytes: int
 
@@ -84,11 +75,7 @@ class StoreFullError(BadRequestError):
 
 
 class StoreKeys(Generic[C]):
-    """Keys, queues and waits of one store.
-
-    Args:
-        quota: of the owner; keys, queued values and the keys of waits count against it.
-    """
+    """The keys, queues and waits of one store. All three count against the quota."""
 
     __slots__ = (
         "_bytes",
@@ -108,33 +95,29 @@ class StoreKeys(Generic[C]):
         self._queues: dict[bytes, deque[bytes]] = {}
         self._pending: dict[C, Pending[C]] = {}
         self._waiters: dict[bytes, dict[Pending[C], None]] = {}
-        """By key; who has waited longest comes first."""
+        """The waits for each key, oldest first."""
         self._woken: list[C] = []
         self._bytes = self._keys = self._wait_bytes = 0
 
     def __len__(self) -> int:
-        """Keys, queues not counted."""
+        """Count the keys, without the queues."""
         return len(self._values)
 
     @property
     def bytes_used(self) -> int:
-        """Of keys, values, queued values and the keys that somebody waits for."""
+        """The size of the keys, values, queued values and awaited keys."""
         return self._bytes
 
     @property
     def waiting(self) -> int:
-        """Clients whose WAIT or BARRIER is not over."""
+        """The number of blocked clients."""
         return len(self._pending)
 
     def do(self, client: C, ask: AnyRequest) -> bytes:
-        """Do one request.
+        """Execute a request and return its answer, which is empty if it blocks or has none.
 
-        Returns:
-            What is answered now; nothing for a wait, or for a request without an answer. Who else has
-            become due is told by `woken`.
-
-        Raises:
-            BadRequestError: not a number, or a limit is exceeded. Nothing is changed.
+        Call `woken` afterwards. An invalid number or an exceeded limit raises `BadRequestError` and
+        changes nothing.
         """
         match ask:
             case Get() | MultiGet() | Check() | GetNumKeys() | ListKeys() | QueueLen():
@@ -152,14 +135,14 @@ class StoreKeys(Generic[C]):
                 return self._write(ask)
 
     def woken(self) -> list[C]:
-        """Whose waits the last requests completed: each is answered with `tcpstore.YES`."""
+        """Take the clients whose waits have completed. Each must be sent `tcpstore.YES`."""
         woken = self._woken
         if woken:
             self._woken = []
         return woken
 
     def drop(self, client: C) -> None:
-        """The client gives up its wait, or is gone. Its arrivals at barriers stay counted."""
+        """Cancel the wait of a client. Its arrivals at barriers stay counted."""
         pending = self._pending.pop(client, None)
         if pending is None:
             return
@@ -222,7 +205,7 @@ class StoreKeys(Generic[C]):
                 self._wake(key)
 
     def _store(self, new: dict[bytes, bytes]) -> None:
-        """Set without waking anybody."""
+        """Set keys without waking their waiters."""
         grown = added = 0
         for key, value in new.items():
             old = self._values.get(key)
@@ -330,7 +313,7 @@ class StoreKeys(Generic[C]):
             self._put({ask.key: b"%d" % count})
             return tcpstore.YES
         self._check(2 * len(ask.key) + _NUMBER_BYTES, 1)  # all or nothing
-        self._store({ask.key: b"%d" % count})  # such an arrival wakes nobody
+        self._store({ask.key: b"%d" % count})  # only the last arrival wakes the others
         self._block(client, {ask.key: None})
         return b""
 
@@ -340,7 +323,7 @@ class StoreKeys(Generic[C]):
         own = WAITER_BYTES * len(missing)
         grown = own + WAITED_KEY_BYTES * sum(key not in self._waiters for key in missing)
         room = max(self._quota.bytes_max, limits.WAIT_BYTES_PER_RUN_MAX)
-        # A wait for one key always fits: a client has only one, and it costs less than its connection.
+        # A wait for one key always fits. A client has only one, and its connection costs more.
         if len(missing) > 1 and self._quota.wait_bytes + grown > room:
             raise StoreFullError(self._quota)
         self._account_waits(grown)
@@ -355,7 +338,7 @@ class StoreKeys(Generic[C]):
                 self._seen(pending, key)
 
     def _seen(self, pending: Pending[C], key: bytes) -> bool:
-        """The key was there for a moment, which is enough; True if the wait is over."""
+        """Tick off a key, even if it is deleted later. Returns True if the wait is complete."""
         del pending.missing[key]
         self._unlist(pending, key)
         if pending.missing:
@@ -401,7 +384,9 @@ _DEFAULT_GROUP = re.compile(rb"/default_pg/\d+//(?:cpu|cuda)//")
 """Only here are the ranks in keys those of the whole job."""
 
 _OWN_RANK = re.compile(rb"/default_pg/\d+//(?:cpu//\d+/|cuda//UniqueNCCLID:)(?P<rank>\d{1,9})")
-"""Keys that name the rank of who sets them: gloo's addresses, and ids of several roots."""
+"""These keys contain the rank that sets them: gloo's addresses, and NCCL ids with several roots.
+Only the default process group uses global ranks.
+"""
 
 FETCHES_MAX = 1_000_000
 """Noted (key, client) pairs of one store: the largest default group a few times over."""
@@ -479,7 +464,7 @@ class Exchanges(Generic[C]):
 
 
 def rank_told_by(key: bytes) -> int | None:
-    """The global rank of a client that sets this key, if the key tells it."""
+    """Return the global rank of the client that sets this key, if the key contains it."""
     if not key.startswith(b"/default_pg/"):
         return None
     found = _OWN_RANK.fullmatch(key)
@@ -487,19 +472,19 @@ def rank_told_by(key: bytes) -> int | None:
 
 
 SHARED = 0
-"""Number of the one store that is not of a run: plain TCPStore clients at the main port."""
+"""The listener number of the store at the main port, which belongs to no run."""
 
 
 class StoreStage(enum.Enum):
-    """How far a store's listener is."""
+    """The state of a store's listener."""
 
     OPENING = "opening"
-    """The shell was asked for it and has not answered."""
+    """The core has asked for a port and waits for the result."""
     OPEN = "open"
     FAILED = "failed"
-    """Asked for again at `retry_at`."""
+    """The core asks again at `retry_at`."""
     CLOSING = "closing"
-    """Its generation is over: no new clients, and the present ones go soon."""
+    """The generation has ended. New clients are refused, and the others are closed soon."""
 
 
 @dataclass(slots=True, eq=False)
@@ -511,11 +496,11 @@ class StoreClient:
     store: "Store"
     parser: Parser = field(default_factory=Parser)
     held_bytes: int = 0
-    """Of an incomplete request, counted against the quota."""
+    """The size of an incomplete request that counts against the quota."""
     pid: int | None = None
-    """Of the worker, as its first ping tells."""
+    """The worker's process id, which torch sends in its first ping."""
     rank: int | None = None
-    """Global rank, if its keys told."""
+    """The worker's global rank, if one of its keys revealed it."""
 
     def __repr__(self) -> str:
         return f"StoreClient({self.conn}, {self.peer_host})"
@@ -523,28 +508,27 @@ class StoreClient:
 
 @dataclass(slots=True, eq=False)
 class Store:
-    """One listener with its key space: of one generation, and of no other."""
+    """A listener and its keys. No two generations share one."""
 
     listener: int
     run_id: str
     keys: StoreKeys[StoreClient]
     quota: Quota
-    """Of its run."""
     stage: StoreStage = StoreStage.OPENING
     port: int = 0
     reason: str = ""
-    """Why it could not be opened."""
+    """The reason why the port could not be opened."""
     retry_at: float = 0.0
     fence: Fence | None = None
-    """Of the generation that has it."""
+    """None until a generation adopts the store."""
     clients: dict[int, StoreClient] = field(default_factory=dict)
     accepted: int = 0
-    """Clients so far."""
+    """The number of clients that have ever connected."""
     hosts: frozenset[str] = frozenset()
-    """Addresses that its nodes had when it was last looked (where a token is in force)."""
+    """A cache of the nodes' addresses. A server with authentication accepts only these."""
     exchanges: Exchanges[StoreClient] = field(default_factory=Exchanges)
     refusals: int = 0
-    """Not reported yet."""
+    """The number of refusals since the last one that was logged."""
     refusal_told_at: float | None = None
     told_full: bool = False
-    """The nodes know that it has no room."""
+    """The nodes were notified that the store is full."""
