@@ -33,8 +33,10 @@ def offline(names: list[str], seed: int, inputs: int, seconds: float) -> int:
         last = now
     bad = sum(result.bad for result in results)
     print(
-        f"{sum(result.inputs for result in results):,} inputs, {sum(len(r.crashes) for r in results)} crashes, "
-        f"largest {max(result.largest_ms for result in results):.2f} ms, {time.monotonic() - began:.0f} s, seed {seed}"
+        f"{sum(result.inputs for result in results):,} inputs, "
+        f"{sum(len(r.crashes) for r in results)} crashes, "
+        f"largest {max(result.largest_ms for result in results):.2f} ms, "
+        f"{time.monotonic() - began:.0f} s, seed {seed}"
     )
     return 1 if bad else 0
 

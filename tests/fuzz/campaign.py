@@ -55,7 +55,8 @@ class Result:
 
     def line(self, seconds: float) -> str:
         return (
-            f"{self.name:<12} {self.inputs:>10,} inputs ({self.guided:,} guided)  {len(self.crashes)} crashes  "
+            f"{self.name:<12} {self.inputs:>10,} inputs ({self.guided:,} guided)  "
+            f"{len(self.crashes)} crashes  "
             f"largest {self.largest_ms:5.2f} ms  {self.above} above {INPUT_MS_MAX:g} ms  "
             f"rss {self.rss_slope:+6.2f} MiB/100k  {seconds:6.1f} s"
         )
@@ -97,8 +98,14 @@ def keep(target: Target, data: bytes, crashes: Path = CRASHES) -> Path:
 
 
 def by_grammar(
-    target: Target, result: Result, *, seed: int, inputs: int, seconds: float, more: Iterable[bytes] = ()
-) -> None:  # fmt: skip
+    target: Target,
+    result: Result,
+    *,
+    seed: int,
+    inputs: int,
+    seconds: float,
+    more: Iterable[bytes] = (),
+) -> None:
     """Try the seeds, the given inputs, and then generated inputs up to either limit."""
     began = sampled = time.monotonic()
     for data in (*target.seeds(), *more):
@@ -128,8 +135,8 @@ def guided(
             (corpus / str(number)).write_bytes(data)
         flags = [
             f"-runs={inputs}", f"-max_total_time={max(1, round(seconds))}", f"-seed={seed + 1}",
-            f"-max_len={INPUT_BYTES_MAX}", f"-artifact_prefix={CRASHES}/{target.name}-", "-timeout=20",
-            "-rss_limit_mb=2048", "-print_final_stats=1", str(corpus),
+            f"-max_len={INPUT_BYTES_MAX}", f"-artifact_prefix={CRASHES}/{target.name}-",
+            "-timeout=20", "-rss_limit_mb=2048", "-print_final_stats=1", str(corpus),
         ]  # fmt: skip
         done = subprocess.run(
             [sys.executable, "-m", "tests.fuzz.guided", target.name, str(slow), *flags],

@@ -24,8 +24,9 @@ Plain = Any
 """Any value that msgpack can encode."""
 
 JUNK: tuple[Plain, ...] = (
-    None, True, -1, 0, 1 << 31, (1 << 64) - 1, -(1 << 63), 0.5, float("nan"), float("inf"), "", "\x00", "\u2028",
-    "\ud7ff\U0010ffff", "x" * 129, "x" * 1025, b"", b"\xff" * 33, [], [[]], {}, {"a": {}}, [None] * 70,
+    None, True, -1, 0, 1 << 31, (1 << 64) - 1, -(1 << 63), 0.5, float("nan"), float("inf"), "",
+    "\x00", "\u2028", "\ud7ff\U0010ffff", "x" * 129, "x" * 1025, b"", b"\xff" * 33, [], [[]], {},
+    {"a": {}}, [None] * 70,
 )  # fmt: skip
 
 TEXT_CHARS, LIST_ITEMS, BYTES = 140, 5, 200
@@ -77,8 +78,10 @@ class Grammar:
         rng = self.rng
         array = kind.__struct_config__.array_like
         made = {
-            f.name: self._field(f) for f in fields_of(kind) if array or f.required or rng.random() < 0.5
-        }  # fmt: skip
+            f.name: self._field(f)
+            for f in fields_of(kind)
+            if array or f.required or rng.random() < 0.5
+        }
         return list(made.values()) if array else made
 
     def body(self, kind: type[Request]) -> bytes:

@@ -33,7 +33,8 @@ class Live:
     def line(self) -> str:
         told = self.told
         return (
-            f"{told['sent']:,} inputs on {told['opened']:,} connections in {told['seconds']:.0f} s, "
+            f"{told['sent']:,} inputs on {told['opened']:,} connections "
+            f"in {told['seconds']:.0f} s, "
             f"{told['answered']:,} answers; {len(self.errors)} server errors; "
             f"{self.before_mib:.1f} MiB before, {self.after_mib:.1f} MiB after\n{told['codes']}"
         )

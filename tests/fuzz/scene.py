@@ -42,7 +42,8 @@ class Scene:
         self.store: StoreWire = lab.store(joined.store_port)
         self.store.send(b"")
         self.wires: list[Wire] = [
-            *(node.wire for node in self.nodes), worker, standby.wire, alone.wire, lab.admin(), lab.connect(),
+            *(node.wire for node in self.nodes), worker, standby.wire, alone.wire, lab.admin(),
+            lab.connect(),
         ]  # fmt: skip
 
     def known(self) -> Known:

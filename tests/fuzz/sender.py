@@ -108,8 +108,8 @@ class Sender:
         worker = Peer(self._server)
         worker.send(PREAMBLE)
         hello = HelloWorker(
-            run=self._run, node_id=name, fence=joined.fence, rank=0, worker_token=joined.worker_token,
-            incarnation=os.urandom(16),
+            run=self._run, node_id=name, fence=joined.fence, rank=0,
+            worker_token=joined.worker_token, incarnation=os.urandom(16),
         )  # fmt: skip
         worker.ask(hello)
         raw.close()
@@ -120,9 +120,11 @@ class Sender:
         known = self._known.by_field
         known.clear()
         known |= {
-            "run": [self._run, self._run, "live"], "node_id": [name, "f0", "x"], "fence": [fence, fence, None], "last": [fence, None],
-            "key": ["k", "l"], "keys": [["k"], ["k", "l"]], "name": ["b"], "group": ["g"], "of": ["nodes", "workers"],
-            "acknowledged": [0, 0, 1], "worker_token": [joined.worker_token], "count": [1, 2], "members": [[0], []], "timeout_ms": [0, 1, 200],
+            "run": [self._run, self._run, "live"], "node_id": [name, "f0", "x"],
+            "fence": [fence, fence, None], "last": [fence, None], "key": ["k", "l"],
+            "keys": [["k"], ["k", "l"]], "name": ["b"], "group": ["g"], "of": ["nodes", "workers"],
+            "acknowledged": [0, 0, 1], "worker_token": [joined.worker_token], "count": [1, 2],
+            "members": [[0], []], "timeout_ms": [0, 1, 200],
             "policy": [{"min_nodes": 1, "max_nodes": 1, "last_call_timeout_ms": 0}],
         }  # fmt: skip
         if raw.hello_sent is not None:
@@ -180,7 +182,8 @@ def main() -> None:
     codes: Counter[str] = sum((sender.codes for sender in senders), Counter())
     told = {
         "sent": sum(s.sent for s in senders), "answered": sum(s.answered for s in senders),
-        "opened": sum(s.opened for s in senders), "seconds": time.monotonic() - began, "codes": dict(codes),
+        "opened": sum(s.opened for s in senders), "seconds": time.monotonic() - began,
+        "codes": dict(codes),
     }  # fmt: skip
     sys.stdout.write(json.dumps(told) + "\n")
 

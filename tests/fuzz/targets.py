@@ -266,11 +266,13 @@ def _requests(stream: bytes, sizes: list[int]) -> list[object]:
 @functools.cache
 def _store_requests() -> tuple[bytes, ...]:
     return (
-        wire.HELLO, wire.set_(b"k", b"v"), wire.cas(b"k", b"v", b"w"), wire.get(b"k"), wire.add(b"n", 1),
-        wire.check(b"k", b"l"), wire.wait(b"k"), wire.wait(b"missing"), wire.NUM_KEYS, wire.delete(b"k"),
-        wire.append(b"k", b"x"), wire.multi_get(b"k", b"k"), wire.multi_set((b"a", b"b"), (b"c", b"d")),
-        wire.CANCEL, wire.ping(7), wire.push(b"q", b"1"), wire.pop(b"q"), wire.length(b"q"), wire.LIST_KEYS,
-        wire.barrier(b"w", 2), wire.add(b"k", 1), wire.add(b"n", (1 << 63) - 1), wire.pop(b"missing"),
+        wire.HELLO, wire.set_(b"k", b"v"), wire.cas(b"k", b"v", b"w"), wire.get(b"k"),
+        wire.add(b"n", 1), wire.check(b"k", b"l"), wire.wait(b"k"), wire.wait(b"missing"),
+        wire.NUM_KEYS, wire.delete(b"k"), wire.append(b"k", b"x"), wire.multi_get(b"k", b"k"),
+        wire.multi_set((b"a", b"b"), (b"c", b"d")), wire.CANCEL, wire.ping(7),
+        wire.push(b"q", b"1"), wire.pop(b"q"), wire.length(b"q"), wire.LIST_KEYS,
+        wire.barrier(b"w", 2), wire.add(b"k", 1), wire.add(b"n", (1 << 63) - 1),
+        wire.pop(b"missing"),
     )  # fmt: skip
 
 
@@ -357,16 +359,31 @@ def _known() -> Known:
     return Scene(Watch()).known()
 
 
+def _generated(
+    name: str, run: Callable[[bytes, Watch], None], make: Callable[[random.Random], bytes]
+) -> Target:
+    return Target(name, run, lambda: [make(random.Random(n)) for n in range(20)], make)
+
+
 TARGETS = {
     target.name: target
     for target in (
         Target("frames", frames, lambda: [_framed(list(golden_bodies()[:8]))], _some_frames),
-        Target("decoding", decoding, lambda: list(golden_bodies()), lambda rng: Grammar(rng, _known()).any()),
+        Target(
+            "decoding",
+            decoding,
+            lambda: list(golden_bodies()),
+            lambda rng: Grammar(rng, _known()).any(),
+        ),
         Target("dispatch", dispatch, lambda: [_raw_steps(list(golden_bodies()))], _some_steps),
-        Target("proofs", proofs, lambda: [_some_proof(random.Random(n)) for n in range(20)], _some_proof),
-        Target("store_wire", store_wire, lambda: [b"\x00\x01\x05\x09" + b"".join(_store_requests())],
-               some_store_bytes),
-        Target("store", store, lambda: [_some_parts(random.Random(n)) for n in range(20)], _some_parts),
-        Target("records", records, lambda: [_some_records(random.Random(n)) for n in range(20)], _some_records),
+        Target(
+            "store_wire",
+            store_wire,
+            lambda: [b"\x00\x01\x05\x09" + b"".join(_store_requests())],
+            some_store_bytes,
+        ),
+        _generated("proofs", proofs, _some_proof),
+        _generated("store", store, _some_parts),
+        _generated("records", records, _some_records),
     )
-}  # fmt: skip
+}

@@ -19,8 +19,9 @@ def _release_of_those_here(barrier: BarrierRounds) -> Released:
     here = barrier.arrivals
     ranks = [] if barrier.terms is None else list(barrier.terms.ranks())
     return Released(
-        round=barrier.round, payloads=[here[rank].payload if rank in here else None for rank in ranks]
-    )  # fmt: skip
+        round=barrier.round,
+        payloads=[here[rank].payload if rank in here else None for rank in ranks],
+    )
 
 
 @mutant("S13", seed=0)
@@ -107,7 +108,7 @@ def round_skipped(patch: Patch) -> None:
 
 
 @mutant("S17", seed=11)
-def patience_renewed(patch: Patch) -> None:
+def barrier_timeout_restarts(patch: Patch) -> None:
     """Each arrival restarts the timeout of its round."""
     enter = barriers._enter
 
@@ -160,7 +161,7 @@ def stranger_counts(patch: Patch) -> None:
 
 
 @mutant("S25", seed=0)
-def decisions_are_free(patch: Patch) -> None:
+def decisions_escape_quota(patch: Patch) -> None:
     """Kept decisions count against no quota."""
     patch(BarrierRounds, "keep", lambda barrier, decision: barrier.decisions.append(decision))
 
@@ -180,7 +181,7 @@ def barrier_counts_a_member_twice(patch: Patch) -> None:
 
 
 @mutant("S17", scenario="barrier_timeout")
-def late_comer_opens_a_round_of_its_own(patch: Patch) -> None:
+def missed_decision_not_sent(patch: Patch) -> None:
     """A late member does not get the decision that it missed."""
     patch(BarrierRounds, "owed", lambda *_: None)
 

@@ -75,7 +75,7 @@ def acknowledges_everything(patch: Patch) -> None:
 
 
 @mutant("S23", seed=54)
-def the_end_is_an_answer(patch: Patch) -> None:
+def unknown_outcome_is_definite(patch: Patch) -> None:
     """An ended session reports its requests in flight as certainly not executed."""
     patch(InFlight, "without_answer", lambda requests, request_id, why: why)
 

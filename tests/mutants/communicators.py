@@ -13,7 +13,7 @@ from tests.mutants.mutant import Patch, mutant
 
 
 @mutant("S18", seed=0)
-def id_serves_twice(patch: Patch) -> None:
+def id_is_reused(patch: Patch) -> None:
     """Used ids are not remembered."""
     patch(SeenIds, "find", lambda seen, digest: None)
 
@@ -37,7 +37,7 @@ def second_id_wins(patch: Patch) -> None:
 
 
 @mutant("S19", seed=0)
-def anybody_mints(patch: Patch) -> None:
+def any_rank_may_mint(patch: Patch) -> None:
     """An id is accepted from a rank that is not the minter."""
     put = communicators._put
 
@@ -76,7 +76,7 @@ def every_rank_mints(patch: Patch) -> None:
 
 
 @mutant("L3", seed=0)
-def id_waits_for_ever(patch: Patch) -> None:
+def id_wait_not_answered(patch: Patch) -> None:
     """Publishing an id cancels the waits without answering them."""
 
     def published(tables: Tables, run: Run, generation: Generation, record: Attempt) -> None:

@@ -26,7 +26,7 @@ def _never_saved(patch: Patch, *kinds: str) -> None:
 
 
 @mutant("S26", Mode.DURABLE, seed=9)
-def told_before_stored(patch: Patch) -> None:
+def reply_before_commit(patch: Patch) -> None:
     """Replies are sent before their changes are stored."""
     take = SimLedger.take
 

@@ -287,7 +287,7 @@ def stale_fence_is_accepted(patch: Patch) -> None:
 
 
 @mutant("S9", scenario="finished")
-def departure_of_a_finished_node_is_a_loss(patch: Patch) -> None:
+def finished_node_is_a_loss(patch: Patch) -> None:
     """A finished node ends the generation when it leaves."""
     depart = generations.depart
 

@@ -57,7 +57,7 @@ def change_under_an_old_revision(patch: Patch) -> None:
 
 
 @mutant("S23", seed=0)
-def failed_swap_tells_an_old_revision(patch: Patch) -> None:
+def failed_swap_has_old_revision(patch: Patch) -> None:
     """A failed swap reports the previous revision."""
     swap = keys._compare_and_set
 
@@ -107,7 +107,7 @@ def wake_up_lost(patch: Patch) -> None:
 
 
 @mutant("S24", seed=0)
-def set_wakes_nobody(patch: Patch) -> None:
+def multi_set_wakes_no_waiter(patch: Patch) -> None:
     """Setting several keys at once wakes no waiter."""
     put = KeySpace.set
 
@@ -119,13 +119,13 @@ def set_wakes_nobody(patch: Patch) -> None:
 
 
 @mutant("S25", seed=0)
-def replies_keep_their_room(patch: Patch) -> None:
+def replies_leak_quota(patch: Patch) -> None:
     """Acknowledged replies still count against the run."""
     patch(Session, "release_forgotten", lambda session: None)
 
 
 @mutant("S25", seed=0)
-def waits_keep_their_room(patch: Patch) -> None:
+def waits_leak_quota(patch: Patch) -> None:
     """Waits that are over still count against the run."""
     drop = KeySpace.drop
 
@@ -138,13 +138,13 @@ def waits_keep_their_room(patch: Patch) -> None:
 
 
 @mutant("S23", seed=0)
-def add_is_done_again_when_it_is_sent_again(patch: Patch) -> None:
+def addition_not_recorded(patch: Patch) -> None:
     """The reply to an addition is not recorded."""
     patch(KvAdd, "recorded", False)
 
 
 @mutant("S23", scenario="counter")
-def addition_starts_from_what_it_knew(patch: Patch) -> None:
+def stale_counter(patch: Patch) -> None:
     """A counter keeps its cached number when the key is overwritten."""
     put = KeySpace.put
 

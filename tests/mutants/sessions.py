@@ -43,7 +43,7 @@ def stale_close(patch: Patch) -> None:
 
 
 @mutant("S6", seed=0)
-def fenced_may_speak(patch: Patch) -> None:
+def closed_connection_is_served(patch: Patch) -> None:
     """Requests on a closed connection are still handled."""
 
     def close(tables: Tables, connection: ConnectionState, *_: object) -> None:
@@ -53,7 +53,7 @@ def fenced_may_speak(patch: Patch) -> None:
 
 
 @mutant("L2", seed=16)
-def due_is_dropped(patch: Patch) -> None:
+def deadlines_are_dropped(patch: Patch) -> None:
     """Deadlines beyond the limit of one step are dropped."""
     pop_due = Deadlines.pop_due
 
@@ -130,7 +130,7 @@ def any_run_is_covered(patch: Patch) -> None:
 
 
 @mutant("S33", seed=52)
-def no_second_look(patch: Patch) -> None:
+def expiry_without_recheck(patch: Patch) -> None:
     """A session expires at the first tick that finds its time up."""
 
     def expire(tables: Tables, session: Session) -> None:
@@ -174,7 +174,7 @@ def no_grace(patch: Patch) -> None:
 
 
 @mutant("L2", seed=0)
-def silence_is_free(patch: Patch) -> None:
+def silence_never_expires(patch: Patch) -> None:
     """A session with a connection never expires."""
     over_at = sessions._expires_at
 
@@ -272,7 +272,7 @@ def recovery_outlasts_the_return(patch: Patch) -> None:
 
 
 @mutant("S7", scenario="join_without_connection")
-def join_without_a_connection_counts(patch: Patch) -> None:
+def disconnected_join_counts(patch: Patch) -> None:
     """A disconnected node counts for the quorum, and the invariants make the same mistake."""
     kind_of = roster.kind_of
 
@@ -286,7 +286,7 @@ def join_without_a_connection_counts(patch: Patch) -> None:
 
 
 @mutant("L2", scenario="loss_by_silence")
-def lease_is_half_a_second_longer(patch: Patch) -> None:
+def lease_is_long(patch: Patch) -> None:
     """A lease ends half a second late."""
     over_at = sessions._expires_at
     patch(sessions, "_expires_at", lambda tables, session: over_at(tables, session) + 0.5)

@@ -4,24 +4,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from rdzv_proto.messages import (
-    Barrier,
-    CloseRun,
-    Fence,
-    Finished,
-    Join,
-    KvAdd,
-    KvCas,
-    KvDelete,
-    KvGet,
-    KvSet,
-    KvWait,
-    Leave,
-    NcclGet,
-    NcclPut,
-    NcclReady,
-    Policy,
-)
+from rdzv_proto import messages as msg
 from rdzv_server.core.settings import Settings
 from tests.scenarios.script import Block
 from tests.scenarios.stage import Actor, Stage
@@ -91,11 +74,10 @@ def _named(who: list[str]) -> str:
 
 
 def _plural(what: str, count: int) -> str:
-    for one, many in (("is ", "are "), ("learns ", "learn "), ("waits", "wait"), ("passes ", "pass "),
-                      ("gets ", "get "), ("stands ", "stand "), ("resumes ", "resume ")):  # fmt: skip
-        if count > 1 and what.startswith(one):
-            return many + what[len(one) :]
-    return what
+    if count == 1:
+        return what
+    what = re.sub(r"^(learn|wait|get|stand|resume|pass)e?s\b", r"\1", what)
+    return re.sub(r"^is ", "are ", what)
 
 
 def _options(text: str) -> Options:
@@ -111,7 +93,7 @@ def _stage(run: str, options: Options) -> Stage:
         return round(_seconds(options.pop(name, default)) * 1000)
 
     least = int(options.pop("min"))
-    policy = Policy(
+    policy = msg.Policy(
         min_nodes=least,
         max_nodes=int(options.pop("max", least)),
         node_unit=int(options.pop("unit", "1")),
@@ -143,14 +125,14 @@ def _joins(stage: Stage, names: str, options: str) -> None:
     hint = more.get("rank")
     policy = stage.policy
     if "min" in more:
-        policy = Policy(min_nodes=int(more["min"]), max_nodes=int(more.get("max", more["min"])))
+        policy = msg.Policy(min_nodes=int(more["min"]), max_nodes=int(more.get("max", more["min"])))
     for name in _names(names):
         actor = stage.actors.get(name)
         if actor is None:
             actor = stage.process(name)
             stage.hello(actor)
         rank = None if hint is None else int(hint)
-        stage.ask(actor, Join(policy=policy, last=actor.fence, rank_hint=rank))
+        stage.ask(actor, msg.Join(policy=policy, last=actor.fence, rank_hint=rank))
 
 
 def _names(text: str) -> list[str]:
@@ -160,7 +142,7 @@ def _names(text: str) -> list[str]:
 def _starts_again(stage: Stage, name: str) -> None:
     actor = stage.process(name)
     stage.hello(actor)
-    stage.ask(actor, Join(policy=stage.policy))
+    stage.ask(actor, msg.Join(policy=stage.policy))
 
 
 def _each(action: Callable[[Stage, Actor], None]) -> Callable[..., None]:
@@ -177,56 +159,56 @@ def _silent(stage: Stage, actor: Actor) -> None:
 
 def _finishes(stage: Stage, actor: Actor) -> None:
     assert actor.fence is not None
-    stage.ask(actor, Finished(fence=actor.fence))
+    stage.ask(actor, msg.Finished(fence=actor.fence))
 
 
 def _leaves(stage: Stage, name: str, kind: Any, code: str | None) -> None:
     exit_code = None if code is None else int(code)
-    stage.ask(stage.actors[name], Leave(kind=kind, exit_code=exit_code))
+    stage.ask(stage.actors[name], msg.Leave(kind=kind, exit_code=exit_code))
 
 
 def _closes(stage: Stage, name: str, why: str | None) -> None:
-    stage.ask(stage.actors[name], CloseRun(run=stage.run_id, detail=why or ""))
+    stage.ask(stage.actors[name], msg.CloseRun(run=stage.run_id, detail=why or ""))
 
 
 def _old_fence(stage: Stage, name: str, key: str, number: str) -> None:
     actor = stage.actors[name]
-    fence = Fence(1, int(number))
-    stage.ask(actor, KvSet(fence=fence, key=key, value=b"late"))
+    fence = msg.Fence(1, int(number))
+    stage.ask(actor, msg.KvSet(fence=fence, key=key, value=b"late"))
 
 
 def _sets(stage: Stage, name: str, key: str, value: str, run: str | None) -> None:
     actor = stage.actors[name]
     fence = None if run else actor.fence
-    stage.ask(actor, KvSet(fence=fence, key=key, value=value.encode()))
+    stage.ask(actor, msg.KvSet(fence=fence, key=key, value=value.encode()))
 
 
 def _gets(stage: Stage, name: str, key: str, run: str | None, waiting: str | None) -> None:
     actor = stage.actors[name]
     wait_ms = round(_seconds(waiting or "0s") * 1000)
-    stage.ask(actor, KvGet(fence=None if run else actor.fence, key=key, timeout_ms=wait_ms))
+    stage.ask(actor, msg.KvGet(fence=None if run else actor.fence, key=key, timeout_ms=wait_ms))
 
 
 def _waits(stage: Stage, name: str, keys: str, seconds: str) -> None:
     actor = stage.actors[name]
     wait_ms = round(_seconds(seconds) * 1000)
-    stage.ask(actor, KvWait(fence=actor.fence, keys=_names(keys), timeout_ms=wait_ms))
+    stage.ask(actor, msg.KvWait(fence=actor.fence, keys=_names(keys), timeout_ms=wait_ms))
 
 
 def _adds(stage: Stage, name: str, delta: str, key: str) -> None:
     actor = stage.actors[name]
-    stage.ask(actor, KvAdd(fence=actor.fence, key=key, delta=int(delta)))
+    stage.ask(actor, msg.KvAdd(fence=actor.fence, key=key, delta=int(delta)))
 
 
 def _deletes(stage: Stage, name: str, key: str) -> None:
     actor = stage.actors[name]
-    stage.ask(actor, KvDelete(fence=actor.fence, keys=[key]))
+    stage.ask(actor, msg.KvDelete(fence=actor.fence, keys=[key]))
 
 
 def _swaps(stage: Stage, name: str, key: str, old: str, new: str) -> None:
     actor = stage.actors[name]
     expected = None if old == "nothing" else old.encode()
-    ask = KvCas(fence=actor.fence, key=key, value=new.encode(), expected=expected)
+    ask = msg.KvCas(fence=actor.fence, key=key, value=new.encode(), expected=expected)
     stage.ask(actor, ask)
 
 
@@ -234,8 +216,8 @@ def _meets(stage: Stage, names: str, barrier: str, options: str) -> None:
     more = _options(options)
     for name in _names(names):
         actor = stage.actors[name]
-        ask = Barrier(
-            fence=Fence(1, int(more["generation"])) if "generation" in more else actor.fence,
+        ask = msg.Barrier(
+            fence=msg.Fence(1, int(more["generation"])) if "generation" in more else actor.fence,
             name=barrier,
             members=[int(rank) for rank in more.get("members", "").split(",") if rank],
             payload=more["gives"].encode() if "gives" in more else None,
@@ -248,7 +230,7 @@ def _meets(stage: Stage, names: str, barrier: str, options: str) -> None:
 def _wants_id(stage: Stage, name: str, group: str, rank: str, size: str) -> None:
     actor = stage.actors[name]
     assert actor.fence is not None
-    ask = NcclGet(
+    ask = msg.NcclGet(
         fence=actor.fence, group=group, rank=int(rank), nranks=int(size), timeout_ms=5000,
         init_timeout_ms=10_000,
     )  # fmt: skip
@@ -258,7 +240,7 @@ def _wants_id(stage: Stage, name: str, group: str, rank: str, size: str) -> None
 def _mints(stage: Stage, name: str, value: str, group: str, rank: str, attempt: str) -> None:
     actor = stage.actors[name]
     assert actor.fence is not None
-    ask = NcclPut(
+    ask = msg.NcclPut(
         fence=actor.fence, group=group, attempt=int(attempt), rank=int(rank), index=0,
         id=value.encode().ljust(128, b"."),
     )  # fmt: skip
@@ -268,7 +250,7 @@ def _mints(stage: Stage, name: str, value: str, group: str, rank: str, attempt: 
 def _ready(stage: Stage, name: str, group: str, rank: str, attempt: str) -> None:
     actor = stage.actors[name]
     assert actor.fence is not None
-    ask = NcclReady(fence=actor.fence, group=group, attempt=int(attempt), rank=int(rank))
+    ask = msg.NcclReady(fence=actor.fence, group=group, attempt=int(attempt), rank=int(rank))
     stage.ask(actor, ask)
 
 

@@ -1,56 +1,38 @@
 """Turns a message to a client into a sentence about that client."""
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    Done,
-    Error,
-    Goodbye,
-    Joined,
-    KvNumber,
-    KvSwapped,
-    KvValue,
-    NcclIds,
-    NcclRevoked,
-    Notice,
-    Progress,
-    Released,
-    View,
-    ViewChanged,
-    Welcome,
-)
 
 
-def sentence(message: AnyReply | AnyPush) -> str | None:
+def sentence(message: msg.AnyReply | msg.AnyPush) -> str | None:
     """Return None for routine messages, such as the reply to a heartbeat."""
     match message:
-        case Joined():
+        case msg.Joined():
             return (
                 f"is rank {message.group_rank} of {message.world_size} in generation "
                 f"{message.fence}: {message.reason}"
             )
-        case ViewChanged(view=view):
+        case msg.ViewChanged(view=view):
             return _view(view)
-        case Welcome(resumed=True):
+        case msg.Welcome(resumed=True):
             return "resumes the session"
-        case Error():
+        case msg.Error():
             return f"is refused ({ErrorCode(message.code).name}): {message.message}"
-        case Goodbye():
+        case msg.Goodbye():
             return f"is cut off ({ErrorCode(message.code).name}): {message.message}"
-        case Notice():
+        case msg.Notice():
             return f"is warned: {message.message}"
-        case Progress():
+        case msg.Progress():
             return _progress(message)
-        case Released():
+        case msg.Released():
             return _released(message)
-        case NcclIds() | NcclRevoked():
+        case msg.NcclIds() | msg.NcclRevoked():
             return _nccl(message)
         case _:
             return _value(message)
 
 
-def _view(view: View) -> str:
+def _view(view: msg.View) -> str:
     if view.ended is not None:
         return f"learns that generation {view.fence} ended ({view.ended.kind}): {view.ended.reason}"
     if view.waiting:
@@ -58,7 +40,7 @@ def _view(view: View) -> str:
     return "learns that nobody waits any more"
 
 
-def _progress(message: Progress) -> str:
+def _progress(message: msg.Progress) -> str:
     if message.standby:
         return f"stands by beside a world of {message.joined}: {message.reason}"
     left = "" if message.left_ms is None else f", {message.left_ms / 1000:.1f} s left"
@@ -66,7 +48,7 @@ def _progress(message: Progress) -> str:
     return f"waits{left}: {message.reason}{names}"
 
 
-def _released(message: Released) -> str:
+def _released(message: msg.Released) -> str:
     text = f"passes round {message.round}"
     if message.payloads:
         given = ", ".join("nothing" if p is None else p.decode() for p in message.payloads)
@@ -78,23 +60,23 @@ def _released(message: Released) -> str:
     return text
 
 
-def _nccl(message: NcclIds | NcclRevoked) -> str:
-    if isinstance(message, NcclRevoked):
+def _nccl(message: msg.NcclIds | msg.NcclRevoked) -> str:
+    if isinstance(message, msg.NcclRevoked):
         return f"must abort attempt {message.attempt} of {message.group!r}: {message.message}"
     if message.mint:
         return f"must mint the id of attempt {message.attempt}"
     return f"gets the id {message.ids[0][:4].decode()!r}... of attempt {message.attempt}"
 
 
-def _value(message: AnyReply | AnyPush) -> str | None:
+def _value(message: msg.AnyReply | msg.AnyPush) -> str | None:
     match message:
-        case Done():
+        case msg.Done():
             return "is done"
-        case KvValue():
+        case msg.KvValue():
             return f"gets {message.value.decode()!r}"
-        case KvNumber():
+        case msg.KvNumber():
             return f"gets {message.value}"
-        case KvSwapped():
+        case msg.KvSwapped():
             held = "nothing" if message.value is None else repr(message.value.decode())
             return f"has swapped it: {held}" if message.swapped else f"finds {held} instead"
         case _:

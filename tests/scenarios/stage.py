@@ -3,18 +3,7 @@
 import hashlib
 from dataclasses import dataclass
 
-from rdzv_proto.messages import (
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Fence,
-    Heartbeat,
-    HelloNode,
-    Joined,
-    Policy,
-    Resume,
-    Welcome,
-)
+from rdzv_proto import messages as msg
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.events import Broadcast, Close, Effect, Release, Report, Send
 from rdzv_server.core.settings import Settings
@@ -41,19 +30,19 @@ class Actor:
     name: str
     incarnation: bytes
     wire: Wire | None = None
-    proof: Resume | None = None
-    fence: Fence | None = None
+    proof: msg.Resume | None = None
+    fence: msg.Fence | None = None
     requests: int = 0
     attempts: int = 0
     silent: bool = False
-    last: tuple[int, AnyRequest] | None = None
+    last: tuple[int, msg.AnyRequest] | None = None
     """The last request, kept for a retry."""
 
 
 class Stage(Lab):
     """A lab that keeps a transcript of all messages to nodes."""
 
-    def __init__(self, settings: Settings, run: str, policy: Policy, lease_s: float) -> None:
+    def __init__(self, settings: Settings, run: str, policy: msg.Policy, lease_s: float) -> None:
         self.lines: list[tuple[float, str, str]] = []
         """Each line has the second, the node and the sentence."""
         self.actors: dict[str, Actor] = {}
@@ -79,17 +68,15 @@ class Stage(Lab):
                     self._hear(conn, goodbye)
                 case Report(event) if event in TOLD_REPORTS:
                     self._report(effect)
-                case _:
-                    pass
         super().apply(effects)
 
-    def _hear(self, conn: int, message: AnyReply | AnyPush) -> None:
+    def _hear(self, conn: int, message: msg.AnyReply | msg.AnyPush) -> None:
         actor = self.of_wire.get(conn)
         if actor is None:
             return
-        if isinstance(message, Welcome):
-            actor.proof = Resume(message.epoch, message.session, message.token)
-        elif isinstance(message, Joined):
+        if isinstance(message, msg.Welcome):
+            actor.proof = msg.Resume(message.epoch, message.session, message.token)
+        elif isinstance(message, msg.Joined):
             actor.fence = message.fence
         said = sentence(message)
         if said is not None:
@@ -116,13 +103,13 @@ class Stage(Lab):
         actor.wire = self.connect()
         actor.attempts += 1
         self.of_wire[actor.wire.conn] = actor
-        ask = HelloNode(
+        ask = msg.HelloNode(
             run=self.run_id, node_id=actor.name, name=actor.name, incarnation=actor.incarnation,
             attempt=actor.attempts, lease_ms=round(self.lease_s * 1000), resume=actor.proof,
         )  # fmt: skip
         self._request(actor, ask)
 
-    def ask(self, actor: Actor, message: AnyRequest) -> None:
+    def ask(self, actor: Actor, message: msg.AnyRequest) -> None:
         actor.requests += 1
         actor.last = actor.requests, message
         self._send(actor, actor.requests, message)
@@ -132,11 +119,11 @@ class Stage(Lab):
         assert actor.last is not None, "nothing was asked yet"
         self._send(actor, *actor.last)
 
-    def _request(self, actor: Actor, message: AnyRequest) -> None:
+    def _request(self, actor: Actor, message: msg.AnyRequest) -> None:
         actor.requests += 1
         self._send(actor, actor.requests, message)
 
-    def _send(self, actor: Actor, request: int, message: AnyRequest) -> None:
+    def _send(self, actor: Actor, request: int, message: msg.AnyRequest) -> None:
         assert actor.wire is not None, f"{actor.name} has no connection"
         self.send(actor.wire, request, message)
 
@@ -149,7 +136,7 @@ class Stage(Lab):
                 self.next_beat = self.now + self.lease_s / 4
                 for actor in self.actors.values():
                     if actor.wire is not None and not actor.wire.closed and not actor.silent:
-                        self._request(actor, Heartbeat())
+                        self._request(actor, msg.Heartbeat())
 
     def drop(self, actor: Actor) -> None:
         assert actor.wire is not None

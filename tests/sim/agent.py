@@ -12,30 +12,10 @@ from typing import TYPE_CHECKING
 
 from rdzv.session.events import Event, SessionState, StateChanged
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Token
 from rdzv_proto.codec import SupportedVersions
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyReply,
-    AnyRequest,
-    Error,
-    Fence,
-    Finished,
-    HelloNode,
-    Join,
-    Joined,
-    KvAdd,
-    KvGet,
-    KvMultiGet,
-    KvMultiSet,
-    KvNumber,
-    KvSet,
-    KvWait,
-    Leave,
-    NcclRevoked,
-    Policy,
-    View,
-)
 from tests.sim.client import Client
 from tests.sim.communicators import Communicators
 from tests.sim.worker import Worker
@@ -71,7 +51,7 @@ class Agent:
         world: "World",
         name: str,
         run: str,
-        policy: Policy,
+        policy: msg.Policy,
         *,
         node_id: str = "",
         process: int = 0,
@@ -95,13 +75,13 @@ class Agent:
         """The error code if its join was refused."""
         self.leaving = False
         """It has sent a leave. The server may refuse a join that crosses it."""
-        self.joined: Joined | None = None
+        self.joined: msg.Joined | None = None
         self.asked_at = 0.0
         """When it sent its latest join."""
-        self.met: dict[Fence, float] = {}
+        self.met: dict[msg.Fence, float] = {}
         """When it first passed the barrier of all members, by generation."""
         self.incarnation = hashlib.sha256(f"{self.node_id}/{process}".encode()).digest()[:16]
-        hello = HelloNode(
+        hello = msg.HelloNode(
             run=run,
             node_id=self.node_id,
             name=name,
@@ -125,7 +105,7 @@ class Agent:
         """A name that is unique among all processes of the history."""
         return f"{self.node_id}/{self.process}"
 
-    def runs(self, mine: Joined) -> bool:
+    def runs(self, mine: msg.Joined) -> bool:
         """True while its workers run in that generation."""
         return self.stage is Stage.RUNNING and self.joined is mine
 
@@ -153,7 +133,7 @@ class Agent:
             self._stop_workers()
         else:
             self._leave(
-                Leave(kind="failed", detail=self.world.padded(""), exit_code=7), "worker failed"
+                msg.Leave(kind="failed", detail=self.world.padded(""), exit_code=7), "worker failed"
             )
 
     def worker_finishes(self) -> None:
@@ -163,61 +143,59 @@ class Agent:
         self.stage = Stage.EXIT
         self._end_worker()
         fence, world = self.joined.fence, self.joined.world_size
-        self.ask(Finished(fence=fence), lambda _: None)
-        self.ask(KvAdd(fence=fence, key="exit", delta=1), lambda r: self._arrived(r, world))
+        self.ask(msg.Finished(fence=fence), lambda _: None)
+        self.ask(msg.KvAdd(fence=fence, key="exit", delta=1), lambda r: self._arrived(r, world))
 
     def terminate(self) -> None:
         """SIGTERM while its workers run."""
         if self.stage is Stage.RUNNING:
-            self._leave(Leave(kind="drained", detail=self.world.padded("")), "drained")
+            self._leave(msg.Leave(kind="drained", detail=self.world.padded("")), "drained")
 
     # The agent's life cycle
 
-    def ask(self, message: AnyRequest, done: Callable[[AnyReply], None]) -> None:
-        on_reply = self.world.watched(
-            self.label, self.run, message, self.joined,
-            lambda refusal: self.world.rules.refused(self, message, refusal), done,
-        )  # fmt: skip
+    def ask(self, message: msg.AnyRequest, done: Callable[[msg.AnyReply], None]) -> None:
+        on_reply = self.world.watched(self.label, self.run, message, self.joined, done)
         self.client.ask(message, on_reply)
 
     def _join(self) -> None:
         self.stage, self.asked_at = Stage.JOINING, self._clock.now
-        ask = Join(policy=self.policy, last=self.client.session.cache.view.fence)
+        ask = msg.Join(policy=self.policy, last=self.client.session.cache.view.fence)
         self.ask(ask, self._join_answered)
 
-    def _join_answered(self, reply: AnyReply) -> None:
-        if isinstance(reply, Joined):
+    def _join_answered(self, reply: msg.AnyReply) -> None:
+        if isinstance(reply, msg.Joined):
             self._trace(f"{self.node_id} joined {reply.fence} as {reply.group_rank}")
             self.world.rules.assigned(self, reply)
             self.joined = reply
             self.stage = Stage.EXCHANGE
             self._exchange(reply)
         else:
-            assert isinstance(reply, Error), reply
+            assert isinstance(reply, msg.Error), reply
             self._trace(f"{self.node_id} refused: {reply.message}")
+            self.world.rules.join_refused(self, reply)
             self.refusal = reply.code
             self._gone(ErrorCode(reply.code).name)
 
-    def _exchange(self, mine: Joined) -> None:
+    def _exchange(self, mine: msg.Joined) -> None:
         fence, rank = mine.fence, mine.group_rank
-        self.ask(KvSet(fence=fence, key=f"role/{rank}", value=b"r"), lambda _: None)
+        self.ask(msg.KvSet(fence=fence, key=f"role/{rank}", value=b"r"), lambda _: None)
         if rank == 0:
             keys = [f"role/{i}" for i in range(mine.world_size)]
             self.ask(
-                KvMultiGet(fence=fence, keys=keys, timeout_ms=60_000),
+                msg.KvMultiGet(fence=fence, keys=keys, timeout_ms=60_000),
                 lambda _: self._assign(mine),
             )
         self.ask(
-            KvGet(fence=fence, key=f"rank/{rank}", timeout_ms=60_000),
+            msg.KvGet(fence=fence, key=f"rank/{rank}", timeout_ms=60_000),
             lambda reply: self._start_workers(mine, reply),
         )
 
-    def _assign(self, mine: Joined) -> None:
+    def _assign(self, mine: msg.Joined) -> None:
         keys = [f"rank/{i}" for i in range(mine.world_size)]
         values = [b"%d" % i for i in range(mine.world_size)]
-        self.ask(KvMultiSet(fence=mine.fence, keys=keys, values=values), lambda _: None)
+        self.ask(msg.KvMultiSet(fence=mine.fence, keys=keys, values=values), lambda _: None)
 
-    def _start_workers(self, mine: Joined, reply: AnyReply) -> None:
+    def _start_workers(self, mine: msg.Joined, reply: msg.AnyReply) -> None:
         # Workers start even if the generation has ended. The next poll stops them.
         if self.joined is mine and self.stage is Stage.EXCHANGE:
             self.stage = Stage.RUNNING
@@ -248,20 +226,20 @@ class Agent:
             self._end_worker()
             self._join()
 
-    def _arrived(self, reply: AnyReply, world: int) -> None:
-        if not isinstance(reply, KvNumber) or self.joined is None:
+    def _arrived(self, reply: msg.AnyReply, world: int) -> None:
+        if not isinstance(reply, msg.KvNumber) or self.joined is None:
             self._exit_over()
             return
         fence = self.joined.fence
         if reply.value == world:
-            self.ask(KvSet(fence=fence, key="last", value=b"1"), lambda _: None)
-        ask = KvWait(fence=fence, keys=["last"], timeout_ms=300_000)
+            self.ask(msg.KvSet(fence=fence, key="last", value=b"1"), lambda _: None)
+        ask = msg.KvWait(fence=fence, keys=["last"], timeout_ms=300_000)
         self.ask(ask, lambda _: self._exit_over())
 
     def _exit_over(self) -> None:
-        self._leave(Leave(kind="finished"), "finished")
+        self._leave(msg.Leave(kind="finished"), "finished")
 
-    def _leave(self, ask: Leave, outcome: str) -> None:
+    def _leave(self, ask: msg.Leave, outcome: str) -> None:
         self.leaving = True
         self._end_worker()
         self.ask(ask, lambda _: self._gone(outcome))
@@ -284,11 +262,11 @@ class Agent:
                 if self.alive:
                     self.world.rules.over(self, self.client.session.failure)
                 self._gone(f"over: {reason}")
-            case View():
+            case msg.View():
                 self.world.rules.viewed(self, event)
                 if event.ended is not None:
                     self._trace(f"{self.node_id} told {event.fence} ended: {event.ended.kind}")
-            case NcclRevoked():
+            case msg.NcclRevoked():
                 for one in self.communicators:
                     one.revoked(event)
             case _:

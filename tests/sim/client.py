@@ -2,7 +2,6 @@
 
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from rdzv.session.auth import Prover
 from rdzv.session.events import Answered, Event, SessionState, StateChanged
@@ -12,9 +11,7 @@ from rdzv_proto.auth import NONCE_BYTES, Token
 from rdzv_proto.codec import SupportedVersions
 from rdzv_proto.messages import AnyReply, AnyRequest, HelloAdmin
 from tests.sim.net import Clock, Link, Pipe
-
-if TYPE_CHECKING:
-    from tests.sim.server import SimServer
+from tests.sim.server import SimServer
 
 BOTH_WAYS, UP, DOWN = "both ways", "up", "down"
 """The directions in which a link can be cut. A new connection needs both."""
@@ -28,7 +25,7 @@ class Client:
         hello: Hello,
         clock: Clock,
         rng: random.Random,
-        server: "SimServer",
+        server: SimServer,
         event: Callable[[Event], None],
         *,
         token: Token | None = None,
@@ -180,19 +177,12 @@ class Client:
         if not self._server.up or clock.now < self.refused_until:
             session.disconnected(clock.now, "connection refused")
             return
-        link = Link()
-        link.down = Pipe(
+        down: Pipe = Pipe(
             clock, self._rng,
             lambda data: self.when_running(lambda: self._received(link, data)),
             lambda reason: self.when_running(lambda: self._dropped(link, reason)),
         )  # fmt: skip
-        link.up = Pipe(
-            clock, self._rng,
-            lambda data: self._server.received(conn, data),
-            lambda reason: self._server.lost(conn, reason),
-        )  # fmt: skip
-        self.link = link
-        conn = self._server.accept(link, self.incarnation)
+        link = self.link = self._server.accept(down, self._rng, self.incarnation)
         if self.late_s is not None:
             (breaks_s, arrives_s), self.late_s = self.late_s, None
             self.break_late(link, breaks_s, arrives_s)

@@ -9,20 +9,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from rdzv_proto import limits
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyReply,
-    Done,
-    Error,
-    Fence,
-    Joined,
-    NcclFail,
-    NcclGet,
-    NcclIds,
-    NcclPut,
-    NcclReady,
-    NcclRevoked,
-)
 
 if TYPE_CHECKING:
     from tests.sim.workload import Member
@@ -33,7 +21,7 @@ ID_S = 4.0
 INIT_S = 3.0
 """How long the ranks may take to initialize a communicator."""
 
-Slot = tuple[str, Fence, str, int]
+Slot = tuple[str, msg.Fence, str, int]
 """Run, fence, communicator and attempt."""
 
 
@@ -62,7 +50,7 @@ class Communicators:
 
     GROUP = "world"
 
-    def __init__(self, agent: "Member", mine: Joined) -> None:
+    def __init__(self, agent: "Member", mine: msg.Joined) -> None:
         world = agent.world
         self._agent, self._mine, self._rules = agent, mine, world.id_rules
         self._rng, self._clock, self._server = agent.rng, world.clock, world.server
@@ -84,7 +72,7 @@ class Communicators:
     def _slot(self, attempt: int) -> Slot:
         return self._agent.run, self._mine.fence, self.GROUP, attempt
 
-    def revoked(self, push: NcclRevoked) -> None:
+    def revoked(self, push: msg.NcclRevoked) -> None:
         """Abort the initialization and ask for the next attempt."""
         if push.fence == self._mine.fence and push.attempt == self._holds:
             self._holds = None
@@ -93,19 +81,19 @@ class Communicators:
     def _get(self) -> None:
         mine = self._mine
         self.waiting_since = self._clock.now
-        ask = NcclGet(
+        ask = msg.NcclGet(
             fence=mine.fence, group=self.GROUP, rank=mine.group_rank, nranks=mine.world_size,
             timeout_ms=round(ID_S * 1000), init_timeout_ms=round(INIT_S * 1000),
         )  # fmt: skip
         self._agent.ask(ask, self._got)
 
-    def _got(self, reply: AnyReply) -> None:
+    def _got(self, reply: msg.AnyReply) -> None:
         self.waiting_since = None
-        if isinstance(reply, Error) and reply.code == ErrorCode.ALREADY_USED:
+        if isinstance(reply, msg.Error) and reply.code == ErrorCode.ALREADY_USED:
             raise AssertionError(
                 f"L3: the next attempt of {self.GROUP!r} is an old one: {reply.message}"
             )
-        if not isinstance(reply, NcclIds):
+        if not isinstance(reply, msg.NcclIds):
             self._soon(self._get)
         elif reply.mint:
             assert self._mine.group_rank == 0, f"S19: rank {self._mine.group_rank} is to mint"
@@ -123,12 +111,14 @@ class Communicators:
             return
         self._holds = None
         fence, rank = self._mine.fence, self._mine.group_rank
-        ask: NcclFail | NcclReady = NcclReady(
+        ask: msg.NcclFail | msg.NcclReady = msg.NcclReady(
             fence=fence, group=self.GROUP, attempt=attempt, rank=rank
         )
         if self._rng.random() < 0.15:
             reason = self._agent.world.padded("no route")
-            ask = NcclFail(fence=fence, group=self.GROUP, attempt=attempt, rank=rank, reason=reason)
+            ask = msg.NcclFail(
+                fence=fence, group=self.GROUP, attempt=attempt, rank=rank, reason=reason
+            )
         self._agent.ask(ask, lambda _: self._soon(self._get))
 
     # Minting
@@ -139,8 +129,8 @@ class Communicators:
             return
         raw, epoch = new_id(self._rng), self._server.epoch
 
-        def on_reply(reply: AnyReply) -> None:
-            if isinstance(reply, Done):
+        def on_reply(reply: msg.AnyReply) -> None:
+            if isinstance(reply, msg.Done):
                 self._rules.offered.append((epoch, raw))
                 if self._rng.random() < 0.3:
                     self._offer_another(attempt)
@@ -148,17 +138,22 @@ class Communicators:
 
         self._agent.ask(self._put(attempt, raw), on_reply)
 
-    def _put(self, attempt: int, raw: bytes) -> NcclPut:
-        return NcclPut(
-            fence=self._mine.fence, group=self.GROUP, attempt=attempt, rank=self._mine.group_rank, index=0, id=raw
-        )  # fmt: skip
+    def _put(self, attempt: int, raw: bytes) -> msg.NcclPut:
+        return msg.NcclPut(
+            fence=self._mine.fence,
+            group=self.GROUP,
+            attempt=attempt,
+            rank=self._mine.group_rank,
+            index=0,
+            id=raw,
+        )
 
     def _offer_again(self, attempt: int) -> None:
         """Offer a used id, as a process does that forks after minting."""
         epoch, raw = self._rng.choice(self._rules.offered)
 
-        def on_reply(reply: AnyReply) -> None:
-            if isinstance(reply, Done) and epoch == self._server.epoch:
+        def on_reply(reply: msg.AnyReply) -> None:
+            if isinstance(reply, msg.Done) and epoch == self._server.epoch:
                 raise AssertionError(
                     f"S18: an id was taken twice, the second time for {self._slot(attempt)}"
                 )
@@ -169,8 +164,8 @@ class Communicators:
     def _offer_another(self, attempt: int) -> None:
         """The first write wins (S19)."""
 
-        def on_reply(reply: AnyReply) -> None:
-            assert not isinstance(reply, Done), (
+        def on_reply(reply: msg.AnyReply) -> None:
+            assert not isinstance(reply, msg.Done), (
                 f"S19: a second id was taken for {self._slot(attempt)}"
             )
 
@@ -179,8 +174,8 @@ class Communicators:
     def _offer_as_stranger(self, attempt: int) -> None:
         """Only the chosen rank may mint (S19)."""
 
-        def on_reply(reply: AnyReply) -> None:
-            assert not isinstance(reply, Done), (
+        def on_reply(reply: msg.AnyReply) -> None:
+            assert not isinstance(reply, msg.Done), (
                 f"S19: an id of a stranger was taken for {self._slot(attempt)}"
             )
 

@@ -1,13 +1,14 @@
 """The faults of a simulated world. The seed chooses each fault and its victim."""
 
 import random
+from functools import partial
 from typing import TYPE_CHECKING
 
 from rdzv.session import reconnect
 from rdzv.session.reconnect import HELLO_S
 from tests.sim.agent import LEASE_S, Agent
 from tests.sim.client import Client
-from tests.sim.strangers import Foreigner, Thief, Tool
+from tests.sim.strangers import Thief, run_tool, use_foreign_token
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -91,7 +92,7 @@ def swizzle(world: "World", agent: Agent) -> None:
     for link in links:
         at += rng.uniform(0, 0.5)
         for pipe in link.pipes:
-            world.clock.after(at, lambda pipe=pipe: setattr(pipe, "hole", True))  # type: ignore[misc]
+            world.clock.after(at, partial(setattr, pipe, "hole", True))
     rng.shuffle(links)
     at += rng.uniform(0, LEASE_S)
     for link in links:
@@ -107,7 +108,7 @@ def slow(world: "World", agent: Agent) -> None:
         agent.client.impaired(seconds + most)
         for pipe in link.pipes:
             pipe.slow_s = most
-            world.clock.after(seconds, lambda pipe=pipe: setattr(pipe, "slow_s", 0.0))  # type: ignore[misc]
+            world.clock.after(seconds, partial(setattr, pipe, "slow_s", 0.0))
 
 
 def late_times(rng: random.Random) -> tuple[float, float]:
@@ -181,14 +182,14 @@ def newcomer(world: "World", agent: Agent) -> None:
 
 def close(world: "World", agent: Agent) -> None:
     """Run the operator's tool. It seldom closes the run, because a closed run tests little."""
-    Tool(world, agent.run, world.master, close=world.rng.random() < 0.3)
+    run_tool(world, agent.run, close=world.rng.random() < 0.3)
 
 
 def intrude(world: "World", agent: Agent) -> None:
     if world.master is None:
         Thief(world, agent, world.rng)
     else:
-        Foreigner(world, agent.run, world.token_of("another run"))
+        use_foreign_token(world, agent.run)
 
 
 def worker_away(world: "World", agent: Agent) -> None:
@@ -253,8 +254,8 @@ OUTSIDE = (log_fails, storage_hangs, etcd_times_out)
 """Faults of the log and the storage. They take a duration instead of a victim."""
 
 ALWAYS = (
-    kill, vanish, replace, freeze, zombie, reset, all_reset, hole, hole, swizzle, slow, late, late, stall, edge, away,
-    fail, finish, drain, newcomer, close, intrude,
+    kill, vanish, replace, freeze, zombie, reset, all_reset, hole, hole, swizzle, slow, late, late,
+    stall, edge, away, fail, finish, drain, newcomer, close, intrude,
 )  # fmt: skip
 """The faults of every mode. A fault that is listed twice is twice as likely."""
 

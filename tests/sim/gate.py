@@ -3,14 +3,9 @@
 import random
 
 from rdzv_proto import auth
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Token
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyRequest,
-    Authenticate,
-    Error,
-    Welcome,
-)
 from rdzv_server.core.events import Authenticated
 from rdzv_server.net.auth import Challenge, Gate, Hello, TokenBook
 
@@ -35,8 +30,8 @@ class SimGate:
         self._greeted: set[int] = set()
 
     def admit(
-        self, conn: int, message: AnyRequest, body: bytes
-    ) -> AnyRequest | Authenticated | Welcome | Error:
+        self, conn: int, message: msg.AnyRequest, body: bytes
+    ) -> msg.AnyRequest | Authenticated | msg.Welcome | msg.Error:
         """Return the request to pass on, the proven identity, a challenge or a refusal."""
         gate = self._gate
         if gate is None or conn in self._greeted:
@@ -44,13 +39,13 @@ class SimGate:
         if isinstance(message, Hello):
             nonce = self._rng.randbytes(auth.NONCE_BYTES)
             self._asked[conn] = Challenge(message, body, nonce)
-            return Welcome(server="rdzv", instance="", epoch=0, challenge=nonce)
+            return msg.Welcome(server="rdzv", instance="", epoch=0, challenge=nonce)
         asked = self._asked.pop(conn, None)
         passed = None
-        if isinstance(message, Authenticate) and asked is not None:
+        if isinstance(message, msg.Authenticate) and asked is not None:
             passed = gate.check(asked, message, b"")
         if passed is None:
-            return Error(code=ErrorCode.UNAUTHENTICATED, message="the token is not in force")
+            return msg.Error(code=ErrorCode.UNAUTHENTICATED, message="the token is not in force")
         self._hellos[conn], self._proofs[conn] = passed.hello, passed.proof
         grant: Grant = passed.grant
         return Authenticated(conn, grant)

@@ -12,41 +12,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode, info
-from rdzv_proto.messages import (
-    AnyReply,
-    AnyRequest,
-    Barrier,
-    Done,
-    Error,
-    Fence,
-    Join,
-    Joined,
-    KvAdd,
-    KvAppend,
-    KvCas,
-    KvDelete,
-    KvGet,
-    KvMultiGet,
-    KvMultiSet,
-    KvNumber,
-    KvSet,
-    KvSwapped,
-    KvValue,
-    KvValues,
-    NcclGet,
-    NcclIds,
-    NcclPut,
-    Released,
-)
 from tests.sim.check.entries import ON_KEYS, Entry
 from tests.sim.lives import Lives
 
 Fields = dict[str, Any]
 
-NAMES: dict[type[AnyRequest], str] = {
-    KvSet: "put", KvMultiSet: "put", KvGet: "get", KvMultiGet: "get", KvAdd: "add", KvAppend: "append", KvCas: "cas",
-    KvDelete: "delete", Join: "join", Barrier: "barrier", NcclGet: "id", NcclPut: "id",
+NAMES: dict[type[msg.AnyRequest], str] = {
+    msg.KvSet: "put", msg.KvMultiSet: "put", msg.KvGet: "get", msg.KvMultiGet: "get",
+    msg.KvAdd: "add", msg.KvAppend: "append", msg.KvCas: "cas", msg.KvDelete: "delete",
+    msg.Join: "join", msg.Barrier: "barrier", msg.NcclGet: "id", msg.NcclPut: "id",
 }  # fmt: skip
 """The requests that are recorded, with their names in a history."""
 
@@ -85,13 +61,13 @@ class Recorder:
         )
 
     def asked(
-        self, client: str, run: str, message: AnyRequest, now: float, mine: Joined | None
+        self, client: str, run: str, message: msg.AnyRequest, now: float, mine: msg.Joined | None
     ) -> list[Entry]:
         """Record the start of a request as one operation for each key, and return these."""
         name = NAMES.get(type(message))
         if name is None:
             return []
-        fence: Fence | None = getattr(message, "fence", None)
+        fence: msg.Fence | None = getattr(message, "fence", None)
         if fence is None and name != "join" and name not in ON_KEYS:
             return []
         begun = [
@@ -111,7 +87,7 @@ class Recorder:
         self._entries += begun
         return begun
 
-    def attaches(self, client: str, run: str, agent: str, mine: Joined, now: float) -> Entry:
+    def attaches(self, client: str, run: str, agent: str, mine: msg.Joined, now: float) -> Entry:
         begun = Entry(client, run, "attach", "", {"agent": agent}, now, math.inf, None, {})
         self._put(begun, mine.fence, mine)
         self._entries.append(begun)
@@ -120,14 +96,14 @@ class Recorder:
     def attached(self, begun: Entry, now: float) -> None:
         begun.end_s, begun.ok = now, True
 
-    def answered(self, begun: list[Entry], reply: AnyReply, now: float) -> None:
-        if isinstance(reply, Error) and not info(reply.code).definite:
+    def answered(self, begun: list[Entry], reply: msg.AnyReply, now: float) -> None:
+        if isinstance(reply, msg.Error) and not info(reply.code).definite:
             return
-        if begun and not self._in_its_life(begun[0], refused=isinstance(reply, Error)):
+        if begun and not self._in_its_life(begun[0], refused=isinstance(reply, msg.Error)):
             return
         for index, one in enumerate(begun):
             one.end_s = now
-            if not isinstance(reply, Error):
+            if not isinstance(reply, msg.Error):
                 one.ok, one.result = True, _result(one.op, index, len(begun), reply)
             elif reply.code == ErrorCode.WAIT_TIMEOUT and one.op == "get" and len(begun) == 1:
                 one.ok, one.result = True, {"value": None}  # The key did not exist.
@@ -135,9 +111,9 @@ class Recorder:
                 one.ok, one.result = False, {"error": ErrorCode(reply.code).name}
                 if one.op == "barrier" and (found := ROUND.search(reply.message)) is not None:
                     one.round = int(found[1])
-            if isinstance(reply, Joined):
+            if isinstance(reply, msg.Joined):
                 self._put(one, reply.fence, reply)
-            elif isinstance(reply, Released):
+            elif isinstance(reply, msg.Released):
                 one.round = reply.round
 
     def _in_its_life(self, one: Entry, *, refused: bool) -> bool:
@@ -147,7 +123,7 @@ class Recorder:
         number, over = self._lives.of(one.run)
         return number == one.epoch and not (over and one.op == "get")
 
-    def _put(self, one: Entry, fence: Fence, place: Joined | None) -> None:
+    def _put(self, one: Entry, fence: msg.Fence, place: msg.Joined | None) -> None:
         one.epoch, one.generation = (
             self._epochs.index(self._first_epoch(fence.epoch)) + 1,
             fence.generation,
@@ -156,62 +132,62 @@ class Recorder:
             one.rank, one.world = place.group_rank, place.world_size
 
 
-def _asked(message: AnyRequest) -> list[tuple[str, Fields]]:
+def _asked(message: msg.AnyRequest) -> list[tuple[str, Fields]]:
     """Return the key and arguments of each operation of a request."""
     match message:
-        case KvSet() | KvAppend():
+        case msg.KvSet() | msg.KvAppend():
             return [(message.key, {"value": _text(message.value)})]
-        case KvMultiSet():
+        case msg.KvMultiSet():
             values = map(_text, message.values)
             return [(k, {"value": v}) for k, v in zip(message.keys, values, strict=True)]
-        case KvAdd():
+        case msg.KvAdd():
             return [(message.key, {"delta": message.delta})]
-        case KvCas():
+        case msg.KvCas():
             args: Fields = {"value": _text(message.value)}
             if message.revision is not None:
                 args["revision"] = message.revision
             else:
                 args["expected"] = _text(message.expected)
             return [(message.key, args)]
-        case KvGet():
+        case msg.KvGet():
             return [(message.key, {})]
-        case KvMultiGet() | KvDelete():
+        case msg.KvMultiGet() | msg.KvDelete():
             return [(key, {}) for key in message.keys]
-        case Barrier():
+        case msg.Barrier():
             args = {"payload": _text(message.payload)}
             if message.members:
                 args["members"] = list(message.members)
             return [(message.name, args)]
-        case NcclGet():
+        case msg.NcclGet():
             return [(message.group, {})]
-        case NcclPut():
+        case msg.NcclPut():
             return [(message.group, {"minted": _fingerprint(message.id)})]
         case _:
             return [("", {})]
 
 
-def _result(op: str, index: int, count: int, reply: AnyReply) -> Fields:
+def _result(op: str, index: int, count: int, reply: msg.AnyReply) -> Fields:
     """Return the result of operation `index` in a request of `count` operations."""
     match reply:
-        case Done() if op == "put" and count == 1:
+        case msg.Done() if op == "put" and count == 1:
             return {"revision": reply.revision}
-        case KvNumber() if op == "delete":
+        case msg.KvNumber() if op == "delete":
             return {"deleted": reply.value, "revision": reply.revision} if count == 1 else {}
-        case KvNumber():
+        case msg.KvNumber():
             name = "length" if op == "append" else "value"
             return {name: reply.value, "revision": reply.revision}
-        case KvValue():
+        case msg.KvValue():
             return {"value": _text(reply.value), "revision": reply.revision}
-        case KvValues():
+        case msg.KvValues():
             return {"value": _text(reply.values[index])}
-        case KvSwapped():
+        case msg.KvSwapped():
             value = _text(reply.value)
             return {"swapped": reply.swapped, "value": value, "revision": reply.revision}
-        case Released():
+        case msg.Released():
             return {"payloads": [_text(payload) for payload in reply.payloads]}
-        case Joined():
+        case msg.Joined():
             return {"digest": reply.digest.hex()}
-        case NcclIds() if reply.ids:
+        case msg.NcclIds() if reply.ids:
             return {"attempt": reply.attempt, "id": _fingerprint(b"".join(reply.ids))}
         case _:
             return {}

@@ -110,7 +110,7 @@ class HealedQuorum:
         for agent in left:
             met_at = agent.met.get(live.fence)
             assert met_at is not None, (
-                f"L4: {agent.label} of the quorum has not met the others in {live.fence}: {agent.stage.value}"
+                f"L4: {agent.label} passed no barrier in {live.fence}: {agent.stage.value}"
             )
             took_s = max(took_s, met_at - self._healed_at)
         self.took_s = took_s

@@ -3,6 +3,7 @@
 import random
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from heapq import heappop, heappush
 
 Action = Callable[[], None]
@@ -116,14 +117,12 @@ class Pipe:
             self._closed(piece)
 
 
+@dataclass(eq=False)
 class Link:
-    """A connection between a client and the server."""
+    """A connection. `up` leads to the server, and `down` to the client."""
 
-    def __init__(self) -> None:
-        self.up: Pipe
-        """Client to server."""
-        self.down: Pipe
-        """Server to client."""
+    up: Pipe
+    down: Pipe
 
     @property
     def pipes(self) -> tuple[Pipe, Pipe]:

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import AnyRequest, Error, Fence, Join, Joined, View
+from rdzv_proto.messages import AnyRequest, Error, Fence, Joined, View
 from tests.sim.agent import LEASE_S, Agent, Stage
 from tests.sim.communicators import ID_S
 from tests.sim.worker import FINAL, Worker
@@ -21,14 +21,15 @@ hello waits in the kernel, and authentication takes more round trips.
 """
 
 JOIN_REFUSALS = frozenset((
-    ErrorCode.JOIN_TIMEOUT, ErrorCode.RUN_CLOSED, ErrorCode.RUN_FINISHED, ErrorCode.RUN_FAILED, ErrorCode.FENCED,
-    ErrorCode.CONNECTION_LOST,
+    ErrorCode.JOIN_TIMEOUT, ErrorCode.RUN_CLOSED, ErrorCode.RUN_FINISHED, ErrorCode.RUN_FAILED,
+    ErrorCode.FENCED, ErrorCode.CONNECTION_LOST,
 ))  # fmt: skip
 """The errors that may end a join. After a lost session the join continues in a new one."""
 
 CLIENT_MISTAKES = frozenset((
     ErrorCode.MALFORMED, ErrorCode.UNSUPPORTED, ErrorCode.NOT_PERMITTED, ErrorCode.BAD_ROUND,
-    ErrorCode.BARRIER_MISMATCH, ErrorCode.POLICY_MISMATCH, ErrorCode.NOT_A_NUMBER, ErrorCode.UNAUTHENTICATED,
+    ErrorCode.BARRIER_MISMATCH, ErrorCode.POLICY_MISMATCH, ErrorCode.NOT_A_NUMBER,
+    ErrorCode.UNAUTHENTICATED,
 ))  # fmt: skip
 """A correct client never gets these errors, whatever the network does to its requests."""
 
@@ -106,11 +107,10 @@ class Rules:
             raise AssertionError(f"S10: {agent.label} believes in {view.fence} after {last}")
         self._viewed[agent.process] = view.fence
 
-    def refused(self, agent: Agent, asked: AnyRequest, reply: Error) -> None:
+    def join_refused(self, agent: Agent, reply: Error) -> None:
         crossed = agent.leaving and reply.code == ErrorCode.NOT_A_MEMBER
-        if isinstance(asked, Join) and reply.code not in JOIN_REFUSALS and not crossed:
+        if reply.code not in JOIN_REFUSALS and not crossed:
             raise AssertionError(f"L4: {agent.label} joined and got: {reply.message}")
-        self.check_error(agent.label, asked, reply)
 
     def over(self, agent: Agent, failure: Error | None) -> None:
         """A session ends permanently only by a timeout or through a newer process (S5).

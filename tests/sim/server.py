@@ -6,20 +6,13 @@ import io
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from msgspec.structs import replace
 
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Token
 from rdzv_proto.codec import SupportedVersions
-from rdzv_proto.messages import (
-    Alive,
-    AnyPush,
-    AnyReply,
-    AnyRequest,
-    Error,
-    HelloNode,
-    Welcome,
-)
 from rdzv_server import log
 from rdzv_server.core.coordinator import DUE_PER_STEP, Coordinator
 from rdzv_server.core.events import (
@@ -50,7 +43,7 @@ from tests.lab import check_stored
 from tests.sim.disk import Disk, SimLedger
 from tests.sim.gate import SimGate
 from tests.sim.lives import Lives
-from tests.sim.net import Clock, Link
+from tests.sim.net import Clock, Link, Pipe
 from tests.sim.peer import Peer
 
 WALL_MS = 1_700_000_000_000
@@ -219,12 +212,15 @@ class SimServer:
 
     # Input from the network
 
-    def accept(self, link: Link, incarnation: bytes) -> int:
+    def accept(self, down: Pipe, rng: random.Random, incarnation: bytes) -> Link:
+        """Open a connection to the client at the end of `down`."""
         self._next_conn += 1
         conn = self._next_conn
+        up = Pipe(self._clock, rng, partial(self.received, conn), partial(self.lost, conn))
+        link = Link(up, down)
         self.peers[conn] = Peer(link, incarnation, self._spoken)
         self._enter(b"", lambda: self._opened(conn))
-        return conn
+        return link
 
     def received(self, conn: int, data: bytes) -> None:
         peer = self.peers.get(conn)
@@ -259,17 +255,17 @@ class SimServer:
             if isinstance(told, Authenticated):
                 self._apply(self.core.handle(self._clock.now, told))
                 self._request(conn, request_id, self._gate.hello(conn))
-            elif isinstance(told, Welcome | Error):
+            elif isinstance(told, msg.Welcome | msg.Error):
                 peer.say(request_id, told)
             else:
                 self._request(conn, request_id, told)
             if conn not in self.peers:
                 break
 
-    def _request(self, conn: int, request_id: int, message: AnyRequest) -> None:
+    def _request(self, conn: int, request_id: int, message: msg.AnyRequest) -> None:
         reply = self.core.request(conn, request_id, message, not self.ledger.clean)
         run_id = self.core.run_of(conn) or None  # a tick looks at all runs
-        if isinstance(message, HelloNode):
+        if isinstance(message, msg.HelloNode):
             holder = self.core.tables.nodes.get((message.run, message.node_id))
             if holder is not None:
                 self._incarnations[message.node_id] = holder.incarnation
@@ -279,7 +275,7 @@ class SimServer:
         if reply is None:
             self._apply(self.core.outcome(), run_id)
             return
-        if isinstance(reply, Alive):
+        if isinstance(reply, msg.Alive):
             self.monitor.check(self.core.tables, run_id)
             self._say(conn, request_id, reply)
         else:
@@ -389,11 +385,13 @@ class SimServer:
                 if peer is not None:
                     peer.link.down.close("closed by the server")
 
-    def _welcome(self, conn: int, message: AnyReply | AnyPush) -> AnyReply | AnyPush:
+    def _welcome(
+        self, conn: int, message: msg.AnyReply | msg.AnyPush
+    ) -> msg.AnyReply | msg.AnyPush:
         """Add the server's proof if the client authenticated."""
-        if not isinstance(message, Welcome | Error):
+        if not isinstance(message, msg.Welcome | msg.Error):
             return message
-        proof = self._gate.proof(conn, welcomed=isinstance(message, Welcome))
+        proof = self._gate.proof(conn, welcomed=isinstance(message, msg.Welcome))
         return message if proof is None else replace(message, proof=proof)
 
     def _listen(self, listener: int) -> None:
@@ -407,7 +405,7 @@ class SimServer:
         self._trace(f"listener {event}")
         self._apply(self.core.handle(self._clock.now, event))
 
-    def _say(self, conn: int, request_id: int, message: AnyReply | AnyPush) -> None:
+    def _say(self, conn: int, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         peer = self.peers.get(conn)
         if peer is not None:
             peer.say(request_id, message)

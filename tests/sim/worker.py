@@ -10,18 +10,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from rdzv.session.events import Event, SessionState, StateChanged
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import Token
 from rdzv_proto.codec import SupportedVersions
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import (
-    AnyReply,
-    AnyRequest,
-    Fence,
-    HelloWorker,
-    Joined,
-    NcclRevoked,
-    View,
-)
 from tests.sim.client import Client
 from tests.sim.communicators import Communicators
 from tests.sim.workload import Workload
@@ -38,7 +30,8 @@ collective before its agent stops it.
 """
 
 FINAL = frozenset((
-    ErrorCode.STALE_GENERATION, ErrorCode.UNKNOWN_EPOCH, ErrorCode.UNKNOWN_RUN, ErrorCode.CONNECTION_LOST,
+    ErrorCode.STALE_GENERATION, ErrorCode.UNKNOWN_EPOCH, ErrorCode.UNKNOWN_RUN,
+    ErrorCode.CONNECTION_LOST,
 ))  # fmt: skip
 """The errors that may end a worker's session permanently."""
 
@@ -47,18 +40,18 @@ class Worker:
     """One training process. Its global rank is the group rank of its node."""
 
     def __init__(
-        self, agent: "Agent", mine: Joined, token: Token | None, spoken: SupportedVersions
+        self, agent: "Agent", mine: msg.Joined, token: Token | None, spoken: SupportedVersions
     ) -> None:
         self.agent, self.mine = agent, mine
-        self.world, self.run, self.met = agent.world, agent.run, dict[Fence, float]()
+        self.world, self.run, self.met = agent.world, agent.run, dict[msg.Fence, float]()
         self.label = f"{agent.label}/worker of {mine.fence}"
         self._clock = agent.world.clock
         rng = self.rng = random.Random(f"{self.label} {agent.world.seed}")
         self.alive = True
-        hello = HelloWorker(
+        hello = msg.HelloWorker(
             run=agent.run, node_id=agent.node_id, fence=mine.fence, rank=mine.group_rank,
-            worker_token=mine.worker_token, incarnation=hashlib.sha256(self.label.encode()).digest()[:16],
-            lease_ms=agent.lease_ms,
+            worker_token=mine.worker_token,
+            incarnation=hashlib.sha256(self.label.encode()).digest()[:16], lease_ms=agent.lease_ms,
         )  # fmt: skip
         self.client = Client(
             hello, self._clock, rng, agent.world.server, self._event, token=token, spoken=spoken
@@ -70,15 +63,11 @@ class Worker:
         self.communicators = Communicators(self, mine)
         self.client.start()
 
-    def runs(self, mine: Joined) -> bool:
+    def runs(self, mine: msg.Joined) -> bool:
         return self.alive and self.mine is mine
 
-    def ask(self, message: AnyRequest, done: Callable[[AnyReply], None]) -> None:
-        on_reply = self.world.watched(
-            self.label, self.run, message, self.mine,
-            lambda refusal: self.world.rules.check_error(self.label, message, refusal), done,
-        )  # fmt: skip
-        self.client.ask(message, on_reply)
+    def ask(self, message: msg.AnyRequest, done: Callable[[msg.AnyReply], None]) -> None:
+        self.client.ask(message, self.world.watched(self.label, self.run, message, self.mine, done))
 
     def end(self, *, killed: bool = False) -> None:
         if self.alive:
@@ -104,11 +93,11 @@ class Worker:
                 if self.alive:
                     self.world.rules.worker_over(self, self.client.session.failure)
                 self._clock.after(0, self.fails)
-            case View(ended=ended) if ended is not None:
+            case msg.View(ended=ended) if ended is not None:
                 self.world.rules.worker_saw_end(self, event)
                 if self.rng.random() < CRASH:
                     self._clock.after(self.rng.uniform(0, 1), self.fails)
-            case NcclRevoked():
+            case msg.NcclRevoked():
                 self.communicators.revoked(event)
             case _:
                 pass

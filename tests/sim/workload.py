@@ -8,26 +8,11 @@ import random
 import re
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode, info
-from rdzv_proto.messages import (
-    AnyReply,
-    AnyRequest,
-    Barrier,
-    Done,
-    Error,
-    Fence,
-    Joined,
-    KvAdd,
-    KvAppend,
-    KvCas,
-    KvDelete,
-    KvGet,
-    KvSet,
-    KvSwapped,
-    Released,
-)
 
 if TYPE_CHECKING:
     from tests.sim.client import Client
@@ -53,7 +38,7 @@ reads.
 """
 
 TOKEN_BYTES = 8
-Place = tuple[str, Fence, str]
+Place = tuple[str, msg.Fence, str]
 """Run, fence and name of a barrier."""
 
 
@@ -65,7 +50,7 @@ class BarrierRules:
         self.releases = self.failures = 0
         self._arrivals: dict[Place, dict[int, set[bytes]]] = {}
         self._rounds: dict[tuple[Place, bytes], int] = {}
-        self._decisions: dict[tuple[Place, int], AnyReply] = {}
+        self._decisions: dict[tuple[Place, int], msg.AnyReply] = {}
         self._last: dict[tuple[Place, int], int] = {}
         self._missed: Counter[tuple[Place, int]] = Counter()
         """How many rounds a member may have missed because its session was lost while it waited."""
@@ -78,14 +63,14 @@ class BarrierRules:
     def arrives(self, place: Place, rank: int, payload: bytes) -> None:
         self._arrivals.setdefault(place, {}).setdefault(rank, set()).add(payload)
 
-    def decided(self, place: Place, rank: int, members: list[int], reply: AnyReply) -> None:
+    def decided(self, place: Place, rank: int, members: list[int], reply: msg.AnyReply) -> None:
         """Check the outcome of a round as one member received it (S13, S14, S15)."""
-        if isinstance(reply, Released):
+        if isinstance(reply, msg.Released):
             self.releases += 1
             number = reply.round
             self._released(place, members, reply)
         else:
-            assert isinstance(reply, Error), reply
+            assert isinstance(reply, msg.Error), reply
             found = re.search(r", round (\d+)", reply.message)
             if not info(reply.code).definite:
                 self._missed[place, rank] += 1
@@ -103,20 +88,26 @@ class BarrierRules:
             raise AssertionError(f"S15: rank {rank} got round {number} of {place} after {last}")
         self._last[place, rank] = number
 
-    def _may_skip(self, place: Place, last: int, number: int, reply: AnyReply) -> bool:
+    def _may_skip(self, place: Place, last: int, number: int, reply: msg.AnyReply) -> bool:
         """Allow a slow member to skip broken rounds, but no others.
 
         Once a node has finished, every arrival opens a round that breaks at once, and the server
         forgets the older ones.
         """
-        if number < last or not isinstance(reply, Error) or reply.code != ErrorCode.BARRIER_BROKEN:
+        if (
+            number < last
+            or not isinstance(reply, msg.Error)
+            or reply.code != ErrorCode.BARRIER_BROKEN
+        ):
             return False
         skipped = (self._decisions.get((place, n)) for n in range(last + 1, number))
         known = [one for one in skipped if one is not None]
-        broken = (isinstance(one, Error) and one.code == ErrorCode.BARRIER_BROKEN for one in known)
+        broken = (
+            isinstance(one, msg.Error) and one.code == ErrorCode.BARRIER_BROKEN for one in known
+        )
         return number - last > 1 and all(broken)
 
-    def _released(self, place: Place, members: list[int], reply: Released) -> None:
+    def _released(self, place: Place, members: list[int], reply: msg.Released) -> None:
         assert len(reply.payloads) == len(members), (
             f"S13: {len(reply.payloads)} payloads of {members} at {place}"
         )
@@ -134,19 +125,19 @@ class Member(Protocol):
     world: "World"
     run: str
     client: "Client"
-    met: dict[Fence, float]
+    met: dict[msg.Fence, float]
     rng: random.Random
 
-    def runs(self, mine: Joined) -> bool: ...
+    def runs(self, mine: msg.Joined) -> bool: ...
 
-    def ask(self, message: AnyRequest, done: Callable[[AnyReply], None]) -> None: ...
+    def ask(self, message: msg.AnyRequest, done: Callable[[msg.AnyReply], None]) -> None: ...
 
 
 class Workload:
     """The loops of one member in one generation. Agents meet agents, and workers meet workers."""
 
     def __init__(
-        self, agent: Member, mine: Joined, of: Literal["nodes", "workers"] = "nodes"
+        self, agent: Member, mine: msg.Joined, of: Literal["nodes", "workers"] = "nodes"
     ) -> None:
         world = agent.world
         self._of = of
@@ -155,7 +146,7 @@ class Workload:
         rng = self._rng
         self.waiting: dict[str, float] = {}
         """Barriers that this member waits at, and since when."""
-        self._revisions: dict[Fence | None, int] = {}
+        self._revisions: dict[msg.Fence | None, int] = {}
         everybody = list(range(mine.world_size))
         self._repeat(lambda: self._meet("all", everybody))
         pair = everybody[:2]
@@ -165,7 +156,7 @@ class Workload:
             self._repeat(lambda: self._be_a_stranger(pair), once=True)
         for fence in (mine.fence, None) if of == "nodes" else (mine.fence,):
             for act in (self._append, self._add, self._swap, self._read):
-                self._repeat(lambda act=act, fence=fence: act(fence), keys=True)  # type: ignore[misc]
+                self._repeat(partial(act, fence), keys=True)
         self._repeat(self._delete, keys=True)
 
     def _repeat(self, act: Callable[[], None], *, keys: bool = False, once: bool = False) -> None:
@@ -195,26 +186,26 @@ class Workload:
         self._rules.arrives(place, mine.group_rank, token)
         self.waiting[name] = self._clock.now
 
-        def on_reply(reply: AnyReply) -> None:
+        def on_reply(reply: msg.AnyReply) -> None:
             del self.waiting[name]
             self._rules.decided(place, mine.group_rank, members, reply)
-            if name == "all" and isinstance(reply, Released):
+            if name == "all" and isinstance(reply, msg.Released):
                 agent.met.setdefault(mine.fence, self._clock.now)
 
         subset = members if name == "some" else []
         agent.ask(self._barrier(name, subset, token), on_reply)
 
     def _be_a_stranger(self, members: list[int]) -> None:
-        def on_reply(reply: AnyReply) -> None:
-            assert isinstance(reply, Error), f"S16: a stranger got {reply}"
+        def on_reply(reply: msg.AnyReply) -> None:
+            assert isinstance(reply, msg.Error), f"S16: a stranger got {reply}"
 
         self._agent.ask(self._barrier("some", members, b"stranger"), on_reply)
 
-    def _barrier(self, name: str, members: list[int], payload: bytes) -> Barrier:
+    def _barrier(self, name: str, members: list[int], payload: bytes) -> msg.Barrier:
         count = self._mine.world_size if self._of == "workers" and not members else 0
-        return Barrier(
-            fence=self._mine.fence, name=self._called(name), of=self._of, members=members, count=count,
-            payload=payload, timeout_ms=round(BARRIER_S * 1000),
+        return msg.Barrier(
+            fence=self._mine.fence, name=self._called(name), of=self._of, members=members,
+            count=count, payload=payload, timeout_ms=round(BARRIER_S * 1000),
         )  # fmt: skip
 
     def _called(self, name: str) -> str:
@@ -222,29 +213,29 @@ class Workload:
 
     # Keys
 
-    def _append(self, fence: Fence | None) -> None:
-        ask = KvAppend(fence=fence, key="log", value=self._rules.token())
+    def _append(self, fence: msg.Fence | None) -> None:
+        ask = msg.KvAppend(fence=fence, key="log", value=self._rules.token())
         self._agent.ask(ask, lambda _: None)
 
-    def _read(self, fence: Fence | None) -> None:
-        self._agent.ask(KvGet(fence=fence, key="log"), lambda _: None)
+    def _read(self, fence: msg.Fence | None) -> None:
+        self._agent.ask(msg.KvGet(fence=fence, key="log"), lambda _: None)
 
-    def _add(self, fence: Fence | None) -> None:
-        self._agent.ask(KvAdd(fence=fence, key="sum", delta=1), lambda _: None)
+    def _add(self, fence: msg.Fence | None) -> None:
+        self._agent.ask(msg.KvAdd(fence=fence, key="sum", delta=1), lambda _: None)
 
-    def _swap(self, fence: Fence | None) -> None:
-        def on_reply(reply: AnyReply) -> None:
-            if isinstance(reply, KvSwapped):
+    def _swap(self, fence: msg.Fence | None) -> None:
+        def on_reply(reply: msg.AnyReply) -> None:
+            if isinstance(reply, msg.KvSwapped):
                 self._revisions[fence] = reply.revision
 
         token, before = self._rules.token(), self._revisions.get(fence, 0)
-        self._agent.ask(KvCas(fence=fence, key="swap", value=token, revision=before), on_reply)
+        self._agent.ask(msg.KvCas(fence=fence, key="swap", value=token, revision=before), on_reply)
 
     def _delete(self) -> None:
         fence, key = self._mine.fence, self._rules.token().decode()
 
-        def on_reply(reply: AnyReply) -> None:
-            if isinstance(reply, Done):
-                self._agent.ask(KvDelete(fence=fence, keys=[key]), lambda _: None)
+        def on_reply(reply: msg.AnyReply) -> None:
+            if isinstance(reply, msg.Done):
+                self._agent.ask(msg.KvDelete(fence=fence, keys=[key]), lambda _: None)
 
-        self._agent.ask(KvSet(fence=fence, key=key, value=b"1"), on_reply)
+        self._agent.ask(msg.KvSet(fence=fence, key=key, value=b"1"), on_reply)

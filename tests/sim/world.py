@@ -64,7 +64,7 @@ MIXED = 0.3
 
 
 class Mode(enum.Enum):
-    """What may happen to the server, and how the history ends."""
+    """Selects the faults of the server, and how the history ends."""
 
     STEADY = "steady"
     """The server stalls but never crashes."""
@@ -163,7 +163,6 @@ class World:
         run: str,
         message: AnyRequest,
         mine: Joined | None,
-        refused: Callable[[Error], None],
         done: Callable[[AnyReply], None],
     ) -> Callable[[AnyReply], None]:
         """Record a request, and wrap `done` so that the reply is checked and recorded too."""
@@ -171,7 +170,7 @@ class World:
 
         def answered(reply: AnyReply) -> None:
             if isinstance(reply, Error):
-                refused(reply)
+                self.rules.check_error(label, message, reply)
             self.recorder.answered(begun, reply, self.clock.now)
             done(reply)
 
@@ -201,8 +200,9 @@ class World:
         rng = self.rng
         late_s = faults.late_times(rng) if rng.random() < faults.LATE else None
         agent = Agent(
-            self, name, run, policy, node_id=node_id, process=self.processes, restarts=self.rng.randint(0, 2),
-            token=token, late_s=late_s, spoken=self._spoken(f"process {self.processes}"),
+            self, name, run, policy, node_id=node_id, process=self.processes,
+            restarts=self.rng.randint(0, 2), token=token, late_s=late_s,
+            spoken=self._spoken(f"process {self.processes}"),
         )  # fmt: skip
         self.agents.append(agent)
         return agent

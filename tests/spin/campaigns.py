@@ -22,7 +22,8 @@ class Scene:
     @property
     def defines(self) -> dict[str, int]:
         return {
-            "STARTS": self.starts, "BREAKS": self.breaks, "LOSSES": self.losses, "CRASHES": self.crashes,
+            "STARTS": self.starts, "BREAKS": self.breaks, "LOSSES": self.losses,
+            "CRASHES": self.crashes,
             "FAULTS": self.starts + self.breaks + self.losses + self.crashes,
             "GENERATIONS": self.generations, "ROUNDS": self.rounds, "LATE_CALLS": self.late_calls,
             "DURABLE": self.durable,

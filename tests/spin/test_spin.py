@@ -40,9 +40,10 @@ def test_the_large_state_spaces_have_a_crash_with_and_without_state() -> None:
 
 
 def test_an_incomplete_search_is_an_error() -> None:
-    said = "error: max search depth too small\nState-vector 180 byte, depth reached 9, errors: 0\n  7 states, stored\n"
+    output = "error: max search depth too small\n"
+    output += "State-vector 180 byte, depth reached 9, errors: 0\n  7 states, stored\n"
     with pytest.raises(SpinError):
-        parse(said)
+        parse(output)
 
 
 def test_the_verifier_names_what_is_broken() -> None:

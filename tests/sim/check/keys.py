@@ -24,7 +24,7 @@ def check(verdict: Verdict, ops: Sequence[Entry], patience_s: float, tried_max: 
                 verdict.undecided.append(f"{own[0].scope} {key!r}")
                 verdict.undecided_ops += len(own)
             elif not answer.linear:
-                what = f"key {key!r} of {own[0].scope}: no order of {len(own)} operations explains these"
+                what = f"key {key!r} of {own[0].scope}: its operations have no valid order"
                 verdict.broken("S23", what, answer.stuck)
 
 

@@ -52,7 +52,7 @@ class Search:
         self._turns = [_turn(op) for op in self._certain]
         self._in_turn = sorted((turn, i) for i, turn in enumerate(self._turns) if turn is not None)
         self._first: list[int] = []
-        """For each index of `_certain`, the first position in `_in_turn` with at least that index."""
+        """For each index of `_certain`, where it or a later one first appears in `_in_turn`."""
         for number, (_, index) in enumerate(self._in_turn):
             self._first += [number] * (index + 1 - len(self._first))
         self._deadline = time.monotonic() + patience_s

@@ -140,8 +140,8 @@ def test_s11_the_same_key_of_two_epochs_has_nothing_in_common() -> None:
 
 def _act(client: str, op: str, start_s: float, rank: int | None = None, **more: Any) -> Entry:
     """By default the operation succeeds after a second, in a generation of three nodes."""
-    fields = {"args": {}, "result": {}, "ok": True, "end_s": start_s + 1, "epoch": 1, "generation": 1, "world": 3,
-              "key": "", **more}  # fmt: skip
+    fields: dict[str, Any] = {"args": {}, "result": {}, "ok": True, "end_s": start_s + 1, "key": ""}
+    fields |= {"epoch": 1, "generation": 1, "world": 3, **more}
     return Entry(client=client, run="r", op=op, start_s=start_s, rank=rank, **fields)
 
 
@@ -149,6 +149,7 @@ def _met(client: str, start_s: float, rank: int, **more: Any) -> Entry:
     return _act(client, "barrier", start_s, rank, **{"key": "b", **more})
 
 
+XY = {"payloads": ["x", "y"]}
 PAIR = {"members": [0, 2]}
 LATE = {"ok": False, "result": {"error": "BARRIER_TIMEOUT"}}
 BROKEN = {"ok": False, "result": {"error": "BARRIER_BROKEN"}}
@@ -190,8 +191,8 @@ JOINS = [_act("a", "join", 0.0, 0), _act("b", "join", 0.0, 1)]
         ),
         (
             [
-                _met("a", 0.0, 0, args={**PAIR, "payload": "x"}, round=1, result={"payloads": ["x", "y"]}),
-                _met("c", 0.0, 2, args={**PAIR, "payload": "z"}, round=1, result={"payloads": ["x", "y"]}),
+                _met("a", 0.0, 0, args={**PAIR, "payload": "x"}, round=1, result=XY),
+                _met("c", 0.0, 2, args={**PAIR, "payload": "z"}, round=1, result=XY),
             ],
             "S14: .* another payload of rank 2",
         ),
@@ -251,8 +252,8 @@ JOINS = [_act("a", "join", 0.0, 0), _act("b", "join", 0.0, 1)]
         # A server that lost its state remembers no ids.
         (
             [
-                _act("a", "id", float(at), key=key, epoch=epoch, args={"minted": "x"}, result={"id": "x"})
-                for at, epoch, key in ((0, 1, "dp"), (4, 2, "tp"))
+                _act("a", "id", at, key=key, epoch=at, args={"minted": "x"}, result={"id": "x"})
+                for at, key in ((1, "dp"), (4, "tp"))
             ],
             "",
         ),

@@ -42,6 +42,7 @@ class Verdict:
 
     def summary(self) -> str:
         return (
-            f"{self.ops} operations checked, {self.keys} keys, {len(self.undecided)} keys undecided "
+            f"{self.ops} operations checked, {self.keys} keys, "
+            f"{len(self.undecided)} keys undecided "
             f"({self.undecided_ops} operations), {len(self.violations)} violations"
         )
