@@ -1,10 +1,13 @@
-"""Recounts everything that a quota covers and compares the result with the counters."""
+"""Recounts everything that a quota covers and compares the result with the counters.
 
-from collections import Counter
+This runs after every step of the simulator, where plain loops are measurably faster.
+"""
+
+from typing import Any
 
 from rdzv_server.core.state.barriers import Barriers, arrival_bytes
 from rdzv_server.core.state.keys import wait_bytes
-from rdzv_server.core.state.quotas import LargeReply, bytes_of
+from rdzv_server.core.state.quotas import LARGE_REPLIES, bytes_of
 from rdzv_server.core.state.runs import Run
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
@@ -20,11 +23,15 @@ def check_accounts(tables: Tables, only: str | None) -> None:
         if only not in (None, run_id):
             continue
         account = tables.accounts[run_id]
-        roles = Counter(session.role.value for session in sessions)
+        roles = dict.fromkeys(account.sessions, 0)
+        large: dict[int, Any] = {}
+        for session in sessions:
+            role = session.role.value
+            roles[role] = roles.get(role, 0) + 1
+            for reply in session.replies.values():
+                if type(reply) in LARGE_REPLIES:
+                    large[id(reply)] = reply
         assert roles == account.sessions, f"S25: sessions are {roles}, not {account.sessions}"
-        large = {
-            id(r): r for s in sessions for r in s.replies.values() if isinstance(r, LargeReply)
-        }
         _same("bytes of replies", account.reply_bytes, sum(map(bytes_of, large.values())))
 
 
@@ -34,8 +41,10 @@ def check_quotas(run: Run) -> None:
     keys = key_bytes = waits = 0
     for owner in (run,) if generation is None else (run, generation):
         keys += len(owner.kv)
-        key_bytes += sum(len(key.encode()) + len(e.value) for key, e in owner.kv.entries())
-        waits += sum(wait_bytes(wait.ask) for wait in owner.kv.waits())
+        for key, entry in owner.kv.entries():
+            key_bytes += len(key.encode()) + len(entry.value)
+        for wait in owner.kv.waits():
+            waits += wait_bytes(wait.ask)
         _check_barriers(owner.barriers)
     _same("keys", run.quota.keys_used, keys)
     _same("bytes of keys", run.quota.bytes_used, key_bytes)
