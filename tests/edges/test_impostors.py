@@ -78,7 +78,7 @@ def test_a_holder_of_the_runs_token_cannot_take_a_made_up_node_id(cluster: Clust
     with Client(server.endpoint, run="job", token_file=token) as victim:
         generation = victim.join()
         with (
-            pytest.raises(RdzvError, match="was made for another process"),
+            pytest.raises(RdzvError, match="was generated for another process"),
             Client(
                 server.endpoint, run="job", token_file=token, node_id=victim.options.node_id
             ) as thief,

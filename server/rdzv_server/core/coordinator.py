@@ -80,7 +80,7 @@ class Coordinator:
             tables.stall_ended_at = tables.t
             tables.report(
                 "server_stalled", level="warning", stalled_s=round(stall_s, 3),
-                text="the server did not run for this long; all deadlines were moved by as much",
+                text="the server did not run for this long; all deadlines were extended to match",
             )  # fmt: skip
 
     def request(

@@ -101,12 +101,14 @@ def without_session(
 
 def _not_allowed(role: Role | None, message: msg.AnyRequest) -> Refused:
     if role is None:
-        return Refused(ErrorCode.NOT_A_MEMBER, f"{message.op} before a hello", "Say hello first.")
+        return Refused(
+            ErrorCode.NOT_A_MEMBER, f"{message.op} came before a hello", "Say hello first."
+        )
     if type(message) in _HELLOS:
-        return Refused(ErrorCode.MALFORMED, "a second hello on one connection")
+        return Refused(ErrorCode.MALFORMED, "this connection has already sent a hello")
     return RefusedUnread(
         ErrorCode.UNSUPPORTED,
-        f"{message.op} is not for {role.value} connections",
+        f"{message.op} is not allowed on {role.value} connections",
         "Use the right kind of client.",
     )
 
@@ -143,7 +145,7 @@ def _close_run(tables: Tables, session: Session, ask: msg.CloseRun) -> msg.Done:
 
 def _check_own_run(session: Session, run_id: str) -> None:
     if run_id != session.run_id:
-        raise Refused(ErrorCode.UNKNOWN_RUN, f"this session is not of run {run_id!r}")
+        raise Refused(ErrorCode.UNKNOWN_RUN, f"this session does not belong to run {run_id!r}")
 
 
 def _each(kinds: Any, handler: Handler) -> dict[type[msg.AnyRequest], Handler]:

@@ -88,7 +88,7 @@ def time_out_join(tables: Tables, session: Session) -> None:
     if run.live is not None:
         text = (
             f"run {run.id!r}: {words.node(member)} stood by for {words.seconds(waited_s)}, and "
-            f"generation {run.live.fence} went on with {len(run.live.participants)} of max "
+            f"generation {run.live.fence} continued with {len(run.live.participants)} of max "
             f"{policy.max_nodes} nodes"
         )
         if run.flaps.holds(tables.t):
@@ -202,7 +202,7 @@ def _timeout_text(tables: Tables, run: Run, obstacle: str, waited_s: float) -> s
         named = ", ".join(
             f"{r.id!r} ({words.nodes(len(r.joins))})" for r in others[:RUNS_NAMED_MAX]
         )
-        text += f" Other runs wait for nodes on this server: {named}; is the run id right?"
+        text += f" Other runs are waiting for nodes on this server: {named}; is the run id right?"
     return text
 
 
@@ -212,7 +212,7 @@ def _refuse_if_too_few_left(tables: Tables, run: Run) -> None:
     if not run.departed or policy is None or generations.possible_world(run):
         return
     text = (
-        f"run {run.id!r} cannot go on: {words.names(run.departed)}; "
+        f"run {run.id!r} cannot continue: {words.names(run.departed)}; "
         f"{run.counts.possible} of min {policy.min_nodes} nodes are left"
     )
     generations.refuse_joins(tables, run, ErrorCode.RUN_FAILED, text, up_to=run.departed_order)
@@ -272,7 +272,7 @@ def _set_announced(tables: Tables, run: Run, count: int) -> None:
             member.admitted_at = tables.t
         new = [words.node(m) for m in ready]
         wants = "wants" if len(new) == 1 else "want"
-        run.reason = f"{words.names(new)} {wants} in: the participants are told to rejoin"
+        run.reason = f"{words.names(new)} {wants} to join: the participants are asked to rejoin"
         tables.report(
             "newcomers_announced", run=run.id, fence=generation.fence, count=count,
             nodes=words.names(new),
@@ -296,8 +296,8 @@ def _warn_of_duplicate_agents(tables: Tables, run: Run) -> None:
             run.warned.add("same_node")
             text = (
                 f"two agents of run {run.id!r} come from node {agent.name} ({other} and "
-                f"{agent.node_id}), and {words.nodes(len(standbys))} can only stand by: the world of "
-                f"{len(generation.participants)} has no place left. Is the launcher started once "
+                f"{agent.node_id}), and {words.nodes(len(standbys))} must stand by: the world of "
+                f"{len(generation.participants)} is full. Is the launcher started once "
                 "per node?"
             )
             tables.report(

@@ -173,7 +173,7 @@ def _release_successors(tables: Tables, run: Run, generation: Generation, ended:
             join.deferred = None
             roster.take_hint(run, member, ask.rank_hint, None)
         else:
-            text = f"run {run.id!r}: the job before this one did not finish: {ended.reason}"
+            text = f"run {run.id!r}: the previous job did not finish: {ended.reason}"
             advice = "Start this job again when that one is over, or give it its own run id."
             refuse_join(tables, run, member, Refused(ErrorCode.RUN_FAILED, text, advice).reply())
             turn_away(tables, run, member)
@@ -408,7 +408,7 @@ def _master(members: Sequence[Member]) -> tuple[Address, str]:
     if beside and remote is not None:
         return (
             Address(host=remote.local_host, port=address.port),
-            f"rank 0 sits beside the server; {words.node(remote)} reached it at this address",
+            f"rank 0 runs on the server's host; {words.node(remote)} reached it at this address",
         )
     return address, "local address of the rank 0 node's connection to the server"
 

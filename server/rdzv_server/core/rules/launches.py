@@ -98,7 +98,8 @@ def mixture(generation: Generation) -> str:
         ):
             how = " with other arguments" if _describe(one) == _describe(other) else ""
             return (
-                f"different launches train as one job: {_describe(one)} and {_describe(other)}{how}. "
+                "different launches train as one job: "
+                f"{_describe(one)} and {_describe(other)}{how}. "
                 "If they are different jobs, stop them and give each its own --rdzv-id"
             )
     return ""
@@ -221,7 +222,7 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
             continue
         if not any(_possibly_same(launch, other) for other in generation.launches):
             text = _report(tables, run, member.session, launch, generation.launches[0])
-            text += ", and the run has no place left"
+            text += ", and the run is full"
             refused.append((member, Refused(ErrorCode.POLICY_MISMATCH, text, advice)))
     return refused
 

@@ -209,7 +209,7 @@ def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy
     if differs and (session.member is None or session.member.join is None):
         text = "; ".join(
             f"{name.removesuffix('_ms')}: the run keeps {getattr(fixed, name)!r} from its "
-            f"first node, {getattr(policy, name)!r} is not used"
+            f"first node and ignores {getattr(policy, name)!r}"
             for name in differs
         )
         tables.push(session, msg.Notice(message=text))
@@ -219,7 +219,7 @@ def _check_possible(policy: msg.Policy) -> None:
     if policy.worker_store not in tcpstore.WORKER_STORES:
         raise Refused(
             ErrorCode.MALFORMED,
-            f"worker_store is {policy.worker_store!r}; this server knows "
+            f"worker_store is {policy.worker_store!r}; this server supports "
             f"{' and '.join(map(repr, tcpstore.WORKER_STORES))}",
             "Choose one of them with --rdzv-conf=worker_store=…, or update the server.",
         )
@@ -228,7 +228,7 @@ def _check_possible(policy: msg.Policy) -> None:
             ErrorCode.MALFORMED,
             f"no world size from {policy.min_nodes} to {policy.max_nodes} nodes is a multiple of "
             f"node_unit {policy.node_unit}",
-            "Choose --nnodes and node_unit so that one is.",
+            "Change --nnodes or node_unit.",
         )
 
 
@@ -257,8 +257,8 @@ def _begin_job(tables: Tables, run: Run, session: Session, policy: msg.Policy) -
     )  # fmt: skip
     if run.id == DEFAULT_RUN_ID:
         text = (
-            "run id 'none' is torchrun's default: every job that sets no --rdzv-id meets under "
-            "it; give each job its own"
+            "run id 'none' is torchrun's default: all jobs without --rdzv-id share it; "
+            "give each job its own"
         )
         tables.report(
             "default_run_id", level="warning", run=run.id, node=session.node_id, text=text
@@ -296,9 +296,7 @@ def _rank_rival(tables: Tables, run: Run, member: Member, hint: int | None) -> M
 
 def _end_without_store(tables: Tables, run: Run, generation: Generation) -> None:
     """End a generation whose store was lost in a restart, since no worker can start in it."""
-    text = (
-        f"the workers' store of generation {generation.fence} ended with the server that served it"
-    )
+    text = f"the workers' store of generation {generation.fence} was lost when the server restarted"
     generations.end(tables, run, msg.Ended(kind="server_restarted", reason=text))
 
 
@@ -323,9 +321,9 @@ def _rejoined(tables: Tables, run: Run, member: Member) -> msg.Ended:
     if run.announced and run.live is not None:
         new = [words.node(m) for m in run.joins.values() if m.ready]
         count = len(run.live.participants)
-        text = f"{words.names(new)} came: scale-up from {count} to {count + run.announced} nodes"
+        text = f"{words.names(new)} joined: scale-up from {count} to {count + run.announced} nodes"
         return msg.Ended(kind="scale_up", reason=text, node_id=member.node_id)
-    text = f"{who} rejoined: it restarts its workers"
+    text = f"{who} rejoined to restart its workers"
     # Workers often die of a broken collective before the failed node is declared lost.
     gone = [m for m in run.members.values() if m.seat is not None and m.session.suspect]
     if gone:
@@ -342,7 +340,7 @@ def _park(
     since = tables.t
     if member.join is not None:
         since = member.join.since
-        refusal = Refused(ErrorCode.SUPERSEDED, "a newer join of this node took its place")
+        refusal = Refused(ErrorCode.SUPERSEDED, "a newer join from this node replaced this one")
         tables.answer(session, member.join.request_id, refusal.reply(), keep=True)
     elif run.live is None:
         _renew_join_timeouts(tables, run, member)

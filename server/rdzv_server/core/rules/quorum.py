@@ -112,7 +112,7 @@ def decide(now: float, roster: Roster, policy: Policy) -> Decision:
             return Decision(None, _last_call(tally, roster, policy), ends)
         why = f"the last call is over with {tally.ready} of max {policy.max_nodes} nodes"
     if tally.ready < roster.tally.ready:
-        why = f"{size} of max {policy.max_nodes} nodes go on while newcomers are held back"
+        why = f"{size} of max {policy.max_nodes} nodes continue while newcomers are held back"
     chosen = choose(roster.candidates(), size)
     return Decision(tuple(arrange(chosen, roster.last)), why)
 
@@ -138,9 +138,9 @@ def _complete(tally: Tally, roster: Roster, policy: Policy, size: int) -> str | 
 def _too_few(tally: Tally, policy: Policy) -> str:
     text = f"{tally.ready} of min {policy.min_nodes} nodes joined"
     if policy.node_unit > 1:
-        text += f" (worlds are multiples of {policy.node_unit})"
+        text += f" (the world size must be a multiple of {policy.node_unit})"
     if tally.awaited:
-        text += f", {tally.awaited} more alive"
+        text += f", {tally.awaited} more alive but not ready"
     return text
 
 

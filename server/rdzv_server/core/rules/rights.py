@@ -24,20 +24,20 @@ def check_hello(connection: ConnectionState, hello: HelloNode | HelloWorker) -> 
     if not grant.scope.includes(Scope.JOIN):
         raise Refused(
             ErrorCode.NOT_PERMITTED,
-            f"run {hello.run!r}: the token's scope is {grant.scope.value!r}, taking part needs "
+            f"run {hello.run!r}: the token's scope is {grant.scope.value!r}, but joining needs "
             f"{Scope.JOIN.value!r}",
         )
     if not grant.covers(hello.run):
         raise Refused(
             ErrorCode.NOT_PERMITTED,
-            f"the token is good for run {grant.run!r} only, not for {hello.run!r}",
+            f"the token is valid for run {grant.run!r} only, not for {hello.run!r}",
             "Use the token of this run (`rdzv token new --run RUN` makes it).",
         )
     if connection.names is not None and not speaks_for(connection.names, hello.node_id):
         raise Refused(
             ErrorCode.UNAUTHENTICATED,
-            f"the certificate is for {', '.join(connection.names[:8]) or 'nobody'}, not for node id "
-            f"{hello.node_id!r}",
+            f"the certificate is for {', '.join(connection.names[:8]) or 'no name'}, "
+            f"not for node id {hello.node_id!r}",
             "Set the node id to a name of the certificate (--rdzv-conf=node_id=NAME), or give the "
             "node a certificate for its host name.",
         )
@@ -52,7 +52,8 @@ def check_replaceable(holder: Session) -> None:
     if holder.node_id.endswith(node_id_suffix(holder.incarnation)):
         raise Refused(
             ErrorCode.NOT_PERMITTED,
-            f"run {holder.run_id!r}: node id {holder.node_id!r} was made for another process, which still has a session",
+            f"run {holder.run_id!r}: node id {holder.node_id!r} was generated for another process, "
+            "which still has a session",
             "Use another node id, or none. Only a node that was given its id can be replaced.",
         )
 
@@ -62,7 +63,7 @@ def check_admin(connection: ConnectionState, message: CloseRun) -> None:
     if not scope.includes(Scope.ADMIN):
         raise Refused(
             ErrorCode.NOT_PERMITTED,
-            f"{message.op}: the token's scope is {scope.value!r}, this needs {Scope.ADMIN.value!r}",
+            f"{message.op} needs scope {Scope.ADMIN.value!r}, but the token has {scope.value!r}",
         )
 
 
@@ -96,7 +97,8 @@ def check_worker_token(tables: Tables, hello: HelloWorker) -> None:
     if agent is None:
         raise Refused(
             ErrorCode.STALE_GENERATION,
-            f"node {hello.node_id!r} is not in run {hello.run!r} any more, so no training process can attach to it",
+            f"node {hello.node_id!r} is no longer in run {hello.run!r}, "
+            "so no training process can attach to it",
         )
     mine = hash_of(hello.worker_token)
     known = [token for number, token in agent.worker_hashes if number == hello.fence.generation]

@@ -49,7 +49,7 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
         raise Refused(
             ErrorCode.FENCED,
             f"run {hello.run!r}: a newer process has taken over node id {hello.node_id!r}; this "
-            "one may not act for it any more",
+            "one can no longer use it",
         )
     session = tables.nodes.get(key)
     if hello.resume is not None:
@@ -363,7 +363,7 @@ def _proven(tables: Tables, grant: Grant, resume: Resume, incarnation: bytes, wh
 def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
     return Refused(
         ErrorCode.UNKNOWN_EPOCH,
-        f"the server restarted without its memory (epoch {epoch} is over, now "
+        f"the server restarted and lost its state (epoch {epoch} is over, now "
         f"{tables.identity.epoch}, instance {tables.identity.instance})",
     )
 
@@ -384,7 +384,7 @@ def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
         tables.report(
             "connections_lost_together", level="warning", run=run.id, fence=run.fence,
             lost=len(disconnects.away), members=len(run.members),
-            text="so many at once is the network or a proxy: the lease decides",
+            text="the network or a proxy probably failed; each node has its lease to reconnect",
         )  # fmt: skip
 
 

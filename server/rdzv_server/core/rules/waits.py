@@ -46,7 +46,7 @@ def park(session: Session, request_id: int, kind: type[AnyRequest]) -> None:
     if len(session.parked) >= limits.PARKED_PER_SESSION_MAX:
         raise Refused(
             ErrorCode.LIMIT_EXCEEDED,
-            f"{limits.PARKED_PER_SESSION_MAX} requests of this session wait already",
+            f"this session already has {limits.PARKED_PER_SESSION_MAX} waiting requests",
         )
     session.parked[request_id] = kind
 
@@ -99,4 +99,4 @@ def stale_text(run: Run, fence: Fence) -> str:
         return f"generation {fence} of run {run.id!r} is over"
     if generation.fence == fence and generation.ended is not None:
         return f"generation {fence} of run {run.id!r} ended: {generation.ended.reason}"
-    return f"generation {fence} of run {run.id!r} is over; the last one is {generation.fence}"
+    return f"generation {fence} of run {run.id!r} is over; the latest is {generation.fence}"

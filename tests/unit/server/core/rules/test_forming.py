@@ -112,7 +112,7 @@ def test_b04c_the_timeout_names_other_runs_that_wait_on_this_server() -> None:
     lab.node("b", run="x2", rules=policy(2)).join()
     beat_all(lab, [a], 4)
     assert a.error is not None
-    assert "Other runs wait for nodes on this server: 'x2' (1 node)" in a.error.message
+    assert "Other runs are waiting for nodes on this server: 'x2' (1 node)" in a.error.message
 
 
 def test_b08_a_node_not_seen_before_renews_the_patience_of_all() -> None:
@@ -410,8 +410,8 @@ def test_b29d_two_agents_of_one_node_above_max_are_pointed_out_once() -> None:
     assert len(lab.reported("agents_share_a_node")) == 1
     (text,) = extra[0].notices
     assert text == (
-        "two agents of run 'llama' come from node h1 (h1-a and h1-b), and 1 node can only stand by: "
-        "the world of 2 has no place left. Is the launcher started once per node?"
+        "two agents of run 'llama' come from node h1 (h1-a and h1-b), and 1 node must stand by: "
+        "the world of 2 is full. Is the launcher started once per node?"
     )
     assert lab.status().standbys == 2
 

@@ -100,7 +100,7 @@ def test_rank_0_beside_the_server_gets_the_address_that_others_reach_the_server_
     join_at(b, "10.0.0.12")
     assert a.joined is not None
     assert a.joined.master == Address(host="10.0.0.1", port=9)
-    assert "beside the server" in a.joined.master_reason
+    assert "on the server's host" in a.joined.master_reason
 
 
 def test_rank_0_behind_a_published_port_is_not_taken_for_a_neighbour_of_the_server() -> None:

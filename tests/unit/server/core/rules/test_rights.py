@@ -68,7 +68,7 @@ def test_t3_a_token_of_one_run_opens_no_other_whether_it_is_there_or_not(
     reply = guarded.hello(guarded.connect(JOIN_A), run)
     assert code(reply) is ErrorCode.NOT_PERMITTED
     assert isinstance(reply, msg.Error)
-    assert reply.message == f"the token is good for run 'a' only, not for {run!r}"
+    assert reply.message == f"the token is valid for run 'a' only, not for {run!r}"
 
 
 @pytest.mark.parametrize("scope", [Scope.READ])
