@@ -39,7 +39,6 @@ def policy(
     last_call_s: float = 2,
     node_unit: int = 1,
     below_min: str = "stop",
-    owner: str = "",
     worker_store: str = "rank0",
 ) -> msg.Policy:
     """A policy with the timing profile of the cases: join timeout 30 s, last call 2 s."""
@@ -51,7 +50,6 @@ def policy(
         join_timeout_ms=round(join_timeout_s * 1000),
         last_call_timeout_ms=round(last_call_s * 1000),
         below_min="wait" if below_min == "wait" else "stop",
-        owner=owner,
         worker_store=worker_store,
     )
 

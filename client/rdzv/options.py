@@ -83,8 +83,6 @@ class NodeOptions:
     """How long to try before the server was ever reached."""
     reconnect_timeout_s: float = 300.0
     """How long to try after contact was lost."""
-    owner: str = ""
-    """Told apart for the run `none` only, torchrun's default id."""
     launch: Launch | None = None
     """Who started this node, and to run what. The torch plug-in fills it in."""
     incarnation: bytes = field(default_factory=lambda: secrets.token_bytes(16))
@@ -93,8 +91,6 @@ class NodeOptions:
         self._check_types()
         checked(self.run, "run id")
         checked(self.worker_store, "worker_store")
-        if self.owner:
-            checked(self.owner, "owner")
         name = checked(self.name or host_name(), "node name")
         object.__setattr__(self, "name", name)
         # All processes of a pod see the agent's id, and one that took it would fence the agent.
@@ -142,7 +138,6 @@ class NodeOptions:
                 max_nodes=self.most_nodes,
                 node_unit=self.node_unit,
                 worker_store=self.worker_store,
-                owner=self.owner,
                 join_timeout_ms=_ms(self.join_timeout_s),
                 last_call_timeout_ms=_ms(self.last_call_timeout_s),
                 below_min="wait" if self.below_min == "wait" else "stop",

@@ -22,7 +22,7 @@ _VARIABLES = {
     "PET_RDZV_ID": "The run id, under any launcher. torchrun reads each flag as `PET_<FLAG>`.",
 }
 
-_INTERNAL_OPTIONS = {"owner", "launch", "incarnation"}
+_INTERNAL_OPTIONS = {"launch", "incarnation"}
 
 
 def page() -> str:

@@ -206,7 +206,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             True,
             Retry.NO,
             "The join disagrees with the settings of the run's first node (min, max, node unit, worker "
-            "store; for run `none` also the owner), or another launch uses the run id.",
+            "store), or another launch uses the run id.",
             "Start all nodes of a run with the same --nnodes and --rdzv-conf.",
             _STATE,
         ),

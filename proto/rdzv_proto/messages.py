@@ -97,7 +97,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     worker_store: OptionalName = "rank0"
     """The host of the workers' store: `rank0`, or `server` (see `Joined.store_port`)."""
     owner: Text = ""
-    """User and launcher digest; compared for the run named `none` only."""
+    """The server ignores this field. `Join.launch` has replaced it."""
     join_timeout_ms: Ms = 600_000
     """How long a join waits for `min_nodes`. With 0 it gives up at once."""
     last_call_timeout_ms: Ms = 30_000

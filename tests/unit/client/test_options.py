@@ -121,7 +121,6 @@ def test_a_join_carries_the_policy_and_what_this_node_wishes() -> None:
         join_timeout_s=1.5,
         last_call_timeout_s=0.25,
         below_min="wait",
-        owner="me",
     )
     address = Address(host="10.0.0.1", port=1234)
     assert options.join(Fence(1, 2), address) == Join(
@@ -129,7 +128,6 @@ def test_a_join_carries_the_policy_and_what_this_node_wishes() -> None:
             min_nodes=2,
             max_nodes=4,
             node_unit=2,
-            owner="me",
             join_timeout_ms=1500,
             last_call_timeout_ms=250,
             below_min="wait",
@@ -181,7 +179,6 @@ def test_whatever_the_options_accept_the_server_can_read(
         {"lease_s": 1e12},
         {"worker_store": "w" * 129},
         {"worker_store": "rank\x000"},
-        {"owner": "o" * 1025},
         {"rank": 1 << 63},
     ],
 )

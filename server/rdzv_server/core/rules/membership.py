@@ -189,8 +189,7 @@ def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy
         _begin_job(tables, run, session, policy)
         return
     fixed = run.policy
-    compared = launches.MUST_AGREE + (("owner",) if run.id == DEFAULT_RUN_ID else ())
-    wrong = [name for name in compared if getattr(fixed, name) != getattr(policy, name)]
+    wrong = [name for name in launches.MUST_AGREE if getattr(fixed, name) != getattr(policy, name)]
     if wrong:
         values = "; ".join(
             f"{name}: the run has {getattr(fixed, name)!r} (from {run.policy_from}), "
@@ -201,10 +200,7 @@ def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy
             "policy_mismatch", level="warning", run=run.id, node=session.node_id,
             first=run.policy_from, reason=values,
         )  # fmt: skip
-        advice = ""
-        if "owner" in wrong:
-            advice = "Give each job its own --rdzv-id: 'none' is torchrun's default for all jobs."
-        raise Refused(ErrorCode.POLICY_MISMATCH, f"run {run.id!r}: {values}", advice)
+        raise Refused(ErrorCode.POLICY_MISMATCH, f"run {run.id!r}: {values}")
     differs = [name for name in _MAY_DIFFER if getattr(fixed, name) != getattr(policy, name)]
     if differs and (session.member is None or session.member.join is None):
         text = "; ".join(

@@ -28,7 +28,9 @@ def test_a_node_that_disagrees_is_refused_with_both_values(mine: object, word: s
     assert word in b.error.message
     assert "from a" in b.error.message
     assert "b asks for" in b.error.message
-    assert lab.reported("policy_mismatch")
+    (report,) = lab.reported("policy_mismatch")
+    assert (report.level, report.run, report.node) == ("warning", RUN, "b")
+    assert report.fields["first"] == "a"
 
 
 def test_other_timeouts_are_a_notice_and_the_first_ones_stay() -> None:
@@ -56,24 +58,8 @@ def test_a_policy_that_no_world_can_meet_is_refused_and_leaves_no_run_behind() -
     assert RUN not in lab.core.tables.runs
 
 
-def test_b04d_strangers_under_the_default_run_id_are_never_merged() -> None:
-    lab = Lab()
-    ours = policy(2, owner="ann/1111")
-    a = lab.node("a", run="none", rules=ours).join()
-    stranger = lab.node("b", run="none", rules=policy(2, owner="bob/2222")).join()
-    assert stranger.code is ErrorCode.POLICY_MISMATCH
-    (report,) = lab.reported("policy_mismatch")
-    assert (report.level, report.run, report.node) == ("warning", "none", "b")
-    assert report.fields["first"] == "a"
-    friend = lab.node("c", run="none", rules=ours).join()
-    assert friend.joined is not None
-    assert any("--rdzv-id" in notice for notice in a.notices)
-
-
-def test_owners_do_not_matter_under_an_id_of_its_own() -> None:
-    lab = Lab()
-    lab.node("a", rules=policy(2, owner="ann")).join()
-    assert lab.node("b", rules=policy(2, owner="bob")).join().joined is not None
+def test_b04d_the_default_run_id_causes_a_warning(lab: Lab) -> None:
+    assert "--rdzv-id" in lab.node("a", run="none").join().notices[0]
 
 
 def test_too_many_members_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
