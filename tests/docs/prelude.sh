@@ -12,7 +12,7 @@ eventually() { until "$@"; do sleep 0.1; done; }
 servers=0
 server_is_ready() {
     kill -0 $! || exit 1
-    [ "$(grep -c '^READY ' "$SCRATCH/log")" -gt $servers ]
+    [ "$(grep -c 'READY host=' "$SCRATCH/log")" -gt $servers ]
 }
 await_server() {
     eventually server_is_ready

@@ -122,7 +122,7 @@ def run(page: str, scratch: Path, **variables: str) -> None:
 def marks(commands: str) -> list[pytest.MarkDecorator]:
     if "torch" in commands:
         return [pytest.mark.slow, pytest.mark.torch]
-    return [pytest.mark.slow] if "make " in commands else []
+    return [pytest.mark.slow] if "make " in commands or "etcd " in commands else []
 
 
 @pytest.mark.parametrize(
@@ -130,6 +130,8 @@ def marks(commands: str) -> list[pytest.MarkDecorator]:
     [pytest.param(name, marks=marks(script(page))) for name, page in PAGES.items() if script(page)],
 )
 def test_the_examples_run(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    if "etcd " in script(PAGES[name]) and not shutil.which("etcd", path=PATH):
+        pytest.skip("needs etcd")
     # A page may edit its copy of the sources, so that copy comes first.
     variables = {"PYTHONPATH": "client:server:proto"}
     if "pip install" in script(PAGES[name]):
