@@ -1,4 +1,4 @@
-"""Messages and records with every field at its limit, or beyond it. They are derived from the types alone."""
+"""Builds messages and records from their types, with every field at or beyond its limit."""
 
 from dataclasses import dataclass
 from typing import Any

@@ -1,4 +1,4 @@
-"""Made-up unique ids for tests of the core, and processes that hand them round in the laboratory."""
+"""Fake NCCL unique ids, and processes that exchange them in the lab."""
 
 import hashlib
 import ipaddress
@@ -11,7 +11,7 @@ from tests.lab import Lab, Node, Wire, policy
 
 
 def unique_id(number: int = 1, host: str = "10.0.0.1", port: int = 4711) -> bytes:
-    """128 bytes as NCCL lays them out: magic, `sockaddr`, zeros."""
+    """Return 128 bytes in NCCL's layout: magic, `sockaddr`, zeros."""
     magic = hashlib.sha256(f"magic {number}".encode()).digest()[:8]
     address = ipaddress.ip_address(host)
     if isinstance(address, ipaddress.IPv4Address):
@@ -22,7 +22,7 @@ def unique_id(number: int = 1, host: str = "10.0.0.1", port: int = 4711) -> byte
 
 
 class Process:
-    """A process of the laboratory that takes part in communicators: a node or one of its workers."""
+    """A node or worker in the lab that takes part in communicators."""
 
     request_ids = itertools.count(500_000)
 
@@ -31,7 +31,7 @@ class Process:
         self.last = 0
 
     def ask(self, message: msg.AnyRequest, request_id: int = 0) -> object:
-        """Returns the answer, or None if there is none yet."""
+        """Return the reply, or None if the request waits."""
         self.last = request_id or next(self.request_ids)
         return self.lab.send(self.wire, self.last, message)
 
@@ -75,7 +75,7 @@ class Process:
 
     @property
     def answer(self) -> object:
-        """To the newest request, as far as there is one."""
+        """The reply to the latest request, if there is one."""
         replies = self.wire.replies(self.last)
         return replies[-1] if replies else None
 
@@ -85,16 +85,15 @@ class Process:
 
 
 def processes(lab: Lab, count: int = 2, **more: object) -> tuple[list[Node], list[Process]]:
-    """A world of nodes that take part in communicators themselves, under their group ranks."""
-    rules = policy(count)
-    nodes = [lab.node(f"n{i}", rules=rules, **more) for i in range(count)]
+    """Form a world whose nodes take part in communicators under their group ranks."""
+    nodes = [lab.node(f"n{i}", rules=policy(count), **more) for i in range(count)]
     for node in nodes:
         node.join()
     return nodes, [Process(lab, node.wire, node.live_fence(), node.rank) for node in nodes]
 
 
 def workers(lab: Lab, nodes: list[Node]) -> list[Process]:
-    """One worker for each node."""
+    """Attach one worker to each node."""
     found = []
     for node in nodes:
         wire, reply = node.worker(rank=node.rank)
@@ -104,7 +103,7 @@ def workers(lab: Lab, nodes: list[Node]) -> list[Process]:
 
 
 def publish(all_of: list[Process], number: int = 1, **more: Any) -> bytes:
-    """Everybody asks, rank 0 mints, everybody has it."""
+    """Let every rank ask for an id and rank 0 create it. Check that all of them receive it."""
     raw = unique_id(number)
     assert isinstance(all_of[0].get(len(all_of), **more), msg.NcclIds)
     for process in all_of[1:]:

@@ -1,15 +1,18 @@
-"""A laboratory for the core: virtual time, named nodes, invariants checked after every step.
+"""Runs the core in virtual time, and checks its invariants and stored records after every step.
 
 lab = Lab()
-a, b = lab.nodes("a", "b", policy=policy(2, 2))
-a.join(); b.join()
-assert b.joined.group_rank == 1
+a, b = lab.world("a", "b")
+b.lose()
+lab.advance(2)
+assert a.ended.kind == "lost"
 """
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
+
+from msgspec import structs
 
 from rdzv_proto import messages as msg
 from rdzv_proto import tcpstore
@@ -22,6 +25,7 @@ from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.clock import TICK_S
 from rdzv_server.core.state.records import key_bytes
 from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
 from tests.invariants import core
 from tests.invariants.core import Monitor, check_effects
@@ -41,7 +45,7 @@ def policy(
     below_min: str = "stop",
     worker_store: str = "rank0",
 ) -> msg.Policy:
-    """A policy with the timing profile of the cases: join timeout 30 s, last call 2 s."""
+    """Return a policy with timeouts that are short enough for tests."""
     assert below_min in ("stop", "wait")
     return msg.Policy(
         min_nodes=min_nodes,
@@ -55,13 +59,18 @@ def policy(
 
 
 def identity(epoch: int = EPOCH) -> Identity:
-    """A server start; another epoch is another start."""
     return Identity("rdzv test", f"i{epoch}", epoch, hashlib.sha256(b"key").digest())
 
 
 def expect(kind: type[M], value: object) -> M:
     """Assert that a value has this type, and return it."""
     assert isinstance(value, kind), value
+    return value
+
+
+def some(value: M | None) -> M:
+    """Assert that a value is not None, and return it."""
+    assert value is not None
     return value
 
 
@@ -83,40 +92,37 @@ def value(reply: object) -> bytes | int:
 
 @dataclass
 class Wire:
-    """What one connection was sent."""
+    """Everything that the server has sent on one connection."""
 
     conn: int
     got: list[tuple[int, msg.AnyReply | msg.AnyPush]] = field(default_factory=list)
     closed: bool = False
     goodbye: msg.Goodbye | None = None
     goodbyes: list[ErrorCode] = field(default_factory=list)
-    """Every reason that it was given."""
+    """The codes of all goodbyes, in order."""
 
     def replies(self, request_id: int) -> list[msg.AnyReply | msg.AnyPush]:
-        """All answers to one request."""
         return [m for r, m in self.got if r == request_id and r]
 
     def last(self, kind: type[M]) -> M | None:
-        """The newest message of a kind."""
         return next((m for _, m in reversed(self.got) if isinstance(m, kind)), None)
 
     def all(self, kind: type[M]) -> list[M]:
-        """All messages of a kind."""
         return [m for _, m in self.got if isinstance(m, kind)]
 
 
 class StoreWire:
-    """A TCPStore client's connection: raw bytes both ways."""
+    """A TCPStore client's connection, which carries raw bytes."""
 
     def __init__(self, lab: "Lab", conn: int) -> None:
         self.lab, self.conn = lab, conn
         self.sent = b""
-        """By the server, not read yet."""
+        """The bytes from the server that the test has not read yet."""
         self.closed = False
 
     def send(self, data: bytes) -> bytes:
-        """Deliver bytes; returns what has come back since the last read."""
-        self.lab.apply(self.lab.core.handle(self.lab.now, events.StoreReceived(self.conn, data)))
+        """Deliver bytes, and return what has come back since the last read."""
+        self.lab.handle(events.StoreReceived(self.conn, data))
         return self.read()
 
     def read(self) -> bytes:
@@ -124,13 +130,11 @@ class StoreWire:
         return sent
 
     def lose(self) -> None:
-        """End of stream."""
         self.closed = True
-        self.lab.apply(self.lab.core.handle(self.lab.now, events.StoreLost(self.conn)))
+        self.lab.handle(events.StoreLost(self.conn))
 
 
 def save(stored: dict[bytes, bytes], changes: Mapping[bytes, bytes | None]) -> None:
-    """As a store would."""
     for key, record in changes.items():
         if record is None:
             stored.pop(key, None)
@@ -139,7 +143,7 @@ def save(stored: dict[bytes, bytes], changes: Mapping[bytes, bytes | None]) -> N
 
 
 def check_stored(tables: Tables, stored: Mapping[bytes, bytes]) -> None:
-    """What was written piece by piece is what the whole state gives now (but for what can wait)."""
+    """Check that the stored and deferred changes add up to an image of the whole state."""
     assert tables.marks is not None
     assert not tables.marks.pending, "marked, and not written"
     now = dict(stored)
@@ -149,34 +153,34 @@ def check_stored(tables: Tables, stored: Mapping[bytes, bytes]) -> None:
         old = stored.get(key_bytes(key), b"")
         if old.startswith(contents.POINTER) and old not in now.values():
             now.pop(key_bytes(contents.target(old)), None)
-    whole = image(tables)
-    if now != whole:
-        wrong = {k for k in now.keys() | whole.keys() if now.get(k) != whole.get(k)}
-        raise AssertionError(
-            f"not written as it is: {[(k, now.get(k), whole.get(k)) for k in sorted(wrong)[:4]]}"
-        )
+    _check_equal(now, image(tables))
+
+
+def _check_equal(found: Mapping[bytes, bytes], wanted: Mapping[bytes, bytes]) -> None:
+    if found != wanted:
+        keys = sorted(k for k in {*found, *wanted} if found.get(k) != wanted.get(k))
+        wrong = [(key, found.get(key), wanted.get(key)) for key in keys[:4]]
+        raise AssertionError(f"the records differ from the state: {wrong}")
 
 
 RESTORE_EVERY = 16
-"""Steps of a laboratory between two trials of a restart."""
+"""The lab tries a restore once in this many steps."""
 
 
 def check_restored(tables: Tables, stored: Mapping[bytes, bytes], settings: Settings) -> None:
-    """A server that began with these records now would have the same state."""
+    """Check that a server restored from these records would store the same records."""
     again = Coordinator(settings, tables.identity, durable=True)
     again.resume(1.0, stored)
     core.check(again.tables)
-    if not any(run.rivals for run in tables.runs.values()):  # who waits for a hint asks again
+    if not any(run.rivals for run in tables.runs.values()):  # Waiting for a hint is not stored.
         found, wanted = image(again.tables), dict(stored)
         meta = key_bytes(("meta",))
         assert found.pop(meta)[:3] == wanted.pop(meta)[:3]
-        # An attempt at a communicator that was under way has failed by the restart.
+        # A restart fails every communicator attempt that was in progress.
         found, wanted = (
             {k: v for k, v in d.items() if not k.startswith(b"nccl")} for d in (found, wanted)
         )
-        # Runs that are at rest only now, since nobody of them may come back, are settled a step later.
-        wrong = {k for k in found.keys() | wanted.keys() if found.get(k) != wanted.get(k)}
-        assert not wrong, [(k, found.get(k), wanted.get(k)) for k in sorted(wrong)[:4]]
+        _check_equal(found, wanted)
 
 
 class Lab:
@@ -194,7 +198,7 @@ class Lab:
         self.core = Coordinator(self.settings, identity(epoch), durable=durable)
         self.core.due_per_step = due_per_step
         self.stored: dict[bytes, bytes] = {}
-        """What would survive a restart."""
+        """The records that would survive a restart."""
         self._steps = 0
         self.monitor = Monitor()
         self.now = 100.0
@@ -202,16 +206,20 @@ class Lab:
         self.reports: list[events.Report] = []
         self._conns = iter(range(1, 1_000_000))
         self.listeners: dict[int, int] = {}
-        """Open ones, with their ports."""
+        """The port of each open listener."""
         self.port_last = 40_000
         self.port_failure = ""
         """If set, no listener can be opened, for this reason."""
         self.asked = 0
-        """Listeners asked for."""
+        """The number of `OpenListener` effects so far."""
         self.store_wires: dict[int, StoreWire] = {}
-        self.apply(self.core.tick(self.now))
+        self.tick()
 
-    # --- time and events ----------------------------------------------------------------------
+    def handle(self, event: events.Event) -> None:
+        self.apply(self.core.handle(self.now, event))
+
+    def tick(self) -> None:
+        self.apply(self.core.tick(self.now))
 
     def apply(self, effects: list[events.Effect]) -> None:
         check_effects(self.core.tables, effects)
@@ -219,7 +227,7 @@ class Lab:
         for effect in effects:
             match effect:
                 case events.Persist(changes):
-                    assert effect is effects[0], "something is told before it is safe"
+                    assert effect is effects[0], "an effect comes before the changes are stored"
                     save(self.stored, changes)
                 case events.Send(conn, request_id, message):
                     self._deliver([(conn, request_id)], message)
@@ -230,9 +238,7 @@ class Lab:
                 case events.Close(conn, goodbye):
                     self.wires[conn].closed = True
                     self.wires[conn].goodbye = goodbye
-                    self.wires[conn].goodbyes += (
-                        [] if goodbye is None else [ErrorCode(goodbye.code)]
-                    )
+                    self.wires[conn].goodbyes += [ErrorCode(goodbye.code)] if goodbye else []
                 case events.Report():
                     self.reports.append(effect)
                 case events.OpenListener(listener):
@@ -246,7 +252,7 @@ class Lab:
         if self.core.tables.marks is not None and self._steps % RESTORE_EVERY == 0:
             check_restored(self.core.tables, self.stored, self.settings)
         for event in answers:
-            self.apply(self.core.handle(self.now, event))
+            self.handle(event)
 
     def _apply_store(
         self, effect: events.CloseListener | events.StoreSend | events.StoreClose
@@ -275,7 +281,7 @@ class Lab:
         return events.ListenerOpened(listener, self.port_last)
 
     def advance(self, seconds: float) -> None:
-        """Let time pass as it does under the shell: a tick each 0.1 s and at each deadline."""
+        """Let time pass as the server does, with a tick every `TICK_S` and at each deadline."""
         end = self.now + seconds
         while self.now < end:
             due = self.core.next_deadline()
@@ -283,45 +289,51 @@ class Lab:
             if due is not None:
                 step = min(step, max(due, self.now))
             self.now = step
-            self.apply(self.core.tick(self.now))
+            idle = step < end and self.core.quiet_until(step + TICK_S)
+            effects = self.core.tick(step)
+            if effects or not idle or (self._steps + 1) % RESTORE_EVERY == 0:
+                self.apply(effects)
+            else:  # No rule ran, so only the clock has changed.
+                self._steps += 1
+                core.check_times(self.core.tables)
 
     def stall(self, seconds: float) -> None:
-        """The server does not run for a while; the next entry is a tick."""
+        """Let time pass while the server does not run, and then tick."""
         self.now += seconds
-        self.apply(self.core.tick(self.now))
+        self.tick()
 
     def connect(self, peer: str = "10.0.0.9", local: str = "10.0.0.1") -> Wire:
         wire = Wire(next(self._conns))
         self.wires[wire.conn] = wire
-        self.apply(self.core.handle(self.now, events.Opened(wire.conn, peer, local)))
+        self.handle(events.Opened(wire.conn, peer, local))
         return wire
 
     def send(
         self, wire: Wire, request_id: int, message: msg.AnyRequest
     ) -> msg.AnyReply | msg.AnyPush | None:
-        """Deliver a request; returns its newest answer, if there is one."""
-        self.apply(self.core.handle(self.now, events.Received(wire.conn, request_id, message)))
+        """Deliver a request, and return its latest reply if there is one."""
+        self.handle(events.Received(wire.conn, request_id, message))
         replies = wire.replies(request_id)
         return replies[-1] if replies else None
 
     def lose(self, wire: Wire, reason: str = "connection closed") -> None:
-        """End of stream."""
+        """Close a connection from the client's side."""
         wire.closed = True
-        self.apply(self.core.handle(self.now, events.Lost(wire.conn, reason)))
+        self.handle(events.Lost(wire.conn, reason))
 
     def store(self, port: int = 0, peer: str = "10.0.0.9", hello: bool = True) -> StoreWire:
-        """A TCPStore client at a store's port, or at the main port."""
+        """Connect a TCPStore client to a store's port, or to the main port."""
         listener = next((n for n, p in self.listeners.items() if p == port), None) if port else 0
         assert listener is not None, f"nobody listens on port {port}"
         wire = StoreWire(self, next(self._conns))
         self.store_wires[wire.conn] = wire
-        self.apply(self.core.handle(self.now, events.StoreOpened(wire.conn, listener, peer)))
+        self.handle(events.StoreOpened(wire.conn, listener, peer))
         if hello:
             wire.send(tcpstore.HELLO)
         return wire
 
     def restart(self, *, after_s: float = 1.0, fresh_epoch: int = 0) -> None:
-        """The server is killed, and begins again with what was stored."""
+        """Kill the server and start it again from the stored records."""
         for wire in self.wires.values():
             wire.closed = True
         self.listeners.clear()
@@ -331,15 +343,13 @@ class Lab:
         self.core = Coordinator(self.settings, started, durable=True)
         self.apply(self.core.resume(self.now, dict(self.stored)))
 
-    # --- looking ------------------------------------------------------------------------------
+    def node(self, name: str, **more: Any) -> "Node":
+        return Node(self, name, **more)
 
-    def node(self, name: str, **more: object) -> "Node":
-        return Node(self, name, **more)  # type: ignore[arg-type]
-
-    def nodes(self, *names: str, **more: object) -> list["Node"]:
+    def nodes(self, *names: str, **more: Any) -> list["Node"]:
         return [self.node(name, **more) for name in names]
 
-    def world(self, *names: str, rules: msg.Policy | None = None, **more: object) -> list["Node"]:
+    def world(self, *names: str, rules: msg.Policy | None = None, **more: Any) -> list["Node"]:
         """Form a generation of these nodes. By default the policy asks for exactly that many."""
         rules = rules or policy(len(names))
         nodes = self.nodes(*names, rules=rules, **more)
@@ -359,9 +369,7 @@ class Lab:
         return wire
 
     def status(self, run: str = RUN) -> msg.RunStatus:
-        reply = self.send(self.admin(), 2, msg.ListRuns(only=run))
-        assert isinstance(reply, msg.Runs), reply
-        return reply.runs[0]
+        return expect(msg.Runs, self.send(self.admin(), 2, msg.ListRuns(only=run))).runs[0]
 
     def members(self, run: str = RUN) -> dict[str, msg.MemberStatus]:
         reply = self.send(self.admin(), 2, msg.Members(run=run))
@@ -373,7 +381,7 @@ class Lab:
 
 
 class Node:
-    """One launcher: hello at once, joins when told."""
+    """One agent. It sends its hello when it is created."""
 
     def __init__(
         self,
@@ -412,24 +420,20 @@ class Node:
         self.attempt += 1
         self.wire = self.lab.connect(self.peer, self.local)
         self.wires.append(self.wire)
-        reply = self.lab.send(
-            self.wire,
-            next(self.ids),
-            msg.HelloNode(
-                run=self.run,
-                node_id=self.node_id,
-                name=self.name,
-                incarnation=self.incarnation,
-                attempt=self.attempt,
-                lease_ms=round(self.lease_s * 1000),
-                resume=resume,
-            ),
+        hello = msg.HelloNode(
+            run=self.run,
+            node_id=self.node_id,
+            name=self.name,
+            incarnation=self.incarnation,
+            attempt=self.attempt,
+            lease_ms=round(self.lease_s * 1000),
+            resume=resume,
         )
+        reply = self.ask(hello)
         if isinstance(reply, msg.Welcome):
             self.welcome, self.refused = reply, None
         else:
-            assert isinstance(reply, msg.Error)
-            self.refused = reply
+            self.refused = refused(reply)
         return self
 
     @property
@@ -438,7 +442,7 @@ class Node:
         return msg.Resume(self.welcome.epoch, self.welcome.session, self.welcome.token)
 
     def resume(self) -> "Node":
-        """Come back on a new connection, with proof."""
+        """Resume the session on a new connection."""
         return self.hello(self.resume_proof)
 
     def ask(
@@ -446,37 +450,27 @@ class Node:
     ) -> msg.AnyReply | msg.AnyPush | None:
         return self.lab.send(self.wire, request_id or next(self.ids), message)
 
-    def join(
-        self, *, last: msg.Fence | None = None, again: bool = True, launch: msg.Launch | None = None
-    ) -> "Node":
-        """Join; `again` names the last generation as a rejoining agent does."""
+    def join(self, *, last: msg.Fence | None = None, again: bool = True, **more: Any) -> "Node":
+        """Send a join. With `again` it names the last generation, as a rejoining agent does."""
         if self.joined is not None:
             self.fence = self.joined.fence
         if last is None and again:
             last = self.fence
         self.join_id = next(self.ids)
-        self.ask(
-            msg.Join(
-                policy=self.rules,
-                last=last,
-                rank_hint=self.hint,
-                expected_nodes=self.expected,
-                launch=launch,
-            ),
-            self.join_id,
+        join = msg.Join(
+            policy=self.rules, last=last, rank_hint=self.hint, expected_nodes=self.expected, **more
         )
+        self.ask(join, self.join_id)
         return self
 
-    def leave(self, kind: str = "finished", **more: object) -> None:
+    def leave(self, kind: str = "finished", **more: Any) -> None:
         assert kind in ("finished", "failed", "drained")
         self.ask(msg.Leave(kind=kind, **more))  # type: ignore[arg-type]
 
     def finish(self) -> None:
-        assert self.joined is not None
-        self.ask(msg.Finished(fence=self.joined.fence))
+        self.ask(msg.Finished(fence=self.live_fence()))
 
     def lose(self) -> None:
-        """Its connection ends."""
         self.lab.lose(self.wire)
 
     def beat(self) -> None:
@@ -488,7 +482,7 @@ class Node:
 
     @property
     def answer(self) -> msg.AnyReply | msg.AnyPush | None:
-        """To the newest join."""
+        """The reply to the latest join."""
         replies = self.replies(self.join_id)
         return replies[-1] if replies else None
 
@@ -507,13 +501,29 @@ class Node:
         return None if self.error is None else ErrorCode(self.error.code)
 
     @property
+    def assignment(self) -> msg.Joined:
+        """The reply to the latest join, which must have succeeded."""
+        return expect(msg.Joined, self.answer)
+
+    def refusal(self, expected: ErrorCode | None = None) -> str:
+        """Assert that the latest join was refused, and return the message."""
+        return refused(self.answer, expected).message
+
+    @property
     def rank(self) -> int:
-        assert self.joined is not None, self.answer
-        return self.joined.group_rank
+        return self.assignment.group_rank
+
+    @property
+    def session(self) -> Session:
+        return self.lab.core.tables.sessions[some(self.welcome).session]
+
+    @property
+    def ended(self) -> msg.Ended:
+        return some(self.view.ended)
 
     @property
     def view(self) -> msg.View:
-        """As a client would hold it: the newest push, unless an assignment is newer."""
+        """The view that a client would hold: the latest push, unless an assignment is newer."""
         push = self.wire.last(msg.ViewChanged)
         view = msg.View() if push is None else push.view
         joined = self.wire.last(msg.Joined)
@@ -523,7 +533,7 @@ class Node:
 
     @property
     def ended_kind(self) -> str:
-        """How its generation ended; empty while it lives."""
+        """The kind of its generation's end, or an empty string while that is live."""
         return "" if self.view.ended is None else self.view.ended.kind
 
     @property
@@ -538,11 +548,8 @@ class Node:
     def progress(self) -> msg.Progress | None:
         return self.wire.last(msg.Progress)
 
-    # --- keys ---------------------------------------------------------------------------------
-
     def live_fence(self) -> msg.Fence:
-        assert self.joined is not None
-        return self.joined.fence
+        return self.assignment.fence
 
     def set(self, key: str, value: bytes = b"v", fence: msg.Fence | None = None) -> object:
         return self.ask(msg.KvSet(fence=fence or self.live_fence(), key=key, value=value))
@@ -560,8 +567,6 @@ class Node:
         )
         return self.ask(ask, request_id)
 
-    # --- barriers -----------------------------------------------------------------------------
-
     def meet(
         self, name: str = "b", timeout_s: float = 10, request_id: int | None = None, **more: Any
     ) -> object:
@@ -570,32 +575,26 @@ class Node:
         ask = msg.Barrier(fence=self.live_fence(), name=name, **options)
         return self.ask(ask, request_id)
 
-    def worker(self, rank: int = 0, token: bytes | None = None) -> tuple[Wire, object]:
-        """A training process of this node."""
+    def worker(
+        self, rank: int = 0, token: bytes | None = None, **changes: Any
+    ) -> tuple[Wire, object]:
+        """Attach a training process, and return its connection and the reply to its hello."""
         assert self.joined is not None
         wire = self.lab.connect()
-        reply = self.lab.send(
-            wire,
-            1,
-            msg.HelloWorker(
-                run=self.run,
-                node_id=self.node_id,
-                fence=self.joined.fence,
-                rank=rank,
-                worker_token=token or self.joined.worker_token,
-                incarnation=hashlib.sha256(f"w{rank}".encode()).digest()[:16],
-            ),
+        hello = msg.HelloWorker(
+            run=self.run,
+            node_id=self.node_id,
+            fence=self.joined.fence,
+            rank=rank,
+            worker_token=token or self.joined.worker_token,
+            incarnation=hashlib.sha256(f"w{rank}".encode()).digest()[:16],
         )
-        return wire, reply
+        return wire, self.lab.send(wire, 1, structs.replace(hello, **changes))
 
 
 def beat_all(lab: Lab, nodes: list[Node], seconds: float, every: float = 1.0) -> None:
     """Let time pass with heartbeats."""
-    for _ in _steps(seconds, every):
+    for _ in range(max(1, round(seconds / every))):
         for node in nodes:
             node.beat()
         lab.advance(min(every, seconds))
-
-
-def _steps(seconds: float, every: float) -> Iterator[int]:
-    yield from range(max(1, round(seconds / every)))

@@ -1,4 +1,4 @@
-"""Requests with any of their fields at their limits, in any order: all that the core says and stores can be read."""
+"""Sends requests with fields at their limits. All replies and records must stay readable."""
 
 import random
 from typing import Any
@@ -14,7 +14,7 @@ from rdzv_server.core.events import Effect
 from tests.extremes import CHARACTERS, Extreme
 from tests.fuzz.scene import check_readable
 from tests.ids import unique_id
-from tests.lab import EPOCH, Lab, policy
+from tests.lab import EPOCH, Lab, policy, some
 
 LAST = (Leave, CloseRun)
 
@@ -41,7 +41,7 @@ def mixed(largest: Any, usual: dict[str, Any], rng: random.Random) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_is_asked_can_be_answered_shown_restored_and_repaired(seed: int) -> None:
+def test_extreme_requests_can_be_answered_shown_restored_and_repaired(seed: int) -> None:
     rng, character = random.Random(seed), CHARACTERS[seed % len(CHARACTERS)]
     extreme, lab = Extreme(character, bytes_max=200), ReadingLab()
     run, *names = (str(n).ljust(limits.NAME_CHARS_MAX, character) for n in range(4))
@@ -61,9 +61,7 @@ def test_whatever_is_asked_can_be_answered_shown_restored_and_repaired(seed: int
         }  # fmt: skip
         nodes[rank].ask(mixed(extreme.of(kind), usual, rng))
         for look in (ListRuns(), Members(run=run), ShowGeneration(run=run)):
-            shown = lab.send(admin, 2, look)
-            assert shown is not None
-            assert shown.op == look.answer
+            assert some(lab.send(admin, 2, look)).op == look.answer
     lab.advance(1.5)
     lab.restart()
     lab.status(run)

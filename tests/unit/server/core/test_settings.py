@@ -1,4 +1,4 @@
-"""Settings refuse what cannot work."""
+"""Tests of the validation of settings."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The core's work follows what clients send, not the numbers that they name. Work is counted in executed lines."""
+"""The core's work, counted in executed lines, must not grow with the numbers that clients name."""
 
 import sys
 from collections.abc import Callable
@@ -91,7 +91,7 @@ def waiting_workers(
     count: int, ask: Callable[[msg.Fence, int], msg.AnyRequest]
 ) -> tuple[Lab, list[Wire]]:
     lab = Lab(durable=False)
-    (node,) = lab.world("a", rules=policy(1))
+    (node,) = lab.world("a")
     wires = {rank: node.worker(rank)[0] for rank in range(10, 10 + count)}
     for rank, wire in wires.items():
         assert lab.send(wire, 2, ask(node.live_fence(), rank)) is None

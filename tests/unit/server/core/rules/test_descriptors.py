@@ -16,7 +16,7 @@ SMALL = Settings(guarded=True, connections_max=32, admin_idle_s=1)
 
 def tool(lab: Lab, run: str = RUN) -> bool:
     wire = lab.connect()
-    lab.apply(lab.core.handle(lab.now, Authenticated(wire.conn, Grant(Scope.JOIN, run), None)))
+    lab.handle(Authenticated(wire.conn, Grant(Scope.JOIN, run), None))
     return isinstance(lab.send(wire, 1, HelloAdmin()), Welcome)
 
 
@@ -40,7 +40,7 @@ def test_a_greedy_run_leaves_room_for_others_and_for_its_own_members(kind: str) 
     assert lab.node("a", incarnation=2).refused is None
 
 
-def test_a_session_without_its_connection_counts_until_it_is_over() -> None:
+def test_a_disconnected_session_counts_until_it_expires() -> None:
     lab = Lab(SMALL)
     for n in range(28):
         lab.node(f"n{n}").lose()

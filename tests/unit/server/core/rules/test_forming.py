@@ -1,6 +1,7 @@
-"""How worlds form: quorum, last call, deadlines, newcomers, standbys, forgetting."""
+"""Tests of forming: quorum, last call, timeouts, newcomers, standbys and the end of a run."""
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
@@ -8,25 +9,23 @@ from rdzv_proto.messages import Policy
 from rdzv_server.core.rules import generations
 from rdzv_server.core.rules.views import PROGRESS_S
 from rdzv_server.core.settings import Settings
-from tests.lab import RUN, Lab, Node, beat_all, policy
+from tests.lab import RUN, Lab, Node, beat_all, policy, some
 
 
 def worlds(*nodes: Node) -> set[int]:
-    return {n.joined.world_size for n in nodes if n.joined is not None}
+    return {n.assignment.world_size for n in nodes if n.joined is not None}
 
 
-# --- the first world -----------------------------------------------------------------------------
+# --- the first world ------------------------------------------------------------------------------
 
 
-def test_l1_the_world_forms_with_the_join_that_fills_it() -> None:
-    lab = Lab()
+def test_l1_the_world_forms_with_the_join_that_fills_it(lab: Lab) -> None:
     nodes = [lab.node(f"n{i}", rules=policy(2, 4)).join() for i in range(4)]
     assert worlds(*nodes) == {4}
     assert lab.run().number == 1
 
 
-def test_l1_the_first_last_call_is_waited_once_from_the_moment_min_is_met() -> None:
-    lab = Lab()
+def test_l1_the_first_last_call_starts_when_min_is_met(lab: Lab) -> None:
     a = lab.node("a", rules=policy(2, 4)).join()
     lab.advance(1.5)
     b = lab.node("b", rules=policy(2, 4)).join()
@@ -38,8 +37,7 @@ def test_l1_the_first_last_call_is_waited_once_from_the_moment_min_is_met() -> N
     assert worlds(a, b, c) == {3}
 
 
-def test_the_last_call_begins_anew_when_min_was_lost_meanwhile() -> None:
-    lab = Lab()
+def test_the_last_call_restarts_after_the_run_fell_below_min(lab: Lab) -> None:
     lab.node("a", rules=policy(2, 4)).join()
     b = lab.node("b", rules=policy(2, 4)).join()
     lab.advance(1.5)
@@ -51,19 +49,16 @@ def test_the_last_call_begins_anew_when_min_was_lost_meanwhile() -> None:
     assert c.joined is not None
 
 
-def test_the_first_last_call_ends_when_the_expected_nodes_are_in() -> None:
-    lab = Lab()
+def test_the_first_last_call_ends_when_the_expected_nodes_are_in(lab: Lab) -> None:
     expected = ("n1", "n2", "n3")
     nodes = [lab.node(n, rules=policy(2, 8), expected=expected).join() for n in ("n1", "n2")]
     lab.advance(1)
-    assert nodes[0].progress is not None
-    assert nodes[0].progress.waiting_for == ["n3"]
+    assert some(nodes[0].progress).waiting_for == ["n3"]
     nodes.append(lab.node("n3", rules=policy(2, 8), expected=expected).join())
     assert worlds(*nodes) == {3}
 
 
-def test_s7_a_join_whose_connection_is_gone_does_not_count_for_quorum() -> None:
-    lab = Lab()
+def test_s7_a_disconnected_join_does_not_count_for_quorum(lab: Lab) -> None:
     x = lab.node("x", rules=policy(3)).join()
     lab.node("a", rules=policy(3)).join()
     x.lose()
@@ -72,24 +67,22 @@ def test_s7_a_join_whose_connection_is_gone_does_not_count_for_quorum() -> None:
     lab.advance(1.3)
     c = lab.node("c", rules=policy(3)).join()
     assert worlds(b, c) == {3}
-    assert {p.node_id for p in lab.run().generation.participants} == {"a", "b", "c"}  # type: ignore[union-attr]
+    assert {p.node_id for p in some(lab.run().live).participants} == {"a", "b", "c"}
 
 
-def test_a_join_counts_again_when_its_connection_is_back_in_time() -> None:
-    lab = Lab()
-    x = lab.node("x", rules=policy(2)).join()
+def test_a_join_counts_again_when_its_connection_is_back_in_time(lab: Lab) -> None:
+    x = lab.node("x").join()
     x.lose()
-    a = lab.node("a", rules=policy(2)).join()
+    a = lab.node("a").join()
     assert a.answer is None
     x.resume()
     assert a.joined is not None, "the join itself was held, only its connection was gone"
 
 
-# --- deadlines -----------------------------------------------------------------------------------
+# --- deadlines ------------------------------------------------------------------------------------
 
 
-def test_l3_a_join_that_nobody_meets_ends_with_the_names_of_who_is_there_and_missing() -> None:
-    lab = Lab()
+def test_l3_a_join_timeout_names_the_present_and_missing_nodes(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, join_timeout_s=12))
     b.lose()
     lab.advance(1.3)
@@ -97,26 +90,21 @@ def test_l3_a_join_that_nobody_meets_ends_with_the_names_of_who_is_there_and_mis
     beat_all(lab, [a], 11)
     assert a.answer is None
     beat_all(lab, [a], 2)
-    assert a.code is ErrorCode.JOIN_TIMEOUT
-    assert a.error is not None
-    text = a.error.message
+    text = a.refusal(ErrorCode.JOIN_TIMEOUT)
     assert "only 1 of min 2 nodes joined within 12 s" in text
     assert "Joined: a." in text
     assert "Missing: b." in text
     assert "b (group rank 1) was lost" in text
 
 
-def test_b04c_the_timeout_names_other_runs_that_wait_on_this_server() -> None:
-    lab = Lab()
+def test_b04c_the_timeout_names_other_runs_that_wait_on_this_server(lab: Lab) -> None:
     a = lab.node("a", run="x1", rules=policy(2, join_timeout_s=3)).join()
-    lab.node("b", run="x2", rules=policy(2)).join()
+    lab.node("b", run="x2").join()
     beat_all(lab, [a], 4)
-    assert a.error is not None
-    assert "Other runs are waiting for nodes on this server: 'x2' (1 node)" in a.error.message
+    assert "Other runs are waiting for nodes on this server: 'x2' (1 node)" in a.refusal()
 
 
-def test_b08_a_node_not_seen_before_renews_the_patience_of_all() -> None:
-    lab = Lab()
+def test_b08_a_new_node_renews_all_join_timeouts(lab: Lab) -> None:
     rules = policy(4, join_timeout_s=10)
     nodes = [lab.node("n0", rules=rules, lease_s=60).join()]
     for i in (1, 2, 3):
@@ -125,8 +113,7 @@ def test_b08_a_node_not_seen_before_renews_the_patience_of_all() -> None:
     assert worlds(*nodes) == {4}
 
 
-def test_a_node_seen_before_renews_nobody_s_patience_but_its_own() -> None:
-    lab = Lab()
+def test_a_known_node_renews_only_its_own_join_timeout(lab: Lab) -> None:
     rules = policy(3, join_timeout_s=10)
     a = lab.node("a", rules=rules, lease_s=60).join()
     b = lab.node("b", rules=rules, lease_s=60).join()
@@ -138,8 +125,7 @@ def test_a_node_seen_before_renews_nobody_s_patience_but_its_own() -> None:
     assert b.answer is None
 
 
-def test_strangers_cannot_renew_patience_for_ever() -> None:
-    lab = Lab()
+def test_new_nodes_cannot_renew_join_timeouts_forever(lab: Lab) -> None:
     rules = policy(3, join_timeout_s=10)
     a = lab.node("a", rules=rules, lease_s=1000).join()
     for i in range(20):
@@ -151,10 +137,9 @@ def test_strangers_cannot_renew_patience_for_ever() -> None:
     assert i < 8
 
 
-def test_what_a_run_remembers_of_passers_by_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seen_and_expected_nodes_are_bounded(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MEMBERS_PER_RUN_MAX", 5)
     monkeypatch.setattr(limits, "EXPECTED_NODES_MAX", 3)
-    lab = Lab()
     lab.node("a", rules=policy(3), lease_s=60).join()
     for i in range(20):
         lab.node(f"x{i}", rules=policy(3), expected=(f"e{i}",)).join().leave("drained")
@@ -162,8 +147,7 @@ def test_what_a_run_remembers_of_passers_by_is_bounded(monkeypatch: pytest.Monke
     assert list(lab.run().expected) == ["e0", "e1", "e2"]
 
 
-def test_min_met_at_the_end_of_patience_forms_instead_of_failing() -> None:
-    lab = Lab()
+def test_the_join_timeout_forms_the_world_if_min_is_met(lab: Lab) -> None:
     rules = policy(2, 4, join_timeout_s=3, last_call_s=60)
     a = lab.node("a", rules=rules, lease_s=60).join()
     lab.advance(2.5)
@@ -174,11 +158,10 @@ def test_min_met_at_the_end_of_patience_forms_instead_of_failing() -> None:
     assert worlds(a, b) == {2}
 
 
-# --- after a loss --------------------------------------------------------------------------------
+# --- after a loss ---------------------------------------------------------------------------------
 
 
-def test_l4_survivors_form_without_the_dead_one_and_without_a_last_call() -> None:
-    lab = Lab()
+def test_l4_survivors_form_without_the_dead_one_and_without_a_last_call(lab: Lab) -> None:
     a, b, c = lab.world("a", "b", "c", rules=policy(2, 3))
     c.lose()
     lab.advance(1.2)
@@ -189,8 +172,7 @@ def test_l4_survivors_form_without_the_dead_one_and_without_a_last_call() -> Non
     assert (a.rank, b.rank) == (0, 1)
 
 
-def test_l4_a_survivor_that_dies_before_it_rejoins_does_not_block_the_others() -> None:
-    lab = Lab()
+def test_l4_a_survivor_that_dies_before_rejoining_blocks_no_other(lab: Lab) -> None:
     a, b, c, d = lab.world("a", "b", "c", "d", rules=policy(2, 4))
     d.lose()
     lab.advance(1.2)
@@ -201,8 +183,7 @@ def test_l4_a_survivor_that_dies_before_it_rejoins_does_not_block_the_others() -
     assert worlds(a, b) == {2}
 
 
-def test_a_silent_survivor_is_waited_for_until_its_lease_ends() -> None:
-    lab = Lab()
+def test_a_silent_survivor_is_waited_for_until_its_lease_ends(lab: Lab) -> None:
     a, b, _, d = lab.world("a", "b", "silent", "d", rules=policy(2, 4))
     a.leave("drained")
     b.join()
@@ -237,8 +218,7 @@ def test_b28_ranks_stay_with_their_nodes_through_ten_losses() -> None:
             node.beat()
 
 
-def test_b28_after_rank_0_s_death_the_lowest_old_rank_becomes_0() -> None:
-    lab = Lab()
+def test_b28_the_lowest_survivor_takes_over_rank_0(lab: Lab) -> None:
     nodes = lab.world("a", "b", "c", "d", rules=policy(3, 4))
     nodes[0].lose()
     lab.advance(1.2)
@@ -247,11 +227,10 @@ def test_b28_after_rank_0_s_death_the_lowest_old_rank_becomes_0() -> None:
     assert [n.rank for n in nodes[1:]] == [0, 1, 2]
 
 
-# --- newcomers and standbys ----------------------------------------------------------------------
+# --- newcomers and standbys -----------------------------------------------------------------------
 
 
-def test_s12_a_join_while_a_generation_lives_never_changes_it() -> None:
-    lab = Lab()
+def test_s12_a_join_while_a_generation_lives_never_changes_it(lab: Lab) -> None:
     a, _ = lab.world("a", "b", rules=policy(2, 4))
     new = lab.node("c", rules=policy(2, 4)).join()
     assert new.answer is None
@@ -259,20 +238,17 @@ def test_s12_a_join_while_a_generation_lives_never_changes_it() -> None:
     assert a.view.ended is None
 
 
-def test_s12_joins_beyond_max_wait_without_error_and_without_deadline() -> None:
-    lab = Lab()
+def test_s12_joins_beyond_max_wait_without_error_and_without_deadline(lab: Lab) -> None:
     nodes = lab.world("a", "b", rules=policy(2, join_timeout_s=3))
     spare = lab.node("c", rules=policy(2, join_timeout_s=3)).join()
     beat_all(lab, [*nodes, spare], 20)
     assert spare.answer is None
     assert nodes[0].waiting == nodes[1].waiting == 0
-    assert spare.progress is not None
-    assert spare.progress.standby
+    assert some(spare.progress).standby
 
 
-def test_b29_a_standby_is_in_the_next_world_when_a_place_is_free() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", "d", rules=policy(4))
+def test_b29_a_standby_is_in_the_next_world_when_a_place_is_free(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c", "d")
     spare = lab.node("e", rules=policy(4)).join()
     nodes[1].lose()
     lab.advance(1.2)
@@ -282,9 +258,8 @@ def test_b29_a_standby_is_in_the_next_world_when_a_place_is_free() -> None:
     assert worlds(spare) == {4}
 
 
-def test_b29_a_restart_of_one_node_does_not_cost_another_its_place() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", "d", rules=policy(4))
+def test_b29_a_restart_of_one_node_does_not_cost_another_its_place(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c", "d")
     spare = lab.node("e", rules=policy(4)).join()
     for i in range(8):
         first = nodes[i % 4]
@@ -296,10 +271,9 @@ def test_b29_a_restart_of_one_node_does_not_cost_another_its_place() -> None:
         assert spare.answer is None
 
 
-def test_l8_standbys_are_admitted_in_order_of_arrival() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
-    late, later = lab.node("d", rules=policy(2)).join(), lab.node("c", rules=policy(2)).join()
+def test_l8_standbys_are_admitted_in_order_of_arrival(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    late, later = lab.node("d").join(), lab.node("c").join()
     b.lose()
     lab.advance(1.2)
     a.join()
@@ -307,8 +281,7 @@ def test_l8_standbys_are_admitted_in_order_of_arrival() -> None:
     assert later.answer is None
 
 
-def test_l8_a_newcomer_is_announced_after_a_moment_of_quiet() -> None:
-    lab = Lab()
+def test_l8_a_newcomer_is_announced_after_a_moment_of_quiet(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, 5))
     lab.node("c", rules=policy(2, 5)).join()
     lab.advance(0.9)
@@ -318,8 +291,7 @@ def test_l8_a_newcomer_is_announced_after_a_moment_of_quiet() -> None:
     assert a.view.ended is None
 
 
-def test_b07b_several_newcomers_cost_one_new_generation() -> None:
-    lab = Lab()
+def test_b07b_several_newcomers_cost_one_new_generation(lab: Lab) -> None:
     nodes = lab.world("a", "b", "c", "d", rules=policy(3, 6))
     for name in ("e", "f"):
         nodes.append(lab.node(name, rules=policy(3, 6)).join())
@@ -329,13 +301,10 @@ def test_b07b_several_newcomers_cost_one_new_generation() -> None:
         node.join()
     assert worlds(*nodes) == {6}
     assert lab.run().number == 2
-    ended = lab.run().generation
-    assert ended is not None
-    assert nodes[0].view.ended is None or nodes[0].view.ended.kind == "scale_up"
+    assert nodes[0].view.ended is None or nodes[0].ended.kind == "scale_up"
 
 
-def test_newcomers_that_trickle_in_are_announced_after_the_longest_wait() -> None:
-    lab = Lab()
+def test_newcomers_that_trickle_in_are_announced_after_the_longest_wait(lab: Lab) -> None:
     a, *_ = lab.world("a", "b", rules=policy(2, 20))
     for i in range(6):
         lab.node(f"n{i}", rules=policy(2, 20), lease_s=60).join()
@@ -344,8 +313,7 @@ def test_newcomers_that_trickle_in_are_announced_after_the_longest_wait() -> Non
     assert a.waiting > 0
 
 
-def test_a_newcomer_that_goes_away_is_taken_back() -> None:
-    lab = Lab()
+def test_the_announcement_is_withdrawn_when_the_newcomer_leaves(lab: Lab) -> None:
     a, _ = lab.world("a", "b", rules=policy(2, 3))
     new = lab.node("c", rules=policy(2, 3)).join()
     assert a.waiting == 1
@@ -354,8 +322,7 @@ def test_a_newcomer_that_goes_away_is_taken_back() -> None:
     assert lab.run().live is not None
 
 
-def test_scale_ups_one_after_the_other_are_announced_ever_later() -> None:
-    lab = Lab()
+def test_the_delay_doubles_with_each_scale_up(lab: Lab) -> None:
     rules = policy(1, 20, last_call_s=30)
     nodes = [lab.node("n0", rules=rules, lease_s=600).join()]
     lab.advance(30.1)
@@ -373,11 +340,10 @@ def test_scale_ups_one_after_the_other_are_announced_ever_later() -> None:
     beat_all(lab, nodes, generations.SCALE_UP_MEMORY_S + 100, every=100)
     lab.node("late", rules=rules, lease_s=600).join()
     lab.advance(1.1)
-    assert nodes[0].waiting == 1, "scale-ups of long ago delay nobody"
+    assert nodes[0].waiting == 1, "old scale-ups add no delay"
 
 
-def test_nobody_is_restarted_for_a_newcomer_once_a_node_has_finished() -> None:
-    lab = Lab()
+def test_newcomers_are_not_announced_once_a_node_has_finished(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, 4))
     a.finish()
     new = lab.node("c", rules=policy(2, 4)).join()
@@ -387,8 +353,7 @@ def test_nobody_is_restarted_for_a_newcomer_once_a_node_has_finished() -> None:
     assert new.code is ErrorCode.RUN_FINISHED
 
 
-def test_a_newcomer_is_not_announced_if_rounding_leaves_no_place() -> None:
-    lab = Lab()
+def test_a_newcomer_is_not_announced_if_rounding_leaves_no_place(lab: Lab) -> None:
     rules = policy(2, 6, node_unit=2)
     a, b = lab.world("a", "b", rules=rules)
     c = lab.node("c", rules=rules).join()
@@ -399,8 +364,7 @@ def test_a_newcomer_is_not_announced_if_rounding_leaves_no_place() -> None:
     assert a.waiting == 2
 
 
-def test_b29d_two_agents_of_one_node_above_max_are_pointed_out_once() -> None:
-    lab = Lab()
+def test_b29d_a_surplus_agent_on_the_same_host_causes_one_warning(lab: Lab) -> None:
     rules = policy(2)
     for name, node_id in (("h1", "h1-a"), ("h2", "h2-a")):
         lab.node(name, node_id=node_id, rules=rules).join()
@@ -416,8 +380,7 @@ def test_b29d_two_agents_of_one_node_above_max_are_pointed_out_once() -> None:
     assert lab.status().standbys == 2
 
 
-def test_b29d_two_agents_of_one_node_that_are_both_in_the_world_are_pointed_out_too() -> None:
-    lab = Lab()
+def test_b29d_two_participants_on_one_host_cause_a_warning_if_others_stand_by(lab: Lab) -> None:
     rules = policy(2)
     for node_id in ("h1-a", "h1-b"):
         lab.node("h1", node_id=node_id, rules=rules).join()
@@ -425,8 +388,7 @@ def test_b29d_two_agents_of_one_node_that_are_both_in_the_world_are_pointed_out_
     assert "come from node h1 (h1-a and h1-b)" in spare.notices[0]
 
 
-def test_agents_that_share_a_node_on_purpose_are_not_pointed_out_while_there_is_a_place() -> None:
-    lab = Lab()
+def test_agents_may_share_a_host_while_the_world_has_room(lab: Lab) -> None:
     rules = policy(2, 4)
     world = [lab.node("h1", node_id=node_id, rules=rules).join() for node_id in ("a", "b")]
     beat_all(lab, world, 31)
@@ -437,23 +399,19 @@ def test_agents_that_share_a_node_on_purpose_are_not_pointed_out_while_there_is_
     assert not lab.reported("agents_share_a_node")
 
 
-# --- the end of a run ----------------------------------------------------------------------------
+# --- the end of a run -----------------------------------------------------------------------------
 
 
-def test_standbys_end_with_the_run_and_are_told_how() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
-    spare = lab.node("c", rules=policy(2)).join()
+def test_standbys_learn_that_the_run_finished(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    spare = lab.node("c").join()
     a.finish()
     assert spare.answer is None
     b.finish()
-    assert spare.code is ErrorCode.RUN_FINISHED
-    assert spare.error is not None
-    assert "all 2 nodes finished" in spare.error.message
+    assert "all 2 nodes finished" in spare.refusal(ErrorCode.RUN_FINISHED)
 
 
-def test_standbys_end_with_a_run_that_failed() -> None:
-    lab = Lab()
+def test_standbys_end_with_a_run_that_failed(lab: Lab) -> None:
     rules = policy(3)
     nodes = lab.world("a", "b", "c", rules=rules)
     nodes[0].leave("failed", exit_code=1)
@@ -463,9 +421,8 @@ def test_standbys_end_with_a_run_that_failed() -> None:
     assert spare.code is ErrorCode.RUN_FAILED
 
 
-def test_b19_a_finished_run_starts_again_at_once_under_the_same_id() -> None:
-    lab = Lab()
-    first = lab.world("a", "b", rules=policy(2))
+def test_b19_a_finished_run_starts_again_at_once_under_the_same_id(lab: Lab) -> None:
+    first = lab.world("a", "b")
     for node in first:
         node.finish()
     second = [lab.node(n, rules=policy(3)).join() for n in ("c", "d", "e")]
@@ -513,9 +470,8 @@ def test_l8_an_ended_run_is_shown_for_its_keep_time_and_then_forgotten() -> None
     assert lab.reported("run_forgotten")
 
 
-def test_a_run_whose_nodes_all_died_ends_with_the_reason() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_run_whose_nodes_all_died_ends_with_the_reason(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.lose()
     b.lose()
     lab.advance(1.5)
@@ -524,11 +480,10 @@ def test_a_run_whose_nodes_all_died_ends_with_the_reason() -> None:
     assert "was lost" in status.reason
 
 
-# --- progress ------------------------------------------------------------------------------------
+# --- progress -------------------------------------------------------------------------------------
 
 
-def test_waiting_nodes_are_told_how_far_it_is_at_most_once_a_second() -> None:
-    lab = Lab()
+def test_progress_is_pushed_at_most_once_a_second(lab: Lab) -> None:
     rules = policy(5, join_timeout_s=30)
     a = lab.node("a", rules=rules).join()
     lab.advance(PROGRESS_S + 0.1)
@@ -543,9 +498,8 @@ def test_waiting_nodes_are_told_how_far_it_is_at_most_once_a_second() -> None:
     assert a.progress.joined == 4
 
 
-def test_progress_names_the_nodes_of_the_last_world_that_are_missing() -> None:
-    lab = Lab()
-    a, b, c = lab.world("a", "b", "c", rules=policy(3))
+def test_progress_names_the_nodes_of_the_last_world_that_are_missing(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     c.lose()
     lab.advance(1.2)
     a.join()
@@ -557,8 +511,7 @@ def test_progress_names_the_nodes_of_the_last_world_that_are_missing() -> None:
     assert a.progress.waiting_for == ["c"]
 
 
-def test_a_node_whose_id_was_chosen_is_called_by_its_id() -> None:
-    lab = Lab()
+def test_progress_names_a_node_by_its_explicit_id(lab: Lab) -> None:
     nodes = [lab.node("host", node_id=n, rules=policy(3)) for n in ("trainer-1", "trainer-2")]
     nodes.append(lab.node("host", node_id="host-99-ab", rules=policy(3)))
     for node in nodes:
@@ -568,14 +521,60 @@ def test_a_node_whose_id_was_chosen_is_called_by_its_id() -> None:
     lab.advance(1.2)
     nodes[0].join()
     lab.advance(1.2)
-    assert nodes[0].progress is not None
-    assert nodes[0].progress.waiting_for == ["host", "trainer-2"]
+    assert some(nodes[0].progress).waiting_for == ["host", "trainer-2"]
 
 
-def test_unchanged_progress_is_not_repeated() -> None:
-    lab = Lab()
+def test_unchanged_progress_is_not_repeated(lab: Lab) -> None:
     a = lab.node("a", rules=Policy(min_nodes=2, max_nodes=2), lease_s=100).join()
     lab.advance(10)
     count = len(a.wire.got)
     lab.advance(10)
     assert len(a.wire.got) == count
+
+
+# --- joins with their own timeout -----------------------------------------------------------------
+
+THREE = Policy(min_nodes=3, max_nodes=3)
+ELASTIC = Policy(min_nodes=1, max_nodes=2)
+
+
+@pytest.mark.parametrize("of_the_run_ms", [0, 1000, 600_000])
+def test_each_join_ends_at_its_own_time(lab: Lab, of_the_run_ms: int) -> None:
+    rules = replace(THREE, join_timeout_ms=of_the_run_ms)
+    nodes = [
+        lab.node("a", rules=rules).join(timeout_ms=4000),
+        lab.node("b", rules=rules).join(timeout_ms=2000),
+    ]
+    late = ErrorCode.JOIN_TIMEOUT
+    for step_s, codes in [(1.9, [None, None]), (0.2, [None, late]), (2, [late, late])]:
+        lab.advance(step_s)
+        assert [node.code for node in nodes] == codes
+    assert "only 2 of min 3 nodes joined within 2" in str(nodes[1].error)
+
+
+@pytest.mark.parametrize("worker_store", ["rank0", "server"])
+def test_a_timeout_ends_the_last_call(lab: Lab, worker_store: str) -> None:
+    a = lab.node("a", rules=replace(ELASTIC, worker_store=worker_store)).join(timeout_ms=2000)
+    lab.advance(2.1)
+    assert a.rank == 0
+
+
+def test_a_standby_that_timed_out_is_not_waited_for_and_may_come_again(lab: Lab) -> None:
+    a, b = lab.world("a", "b", rules=ELASTIC)
+    c = lab.node("c", rules=ELASTIC).join(timeout_ms=2000)
+    lab.advance(2.1)
+    assert "stood by for 2" in str(c.error)
+    b.leave("drained")
+    assert some(a.join().joined).world_size == 1
+    c.join()
+    a.join()
+    assert c.rank == 1
+
+
+def test_a_newcomer_in_a_hurry_does_not_push_out_a_survivor(lab: Lab) -> None:
+    a, b = lab.world("a", "b", rules=ELASTIC)
+    a.join()
+    c = lab.node("c", rules=ELASTIC).join(timeout_ms=0)
+    lab.advance(1)
+    assert c.code is ErrorCode.JOIN_TIMEOUT
+    assert b.join().rank == 1

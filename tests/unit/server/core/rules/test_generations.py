@@ -1,28 +1,20 @@
-"""What every member is told of a generation: ranks, tables, master address, the end."""
+"""Tests of generations: ranks, the master address, their end, and epochs after a restart."""
 
 import pytest
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Address, Error, Join, KvGet
-from tests.lab import EPOCH, Lab, Node, policy
+from rdzv_proto.messages import Address, Error, Fence, KvGet, Welcome
+from tests.lab import EPOCH, Lab, policy, some
 
 
-def join_at(node: Node, host: str, port: int = 5000, *, explicit: bool = False) -> None:
-    node.join_id = next(node.ids)
-    address = Address(host=host, port=port, explicit=explicit)
-    node.ask(Join(policy=node.rules, address=address), node.join_id)
-
-
-def test_s1_ranks_are_0_to_w_minus_1_once_each_and_follow_the_names() -> None:
-    lab = Lab()
+def test_s1_ranks_are_0_to_w_minus_1_once_each_and_follow_the_names(lab: Lab) -> None:
     nodes = lab.world(*[f"n{i}" for i in (9, 10, 1, 100)], rules=policy(4))
     assert sorted(n.rank for n in nodes) == [0, 1, 2, 3]
     assert [n.name for n in sorted(nodes, key=lambda n: n.rank)] == ["n1", "n9", "n10", "n100"]
 
 
-def test_s2_fences_grow_with_each_generation() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_s2_fences_grow_with_each_generation(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     fences = [a.live_fence()]
     for _ in range(5):
         a.join()
@@ -32,33 +24,26 @@ def test_s2_fences_grow_with_each_generation() -> None:
     assert {f.epoch for f in fences} == {EPOCH}
 
 
-def test_s3_all_members_are_told_the_same_table() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", rules=policy(3))
-    told = [n.joined for n in nodes]
-    assert len({(t.fence, t.digest, t.world_size, t.master) for t in told if t}) == 1
-    first = told[0]
-    nodes[0].join()
-    nodes[1].join()
-    nodes[2].join()
-    assert nodes[0].joined is not None
-    assert first is not None
-    assert nodes[0].joined.digest != first.digest, "the fence is in the digest"
+def test_s3_all_members_get_the_same_table(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c")
+    first = [node.assignment for node in nodes]
+    assert len({(one.fence, one.digest, one.world_size, one.master) for one in first}) == 1
+    for node in nodes:
+        node.join()
+    assert nodes[0].assignment.digest != first[0].digest, "the fence is in the digest"
 
 
-def test_s4_only_sessions_that_are_in_a_generation_are_told_of_it() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
-    spare = lab.node("c", rules=policy(2)).join()
-    stranger = lab.node("d", rules=policy(2))
+def test_s4_only_participants_hear_of_a_generation(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
+    spare = lab.node("c").join()
+    stranger = lab.node("d")
     a.join()
     assert spare.view.fence is None
     assert stranger.view.fence is None
     assert spare.answer is None
 
 
-def test_s9_the_first_reason_is_the_only_one_and_everybody_gets_it_once() -> None:
-    lab = Lab()
+def test_s9_a_generation_ends_once_with_its_first_reason(lab: Lab) -> None:
     a, b, c, d = lab.world("a", "b", "c", "d", rules=policy(1, 4))
     a.leave("failed", exit_code=3)
     reason = b.view
@@ -67,113 +52,74 @@ def test_s9_the_first_reason_is_the_only_one_and_everybody_gets_it_once() -> Non
     lab.advance(2)
     b.join()
     assert len(lab.reported("generation_ended")) == 1
-    assert reason.ended is not None
-    assert "exit code 3" in reason.ended.reason
+    assert "exit code 3" in some(reason.ended).reason
 
 
-def test_the_address_of_rank_0_is_everybody_s_master() -> None:
-    lab = Lab()
-    a, b = lab.nodes("a", "b", rules=policy(2))
-    join_at(b, "10.0.0.12", 7)
-    join_at(a, "10.0.0.11", 8)
-    assert a.joined is not None
-    assert b.joined is not None
-    assert a.joined.master == b.joined.master == Address(host="10.0.0.11", port=8)
-    assert "local address" in a.joined.master_reason
+@pytest.mark.parametrize(
+    ("host", "explicit", "peers", "master", "reason"),
+    [
+        ("10.0.0.11", False, ("10.0.0.9", "10.0.0.9"), "10.0.0.11", "local address"),
+        ("127.0.0.1", True, ("127.0.0.1", "10.0.0.9"), "127.0.0.1", "--local-addr"),
+        ("127.0.0.1", False, ("127.0.0.1", "10.0.0.12"), "10.0.0.1", "on the server's host"),
+        # Behind a published container port, the node sees loopback and the server sees a gateway.
+        ("127.0.0.1", False, ("10.88.0.1", "10.0.0.12"), "127.0.0.1", "local address"),
+        # All nodes are on one machine, or their addresses are unknown.
+        ("127.0.0.2", False, ("127.0.0.1", "127.0.0.1"), "127.0.0.2", "local address"),
+        ("127.0.0.2", False, ("", ""), "127.0.0.2", "local address"),
+    ],
+)
+def test_the_master_is_an_address_of_rank_0(
+    lab: Lab, host: str, explicit: bool, peers: tuple[str, str], master: str, reason: str
+) -> None:
+    a = lab.node("a", peer=peers[0], local="127.0.0.1")
+    b = lab.node("b", peer=peers[1], local="10.0.0.1")
+    b.join(address=Address(host="10.0.0.12", port=7))
+    a.join(address=Address(host=host, port=8, explicit=explicit))
+    expected = Address(host=master, port=8, explicit=explicit)
+    assert a.assignment.master == b.assignment.master == expected
+    assert reason in a.assignment.master_reason
 
 
-def test_a_given_address_is_passed_on_as_it_is() -> None:
-    lab = Lab()
-    a, b = lab.nodes("a", "b", rules=policy(2))
-    join_at(a, "127.0.0.1", explicit=True)
-    join_at(b, "10.0.0.12")
-    assert a.joined is not None
-    assert a.joined.master.host == "127.0.0.1"
-    assert "--local-addr" in a.joined.master_reason
+def test_the_master_is_empty_if_rank_0_sends_no_address(lab: Lab) -> None:
+    assert lab.world("a", "b")[0].assignment.master == Address()
 
 
-def test_rank_0_beside_the_server_gets_the_address_that_others_reach_the_server_at() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(2), peer="127.0.0.1", local="127.0.0.1")
-    b = lab.node("b", rules=policy(2), peer="10.0.0.12", local="10.0.0.1")
-    join_at(a, "127.0.0.1", 9)
-    join_at(b, "10.0.0.12")
-    assert a.joined is not None
-    assert a.joined.master == Address(host="10.0.0.1", port=9)
-    assert "on the server's host" in a.joined.master_reason
-
-
-def test_rank_0_behind_a_published_port_is_not_taken_for_a_neighbour_of_the_server() -> None:
-    """Its own end is loopback, but the server, in a container, sees the gateway."""
-    lab = Lab()
-    a = lab.node("a", rules=policy(2), peer="10.88.0.1", local="10.88.0.9")
-    b = lab.node("b", rules=policy(2), peer="10.0.0.12", local="10.88.0.9")
-    join_at(a, "127.0.0.1", 9)
-    join_at(b, "10.0.0.12")
-    assert a.joined is not None
-    assert a.joined.master == Address(host="127.0.0.1", port=9)
-
-
-@pytest.mark.parametrize("peer", ["127.0.0.1", ""])
-def test_all_nodes_on_one_machine_keep_the_loopback_address(peer: str) -> None:
-    lab = Lab()
-    a, b = lab.nodes("a", "b", rules=policy(2), peer=peer, local="127.0.0.1")
-    join_at(a, "127.0.0.2", 9)
-    join_at(b, "127.0.0.3", 9)
-    assert a.joined is not None
-    assert a.joined.master == Address(host="127.0.0.2", port=9)
-
-
-def test_a_node_that_advertises_nothing_leaves_the_master_empty() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
-    assert a.joined is not None
-    assert a.joined.master == Address()
-
-
-def test_worker_tokens_differ_by_node_and_generation() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_worker_tokens_differ_by_node_and_generation(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     tokens = set()
     for _ in range(3):
         for node in (a, b):
-            assert node.joined is not None
-            tokens.add(node.joined.worker_token)
+            tokens.add(node.assignment.worker_token)
         a.join()
         b.join()
     assert len(tokens) == 6
 
 
-def test_a_replaced_node_ends_the_generation_and_takes_its_old_place() -> None:
-    lab = Lab()
+def test_a_replaced_node_ends_the_generation_and_takes_its_old_place(lab: Lab) -> None:
     rules = policy(3)
     a, b, c = lab.world("a", "b", "c", rules=rules)
     new = lab.node("b", rules=rules, incarnation=2).join()
-    assert a.view.ended is not None
-    assert a.view.ended.kind == "replaced"
+    assert a.ended.kind == "replaced"
     assert b.wire.closed
     a.join()
     c.join()
     assert (a.rank, new.rank, c.rank) == (0, 1, 2)
 
 
-def test_a_join_of_a_lost_session_is_not_answered_but_goes_on_in_the_next_one() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(2))
+def test_a_lost_session_gets_no_join_reply_and_can_join_again(lab: Lab) -> None:
+    a = lab.node("a")
     a.join()
     lab.advance(a.lease_s + 1)
     assert a.answer is None
-    assert a.wire.goodbye is not None
-    assert a.wire.goodbye.code == ErrorCode.SESSION_LOST
-    b = lab.node("b", rules=policy(2))
+    assert some(a.wire.goodbye).code == ErrorCode.SESSION_LOST
+    b = lab.node("b")
     a.hello().join()
     b.join()
     assert {a.rank, b.rank} == {0, 1}
 
 
-def test_a_wait_of_a_lost_session_ends_with_the_session() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_a_wait_of_a_lost_session_ends_with_the_session(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     request_id = next(a.ids)
     a.ask(KvGet(fence=None, key="k", timeout_ms=60_000), request_id)
     lab.advance(a.lease_s + 1)
@@ -183,11 +129,60 @@ def test_a_wait_of_a_lost_session_ends_with_the_session() -> None:
     assert "silent for longer than its lease" in reply.message
 
 
-def test_s5_a_join_of_a_replaced_process_says_that_it_was_replaced() -> None:
-    lab = Lab()
-    old = lab.node("a", rules=policy(2))
+def test_s5_the_join_of_a_replaced_process_is_fenced(lab: Lab) -> None:
+    old = lab.node("a")
     old.join()
-    lab.node("a", rules=policy(2), incarnation=2).join()
-    assert old.code is ErrorCode.FENCED
-    assert old.error is not None
-    assert "replaced by a new process" in old.error.message
+    lab.node("a", incarnation=2).join()
+    assert "replaced by a new process" in old.refusal(ErrorCode.FENCED)
+
+
+# --- epochs, when the stored state may be an old copy ---------------------------------------------
+
+
+def test_a_job_that_lived_through_a_restart_keeps_its_epoch(lab: Lab) -> None:
+    (node,) = lab.world("a")
+    lab.restart(fresh_epoch=EPOCH + 5)
+    node.resume().join(last=Fence(EPOCH, 1))
+    assert lab.run().fence == Fence(EPOCH, 2)
+
+
+def test_s2_a_snapshot_of_a_running_job_gives_out_no_fence_twice(lab: Lab) -> None:
+    (node,) = lab.world("a")
+    snapshot = dict(lab.stored)
+    node.join()
+    assert lab.run().fence == Fence(EPOCH, 2)
+    lab.stored = snapshot
+    lab.restart(fresh_epoch=EPOCH + 5)
+    lab.advance(30)
+    lab.world("b")
+    assert lab.run().fence == Fence(EPOCH + 5, 2)
+
+
+def test_a_later_epoch_survives_a_restart_with_a_clock_that_was_set_back(lab: Lab) -> None:
+    lab.advance(1)
+    lab.restart(fresh_epoch=EPOCH + 5)
+    (node,) = lab.world("a")
+    lab.restart(fresh_epoch=EPOCH + 2)
+    assert isinstance(node.worker()[1], Welcome)
+    lab.world("b", run="other")
+    assert lab.run("other").fence == Fence(EPOCH + 5, 1)
+
+
+@pytest.mark.parametrize("last", [Fence(EPOCH, 2), Fence(EPOCH + 3, 2)])
+def test_a_job_ahead_of_a_snapshot_forms_in_a_fresh_epoch(lab: Lab, last: Fence) -> None:
+    nodes = lab.world("a", "b")
+    lab.restart(fresh_epoch=EPOCH + 5)
+    for node in nodes:
+        node.resume().join(last=last)
+    assert lab.run().fence == Fence(EPOCH + 5, 2)
+
+
+def test_a_session_id_reused_after_a_snapshot_is_lost_and_not_denied(lab: Lab) -> None:
+    lab.world("early", run="early")
+    snapshot = dict(lab.stored)
+    lab.restart()
+    (node,) = lab.world("a")
+    lab.stored = snapshot
+    lab.restart(fresh_epoch=EPOCH + 5)
+    lab.world("b", run="other")
+    assert some(node.resume().refused).code == ErrorCode.SESSION_LOST

@@ -1,4 +1,4 @@
-"""Spares of a job, and other jobs under its run id."""
+"""Tests of telling a job's spares from other jobs with the same run id."""
 
 import itertools
 
@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Launch, Notice
-from tests.lab import Lab, Node, policy
+from tests.lab import Lab, Node, policy, refused
 
 PLAIN = Launch(user="ann", script="/a/train.py", arguments=b"1")
 OTHER = replace(PLAIN, script="/b/train.py")
@@ -28,15 +28,13 @@ def outcome(first: Launch | None, second: Launch | None, *, restart: bool = Fals
         participant.resume()
         peer.resume()
     surplus = join(lab, "b", second, 2, 2)
-    assert lab.status().fence == fence
-    assert lab.status().phase == "live"
+    status = lab.status()
+    assert (status.fence, status.phase) == (fence, "live")
     if surplus.code is ErrorCode.POLICY_MISMATCH:
         return "refused"
     participant.leave("finished")
     peer.leave("finished")
-    assert surplus.error is not None
-    assert surplus.code is ErrorCode.RUN_FINISHED
-    return "certain" if surplus.error.same_launch else "stood by"
+    return "certain" if its_own_job_finished(surplus) else "stood by"
 
 
 @pytest.mark.parametrize("restart", [False, True])
@@ -66,7 +64,7 @@ def test_a_node_without_a_place_is_judged_by_its_launch(
     assert outcome(first, second, restart=restart) == expected
 
 
-def test_only_equal_launches_of_a_scheduler_are_certainly_one() -> None:
+def test_only_equal_scheduler_launches_are_certainly_the_same() -> None:
     launches = [
         Launch(user=user, script=script, arguments=arguments.encode(), job=job, step=step)
         for user, script, arguments, job, step in itertools.product(("", "x"), repeat=5)
@@ -75,8 +73,7 @@ def test_only_equal_launches_of_a_scheduler_are_certainly_one() -> None:
         assert (outcome(first, second) == "certain") == (first == second and bool(first.job))
 
 
-def test_another_launch_gets_a_free_place_and_then_counts_as_part_of_the_job() -> None:
-    lab = Lab()
+def test_another_launch_that_gets_a_free_place_becomes_part_of_the_job(lab: Lab) -> None:
     first = join(lab, "a", PLAIN, 1, 2)
     second = join(lab, "b", OTHER, 1, 2)
     first.join(launch=PLAIN)
@@ -85,8 +82,9 @@ def test_another_launch_gets_a_free_place_and_then_counts_as_part_of_the_job() -
 
 
 @pytest.mark.parametrize("comes_back", [False, True])
-def test_a_replacement_waits_while_a_participant_s_connection_is_broken(comes_back: bool) -> None:
-    lab = Lab()
+def test_a_replacement_waits_while_a_participant_is_disconnected(
+    lab: Lab, comes_back: bool
+) -> None:
     first = join(lab, "a", PLAIN)
     first.lose()
     second = join(lab, "b", OTHER)
@@ -100,8 +98,7 @@ def test_a_replacement_waits_while_a_participant_s_connection_is_broken(comes_ba
 
 
 @pytest.mark.parametrize("least", [1, 3])
-def test_a_run_id_that_nobody_gave_admits_one_command_at_a_time(least: int) -> None:
-    lab = Lab()
+def test_a_derived_run_id_admits_one_command_at_a_time(lab: Lab, least: int) -> None:
     ours = replace(JOB, exclusive=True)
     theirs = replace(ours, arguments=b"2")
     nodes = [join(lab, name, ours, least, 3) for name in "ab"]
@@ -113,13 +110,10 @@ def test_a_run_id_that_nobody_gave_admits_one_command_at_a_time(least: int) -> N
 
 
 def its_own_job_finished(node: Node) -> bool:
-    assert node.error is not None
-    assert node.code is ErrorCode.RUN_FINISHED
-    return node.error.same_launch
+    return refused(node.answer, ErrorCode.RUN_FINISHED).same_launch
 
 
-def test_a_job_of_one_node_has_no_implicit_spares() -> None:
-    lab = Lab()
+def test_a_job_of_one_node_has_no_implicit_spares(lab: Lab) -> None:
     first, second = join(lab, "a", JOB), join(lab, "b", JOB)
     first.leave()
     assert not its_own_job_finished(second)
@@ -131,9 +125,8 @@ def test_a_job_of_one_node_has_no_implicit_spares() -> None:
     [(JOB, True), (replace(OTHER, spare=True), True), (replace(JOB, step="1"), False)],
 )
 def test_a_node_that_missed_the_finish_does_not_run_the_job_again(
-    heir: Launch, own: bool, restart: bool
+    lab: Lab, heir: Launch, own: bool, restart: bool
 ) -> None:
-    lab = Lab()
     first = join(lab, "a", JOB, 1, 2)
     fence = first.live_fence()
     second = join(lab, "b", heir, 1, 2)
@@ -146,8 +139,7 @@ def test_a_node_that_missed_the_finish_does_not_run_the_job_again(
     assert join(lab, "next", JOB, 1, 2).joined is not None
 
 
-def test_a_late_spare_never_runs_the_job_again() -> None:
-    lab = Lab()
+def test_a_late_spare_never_runs_the_job_again(lab: Lab) -> None:
     join(lab, "a", JOB).leave()
     assert join(lab, "s", SPARE).code is ErrorCode.RUN_FINISHED
     early = join(lab, "t", replace(SPARE, job=""))
@@ -157,7 +149,7 @@ def test_a_late_spare_never_runs_the_job_again() -> None:
 
 
 @pytest.mark.parametrize("names", ["a", "ab"])
-def test_an_early_spare_gets_only_a_place_that_is_free_after_the_last_call(names: str) -> None:
+def test_an_early_spare_only_gets_a_place_left_after_the_last_call(names: str) -> None:
     lab, rules = Lab(), policy(2, 2, last_call_s=2)
     spare = lab.node("s", rules=rules).join(launch=SPARE)
     nodes = [lab.node(name, rules=rules).join(launch=JOB) for name in names]
@@ -176,8 +168,7 @@ def test_an_early_spare_gets_only_a_place_that_is_free_after_the_last_call(names
         (replace(SPARE, job="slurm-8"), False),
     ],
 )
-def test_a_world_of_different_launches_is_reported_everywhere(second: Launch, mixed: bool) -> None:
-    lab = Lab()
+def test_mixed_launches_are_reported_everywhere(lab: Lab, second: Launch, mixed: bool) -> None:
     for node in [join(lab, "a", JOB, 2, 2), join(lab, "b", second, 2, 2)]:
         assert node.joined is not None
         assert (OTHER.script in str(node.wire.last(Notice))) == mixed
@@ -185,8 +176,7 @@ def test_a_world_of_different_launches_is_reported_everywhere(second: Launch, mi
     assert (OTHER.script in lab.status().reason) == mixed
 
 
-def test_an_agent_on_the_host_of_a_participant_is_no_certain_spare() -> None:
-    lab = Lab()
+def test_an_agent_on_the_host_of_a_participant_may_be_another_job(lab: Lab) -> None:
     nodes = [join(lab, name, JOB, 2, 2) for name in "ab"]
     trial = lab.node("a", node_id="a-2", rules=nodes[0].rules).join(launch=JOB)
     for node in nodes:
@@ -199,9 +189,8 @@ def test_an_agent_on_the_host_of_a_participant_is_no_certain_spare() -> None:
     ("launch", "size"), [(OTHER, 2), (replace(PLAIN, arguments=b"2"), 2), (PLAIN, 1), (PLAIN, 2)]
 )
 def test_a_leftover_spare_neither_blocks_nor_displaces_the_next_job(
-    launch: Launch, size: int, finished: bool
+    lab: Lab, launch: Launch, size: int, finished: bool
 ) -> None:
-    lab = Lab()
     for node in [join(lab, name, PLAIN, 2, 2) for name in "ab"]:
         node.leave("finished" if finished else "drained")
     spare = join(lab, "s", SPARE, 2, 2)
@@ -212,15 +201,13 @@ def test_a_leftover_spare_neither_blocks_nor_displaces_the_next_job(
 
 
 @pytest.mark.parametrize("first", [JOB, OTHER])
-def test_a_spare_resumes_its_job_after_the_last_node_is_gone(first: Launch) -> None:
-    lab = Lab()
+def test_a_spare_resumes_its_job_after_the_last_node_left(lab: Lab, first: Launch) -> None:
     join(lab, "a", first).leave("drained")
     assert (join(lab, "s", SPARE).joined is not None) == (first is JOB)
 
 
 @pytest.mark.parametrize("node_id", ["a", "a2"])
-def test_an_agent_that_restarts_in_the_exit_barrier_is_not_the_next_job(node_id: str) -> None:
-    lab = Lab()
+def test_an_agent_restarted_in_the_exit_barrier_is_not_the_next_job(lab: Lab, node_id: str) -> None:
     a, b = (join(lab, name, JOB, 2, 2) for name in "ab")
     a.leave()
     again = lab.node("a", node_id=node_id, incarnation=2, rules=a.rules).join(launch=JOB)
@@ -228,8 +215,7 @@ def test_an_agent_that_restarts_in_the_exit_barrier_is_not_the_next_job(node_id:
     assert its_own_job_finished(again)
 
 
-def test_a_mixed_world_has_no_certain_spare() -> None:
-    lab = Lab()
+def test_a_mixed_world_has_no_certain_spare(lab: Lab) -> None:
     nodes = [join(lab, "a", JOB, 2, 2), join(lab, "b", OTHER, 2, 2)]
     displaced = join(lab, "c", JOB, 2, 2)
     for node in nodes:
@@ -237,8 +223,7 @@ def test_a_mixed_world_has_no_certain_spare() -> None:
     assert not its_own_job_finished(displaced)
 
 
-def test_a_lost_node_does_not_repeat_what_all_others_finished() -> None:
-    lab = Lab()
+def test_a_lost_node_does_not_repeat_what_all_others_finished(lab: Lab) -> None:
     a, b = (join(lab, name, JOB, 2, 2) for name in "ab")
     fence = b.live_fence()
     a.leave()

@@ -1,14 +1,14 @@
-"""Join, finish, leave, close: what is accepted, what is refused, and with which words."""
+"""Tests of join, finished, leave and close."""
 
 import pytest
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import CloseRun, Done, Error, Fence, Finished, Join, Joined, KvSet, Leave
+from rdzv_proto.messages import CloseRun, Done, Error, Fence, Finished, Join, KvSet, Leave
 from rdzv_server.core.settings import Settings
-from tests.lab import EPOCH, RUN, Lab, beat_all, policy
+from tests.lab import EPOCH, RUN, Lab, beat_all, code, policy
 
-# --- the policy of a run -------------------------------------------------------------------------
+# --- the policy of a run --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -19,42 +19,34 @@ from tests.lab import EPOCH, RUN, Lab, beat_all, policy
         (policy(2, 2, node_unit=2), "node_unit"),
     ],
 )
-def test_a_node_that_disagrees_is_refused_with_both_values(mine: object, word: str) -> None:
-    lab = Lab()
-    lab.node("a", rules=policy(2)).join()
+def test_a_policy_mismatch_names_both_values(lab: Lab, mine: object, word: str) -> None:
+    lab.node("a").join()
     b = lab.node("b", rules=mine).join()
-    assert b.code is ErrorCode.POLICY_MISMATCH
-    assert b.error is not None
-    assert word in b.error.message
-    assert "from a" in b.error.message
-    assert "b asks for" in b.error.message
+    assert word in b.refusal(ErrorCode.POLICY_MISMATCH)
+    assert "from a" in b.refusal()
+    assert "b asks for" in b.refusal()
     (report,) = lab.reported("policy_mismatch")
     assert (report.level, report.run, report.node) == ("warning", RUN, "b")
     assert report.fields["first"] == "a"
 
 
-def test_other_timeouts_are_a_notice_and_the_first_ones_stay() -> None:
-    lab = Lab()
+def test_different_timeouts_only_cause_a_notice(lab: Lab) -> None:
     lab.node("a", rules=policy(3, join_timeout_s=30)).join()
     b = lab.node("b", rules=policy(3, join_timeout_s=60)).join()
     assert b.error is None
     assert "join_timeout: the run keeps 30000" in b.notices[0]
 
 
-def test_the_policy_is_free_again_when_the_last_node_has_left() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(2)).join()
+def test_the_policy_is_free_again_when_the_last_node_has_left(lab: Lab) -> None:
+    a = lab.node("a").join()
     a.leave("drained")
     b = lab.node("b", rules=policy(1)).join()
     assert b.joined is not None
 
 
-def test_a_policy_that_no_world_can_meet_is_refused_and_leaves_no_run_behind() -> None:
-    lab = Lab()
+def test_an_impossible_policy_is_refused_and_creates_no_run(lab: Lab) -> None:
     a = lab.node("a", rules=policy(3, 3, node_unit=2)).join()
-    assert a.code is ErrorCode.MALFORMED
-    assert a.error is not None
-    assert "multiple of node_unit 2" in a.error.message
+    assert "multiple of node_unit 2" in a.refusal(ErrorCode.MALFORMED)
     assert RUN not in lab.core.tables.runs
 
 
@@ -62,51 +54,45 @@ def test_b04d_the_default_run_id_causes_a_warning(lab: Lab) -> None:
     assert "--rdzv-id" in lab.node("a", run="none").join().notices[0]
 
 
-def test_too_many_members_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_members_are_refused(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MEMBERS_PER_RUN_MAX", 2)
-    lab = Lab()
-    lab.world("a", "b", rules=policy(2))
-    assert lab.node("c", rules=policy(2)).join().code is ErrorCode.LIMIT_EXCEEDED
+    lab.world("a", "b")
+    assert lab.node("c").join().code is ErrorCode.LIMIT_EXCEEDED
 
 
-def test_too_many_runs_are_refused_unless_one_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_run_limit_evicts_only_ended_runs(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RUNS_MAX", 2)
-    lab = Lab()
-    first = lab.node("a", run="r1", rules=policy(2)).join()
-    lab.node("a", run="r2", rules=policy(2)).join()
+    first = lab.node("a", run="r1").join()
+    lab.node("a", run="r2").join()
     assert lab.node("a", run="r3", rules=policy(1)).join().code is ErrorCode.LIMIT_EXCEEDED
     first.leave("drained")
     assert lab.node("b", run="r3", rules=policy(1)).join().joined is not None
     assert "r1" not in lab.core.tables.runs
 
 
-# --- joining -------------------------------------------------------------------------------------
+# --- joining --------------------------------------------------------------------------------------
 
 
-def test_s5_a_join_under_the_same_request_id_counts_once() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(2)).join()
+def test_s5_a_join_under_the_same_request_id_counts_once(lab: Lab) -> None:
+    a = lab.node("a").join()
     a.ask(Join(policy=policy(2)), a.join_id)
     assert lab.status().members == 1
-    lab.node("b", rules=policy(2)).join()
+    lab.node("b").join()
     assert len(a.wire.replies(a.join_id)) == 1
 
 
-def test_a_newer_join_of_a_node_takes_the_place_of_its_older_one() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(2)).join()
+def test_a_newer_join_of_a_node_takes_the_place_of_its_older_one(lab: Lab) -> None:
+    a = lab.node("a").join()
     older = a.join_id
     a.join()
-    (refused,) = a.wire.replies(older)
-    assert isinstance(refused, Error)
-    assert refused.code == ErrorCode.SUPERSEDED
-    lab.node("b", rules=policy(2)).join()
+    (reply,) = a.wire.replies(older)
+    assert code(reply) is ErrorCode.SUPERSEDED
+    lab.node("b").join()
     assert a.joined is not None
 
 
-def test_s23_the_recorded_assignment_is_repeated_to_a_retry() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_s23_the_recorded_assignment_is_repeated_to_a_retry(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.lose()
     a.resume()
     a.ask(Join(policy=policy(2)), a.join_id)
@@ -114,8 +100,7 @@ def test_s23_the_recorded_assignment_is_repeated_to_a_retry() -> None:
     assert lab.run().live is not None
 
 
-def test_s8_an_assignment_that_is_no_longer_true_is_not_repeated() -> None:
-    lab = Lab()
+def test_s8_an_assignment_that_is_no_longer_true_is_not_repeated(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(1, 2))
     first = a.live_fence()
     a.lose()
@@ -123,13 +108,11 @@ def test_s8_an_assignment_that_is_no_longer_true_is_not_repeated() -> None:
     lab.advance(0.2)
     a.resume()
     a.ask(Join(policy=policy(1, 2)), a.join_id)
-    assert a.joined is not None
-    assert a.joined.fence > first, "the retry waited anew and got the next generation"
+    assert a.assignment.fence > first, "the retry waited again and got the next generation"
 
 
-def test_a_participant_that_asks_with_an_older_generation_is_told_the_live_one_again() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_a_participant_that_missed_its_assignment_gets_it_again(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     fence = a.live_fence()
     a.join(again=False)
     assert a.live_fence() == fence
@@ -139,50 +122,41 @@ def test_a_participant_that_asks_with_an_older_generation_is_told_the_live_one_a
     assert lab.run().number == 1
 
 
-def test_a_participant_that_asks_with_the_live_generation_ends_it() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_participant_that_asks_with_the_live_generation_ends_it(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.join()
-    assert b.view.ended is not None
-    assert b.view.ended.kind == "rejoined"
-    assert "a (group rank 0) rejoined" in b.view.ended.reason
+    assert b.ended.kind == "rejoined"
+    assert "a (group rank 0) rejoined" in b.ended.reason
     assert a.joined is None
     b.join()
     assert (a.rank, b.rank) == (0, 1)
 
 
-def test_a_rejoin_while_a_connection_is_gone_names_the_node_it_belongs_to() -> None:
-    """Workers die of a broken collective before anybody knows for sure which node is gone."""
-    lab = Lab()
+def test_a_rejoin_names_the_disconnected_nodes_in_its_reason(lab: Lab) -> None:
+    """Workers die of a broken collective before the failed node is declared lost."""
     a, b, c = lab.world("a", "b", "c", rules=policy(2, 3))
     c.lose()
     lab.advance(0.3)
     a.join()
-    assert b.view.ended is not None
     assert b.ended_kind == "rejoined"
-    assert "the connection of c (group rank 2) closed 0.3 s ago" in b.view.ended.reason
+    assert "the connection of c (group rank 2) closed 0.3 s ago" in b.ended.reason
 
 
-def test_a_generation_that_does_not_exist_yet_is_refused() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_a_generation_that_does_not_exist_yet_is_refused(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.join(last=Fence(EPOCH, 2))
     assert a.code is ErrorCode.MALFORMED
 
 
-def test_b27c_two_living_nodes_with_one_rank_hint_are_both_named() -> None:
-    lab = Lab()
+def test_b27c_two_living_nodes_with_one_rank_hint_are_both_named(lab: Lab) -> None:
     a = lab.node("a", rules=policy(3), hint=1).join()
     b = lab.node("b", rules=policy(3), hint=1).join()
-    assert b.code is ErrorCode.DUPLICATE_RANK
-    assert b.error is not None
-    assert "b asks for rank hint 1, which a already has" in b.error.message
+    assert "b asks for rank hint 1, which a already has" in b.refusal(ErrorCode.DUPLICATE_RANK)
     assert a.error is None
     assert lab.status().members == 1
 
 
-def test_a_rank_hint_held_by_a_suspect_parks_the_join_until_that_is_settled() -> None:
-    lab = Lab()
+def test_a_join_waits_while_a_suspect_holds_its_rank_hint(lab: Lab) -> None:
     rules = policy(2)
     a = lab.node("a", rules=rules, hint=0).join()
     a.lose()
@@ -194,8 +168,7 @@ def test_a_rank_hint_held_by_a_suspect_parks_the_join_until_that_is_settled() ->
     assert (new.rank, other.rank) == (0, 1)
 
 
-def test_of_two_joins_that_wait_for_a_suspect_s_rank_hint_the_first_gets_it() -> None:
-    lab = Lab()
+def test_the_first_waiting_join_inherits_a_rank_hint(lab: Lab) -> None:
     rules = policy(3)
     a = lab.node("a", rules=rules, hint=0).join()
     a.lose()
@@ -204,25 +177,21 @@ def test_of_two_joins_that_wait_for_a_suspect_s_rank_hint_the_first_gets_it() ->
     assert first.answer is second.answer is None
     lab.advance(1.2)
     assert first.answer is None, "it waits for the others now"
-    assert second.code == ErrorCode.DUPLICATE_RANK
-    assert second.error is not None
-    assert "which b already has" in second.error.message
+    assert "which b already has" in second.refusal(ErrorCode.DUPLICATE_RANK)
 
 
-def test_a_rank_hint_stays_with_a_suspect_that_comes_back() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(2), hint=0).join()
+def test_a_rank_hint_stays_with_a_suspect_that_comes_back(lab: Lab) -> None:
+    a = lab.node("a", hint=0).join()
     a.lose()
-    new = lab.node("a2", rules=policy(2), hint=0).join()
+    new = lab.node("a2", hint=0).join()
     a.resume()
     assert new.code is ErrorCode.DUPLICATE_RANK
     a.ask(Join(policy=policy(2), rank_hint=0), a.join_id)
-    lab.node("b", rules=policy(2), hint=1).join()
+    lab.node("b", hint=1).join()
     assert a.joined is not None
 
 
-def test_a_finished_node_s_rank_hint_is_free() -> None:
-    lab = Lab()
+def test_finishing_frees_the_rank_hint(lab: Lab) -> None:
     rules = policy(2, 3)
     a, b = lab.node("a", rules=rules, hint=0).join(), lab.node("b", rules=rules, hint=1).join()
     lab.advance(2.2)
@@ -231,12 +200,11 @@ def test_a_finished_node_s_rank_hint_is_free() -> None:
     assert b.waiting == 0
 
 
-# --- finishing and leaving -----------------------------------------------------------------------
+# --- finishing and leaving ------------------------------------------------------------------------
 
 
-def test_s9_a_finished_node_s_departure_does_not_end_the_generation() -> None:
-    lab = Lab()
-    a, b, c = lab.world("a", "b", "c", rules=policy(3))
+def test_s9_finished_nodes_leave_without_ending_the_generation(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     a.finish()
     a.lose()
     b.finish()
@@ -249,57 +217,44 @@ def test_s9_a_finished_node_s_departure_does_not_end_the_generation() -> None:
     assert lab.status().phase == "ended"
 
 
-def test_finished_is_accepted_just_after_the_generation_ended() -> None:
-    lab = Lab()
+def test_finished_is_accepted_just_after_the_generation_ended(lab: Lab) -> None:
     a, b, _ = lab.world("a", "b", "c", rules=policy(2, 3))
     b.join()
     assert a.ask(Finished(fence=a.live_fence())) == Done()
     assert lab.members()["a"].state == "finished"
 
 
-def test_finished_of_a_generation_is_refused_once_the_node_has_asked_for_the_next_one() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_finished_is_refused_after_the_node_has_rejoined(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     old = b.live_fence()
     b.join()
-    reply = b.ask(Finished(fence=old))
-    assert isinstance(reply, Error)
-    assert reply.code == ErrorCode.STALE_GENERATION
+    assert code(b.ask(Finished(fence=old))) is ErrorCode.STALE_GENERATION
     a.join()
     assert (a.rank, b.rank) == (0, 1)
 
 
-def test_finished_needs_a_participant_of_that_generation() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
-    spare = lab.node("c", rules=policy(2)).join()
-    for node, fence, code in (
-        (a, Fence(1, 1), ErrorCode.STALE_GENERATION),
-        (spare, a.live_fence(), ErrorCode.NOT_A_MEMBER),
-    ):
-        reply = node.ask(Finished(fence=fence))
-        assert isinstance(reply, Error)
-        assert reply.code == code
+def test_finished_needs_a_participant_of_that_generation(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
+    spare = lab.node("c").join()
+    assert code(a.ask(Finished(fence=Fence(1, 1)))) is ErrorCode.STALE_GENERATION
+    assert code(spare.ask(Finished(fence=a.live_fence()))) is ErrorCode.NOT_A_MEMBER
 
 
 @pytest.mark.parametrize("kind", ["failed", "drained"])
-def test_s9_an_unfinished_leave_ends_the_generation_for_all_with_one_reason(kind: str) -> None:
-    lab = Lab()
+def test_s9_an_unfinished_leave_ends_the_generation_for_all(lab: Lab, kind: str) -> None:
     a, b, c = lab.world("a", "b", "c", rules=policy(1, 3))
     a.leave(kind, detail="why", exit_code=7)
     assert b.view == c.view
-    assert b.view.ended is not None
-    assert (b.view.ended.kind, b.view.ended.node_id) == (kind, "a")
-    assert "exit code 7: why" in b.view.ended.reason
+    assert (b.ended.kind, b.ended.node_id) == (kind, "a")
+    assert "exit code 7: why" in b.ended.reason
     assert b.waiting > 0
     a.lose()
     lab.advance(2)
     assert b.view == c.view
 
 
-def test_leaving_twice_is_fine_and_so_is_leaving_without_having_joined() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_leaving_twice_is_fine_and_so_is_leaving_without_having_joined(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.leave("drained")
     first = b.view
     a.leave("failed")
@@ -308,35 +263,29 @@ def test_leaving_twice_is_fine_and_so_is_leaving_without_having_joined() -> None
     assert stranger.ask(Leave(kind="failed")) == Done()
 
 
-def test_what_a_node_still_waits_for_ends_when_it_leaves() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(2)).join()
+def test_leaving_fails_the_waiting_requests_of_the_node(lab: Lab) -> None:
+    a = lab.node("a").join()
     a.leave("drained")
     assert a.code is ErrorCode.NOT_A_MEMBER
-    b, _ = lab.world("b", "c", rules=policy(2))
+    b, _ = lab.world("b", "c")
     b.get("k", 10, request_id=500)
     b.leave("drained")
     (answer,) = b.wire.replies(500)
     assert isinstance(answer, Error)
 
 
-def test_b16_too_few_after_an_orderly_failure_tells_the_rest_to_stop() -> None:
-    lab = Lab()
-    a, b, c = lab.world("a", "b", "c", rules=policy(3))
+def test_b16_too_few_after_an_orderly_failure_tells_the_rest_to_stop(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     c.leave("failed", exit_code=7)
-    assert a.view.ended is not None
-    assert "2 of min 3 are left" in a.view.ended.reason
+    assert "2 of min 3 are left" in a.ended.reason
     for node in (a, b):
         node.join()
-        assert node.code is ErrorCode.RUN_FAILED
-        assert node.error is not None
-        assert "c (group rank 2) failed with exit code 7" in node.error.message
-        assert "2 of min 3 nodes are left" in node.error.message
+        assert "c (group rank 2) failed with exit code 7" in node.refusal(ErrorCode.RUN_FAILED)
+        assert "2 of min 3 nodes are left" in node.refusal()
 
 
-def test_b16_a_fresh_node_is_not_told_to_stop_and_can_make_the_rest_go_on() -> None:
-    lab = Lab()
-    a, b, c = lab.world("a", "b", "c", rules=policy(3))
+def test_b16_a_new_node_can_replace_a_failed_one(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     c.leave("failed", exit_code=7)
     fresh = lab.node("d", rules=policy(3)).join()
     assert fresh.answer is None
@@ -345,8 +294,7 @@ def test_b16_a_fresh_node_is_not_told_to_stop_and_can_make_the_rest_go_on() -> N
     assert sorted(n.rank for n in (a, b, fresh)) == [0, 1, 2]
 
 
-def test_below_min_wait_lets_the_rest_wait_after_a_failure() -> None:
-    lab = Lab()
+def test_below_min_wait_lets_the_rest_wait_after_a_failure(lab: Lab) -> None:
     rules = policy(3, below_min="wait")
     a, b, c = lab.world("a", "b", "c", rules=rules)
     c.leave("failed", exit_code=7)
@@ -357,66 +305,58 @@ def test_below_min_wait_lets_the_rest_wait_after_a_failure() -> None:
     assert a.joined is not None
 
 
-def test_b17_too_few_after_a_crash_wait_for_a_replacement() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_b17_too_few_after_a_crash_wait_for_a_replacement(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     b.lose()
     lab.advance(1.3)
     a.join()
     assert a.answer is None
     assert lab.status().reason == "1 of min 2 nodes joined"
-    lab.node("c", rules=policy(2)).join()
+    lab.node("c").join()
     assert a.rank == 0
 
 
-def test_the_dead_end_of_the_exit_barrier_is_a_clear_outcome_at_once() -> None:
-    """One node has finished and waits for the others; another rejoins (TORCH.md 3.7)."""
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_rejoin_fails_at_once_if_the_other_node_has_finished(lab: Lab) -> None:
+    """Otherwise one node would wait in the exit barrier and the other for a new world."""
+    a, b = lab.world("a", "b")
     a.finish()
     a.add("num_members")
     a.wait("last_member", timeout_s=300, request_id=77)
     b.join()
     (woken,) = a.wire.replies(77)
-    assert isinstance(woken, Error)
-    assert woken.code == ErrorCode.STALE_GENERATION
-    assert b.code is ErrorCode.RUN_FAILED
-    assert b.error is not None
-    assert "a (group rank 0) finished" in b.error.message
+    assert code(woken) is ErrorCode.STALE_GENERATION
+    assert "a (group rank 0) finished" in b.refusal(ErrorCode.RUN_FAILED)
 
 
-def test_the_dead_end_is_also_seen_when_finished_comes_after_the_rejoin() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_rejoin_fails_when_the_other_node_finishes_afterward(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     b.join()
     assert b.answer is None
     a.ask(Finished(fence=a.live_fence()))
     assert b.code is ErrorCode.RUN_FAILED
 
 
-def test_enough_unfinished_nodes_form_a_world_without_the_finished_one() -> None:
-    lab = Lab()
+def test_enough_unfinished_nodes_form_a_world_without_the_finished_one(lab: Lab) -> None:
     a, b, c = lab.world("a", "b", "c", rules=policy(2, 3))
     a.finish()
     b.join()
     c.join()
     assert (b.rank, c.rank) == (0, 1)
-    assert c.joined is not None
-    assert c.joined.world_size == 2
+    assert c.assignment.world_size == 2
 
 
-# --- closing -------------------------------------------------------------------------------------
+# --- closing --------------------------------------------------------------------------------------
 
 
-def test_a_closed_run_takes_joins_after_its_keep_time_though_it_is_still_used() -> None:
+def test_a_closed_run_reopens_after_its_keep_time_even_if_in_use() -> None:
     lab = Lab(Settings(run_keep_s=4))
-    a, b = lab.world("a", "b", rules=policy(2))
+    a, b = lab.world("a", "b")
     a.ask(CloseRun(run=RUN))
     b.leave("failed")
     for _ in range(3):
         lab.advance(1)
         for node in (a, b):
-            node.ask(KvSet(key="k", value=b""))  # of the run, which is kept for it
+            node.ask(KvSet(key="k", value=b""))  # This keeps the run from being forgotten.
     a.join()
     assert a.code is ErrorCode.RUN_CLOSED
     lab.advance(1.1)
@@ -427,54 +367,36 @@ def test_a_closed_run_takes_joins_after_its_keep_time_though_it_is_still_used() 
 
 def test_a_closed_run_ends_for_all_and_refuses_joins_for_its_keep_time() -> None:
     lab = Lab(Settings(run_keep_s=20))
-    a, b = lab.world("a", "b", rules=policy(2))
+    a, b = lab.world("a", "b")
     a.ask(CloseRun(run=RUN, detail="enough"))
-    assert b.view.ended is not None
-    assert b.view.ended.kind == "closed"
+    assert b.ended.kind == "closed"
     b.join()
-    assert b.code is ErrorCode.RUN_CLOSED
-    assert b.error is not None
-    assert "was closed by node a: enough" in b.error.message
+    assert "was closed by node a: enough" in b.refusal(ErrorCode.RUN_CLOSED)
     for node in (a, b):
         node.leave("drained")
         node.lose()
     lab.advance(21)
     fresh = lab.node("c", rules=policy(1)).join()
-    assert fresh.joined is not None
-    assert fresh.joined.fence.generation > 1
+    assert fresh.assignment.fence.generation > 1
 
 
-def test_waiting_joins_learn_that_the_run_was_closed() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(2)).join()
+def test_waiting_joins_learn_that_the_run_was_closed(lab: Lab) -> None:
+    a = lab.node("a").join()
     reply = lab.send(lab.admin(), 9, CloseRun(run=RUN))
     assert reply == Done()
     assert a.code is ErrorCode.RUN_CLOSED
 
 
-def test_only_an_existing_run_of_one_s_own_can_be_closed() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
-    for reply in (
-        lab.send(lab.admin(), 9, CloseRun(run="nope")),
-        a.ask(CloseRun(run="other")),
-    ):
-        assert isinstance(reply, Error)
-        assert reply.code == ErrorCode.UNKNOWN_RUN
+def test_an_unknown_or_foreign_run_cannot_be_closed(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
+    assert code(lab.send(lab.admin(), 9, CloseRun(run="nope"))) is ErrorCode.UNKNOWN_RUN
+    assert code(a.ask(CloseRun(run="other"))) is ErrorCode.UNKNOWN_RUN
     assert a.ask(CloseRun(run=RUN)) == a.ask(CloseRun(run=RUN)) == Done()
 
 
-def test_a_join_answer_is_only_ever_an_assignment_or_an_error() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(1)).join()
-    assert isinstance(a.answer, Joined)
-
-
-def test_s31_a_join_that_knows_a_later_epoch_of_another_clock_gets_its_place() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_s31_a_join_with_a_later_foreign_epoch_gets_its_place(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.join(last=Fence(EPOCH + 1, 7))
-    assert a.joined is not None
-    assert a.joined.fence == Fence(EPOCH, 1)
+    assert a.assignment.fence == Fence(EPOCH, 1)
     a.join(last=Fence(EPOCH, 7))
     assert a.code is ErrorCode.MALFORMED

@@ -1,10 +1,10 @@
-"""Jobs in a row under one run id: their nodes and their keys."""
+"""Tests of consecutive jobs under one run id."""
 
 import pytest
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Error, Join, KvAdd, KvCount, KvNumber, Launch
-from tests.lab import Lab, Node, policy
+from rdzv_proto.messages import Error, Join, KvAdd, KvCount, Launch
+from tests.lab import Lab, Node, policy, value
 
 
 def half_finished(lab: Lab) -> Node:
@@ -12,12 +12,6 @@ def half_finished(lab: Lab) -> Node:
     a, b = (lab.node(name).join(launch=Launch(script="train")) for name in "ab")
     a.leave()
     return b
-
-
-def number(node: Node, ask: KvAdd | KvCount) -> int:
-    reply = node.ask(ask)
-    assert isinstance(reply, KvNumber)
-    return reply.value
 
 
 @pytest.mark.parametrize("restart", [False, True])
@@ -33,13 +27,11 @@ def test_the_next_job_of_a_fast_host_waits_for_the_slow_one(node_id: str, restar
         fast.join(launch=launch)
     slow.leave()
     lab.node("b", node_id="b2", rules=rules, hint=0).join(launch=launch)
-    assert fast.joined is not None
-    assert (fast.joined.group_rank, fast.joined.world_size) == (1, 2)
+    assert (fast.assignment.group_rank, fast.assignment.world_size) == (1, 2)
 
 
-def test_surplus_nodes_do_not_run_the_job_again() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_surplus_nodes_do_not_run_the_job_again(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     early = lab.node("a", node_id="early").join()
     a.leave()
     spare = lab.node("a", node_id="spare").join(launch=Launch(spare=True))
@@ -50,17 +42,15 @@ def test_surplus_nodes_do_not_run_the_job_again() -> None:
     assert first.answer is None
 
 
-def test_the_next_job_never_fills_a_place_of_a_job_that_restarts() -> None:
-    lab = Lab()
+def test_the_next_job_never_fills_a_place_of_a_job_that_restarts(lab: Lab) -> None:
     slow = half_finished(lab)
     fast = lab.node("a", node_id="a2").join()
     slow.join()
     assert fast.code is slow.code is ErrorCode.RUN_FAILED
 
 
-def test_deferred_joins_keep_their_deadlines_and_must_agree() -> None:
-    lab = Lab()
-    a, b, c = lab.world("a", "b", "c", rules=policy(3))
+def test_deferred_joins_keep_their_deadlines_and_must_agree(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     a.leave()
     b.leave()
     first = lab.node("a", node_id="a2")
@@ -76,10 +66,9 @@ def test_deferred_joins_keep_their_deadlines_and_must_agree() -> None:
 @pytest.mark.parametrize("writes_first", [False, True])
 @pytest.mark.parametrize("returns", [False, True])
 @pytest.mark.parametrize("formed", [False, True])
-def test_after_the_loss_of_all_nodes_only_a_new_start_of_a_job_that_ran_has_fresh_keys(
-    formed: bool, returns: bool, writes_first: bool
+def test_run_keys_are_reset_only_when_new_nodes_restart_a_lost_job(
+    lab: Lab, formed: bool, returns: bool, writes_first: bool
 ) -> None:
-    lab = Lab()
     a = lab.node("a", rules=policy(1 if formed else 2)).join()
     a.ask(KvAdd(key="n", delta=1))
     a.lose()
@@ -88,11 +77,10 @@ def test_after_the_loss_of_all_nodes_only_a_new_start_of_a_job_that_ran_has_fres
     node = a.hello() if returns else lab.node("b")
     if writes_first:
         node.ask(KvAdd(key="new", delta=1))
-    assert number(node.join(), KvCount()) == (returns or not formed) + writes_first
+    assert value(node.join().ask(KvCount())) == (returns or not formed) + writes_first
 
 
-def test_a_node_of_the_last_job_that_leaves_does_not_fail_the_next_one_while_it_forms() -> None:
-    lab = Lab()
+def test_a_leaving_node_of_the_last_job_does_not_fail_the_next(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, 3))
     a.leave()
     b.leave()
@@ -102,33 +90,27 @@ def test_a_node_of_the_last_job_that_leaves_does_not_fail_the_next_one_while_it_
     assert b.answer is None
 
 
-def test_run_keys_last_until_the_last_finished_node_has_left() -> None:
-    lab = Lab()
-    for count, node in enumerate(lab.world("a", "b", rules=policy(2)), 1):
+def test_run_keys_last_until_the_last_finished_node_has_left(lab: Lab) -> None:
+    for count, node in enumerate(lab.world("a", "b"), 1):
         node.finish()
-        assert number(node, KvAdd(key="n", delta=1)) == count
+        assert value(node.ask(KvAdd(key="n", delta=1))) == count
         node.leave()
-    assert number(lab.node("next"), KvCount()) == 0
+    assert value(lab.node("next").ask(KvCount())) == 0
 
 
 @pytest.mark.parametrize("launch", [None, Launch(script="train", opaque=True)])
-def test_a_successor_with_the_same_command_is_a_replacement_if_the_job_restarts(
-    launch: Launch | None,
-) -> None:
-    lab = Lab()
+def test_a_successor_with_the_same_command_joins_a_restart(lab: Lab, launch: Launch | None) -> None:
     b, a = (lab.node(name, hint=rank).join(launch=launch) for rank, name in enumerate("ba"))
     a.leave()
     again = lab.node("a", node_id="a2", hint=1).join(launch=launch)
     b.join(launch=launch)
-    assert again.joined is not None
-    assert (again.joined.group_rank, again.joined.world_size) == (1, 2)
+    assert (again.assignment.group_rank, again.assignment.world_size) == (1, 2)
 
 
 @pytest.mark.parametrize("finish_comes_last", [False, True])
-def test_run_keys_end_if_the_last_survivor_finishes(finish_comes_last: bool) -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_run_keys_end_if_the_last_survivor_finishes(lab: Lab, finish_comes_last: bool) -> None:
+    a, b = lab.world("a", "b")
     a.ask(KvAdd(key="n", delta=1))
     a.leave("drained" if finish_comes_last else "finished")
     b.leave("finished" if finish_comes_last else "drained")
-    assert number(lab.node("visitor"), KvCount()) == (0 if finish_comes_last else 1)
+    assert value(lab.node("visitor").ask(KvCount())) == (0 if finish_comes_last else 1)

@@ -1,10 +1,10 @@
-"""Phases as data: what is not in the table is a fault that tells its story."""
+"""Tests of the table of phase transitions."""
 
 import pytest
 
 from rdzv_server.core.rules.phases import TRANSITIONS, Cause, InvalidTransitionError, move
 from rdzv_server.core.state.runs import Phase
-from tests.lab import Lab, policy
+from tests.lab import Lab
 
 
 def test_every_phase_can_be_reached_and_left() -> None:
@@ -18,9 +18,8 @@ def test_every_cause_is_used() -> None:
     assert {cause for _, cause in TRANSITIONS} == set(Cause)
 
 
-def test_a_transition_that_is_not_in_the_table_names_state_event_and_story() -> None:
-    lab = Lab()
-    lab.world("a", "b", rules=policy(2))
+def test_an_invalid_transition_reports_phase_cause_and_history(lab: Lab) -> None:
+    lab.world("a", "b")
     with pytest.raises(
         InvalidTransitionError, match=r"MIN_UNMET in phase LIVE[^$]*LAST_CALL -> LIVE"
     ):

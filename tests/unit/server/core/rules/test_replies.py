@@ -1,4 +1,4 @@
-"""Recorded replies: kept until they are acknowledged, and never too many of them."""
+"""Tests of recording, acknowledging and limiting replies."""
 
 import pytest
 
@@ -6,36 +6,29 @@ from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Done, Error, Finished, Heartbeat, KvAdd, KvNumber
 from rdzv_server.core.rules import replies
-from tests.lab import Lab, policy
+from tests.lab import Lab, code
 
 
-def test_a_recorded_reply_is_repeated_until_it_is_acknowledged() -> None:
-    lab = Lab()
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_recorded_reply_is_repeated_until_it_is_acknowledged(lab: Lab) -> None:
+    (a,) = lab.world("a")
     assert a.add("n", request_id=50) == a.add("n", request_id=50) == KvNumber(value=1, revision=1)
     a.ask(Heartbeat(acknowledged=50), 51)
-    again = a.ask(KvAdd(fence=a.live_fence(), key="n", delta=1), 50)
-    assert isinstance(again, Error)
-    assert again.code == ErrorCode.MALFORMED
+    assert code(a.ask(KvAdd(fence=a.live_fence(), key="n", delta=1), 50)) is ErrorCode.MALFORMED
     assert a.add("n", request_id=52) == KvNumber(value=2, revision=2)
 
 
-def test_an_acknowledgement_forgets_what_it_names_and_nothing_else() -> None:
-    lab = Lab()
-    lab.world("a", rules=policy(1))
-    session = lab.core.tables.nodes[("llama", "a")]
+def test_an_acknowledgement_forgets_what_it_names_and_nothing_else(lab: Lab) -> None:
+    session = lab.world("a")[0].session
     session.replies.clear()
-    session.replies.update(dict.fromkeys((7, 5, 9), Done()))  # waiting ones are answered late
+    session.replies.update(dict.fromkeys((7, 5, 9), Done()))  # Replies can be out of order.
     replies.acknowledge(lab.core.tables, session, 7)
     assert list(session.replies) == [9]
     replies.acknowledge(lab.core.tables, session, 6)
     assert session.acknowledged == 7
 
 
-def test_an_acknowledgement_of_all_replies_leaves_nothing_of_them() -> None:
-    lab = Lab()
-    lab.world("a", rules=policy(1))
-    session = lab.core.tables.nodes[("llama", "a")]
+def test_an_acknowledgement_of_all_replies_leaves_nothing_of_them(lab: Lab) -> None:
+    session = lab.world("a")[0].session
     session.record(9, Done(), apart=True)
     session.record(7, Done())
     replies.acknowledge(lab.core.tables, session, 9)
@@ -44,10 +37,8 @@ def test_an_acknowledgement_of_all_replies_leaves_nothing_of_them() -> None:
     assert session.acknowledged == 11
 
 
-def test_a_request_whose_reply_cannot_be_kept_is_told_why() -> None:
-    lab = Lab()
-    lab.world("a", rules=policy(1))
-    session = lab.core.tables.nodes[("llama", "a")]
+def test_a_request_whose_reply_cannot_be_recorded_is_refused(lab: Lab) -> None:
+    session = lab.world("a")[0].session
     replies.acknowledge(lab.core.tables, session, 7)
     late, many = replies.cannot_record(session, 7), replies.cannot_record(session, 8)
     assert (late.code, many.code) == (ErrorCode.MALFORMED, ErrorCode.LIMIT_EXCEEDED)
@@ -58,17 +49,13 @@ def test_a_request_whose_reply_cannot_be_kept_is_told_why() -> None:
     )
 
 
-def test_t14_a_session_that_never_acknowledges_is_refused_and_refusals_are_not_recorded(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_t14_unacknowledged_replies_are_limited(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REPLIES_RECORDED_MAX", 4)
-    lab = Lab()
-    (a,) = lab.world("a", rules=policy(1))
-    session = lab.core.tables.nodes[("llama", "a")]
-    for _ in range(9):
-        last = a.add("n")
-    assert isinstance(last, Error)
-    assert last.code == ErrorCode.LIMIT_EXCEEDED
+    (a,) = lab.world("a")
+    session = a.session
+    for _ in range(8):
+        a.add("n")
+    assert code(a.add("n")) is ErrorCode.LIMIT_EXCEEDED
     assert len(session.replies) == 4
     a.ask(Heartbeat(acknowledged=10_000))
     assert isinstance(a.add("n", request_id=5_001), Error), "acknowledged before it was asked"
@@ -78,10 +65,9 @@ def test_t14_a_session_that_never_acknowledges_is_refused_and_refusals_are_not_r
     assert not any(worker.replies for worker in lab.core.tables.workers.values())
 
 
-def test_replies_behind_an_open_request_are_forgotten_and_its_own_is_kept() -> None:
-    lab = Lab()
-    (a,) = lab.world("a", rules=policy(1))
-    session = lab.core.tables.nodes[("llama", "a")]
+def test_replies_behind_an_open_request_are_forgotten_and_its_own_is_kept(lab: Lab) -> None:
+    (a,) = lab.world("a")
+    session = a.session
     a.get("wanted", 60, request_id=48)
     a.get("abandoned", 60, request_id=49)
     first = [a.add("n", request_id=request_id) for request_id in (50, 51, 52, 53)]

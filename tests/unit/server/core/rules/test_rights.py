@@ -1,4 +1,4 @@
-"""What a token's scope and run, and a certificate's names, allow: S4's neighbours T2, T3 and T22."""
+"""Tests of what tokens and certificates allow."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.events import Authenticated, AuthFailed
 from rdzv_server.core.rules.rights import speaks_for
 from rdzv_server.core.settings import Settings
-from tests.lab import Lab, Wire, policy
+from tests.lab import Lab, Wire, code, expect, policy
 from tests.unit.proto.tcpstore_bytes import HELLO
 
 JOIN_A = Grant(Scope.JOIN, "a")
@@ -21,22 +21,14 @@ JOIN_A = Grant(Scope.JOIN, "a")
 class Guarded:
     lab: Lab
 
-    def connect(
-        self,
-        grant: Grant = EVERYTHING,
-        names: tuple[str, ...] | None = None,
-        peer: str = "10.0.0.9",
-    ) -> Wire:
-        wire = self.lab.connect(peer)
-        self.lab.apply(self.lab.core.handle(self.lab.now, Authenticated(wire.conn, grant, names)))
+    def connect(self, grant: Grant = EVERYTHING, names: tuple[str, ...] | None = None) -> Wire:
+        wire = self.lab.connect()
+        self.lab.handle(Authenticated(wire.conn, grant, names))
         return wire
 
-    def hello(self, wire: Wire, run: str, node_id: str = "n") -> msg.Welcome | msg.Error:
-        reply = self.lab.send(
-            wire, 1, msg.HelloNode(run=run, node_id=node_id, name=node_id, incarnation=b"i" * 16)
-        )
-        assert isinstance(reply, msg.Welcome | msg.Error)
-        return reply
+    def hello(self, wire: Wire, run: str, node_id: str = "n") -> object:
+        hello = msg.HelloNode(run=run, node_id=node_id, name=node_id, incarnation=b"i" * 16)
+        return self.lab.send(wire, 1, hello)
 
     def admin(self, grant: Grant) -> Wire:
         wire = self.connect(grant)
@@ -47,14 +39,9 @@ class Guarded:
 @pytest.fixture
 def guarded() -> Guarded:
     lab = Lab(Settings(guarded=True))
-    lab.world("a1", "a2", rules=policy(2), run="a")
-    lab.world("b1", rules=policy(1), run="b")
+    lab.world("a1", "a2", run="a")
+    lab.world("b1", run="b")
     return Guarded(lab)
-
-
-def code(reply: object) -> ErrorCode:
-    assert isinstance(reply, msg.Error), reply
-    return ErrorCode(reply.code)
 
 
 def test_t2_a_token_lets_a_node_into_its_own_run(guarded: Guarded) -> None:
@@ -62,18 +49,15 @@ def test_t2_a_token_lets_a_node_into_its_own_run(guarded: Guarded) -> None:
 
 
 @pytest.mark.parametrize("run", ["b", "nowhere"])
-def test_t3_a_token_of_one_run_opens_no_other_whether_it_is_there_or_not(
-    guarded: Guarded, run: str
-) -> None:
+def test_t3_a_token_for_one_run_opens_no_other(guarded: Guarded, run: str) -> None:
     reply = guarded.hello(guarded.connect(JOIN_A), run)
     assert code(reply) is ErrorCode.NOT_PERMITTED
     assert isinstance(reply, msg.Error)
     assert reply.message == f"the token is valid for run 'a' only, not for {run!r}"
 
 
-@pytest.mark.parametrize("scope", [Scope.READ])
-def test_t22_reading_is_no_taking_part(guarded: Guarded, scope: Scope) -> None:
-    assert code(guarded.hello(guarded.connect(Grant(scope)), "a")) is ErrorCode.NOT_PERMITTED
+def test_t22_a_read_token_cannot_join(guarded: Guarded) -> None:
+    assert code(guarded.hello(guarded.connect(Grant(Scope.READ)), "a")) is ErrorCode.NOT_PERMITTED
 
 
 def test_t3_a_worker_needs_a_token_of_its_run_as_well(guarded: Guarded) -> None:
@@ -88,14 +72,12 @@ def test_t3_a_worker_needs_a_token_of_its_run_as_well(guarded: Guarded) -> None:
     assert isinstance(lab.send(guarded.connect(Grant(Scope.JOIN, "b")), 1, hello), msg.Welcome)
 
 
-def test_t3_runs_of_others_do_not_exist_for_whoever_may_see_one(guarded: Guarded) -> None:
+def test_t3_other_runs_look_as_if_they_did_not_exist(guarded: Guarded) -> None:
     wire = guarded.admin(Grant(Scope.ADMIN, "a"))
     lab = guarded.lab
-    runs = lab.send(wire, 2, msg.ListRuns())
-    assert isinstance(runs, msg.Runs)
+    runs = expect(msg.Runs, lab.send(wire, 2, msg.ListRuns()))
     assert [r.run for r in runs.runs] == ["a"]
-    status = lab.send(wire, 3, msg.Status())
-    assert isinstance(status, msg.ServerStatus)
+    status = expect(msg.ServerStatus, lab.send(wire, 3, msg.Status()))
     assert status.runs == 1
     asks: list[Callable[[str], msg.AnyRequest]] = [
         lambda name: msg.ListRuns(only=name),
@@ -121,9 +103,7 @@ def test_a_token_of_a_run_shows_that_run(guarded: Guarded) -> None:
 
 
 @pytest.mark.parametrize(("scope", "may"), [(Scope.READ, 0), (Scope.JOIN, 0), (Scope.ADMIN, 1)])
-def test_t22_only_an_admin_acts_on_runs_from_outside(
-    guarded: Guarded, scope: Scope, may: bool
-) -> None:
+def test_t22_only_admin_tools_close_runs(guarded: Guarded, scope: Scope, may: bool) -> None:
     reply = guarded.lab.send(guarded.admin(Grant(scope)), 2, msg.CloseRun(run="a"))
     if may:
         assert isinstance(reply, msg.Done)
@@ -132,22 +112,19 @@ def test_t22_only_an_admin_acts_on_runs_from_outside(
         assert guarded.lab.run("a").live is not None
 
 
-def test_b04_a_timeout_names_other_runs_only_to_those_who_may_know(guarded: Guarded) -> None:
-    lab = Lab()
+def test_b04_a_timeout_names_other_runs_only_with_the_right_to_see_them(lab: Lab) -> None:
     lab.node("x", run="secret", rules=policy(2, join_timeout_s=90)).join()
     nodes = {}
     for name, grant in (("all", EVERYTHING), ("one", Grant(Scope.JOIN, "one"))):
         node = nodes[name] = lab.node(name, run=name, rules=policy(2, join_timeout_s=5))
-        lab.core.tables.sessions[node.welcome.session].grant = grant  # type: ignore[union-attr]
+        node.session.grant = grant
         node.join()
     lab.advance(6)
-    assert nodes["all"].error is not None
-    assert nodes["one"].error is not None
-    assert "'secret'" in nodes["all"].error.message
-    assert "secret" not in nodes["one"].error.message
+    assert "'secret'" in nodes["all"].refusal()
+    assert "secret" not in nodes["one"].refusal()
 
 
-# --- certificates -----------------------------------------------------------------------------
+# --- certificates ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -183,7 +160,7 @@ def test_t4_a_node_with_the_certificate_of_another_is_refused(guarded: Guarded) 
 
 
 def test_t5_a_certificate_takes_over_no_session_of_another_node(guarded: Guarded) -> None:
-    """Not even with a right session token: it says whom it is for."""
+    """The correct session token does not help."""
     lab = guarded.lab
     victim = lab.node("victim", run="a")
     hello = msg.HelloNode(
@@ -196,30 +173,23 @@ def test_t5_a_certificate_takes_over_no_session_of_another_node(guarded: Guarded
     assert not victim.wire.closed
 
 
-# --- counting and the workers' stores ---------------------------------------------------------
+# --- counting and the workers' stores -------------------------------------------------------------
 
 
 def test_t5_every_guess_is_counted(guarded: Guarded) -> None:
     lab = guarded.lab
     before = lab.core.tables.denied
     guarded.hello(guarded.connect(EVERYTHING, ()), "a")
-    lab.apply(lab.core.handle(lab.now, AuthFailed()))
-    status = lab.send(lab.admin(), 2, msg.Status())
-    assert isinstance(status, msg.ServerStatus)
+    lab.handle(AuthFailed())
+    status = expect(msg.ServerStatus, lab.send(lab.admin(), 2, msg.Status()))
     assert status.denied == before + 2
 
 
 def test_t2_only_nodes_addresses_reach_the_workers_store_under_a_token() -> None:
     lab = Lab(Settings(guarded=True))
     rules = policy(2, worker_store="server")
-    nodes = [
-        lab.node("x", rules=rules, peer="10.0.0.7"),
-        lab.node("y", rules=rules, peer="10.0.0.8"),
-    ]
-    for node in nodes:
-        node.join()
-    assert nodes[0].joined is not None
-    port = nodes[0].joined.store_port
+    lab.node("x", rules=rules, peer="10.0.0.7").join()
+    port = lab.node("y", rules=rules, peer="10.0.0.8").join().assignment.store_port
     for peer in ("10.0.0.7", "10.0.0.8"):
         assert not lab.store(port, peer).closed
     for _ in range(3):
@@ -231,26 +201,23 @@ def test_t2_only_nodes_addresses_reach_the_workers_store_under_a_token() -> None
     assert lab.core.tables.denied == 3
 
 
-def test_without_a_token_the_workers_store_is_open_to_all() -> None:
-    lab = Lab()
+def test_without_a_token_the_workers_store_is_open_to_all(lab: Lab) -> None:
     (node,) = lab.world("x", rules=policy(1, worker_store="server"))
-    assert node.joined is not None
-    assert not lab.store(node.joined.store_port, "10.0.0.66").closed
+    assert not lab.store(node.assignment.store_port, "10.0.0.66").closed
 
 
-def test_t2_a_node_that_came_back_from_another_address_brings_its_workers() -> None:
+def test_t2_the_store_admits_the_new_address_of_a_resumed_node() -> None:
     lab = Lab(Settings(guarded=True))
     (node,) = lab.world("x", rules=policy(1, worker_store="server"))
-    assert node.joined is not None
-    assert lab.store(node.joined.store_port, "10.0.0.77", hello=False).closed
+    assert lab.store(node.assignment.store_port, "10.0.0.77", hello=False).closed
     node.lose()
     node.peer = "10.0.0.77"
     node.resume()
-    assert not lab.store(node.joined.store_port, "10.0.0.77").closed
+    assert not lab.store(node.assignment.store_port, "10.0.0.77").closed
 
 
 @pytest.mark.parametrize("replaced", [False, True])
-def test_a_session_of_another_run_looks_like_one_that_is_not_there(replaced: bool) -> None:
+def test_a_session_of_another_run_looks_like_a_missing_one(replaced: bool) -> None:
     guarded = Guarded(lab := Lab(Settings(guarded=True)))
     guess = msg.Resume(lab.core.tables.identity.epoch, 1, b"t" * 16)
     hello = msg.HelloNode(run="a", node_id="n", name="n", incarnation=b"i" * 16, resume=guess)

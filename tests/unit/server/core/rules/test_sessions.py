@@ -1,25 +1,20 @@
-"""Sessions: opened, resumed, suspected, lost, superseded; events keyed by session."""
+"""Tests of opening, resuming, expiring and fencing sessions."""
 
-import msgspec
 import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.events import AcceptBacklog, Lost, PeerActive, StorageTrouble
-from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
+from rdzv_server.core.rules import sessions
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
 from rdzv_server.core.state.runs import TOGETHER_S
-from tests.lab import EPOCH, RUN, Lab, Node, beat_all, policy
+from tests.lab import EPOCH, RUN, Lab, Node, beat_all, code, expect, policy, refused, some
 
 GRACE_S = 1.0
 
 
-def code(node: Node) -> int | None:
-    return None if node.refused is None else node.refused.code
-
-
-# --- opening and resuming -----------------------------------------------------------------------
+# --- opening and resuming -------------------------------------------------------------------------
 
 
 def test_a_hello_opens_a_session_with_the_lease_asked_for() -> None:
@@ -32,31 +27,27 @@ def test_a_hello_opens_a_session_with_the_lease_asked_for() -> None:
 
 
 @pytest.mark.parametrize(("asked_s", "given_ms"), [(0.001, 200), (1e6, 3_600_000)])
-def test_a_lease_is_kept_within_the_server_s_limits(asked_s: float, given_ms: int) -> None:
+def test_a_lease_is_clamped_to_the_limits(asked_s: float, given_ms: int) -> None:
     node = Lab().node("a", lease_s=asked_s)
-    assert node.welcome is not None
-    assert node.welcome.lease_ms == given_ms
+    assert some(node.welcome).lease_ms == given_ms
 
 
-def test_s23_a_resumed_session_goes_on_where_it_was() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_s23_a_resumed_session_goes_on_where_it_was(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     wire = a.wire
     a.lose()
     lab.advance(0.3)
     a.resume()
     assert a.welcome is not None
     assert a.welcome.resumed
-    assert a.welcome.view is not None
-    assert a.welcome.view.fence == b.live_fence()
+    assert some(a.welcome.view).fence == b.live_fence()
     lab.advance(3)
     assert lab.run().live is not None
     assert wire is not a.wire
 
 
-def test_s5_the_same_incarnation_is_welcomed_again_without_proof() -> None:
+def test_s5_the_same_incarnation_is_welcomed_again_without_proof(lab: Lab) -> None:
     """Its first welcome may have been lost; it can never fence itself (KAFKA-20985)."""
-    lab = Lab()
     a = lab.node("a")
     first = a.welcome
     a.hello()
@@ -66,33 +57,29 @@ def test_s5_the_same_incarnation_is_welcomed_again_without_proof() -> None:
     assert not lab.reported("node_superseded")
 
 
-def test_s5_a_connection_attempt_that_comes_late_does_not_displace_a_newer_one() -> None:
-    lab = Lab()
+def test_s5_a_late_connection_attempt_does_not_displace_a_newer_one(lab: Lab) -> None:
     a = lab.node("a")
     a.hello()
     newer = a.wire
     a.attempt = 0  # the next hello carries attempt 1 again
     a.hello()
-    assert code(a) == ErrorCode.SUPERSEDED
+    assert code(a.refused) is ErrorCode.SUPERSEDED
     assert not newer.closed
 
 
-def test_s5_a_new_incarnation_fences_the_older_one_for_ever() -> None:
-    lab = Lab()
+def test_s5_a_new_incarnation_fences_the_old_one_permanently(lab: Lab) -> None:
     old = lab.node("n2", incarnation=1)
     proof = old.resume_proof
     new = lab.node("n2", incarnation=2)
     assert new.welcome is not None
     assert old.wire.closed
-    assert old.wire.goodbye is not None
-    assert old.wire.goodbye.code == ErrorCode.FENCED
-    assert code(old.hello(proof)) == ErrorCode.FENCED
-    assert code(old.hello()) == ErrorCode.FENCED, "live twins must not ping-pong"
+    assert some(old.wire.goodbye).code == ErrorCode.FENCED
+    assert code(old.hello(proof).refused) is ErrorCode.FENCED
+    assert code(old.hello().refused) is ErrorCode.FENCED, "live twins must not ping-pong"
     assert not new.wire.closed
 
 
-def test_s5_a_replaced_process_is_told_that_it_is_fenced_and_nothing_before() -> None:
-    lab = Lab()
+def test_s5_a_replaced_process_gets_exactly_one_goodbye(lab: Lab) -> None:
     a = lab.node("a").join()
     lab.node("a", incarnation=2)
     last = a.wire.got[-1]
@@ -100,20 +87,20 @@ def test_s5_a_replaced_process_is_told_that_it_is_fenced_and_nothing_before() ->
     assert a.wire.goodbyes == [ErrorCode.FENCED]
 
 
-def test_t5_a_session_is_resumed_by_its_own_process_in_its_own_part_only() -> None:
-    lab = Lab()
-    (a,) = lab.world("a", rules=policy(1))
+def test_t5_only_the_same_process_in_the_same_role_resumes_a_session(lab: Lab) -> None:
+    (a,) = lab.world("a")
     _, worker = a.worker()
     assert isinstance(worker, msg.Welcome)
     stolen = msg.Resume(worker.epoch, worker.session, worker.token)
-    assert code(a.hello(stolen)) == ErrorCode.UNAUTHENTICATED, "a worker's session is no node's"
+    assert code(a.hello(stolen).refused) is ErrorCode.UNAUTHENTICATED, (
+        "a worker's session is no node's"
+    )
     twin = lab.node("a", incarnation=2, hello=False)
-    assert code(twin.hello(a.resume_proof)) == ErrorCode.UNAUTHENTICATED
+    assert code(twin.hello(a.resume_proof).refused) is ErrorCode.UNAUTHENTICATED
     assert a.resume().refused is None
 
 
-def test_s6_the_close_of_a_fenced_connection_changes_nothing_for_the_successor() -> None:
-    lab = Lab()
+def test_s6_closing_a_fenced_connection_does_not_affect_its_replacement(lab: Lab) -> None:
     rules = policy(2)
     old = lab.node("n2", incarnation=1, rules=rules)
     new = lab.node("n2", incarnation=2, rules=rules)
@@ -121,95 +108,84 @@ def test_s6_the_close_of_a_fenced_connection_changes_nothing_for_the_successor()
     other = lab.node("a", rules=rules)
     other.join()
     fence = new.live_fence()
-    lab.apply(lab.core.handle(lab.now, Lost(old.wire.conn)))
+    lab.handle(Lost(old.wire.conn))
     lab.advance(GRACE_S + 0.5)
-    live = lab.run().live
-    assert live is not None
-    assert live.fence == fence
+    assert some(lab.run().live).fence == fence
 
 
-def test_s6_the_late_close_of_an_older_connection_of_the_same_session_changes_nothing() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_s6_closing_an_old_connection_does_not_affect_its_session(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     old = a.wire
     a.resume()
     assert old.closed, "the older connection is cut"
-    lab.apply(lab.core.handle(lab.now, Lost(old.conn)))
+    lab.handle(Lost(old.conn))
     lab.advance(GRACE_S + 0.5)
     assert lab.run().live is not None
 
 
-def test_a_wrong_token_is_refused_and_has_no_effect() -> None:
-    lab = Lab()
+def test_a_wrong_token_is_refused_and_has_no_effect(lab: Lab) -> None:
     a = lab.node("a")
     assert a.welcome is not None
     guess = lab.node("a", hello=False)
     guess.hello(msg.Resume(EPOCH, a.welcome.session, b"x" * 16))
-    assert code(guess) == ErrorCode.UNAUTHENTICATED
+    assert code(guess.refused) is ErrorCode.UNAUTHENTICATED
     assert not a.wire.closed
 
 
-def test_a_token_of_one_node_opens_no_session_of_another() -> None:
-    lab = Lab()
+def test_a_token_of_one_node_opens_no_session_of_another(lab: Lab) -> None:
     a, b = lab.node("a"), lab.node("b")
     b.hello(a.resume_proof)
-    assert code(b) == ErrorCode.UNAUTHENTICATED
+    assert code(b.refused) is ErrorCode.UNAUTHENTICATED
 
 
-def test_s29_a_session_of_an_earlier_start_is_told_that_the_memory_is_gone() -> None:
+def test_s29_a_session_of_an_earlier_epoch_is_refused() -> None:
     proof = Lab(epoch=1).node("a").resume_proof
     lab = Lab(epoch=2)
     a = lab.node("a", hello=False)
     a.hello(proof)
-    assert code(a) == ErrorCode.UNKNOWN_EPOCH
-    assert a.refused is not None
-    assert "i2" in a.refused.message
+    assert code(a.refused) is ErrorCode.UNKNOWN_EPOCH
+    assert "i2" in some(a.refused).message
 
 
-def test_a_lost_session_cannot_be_resumed_but_the_process_may_start_a_new_one() -> None:
-    lab = Lab()
+def test_a_lost_process_cannot_resume_but_can_open_a_new_session(lab: Lab) -> None:
     a = lab.node("a", lease_s=1)
     proof = a.resume_proof
     a.lose()
     lab.advance(GRACE_S + 0.3)
-    assert code(a.hello(proof)) == ErrorCode.SESSION_LOST
+    assert code(a.hello(proof).refused) is ErrorCode.SESSION_LOST
     assert a.hello().welcome is not None
     assert a.refused is None
 
 
-# --- suspicion and loss -------------------------------------------------------------------------
+# --- suspicion and loss ---------------------------------------------------------------------------
 
 
-def test_l2_a_closed_connection_is_a_loss_after_the_grace_and_not_before() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_l2_a_closed_connection_is_a_loss_after_the_grace_and_not_before(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.lose()
     lab.advance(GRACE_S - 0.1)
     assert lab.run().live is not None
     assert lab.members()["a"].state == "suspect"
     lab.advance(0.25)
-    assert b.view.ended is not None
-    assert b.view.ended.kind == "lost"
+    assert b.ended.kind == "lost"
     assert b.waiting > 0
-    assert "its connection closed" in b.view.ended.reason
+    assert "its connection closed" in b.ended.reason
 
 
-def test_l2_silence_is_a_loss_one_lease_later() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_l2_silence_is_a_loss_one_lease_later(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     began = lab.now
     while b.view.ended is None:
         b.beat()
         lab.advance(0.1)
     assert 5.0 <= lab.now - began <= 5.35
-    assert b.view.ended.kind == "lost"
-    assert "silent for longer than its lease of 5.0 s" in b.view.ended.reason
+    assert b.ended.kind == "lost"
+    assert "silent for longer than its lease of 5.0 s" in b.ended.reason
     assert a.wire.closed, "a silent peer is cut"
 
 
-def test_any_request_renews_the_lease() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_any_request_renews_the_lease(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     for _ in range(12):
         a.set("k")
         b.beat()
@@ -217,17 +193,21 @@ def test_any_request_renews_the_lease() -> None:
     assert lab.run().live is not None
 
 
-def test_s33_a_heartbeat_that_was_in_the_kernel_when_time_was_up_saves_its_sender() -> None:
-    """Two phases: the first tick after the deadline marks, the next one expires."""
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def about_to_expire(lab: Lab) -> tuple[Node, Node]:
+    """Return two nodes. The first one is between the two phases of its expiry."""
+    a, b = lab.world("a", "b")
     due = lab.now + 5.0
     while lab.now < due - 0.1:
         b.beat()
         lab.advance(0.1)
     lab.now = due + 0.01
-    lab.apply(lab.core.tick(lab.now))
-    assert lab.core.tables.sessions[_session(a)].expiring_since == lab.core.tables.t
+    lab.tick()
+    assert a.session.expiring_since == lab.core.tables.t
+    return a, b
+
+
+def test_s33_a_heartbeat_that_is_unread_at_the_deadline_still_counts(lab: Lab) -> None:
+    a, b = about_to_expire(lab)
     a.beat()
     b.beat()
     lab.advance(0.5)
@@ -235,10 +215,10 @@ def test_s33_a_heartbeat_that_was_in_the_kernel_when_time_was_up_saves_its_sende
     assert not lab.reported("node_lost")
 
 
-def test_l10_those_who_expire_together_do_so_step_by_step_and_others_are_heard_between() -> None:
+def test_l10_other_runs_are_served_during_a_mass_expiry() -> None:
     lab = Lab(due_per_step=3)
     doomed = lab.world(*(f"node{i}" for i in range(8)), rules=policy(8))
-    (other,) = lab.world("other", rules=policy(1), run="other")
+    (other,) = lab.world("other", run="other")
     for node in doomed:
         node.lose()
     left: dict[int, float] = {}
@@ -248,7 +228,7 @@ def test_l10_those_who_expire_together_do_so_step_by_step_and_others_are_heard_b
         due = lab.core.next_deadline()
         assert due is not None
         lab.now = max(lab.now, min(due, lab.now + 0.1))
-        lab.apply(lab.core.tick(lab.now))
+        lab.tick()
     assert list(left) == [8, 5, 2], "three at a time"
     assert lab.now - left[5] < 0.01, "the rest follows at once"
     assert lab.run("other").live is not None
@@ -256,9 +236,8 @@ def test_l10_those_who_expire_together_do_so_step_by_step_and_others_are_heard_b
 
 
 @pytest.mark.parametrize("stall_s", [0.3, 3.0, 60.0])
-def test_s32_a_stall_of_the_server_is_charged_to_nobody(stall_s: float) -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", rules=policy(3))
+def test_s32_a_server_stall_expires_no_session(lab: Lab, stall_s: float) -> None:
+    nodes = lab.world("a", "b", "c")
     for _ in range(20):
         beat_all(lab, nodes, 1.0, every=0.5)
         lab.stall(stall_s)
@@ -270,37 +249,25 @@ def test_s32_a_stall_of_the_server_is_charged_to_nobody(stall_s: float) -> None:
 
 
 @pytest.mark.parametrize("first", ["tick", "another's heartbeat"])
-def test_s32_a_stall_between_the_two_phases_of_an_expiry_adds_one_more_look(first: str) -> None:
+def test_s32_a_stall_during_an_expiry_adds_one_more_poll(lab: Lab, first: str) -> None:
     """The timer fires first after a stall, and the heartbeat that came meanwhile is still unread."""
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
-    due = lab.now + 5.0
-    while lab.now < due - 0.1:
-        b.beat()
-        lab.advance(0.1)
-    lab.now = due + 0.01
-    lab.apply(lab.core.tick(lab.now))
-    assert lab.core.tables.sessions[_session(a)].expiring_since is not None
+    a, b = about_to_expire(lab)
     lab.now += 8.0
     if first != "tick":
         b.beat()
     for _ in range(2):  # two timers that are due at once
-        lab.apply(lab.core.tick(lab.now))
+        lab.tick()
     a.beat()
     b.beat()
     lab.advance(0.5)
     assert lab.run().live is not None
     assert not lab.reported("node_lost")
-    silent = lab.now + 6.0
-    while lab.now < silent:
-        b.beat()
-        lab.advance(0.1)
+    beat_all(lab, [b], 6, every=0.1)
     assert lab.reported("node_lost"), "one more look is all it gets"
 
 
-def test_s32_a_grace_that_runs_during_a_stall_is_not_shortened() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_s32_a_grace_that_runs_during_a_stall_is_not_shortened(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.lose()
     lab.advance(0.5)
     lab.stall(30)
@@ -311,9 +278,8 @@ def test_s32_a_grace_that_runs_during_a_stall_is_not_shortened() -> None:
     assert lab.run().live is not None
 
 
-def test_most_connections_at_once_are_the_network_and_the_lease_decides() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", "d", rules=policy(4))
+def test_a_mass_disconnect_extends_the_grace_to_the_lease(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c", "d")
     for node in nodes[:3]:
         node.lose()
         nodes[3].beat()
@@ -326,44 +292,39 @@ def test_most_connections_at_once_are_the_network_and_the_lease_decides() -> Non
     assert lab.run().live is not None
 
 
-def test_most_connections_at_once_are_still_lost_when_the_lease_ends() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", "d", rules=policy(4))
+def test_a_mass_disconnect_still_ends_with_the_lease(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c", "d")
     for node in nodes[:3]:
         node.lose()
     beat_all(lab, nodes[3:], 6)
-    assert nodes[3].view.ended is not None
-    assert nodes[3].view.ended.kind == "lost"
+    assert nodes[3].ended.kind == "lost"
 
 
-def test_l7_a_large_world_that_broke_at_once_has_time_for_all_to_come_back() -> None:
+def test_l7_a_large_world_gets_more_time_to_return(monkeypatch: pytest.MonkeyPatch) -> None:
+    recovery_s = 300 * sessions.RECOVERY_S_PER_NODE
+    assert recovery_s > 0.5
+    monkeypatch.setattr(sessions, "RECOVERY_S_PER_NODE", recovery_s / 30)  # 30 stand in for 300.
     lab = Lab(Settings(reconnect_grace_s=0.1))
-    count = 300
-    nodes = [lab.node(f"n{i}", rules=policy(count), lease_s=0.3) for i in range(count)]
-    for node in nodes:
-        node.join()
-    lab.advance(0.2)  # the last heartbeats were a while ago
+    nodes = lab.world(*(f"n{i}" for i in range(30)), lease_s=0.3)
+    lab.advance(0.2)  # The last heartbeats were a while ago.
     for node in nodes:
         node.lose()
-    assert count * RECOVERY_S_PER_NODE > 0.5
-    lab.advance(count * RECOVERY_S_PER_NODE - 0.05)
+    lab.advance(recovery_s - 0.05)
     assert lab.run().live is not None
     lab.advance(0.2)
     assert lab.run().live is None
 
 
-def test_two_connections_at_once_are_two_dead_nodes() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", rules=policy(3))
+def test_two_connections_at_once_are_two_dead_nodes(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c")
     nodes[0].lose()
     nodes[1].lose()
     lab.advance(GRACE_S + 0.3)
     assert nodes[2].view.ended is not None
 
 
-def test_connections_that_break_one_after_the_other_are_dead_nodes() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", "d", rules=policy(4))
+def test_connections_that_break_one_after_the_other_are_dead_nodes(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c", "d")
     for node in nodes[:3]:
         node.lose()
         lab.advance(TOGETHER_S + 0.05)
@@ -371,65 +332,55 @@ def test_connections_that_break_one_after_the_other_are_dead_nodes() -> None:
     assert nodes[3].view.ended is not None
 
 
-# --- a server that does not come to accept everybody ------------------------------------------
+# --- the accept backlog ---------------------------------------------------------------------------
 
 
-def behind(lab: Lab, behind: bool) -> None:
-    lab.apply(lab.core.handle(lab.now, AcceptBacklog(behind)))
-
-
-def test_l10_a_node_that_may_wait_in_the_backlog_is_not_lost_by_its_grace() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_l10_a_node_that_may_wait_in_the_backlog_is_not_lost_by_its_grace(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.lose()
-    behind(lab, True)
+    lab.handle(AcceptBacklog(True))
     beat_all(lab, [b], GRACE_S + 2)
     assert lab.run().live is not None
     a.resume()
-    behind(lab, False)
+    lab.handle(AcceptBacklog(False))
     beat_all(lab, [a, b], 3)
     assert lab.run().live is not None
 
 
-def test_l10_when_the_backlog_is_empty_a_node_has_its_usual_grace() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_l10_when_the_backlog_is_empty_a_node_has_its_usual_grace(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.lose()
-    behind(lab, True)
+    lab.handle(AcceptBacklog(True))
     beat_all(lab, [b], 2)
-    behind(lab, False)
+    lab.handle(AcceptBacklog(False))
     beat_all(lab, [b], GRACE_S - 0.2)
     assert lab.run().live is not None
     beat_all(lab, [b], 0.4)
-    assert b.view.ended is not None
-    assert b.view.ended.kind == "lost"
+    assert b.ended.kind == "lost"
 
 
-def test_l10_a_flood_of_connections_does_not_keep_a_silent_node_alive() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_l10_a_flood_of_connections_does_not_keep_a_silent_node_alive(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.lose()
-    behind(lab, True)
+    lab.handle(AcceptBacklog(True))
     beat_all(lab, [b], 5.5)
     assert b.view.ended is not None
 
 
-def test_a_node_that_dies_long_after_a_backlog_has_its_usual_grace() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
-    behind(lab, True)
-    behind(lab, False)
+def test_a_node_that_dies_long_after_a_backlog_has_its_usual_grace(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    lab.handle(AcceptBacklog(True))
+    lab.handle(AcceptBacklog(False))
     beat_all(lab, [a, b], 30)
     a.lose()
     lab.advance(GRACE_S + 0.3)
     assert b.view.ended is not None
 
 
-# --- connections that are nobody -----------------------------------------------------------------
+# --- connections without a session ----------------------------------------------------------------
 
 
-def test_a_connection_without_a_hello_is_closed() -> None:
-    lab = Lab()
+def test_a_connection_without_a_hello_is_closed(lab: Lab) -> None:
     wire = lab.connect()
     lab.advance(4.9)
     assert not wire.closed
@@ -437,8 +388,7 @@ def test_a_connection_without_a_hello_is_closed() -> None:
     assert wire.closed
 
 
-def test_a_silent_admin_connection_is_closed_and_an_asking_one_is_not() -> None:
-    lab = Lab()
+def test_only_idle_admin_connections_are_closed(lab: Lab) -> None:
     idle, busy = lab.admin(), lab.admin()
     for i in range(70):
         lab.advance(1)
@@ -447,103 +397,48 @@ def test_a_silent_admin_connection_is_closed_and_an_asking_one_is_not() -> None:
     assert not busy.closed
 
 
-def test_operations_are_refused_where_the_role_does_not_allow_them() -> None:
-    lab = Lab()
-    wire = lab.connect()
-    reply = lab.send(wire, 1, msg.Status())
-    assert isinstance(reply, msg.Error)
-    assert reply.code == ErrorCode.NOT_A_MEMBER
-    admin = lab.admin()
-    for message in (msg.Join(policy=policy(1)), msg.HelloAdmin()):
-        reply = lab.send(admin, 5, message)
-        assert isinstance(reply, msg.Error)
-        assert reply.code in (ErrorCode.UNSUPPORTED, ErrorCode.MALFORMED)
-    node = lab.node("a")
-    reply = node.ask(msg.Status())
-    assert isinstance(reply, msg.Error)
-    assert reply.code == ErrorCode.UNSUPPORTED
+# --- workers --------------------------------------------------------------------------------------
 
 
-# --- workers -------------------------------------------------------------------------------------
-
-
-def test_a_worker_attaches_with_its_agent_s_token_and_its_end_changes_nothing() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_worker_attaches_and_leaves_without_affecting_the_generation(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     wire, reply = a.worker()
     assert isinstance(reply, msg.Welcome)
-    assert reply.view is not None
-    assert reply.view.fence == a.live_fence()
+    assert some(reply.view).fence == a.live_fence()
     lab.lose(wire)
     beat_all(lab, [a, b], 8)
     assert lab.run().live is not None
 
 
-def test_a_worker_is_told_of_the_end_of_its_generation() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_worker_learns_that_its_generation_ended(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     wire, _ = a.worker()
     b.leave("drained")
-    push = wire.last(msg.ViewChanged)
-    assert push is not None
-    assert push.view.ended is not None
+    assert some(wire.last(msg.ViewChanged)).view.ended is not None
 
 
-@pytest.mark.parametrize(
-    ("token", "expected"),
-    [(b"x" * 32, ErrorCode.UNAUTHENTICATED), (None, ErrorCode.STALE_GENERATION)],
-)
-def test_a_worker_without_right_is_refused(token: bytes | None, expected: ErrorCode) -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
-    if token is None:
-        b.leave("drained")
-    _, reply = a.worker(token=token)
-    assert isinstance(reply, msg.Error)
-    assert reply.code == expected
+def test_a_worker_needs_the_token_of_its_node_and_a_live_generation(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    for token in (b"x" * 32, b.assignment.worker_token):
+        refused(a.worker(token=token)[1], ErrorCode.UNAUTHENTICATED)
+    b.leave("drained")
+    refused(a.worker()[1], ErrorCode.STALE_GENERATION)
 
 
-def test_the_token_of_one_node_does_not_admit_workers_of_another() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
-    assert a.joined is not None
-    _, reply = b.worker(token=a.joined.worker_token)
-    assert isinstance(reply, msg.Error)
-    assert reply.code == ErrorCode.UNAUTHENTICATED
+def test_a_worker_of_an_earlier_epoch_is_refused(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
+    refused(a.worker(token=b"x" * 32, fence=msg.Fence(1, 1))[1], ErrorCode.UNKNOWN_EPOCH)
 
 
-def test_a_worker_of_an_earlier_server_start_is_told_so() -> None:
-    lab = Lab(epoch=2)
-    a = lab.world("a", "b", rules=policy(2))[0]
-    assert a.joined is not None
-    reply = lab.send(
-        lab.connect(), 1,
-        msg.HelloWorker(
-            run=RUN, node_id="a", fence=msg.Fence(1, 1), rank=0, worker_token=b"x" * 32,
-            incarnation=b"w" * 16,
-        ),
-    )  # fmt: skip
-    assert isinstance(reply, msg.Error)
-    assert reply.code == ErrorCode.UNKNOWN_EPOCH
-
-
-def test_heartbeats_are_answered() -> None:
-    node = Lab().node("a")
-    reply = node.ask(msg.Heartbeat())
-    assert reply is not None
-    assert reply.op == "alive"
-
-
-def test_s28_nobody_is_lost_while_nothing_can_be_stored_and_for_a_lease_after_that() -> None:
-    lab = Lab()
+def test_s28_sessions_outlive_a_storage_failure_by_one_lease(lab: Lab) -> None:
     a, b, c = (lab.node(name, lease_s=2) for name in "abc")
-    lab.apply(lab.core.handle(lab.now, StorageTrouble("no space")))
+    lab.handle(StorageTrouble("no space"))
     b.lose()
-    for _ in range(10):  # c is silent: it came back, and could not be answered
+    for _ in range(10):  # c stays silent, as if its hello could not be answered.
         lab.advance(1.0)
         a.beat()
     assert {"b", "c"} <= _living(lab)
-    lab.apply(lab.core.handle(lab.now, StorageTrouble("")))
+    lab.handle(StorageTrouble(""))
     lab.advance(1.0)
     a.beat()
     c.beat()
@@ -553,179 +448,112 @@ def test_s28_nobody_is_lost_while_nothing_can_be_stored_and_for_a_lease_after_th
     assert _living(lab) == {"a", "c"}
 
 
-def test_a_disk_that_hangs_again_and_again_keeps_no_dead_node_alive() -> None:
-    lab = Lab()
+def test_a_disk_that_hangs_again_and_again_keeps_no_dead_node_alive(lab: Lab) -> None:
     alive, _ = (lab.node(name, lease_s=3) for name in ("alive", "dead"))
     for reason in ("it hangs", "") * 5:
-        lab.apply(lab.core.handle(lab.now, StorageTrouble(reason)))
+        lab.handle(StorageTrouble(reason))
         lab.advance(0.2 if reason else 1.0)
         alive.beat()
     assert _living(lab) == {"alive"}
 
 
-def test_s28_a_tool_may_look_while_nothing_can_be_stored_and_is_answered_at_once() -> None:
-    lab = Lab()
-    lab.world("a", "b", rules=policy(2))
-    lab.apply(lab.core.handle(lab.now, StorageTrouble("no space")))
+def test_s28_tools_are_answered_at_once_during_a_storage_failure(lab: Lab) -> None:
+    lab.world("a", "b")
+    lab.handle(StorageTrouble("no space"))
     wire = lab.connect()
     assert isinstance(lab.core.request(wire.conn, 1, msg.HelloAdmin()), msg.Welcome)
-    reply = lab.core.request(wire.conn, 2, msg.Status())
-    assert isinstance(reply, msg.ServerStatus)
+    reply = expect(msg.ServerStatus, lab.core.request(wire.conn, 2, msg.Status()))
     assert reply.read_only == "no space"
-    assert lab.core.request(wire.conn, 3, msg.CloseRun(run=RUN)) is None, (
-        "a change is not told at once"
-    )
+    assert lab.core.request(wire.conn, 3, msg.CloseRun(run=RUN)) is None, "a change must wait"
 
 
 def _living(lab: Lab) -> set[str]:
     return {session.node_id for session in lab.core.tables.sessions.values()}
 
 
-def _session(node: Node) -> int:
-    assert node.welcome is not None
-    return node.welcome.session
-
-
-def test_a_worker_comes_back_to_its_session_with_proof() -> None:
-    lab = Lab()
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_worker_resumes_its_session_with_proof(lab: Lab) -> None:
+    (a,) = lab.world("a")
     wire, welcome = a.worker()
     assert isinstance(welcome, msg.Welcome)
     lab.lose(wire)
-    hello = msg.HelloWorker(
-        run=RUN, node_id="a", fence=a.live_fence(), rank=0, incarnation=lab.core.tables.sessions[welcome.session].incarnation,
-        worker_token=a.joined.worker_token if a.joined else b"", attempt=1,
-        resume=msg.Resume(welcome.epoch, welcome.session, welcome.token),
-    )  # fmt: skip
-    again = lab.send(lab.connect(), 1, hello)
-    assert isinstance(again, msg.Welcome)
-    assert again.resumed
-    assert again.session == welcome.session
-    stranger = msgspec.structs.replace(hello, incarnation=b"s" * 16)
-    refused = lab.send(lab.connect(), 1, stranger)
-    assert isinstance(refused, msg.Error)
-    assert refused.code == ErrorCode.UNAUTHENTICATED
+    proof = msg.Resume(welcome.epoch, welcome.session, welcome.token)
+    again = expect(msg.Welcome, a.worker(attempt=1, resume=proof)[1])
+    assert (again.resumed, again.session) == (True, welcome.session)
+    _, stranger = a.worker(attempt=1, resume=proof, incarnation=b"s" * 16)
+    refused(stranger, ErrorCode.UNAUTHENTICATED)
 
 
-def test_a_worker_of_a_run_that_was_forgotten_is_told_so() -> None:
+def test_a_worker_of_a_forgotten_run_is_refused() -> None:
     lab = Lab(Settings(run_keep_s=1))
-    (a,) = lab.world("a", rules=policy(1))
+    (a,) = lab.world("a")
     a.leave("finished")
     lab.advance(2)
     _, reply = a.worker()
-    assert isinstance(reply, msg.Error)
-    assert reply.code == ErrorCode.UNKNOWN_RUN
+    assert code(reply) is ErrorCode.UNKNOWN_RUN
 
 
-def test_a_peer_that_takes_its_answers_is_alive_though_nothing_of_it_is_read() -> None:
-    lab = Lab()
+def test_reading_replies_renews_the_lease(lab: Lab) -> None:
     a = lab.node("a", lease_s=2).join()
     for _ in range(5):
         lab.advance(1)
-        lab.apply(lab.core.handle(lab.now, PeerActive(a.wire.conn)))
+        lab.handle(PeerActive(a.wire.conn))
     assert "a" in lab.members()
-    lab.apply(lab.core.handle(lab.now, PeerActive(9_999)))  # gone meanwhile
+    lab.handle(PeerActive(9_999))  # gone meanwhile
     lab.advance(2.2)
     assert "a" not in lab.members()
 
 
-def is_fenced(node: Node) -> None:
-    assert node.refused is not None
-    assert node.refused.code == ErrorCode.FENCED
-
-
-def test_s5_a_process_that_was_lost_and_replaced_is_fenced_when_it_goes_on() -> None:
-    lab = Lab()
-    old = lab.node("a", rules=policy(1)).join()
-    lab.advance(old.lease_s + 1)
+@pytest.mark.parametrize("forgotten", [False, True])
+@pytest.mark.parametrize("last_request", ["hello", "join", "leave"])
+def test_s5_a_lost_process_is_fenced_once_replaced(last_request: str, forgotten: bool) -> None:
+    lab = Lab(Settings(run_keep_s=1 if forgotten else 600))
+    old = lab.node("a", rules=policy(1))
+    if last_request != "hello":
+        old.join()
+    if last_request == "leave":
+        old.leave("finished")
+    lab.advance(old.lease_s + 2)
+    assert not forgotten or RUN not in lab.core.tables.runs
     new = lab.node("a", rules=policy(1), incarnation=2).join()
-    old.hello(old.resume_proof)
-    is_fenced(old)
-    old.hello()
-    is_fenced(old)
-    assert new.wire.goodbye is None
+    assert code(old.resume().refused) is ErrorCode.FENCED
+    assert code(old.hello().refused) is ErrorCode.FENCED
     new.beat()
     assert not new.wire.closed
 
 
-def test_s5_so_it_is_when_the_server_was_restarted_between() -> None:
-    lab = Lab()
+def test_s5_fencing_survives_server_restarts(lab: Lab) -> None:
     old = lab.node("a", rules=policy(1)).join()
     lab.advance(old.lease_s + 1)
     lab.restart()
     new = lab.node("a", rules=policy(1), incarnation=2).join()
     lab.restart()
     new.resume()
-    old.hello()
-    is_fenced(old)
+    assert code(old.hello().refused) is ErrorCode.FENCED
 
 
-def test_a_process_that_was_lost_and_not_replaced_comes_back() -> None:
-    lab = Lab()
+@pytest.mark.parametrize("left", [False, True])
+def test_a_lost_process_may_return_if_it_was_not_replaced(lab: Lab, left: bool) -> None:
     old = lab.node("a", rules=policy(1)).join()
+    if left:
+        old.leave("drained")
     lab.advance(old.lease_s + 1)
-    old.hello()
-    assert old.refused is None
+    assert old.hello().refused is None
     assert not lab.core.tables.lost
     lab.node("a", rules=policy(1), incarnation=2)
-    old.hello()
-    assert old.refused is not None
+    assert code(old.hello().refused) is ErrorCode.FENCED
 
 
-def test_s5_it_is_fenced_as_well_when_its_run_was_forgotten_between() -> None:
-    lab = Lab(Settings(run_keep_s=1))
-    old = lab.node("a", rules=policy(1)).join()
-    lab.advance(old.lease_s + 10)
-    assert RUN not in lab.core.tables.runs
-    new = lab.node("a", rules=policy(1), incarnation=2).join()
-    old.hello()
-    is_fenced(old)
-    assert new.wire.goodbye is None
-
-
-def test_s5_it_is_fenced_as_well_when_it_had_not_joined_yet() -> None:
-    lab = Lab()
-    old = lab.node("a", rules=policy(1))
-    lab.advance(old.lease_s + 1)
-    lab.node("a", rules=policy(1), incarnation=2).join()
-    old.hello()
-    is_fenced(old)
-
-
-def test_s5_it_is_fenced_as_well_when_it_had_left_before_in_an_orderly_way() -> None:
-    """It may live on, and its next hello must not end the process that has its node id by then."""
-    lab = Lab()
-    old = lab.node("a", rules=policy(1)).join()
-    old.leave("finished")
-    lab.advance(old.lease_s + 1)
-    new = lab.node("a", rules=policy(1), incarnation=2).join()
-    old.hello()
-    is_fenced(old)
-    assert new.wire.goodbye is None
-
-
-def test_a_process_that_left_and_was_not_replaced_comes_back() -> None:
-    lab = Lab()
-    a = lab.node("a", rules=policy(1)).join()
-    a.leave("drained")
-    lab.advance(a.lease_s + 1)
-    a.hello()
-    assert a.refused is None
-
-
-def test_the_process_that_was_lost_first_is_forgotten_first(
-    monkeypatch: pytest.MonkeyPatch,
+def test_the_oldest_lost_process_is_forgotten_first(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tables, "FENCED_KEPT_MAX", 1)
-    lab = Lab()
     for name in ("a", "b"):
         lab.advance(lab.node(name, rules=policy(1)).join().lease_s + 1)
     assert [node_id for _, node_id in lab.core.tables.lost] == ["b"]
 
 
-def test_l11_who_drops_between_two_halves_of_a_network_s_moment_is_spared_like_the_others() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", "c", "d", rules=policy(4))
+def test_l11_a_node_that_drops_between_two_mass_disconnects_is_spared_too(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c", "d")
     for node in nodes[:3]:
         node.lose()  # three of four: the network
     for node in nodes[:3]:
@@ -737,9 +565,8 @@ def test_l11_who_drops_between_two_halves_of_a_network_s_moment_is_spared_like_t
 
 
 @pytest.mark.parametrize("trouble", ["restart", "network"])
-def test_a_node_that_dies_after_it_came_back_has_only_the_usual_grace(trouble: str) -> None:
-    lab = Lab()
-    a, b, c = lab.world("a", "b", "c", rules=policy(3))
+def test_a_node_that_has_returned_has_only_the_usual_grace(lab: Lab, trouble: str) -> None:
+    a, b, c = lab.world("a", "b", "c")
     if trouble == "restart":
         lab.restart()
     else:
@@ -755,10 +582,7 @@ def test_a_node_that_dies_after_it_came_back_has_only_the_usual_grace(trouble: s
 
 
 @pytest.mark.parametrize("round_trip_ms", [0, 500, 10**9])
-def test_a_slow_link_adds_four_round_trips_to_the_grace_and_a_lease_at_most(
-    round_trip_ms: int,
-) -> None:
-    lab = Lab()
+def test_a_slow_link_extends_the_grace_by_at_most_a_lease(lab: Lab, round_trip_ms: int) -> None:
     node = lab.node("far").hello()
     node.ask(msg.Heartbeat(round_trip_ms=round_trip_ms))
     (session,) = lab.core.tables.sessions.values()
@@ -769,8 +593,7 @@ def test_a_slow_link_adds_four_round_trips_to_the_grace_and_a_lease_at_most(
     assert not lab.core.tables.sessions
 
 
-def test_a_claimed_round_trip_buys_seconds_even_with_a_long_lease() -> None:
-    lab = Lab()
+def test_a_claimed_round_trip_is_capped(lab: Lab) -> None:
     node = lab.node("far", lease_s=3_600)
     lab.advance(1)
     node.ask(msg.Heartbeat(round_trip_ms=3_600_000))

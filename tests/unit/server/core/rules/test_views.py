@@ -1,11 +1,10 @@
-"""Views and progress as pushes."""
+"""Tests of the view that members get."""
 
 from rdzv_proto.messages import View, ViewChanged
-from tests.lab import Lab, policy
+from tests.lab import Lab, policy, some
 
 
-def test_every_member_and_worker_of_the_generation_gets_each_change_of_the_view() -> None:
-    lab = Lab()
+def test_members_and_workers_get_each_change_of_the_view(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, 3))
     worker, _ = b.worker()
     lab.node("c", rules=policy(2, 3)).join()
@@ -16,9 +15,8 @@ def test_every_member_and_worker_of_the_generation_gets_each_change_of_the_view(
     assert a.view.reason == "c wants to join: the participants are asked to rejoin"
 
 
-def test_a_resumed_session_is_told_the_whole_view_at_once() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_resumed_session_gets_the_whole_view(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.lose()
     b.leave("failed", exit_code=2)
     a.resume()
@@ -28,10 +26,8 @@ def test_a_resumed_session_is_told_the_whole_view_at_once() -> None:
     assert a.welcome.view.waiting > 0
 
 
-def test_a_node_that_is_in_no_generation_has_an_empty_view() -> None:
-    lab = Lab()
-    lab.world("a", "b", rules=policy(2))
-    spare = lab.node("c", rules=policy(2)).join()
+def test_a_node_that_is_in_no_generation_has_an_empty_view(lab: Lab) -> None:
+    lab.world("a", "b")
+    spare = lab.node("c").join()
     spare.resume()
-    assert spare.welcome is not None
-    assert spare.welcome.view == View()
+    assert some(spare.welcome).view == View()

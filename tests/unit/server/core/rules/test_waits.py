@@ -1,17 +1,13 @@
-"""How requests that wait inside a run come to their end, whatever ends first."""
+"""Tests of the ways in which a waiting request ends."""
 
 import pytest
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Barrier, Done, Error, Heartbeat, Join, KvCheck, KvGet, KvSet, KvWait
+from rdzv_proto.messages import Barrier, Done, Heartbeat, Join, KvCheck, KvGet, KvSet, KvWait
 from rdzv_server.core.rules import waits
 from rdzv_server.core.state.refusal import Refused
-from tests.lab import Lab, Node, beat_all, policy
-
-
-def world(lab: Lab, *names: str) -> list[Node]:
-    return lab.world(*names, rules=policy(len(names)))
+from tests.lab import Lab, Node, beat_all, code, some
 
 
 def wait_for_run_key(node: Node, key: str, request_id: int, timeout_s: float = 60) -> None:
@@ -19,37 +15,33 @@ def wait_for_run_key(node: Node, key: str, request_id: int, timeout_s: float = 6
     assert node.ask(ask, request_id) is None
 
 
-def code(node: Node, request_id: int) -> ErrorCode:
+def outcome(node: Node, request_id: int) -> ErrorCode:
     (reply,) = node.wire.replies(request_id)
-    assert isinstance(reply, Error), reply
-    return ErrorCode(reply.code)
+    return code(reply)
 
 
-def test_s25_only_so_many_requests_of_a_session_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s25_waiting_requests_are_limited(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PARKED_PER_SESSION_MAX", 2)
-    lab = Lab()
-    a, _ = world(lab, "a", "b")
+    a, _ = lab.world("a", "b")
     a.wait("x", request_id=900)
     wait_for_run_key(a, "x", 901)
     assert a.meet(request_id=902) is not None
-    assert code(a, 902) is ErrorCode.LIMIT_EXCEEDED
+    assert outcome(a, 902) is ErrorCode.LIMIT_EXCEEDED
 
 
-def test_l3_the_end_of_a_generation_ends_its_waits_and_not_those_of_the_run() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_l3_the_end_of_a_generation_ends_only_its_own_waits(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.wait("x", timeout_s=60, request_id=900)
     a.meet(timeout_s=60, request_id=901)
     wait_for_run_key(a, "x", 902)
     b.join()
-    assert code(a, 900) is code(a, 901) is ErrorCode.STALE_GENERATION
+    assert outcome(a, 900) is outcome(a, 901) is ErrorCode.STALE_GENERATION
     assert a.wire.replies(902) == []
     b.ask(KvSet(key="x", value=b""))
     assert a.wire.replies(902) == [Done()]
 
 
-def test_l3_a_visitor_that_is_replaced_or_lost_leaves_no_wait_behind() -> None:
-    lab = Lab()
+def test_l3_a_visitor_that_is_replaced_or_lost_leaves_no_wait_behind(lab: Lab) -> None:
     visitor = lab.node("v")
     other = lab.node("w")
     wait_for_run_key(visitor, "x", 900)
@@ -64,17 +56,15 @@ def test_l3_a_visitor_that_is_replaced_or_lost_leaves_no_wait_behind() -> None:
     assert not run.kv.waiters()
 
 
-def test_l3_a_run_key_that_nobody_sets_is_waited_for_until_its_time_is_up() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_l3_a_wait_for_a_run_key_times_out(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     wait_for_run_key(a, "x", 900, timeout_s=2)
     beat_all(lab, [a, b], 2.2, 0.2)
-    assert code(a, 900) is ErrorCode.WAIT_TIMEOUT
+    assert outcome(a, 900) is ErrorCode.WAIT_TIMEOUT
 
 
-def test_the_text_of_a_generation_that_is_over_tells_how_it_ended() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_a_stale_fence_is_refused_with_the_reason_for_the_end(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     fence = a.live_fence()
     b.join()
     with pytest.raises(Refused, match=r"ended: b \(group rank 1\) rejoined"):
@@ -83,13 +73,12 @@ def test_the_text_of_a_generation_that_is_over_tells_how_it_ended() -> None:
 
 @pytest.mark.parametrize("other", [Heartbeat(), KvCheck(keys=["y"]), KvSet(key="z", value=b"")])
 @pytest.mark.parametrize("waits_for", ["a join", "a key", "a barrier"])
-def test_l3_another_request_under_the_id_of_one_that_waits_is_refused_and_ends_no_wait(
-    waits_for: str, other: Heartbeat | KvCheck | KvSet
+def test_l3_reusing_the_id_of_a_waiting_request_does_not_end_the_wait(
+    lab: Lab, waits_for: str, other: Heartbeat | KvCheck | KvSet
 ) -> None:
-    """The laboratory checks after each step that everything that is waited for has somebody who waits."""
-    lab = Lab()
-    a, b = world(lab, "a", "b")
-    late = lab.node("c", rules=policy(2))
+    """The lab checks after each step that every wait still has its parked request."""
+    a, b = lab.world("a", "b")
+    late = lab.node("c")
     asked: dict[str, tuple[Node, Join | KvGet | Barrier]] = {
         "a join": (late, Join(policy=late.rules)),
         "a key": (a, KvGet(key="x", timeout_ms=60_000)),
@@ -98,11 +87,8 @@ def test_l3_another_request_under_the_id_of_one_that_waits_is_refused_and_ends_n
     asker, ask = asked[waits_for]
     assert asker.ask(ask, 900) is None
     reply = asker.ask(other, 900)
-    assert isinstance(reply, Error)
-    assert reply.code == ErrorCode.MALFORMED
-    assert asker.ask(ask, 900) is reply, (
-        "a retry is no other request: it gets no answer, and waits on"
-    )
+    assert code(reply) is ErrorCode.MALFORMED
+    assert asker.ask(ask, 900) is reply, "a retry gets no new reply"
     match ask:
         case KvGet():
             b.ask(KvSet(key="x", value=b"v"))
@@ -114,9 +100,8 @@ def test_l3_another_request_under_the_id_of_one_that_waits_is_refused_and_ends_n
     assert asker.wire.replies(900)[1:], "what it waited for came"
 
 
-def test_l3_a_hello_under_the_id_of_a_request_that_waits_leaves_it_waiting() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_l3_a_hello_with_the_id_of_a_waiting_request_leaves_it_waiting(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.lose()
     a.resume()
     hello_id = 900
@@ -128,15 +113,12 @@ def test_l3_a_hello_under_the_id_of_a_request_that_waits_leaves_it_waiting() -> 
     assert len(a.wire.replies(hello_id)) == 2, "the welcome, and the value"
 
 
-def test_s13_a_training_process_that_is_gone_is_in_no_barrier_whatever_ids_it_used() -> None:
-    lab = Lab()
-    a, _ = world(lab, "a", "b")
+def test_s13_a_lost_worker_leaves_its_barrier_even_after_reusing_an_id(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     wire, _ = a.worker(0)
     ask = Barrier(fence=a.live_fence(), name="w", of="workers", count=2, timeout_ms=60_000)
     assert lab.send(wire, 5, ask) is None
     lab.send(wire, 5, Heartbeat())
     lab.lose(wire)
     lab.advance(2)
-    generation = lab.run().generation
-    assert generation is not None
-    assert not generation.barriers.waiting()
+    assert not some(lab.run().generation).barriers.waiting()

@@ -1,4 +1,4 @@
-"""Sentences for people."""
+"""Tests of formatting for people."""
 
 import pytest
 
@@ -17,7 +17,7 @@ from tests.lab import Lab, policy
         ([str(i) for i in range(10)], "0, 1, 2, 3, 4, 5, 6, 7 and 2 more"),
     ],
 )
-def test_lists_are_read_aloud(items: list[str], text: str) -> None:
+def test_lists_are_joined_and_shortened(items: list[str], text: str) -> None:
     assert words.names(items) == text
 
 
@@ -30,16 +30,14 @@ def test_durations_are_short(value: float, text: str) -> None:
     ("name", "node_id", "text"),
     [("n7", "n7", "n7"), ("n7", "n7-31-ab", "n7-31-ab"), ("n7", "trainer-3", "trainer-3 on n7")],
 )
-def test_a_node_is_called_by_its_id_and_by_its_name_where_that_does_not_tell_it(
-    name: str, node_id: str, text: str
-) -> None:
+def test_a_node_is_named_by_id_and_host(name: str, node_id: str, text: str) -> None:
     node = Lab().node(name, node_id=node_id, rules=policy(1)).join()
     member = node.lab.run().members[node_id]
     assert words.node(member) == text
     assert words.node(member, 3) == f"{text} (group rank 3)"
 
 
-def test_a_story_keeps_its_last_lines() -> None:
+def test_a_history_keeps_its_last_lines() -> None:
     story = History()
     for i in range(HISTORY_LINES_MAX + 5):
         story.add(float(i), f"line {i}")
