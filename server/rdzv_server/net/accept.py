@@ -1,38 +1,90 @@
-"""Accepts connections, within what `Admission` allows; the surplus waits in the kernel's backlog.
+"""Accepts connections as far as `Admission` allows. The rest wait in the listen backlog.
 
-The loop's own `create_server` has no such limit: out of descriptors, asyncio logs thousands of lines a
-second and uvloop accepts and closes in silence (SEMANTICS D4). Here nothing spins: a listening socket is
-watched only while a connection could be taken, and every other state ends by a callback or a timer.
-
-Waits for the first message of a connection without reading it.
-
-A TLS handshake and an HTTP parser are costly to set up. Until its message is there, a connection costs only its
-descriptor.
+The loop's own `create_server` has no limit. When descriptors run out, asyncio logs thousands of
+lines a second, and uvloop silently closes new connections. This module never spins: it watches a
+listening socket only while it could take a connection.
 """
 
 import asyncio
 import contextlib
-import enum
 import errno
 import resource
 import socket
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission, Stage
 from rdzv_server.net.listen import host_of, shown
 
-if TYPE_CHECKING:
-    from rdzv_server.net.stream import End
-
 PEEK_BYTES = 8192
-"""So many bytes count as a message in any case. Every socket buffer holds them."""
+"""This many bytes count as a complete first message. Every socket buffer can hold them."""
+
+ACCEPTS_PER_TURN = 64
+"""This is about 4 ms of work (53 µs each on uvloop). Then established connections get a turn."""
+
+TLS_ACCEPTS_PER_TURN = 8
+"""The first half of a handshake often follows at once, so this is up to 10 ms of work."""
+
+TLS_HANDSHAKES_MAX = 64
+"""Each handshake costs up to 1.35 ms of CPU, so this many keep a core busy even if clients are 100
+ms away. While 1,200 clients connect, members wait up to 35 ms, or 730 ms without a limit.
+"""
+
+HANDSHAKE_S = 5.0
+"""A TLS handshake may take as long as a hello, so a silent peer is dropped just as soon."""
+
+RETRY_S = 0.1
+"""Without room, check again after this long. An opening may then be old enough to evict."""
+
+BEHIND_S = 2 * RETRY_S
+"""The listen backlog counts as empty after this long without a sign of waiting connections."""
+
+FLOOD_RETRY_S = 0.005
+"""This replaces `RETRY_S` during a flood, when openings can be evicted much sooner."""
+
+FLOOD_ACCEPTS_PER_TURN = 16
+"""Each accept evicts the oldest of at least 64 openings. A connection therefore survives the four
+turns of the loop that it takes to read its hello, however long they are.
+"""
+
+TLS_HEADER_BYTES, TLS_HANDSHAKE = 5, 0x16
+"""A TLS record begins with its type, two bytes of version and two of length."""
+
+TURN_AWAY_PAUSE_S = 0.05
+"""The pause after a turn of refusals keeps a flood from taking the whole core. 1,280 refusals a
+second cost 4 % of a core and empty a full backlog in about 3 s.
+"""
+
+DRAIN_BYTES = 1 << 16
+"""Input is read before a refusal. Closing a socket with unread input sends a reset, and the client
+might miss the reason.
+"""
+
+EXHAUSTED_PAUSE_S = 0.5
+"""Accepting pauses this long without descriptors or memory. It must recover within a second."""
+
+PASSING = frozenset(
+    {
+        errno.ECONNABORTED, errno.EPROTO, errno.EPERM, errno.ENETDOWN, errno.ENOPROTOOPT,
+        errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EOPNOTSUPP, errno.ENETUNREACH, errno.ETIMEDOUT,
+    }
+)  # fmt: skip
+"""These errors concern one connection and not the listening socket. See accept(2)."""
+
+Reporter = Callable[[str, str, Mapping[str, object]], None]
+"""Writes a rate-limited log line, given its event, level and fields."""
+
+
+class Abortable(asyncio.Protocol):
+    """A protocol whose connection can be closed at once, in order to evict it."""
+
+    def abort(self) -> None:
+        raise NotImplementedError
 
 
 def unread(sock: socket.socket) -> bytes | None:
-    """The first bytes that wait in a socket. None if there are none yet, empty if it is closed."""
+    """Peek at a socket's input. Returns None if there is none yet, and b"" if it is closed."""
     try:
         return sock.recv(PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except BlockingIOError:
@@ -42,31 +94,28 @@ def unread(sock: socket.socket) -> bytes | None:
 
 
 class Peek:
-    """Watches one socket. The caller keeps the socket, and calls `cancel` before closing it.
+    """Waits for a socket's first message without reading it.
 
-    Args:
-        sock: just accepted.
-        complete: whether these bytes hold the first message.
-        patience_s: how long the message may take.
-        done: called once: with None if the message is there, or with the reason why not.
+    A TLS handshake is costly to set up, while a waiting socket costs only its descriptor. `done` is
+    called once, with None when the input is `complete`, or with the reason for giving up. The
+    caller owns the socket and must call `cancel` before closing it.
     """
 
     def __init__(
         self,
         sock: socket.socket,
         complete: Callable[[bytes], bool],
-        patience_s: float,
+        timeout_s: float,
         done: Callable[[str | None], None],
     ) -> None:
         self._sock, self._complete, self._done = sock, complete, done
         self._seen = 0
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(sock.fileno(), self._readable)
-        late = f"its first message took longer than {patience_s:g} seconds"
-        self._timer = self._loop.call_later(patience_s, self._end, late)
+        late = f"its first message took longer than {timeout_s:g} seconds"
+        self._timer = self._loop.call_later(timeout_s, self._end, late)
 
     def cancel(self) -> None:
-        """Stop watching."""
         self._timer.cancel()
         self._loop.remove_reader(self._sock.fileno())
 
@@ -88,10 +137,10 @@ class Peek:
             self._end(None)
         else:
             self._seen = len(data)
-            self._wake_at(self._seen + 1)  # or the unread bytes would wake the loop for ever
+            self._wake_at(self._seen + 1)  # or the unread bytes would keep waking the loop
 
     def _wake_at(self, count: int) -> None:
-        with contextlib.suppress(OSError):  # it is closed, and the next read says so
+        with contextlib.suppress(OSError):  # the next read will find it closed
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
     def _end(self, failure: str | None) -> None:
@@ -99,87 +148,21 @@ class Peek:
         self._done(failure)
 
 
-ACCEPTS_PER_TURN = 64
-"""Of one socket. About 4 ms of work (measured: 53 µs each on uvloop), then members get their turn."""
-
-TLS_ACCEPTS_PER_TURN = 8
-"""Under TLS the first half of a handshake often follows at once: at most 10 ms of work."""
-
-TLS_HANDSHAKES_MAX = 64
-"""At a time. Each costs up to 1.35 ms of CPU (SEMANTICS D5), so this many keep a core busy even with
-clients 100 ms away. Measured with 1,200 clients at once: members are answered within 10 to 35 ms, and
-without a limit within 30 to 730 ms."""
-
-HANDSHAKE_S = 5.0
-"""For a TLS handshake; as long as for a hello, so that a peer that says nothing is gone as soon."""
-
-RETRY_S = 0.1
-"""Without room, look again after this long: an opening may have become old enough to be evicted."""
-
-BEHIND_S = 2 * RETRY_S
-"""After the last sign that connections wait, without a further one, none does."""
-
-FLOOD_RETRY_S = 0.005
-"""Instead of `RETRY_S` during a flood, when openings may be evicted after hundredths of a second."""
-
-FLOOD_ACCEPTS_PER_TURN = 16
-"""Each evicts the oldest of at least 64 others. So a connection stays for the four turns of the loop that it
-takes to read its hello, however long a turn is."""
-
-TLS_HEADER_BYTES, TLS_HANDSHAKE = 5, 0x16
-"""A TLS record begins with its type, two bytes of version and two of length."""
-
-TURN_AWAY_PAUSE_S = 0.05
-"""After a full turn of refusals. 1,280 a second cost 4 % of a core and empty a full backlog in
-about 3 s; without a pause, a flood of connects would have the whole core."""
-
-DRAIN_BYTES = 1 << 16
-"""Read from a connection before it is turned away: a hello and what follows it. Closed with bytes unread,
-a socket sends a reset, and the reason may be lost."""
-
-EXHAUSTED_PAUSE_S = 0.5
-"""Out of descriptors or memory, accepting rests this long; it must go on within 1 s of the end (L9)."""
-
-PASSING = frozenset(
-    {
-        errno.ECONNABORTED, errno.EPROTO, errno.EPERM, errno.ENETDOWN, errno.ENOPROTOOPT, errno.EHOSTDOWN,
-        errno.EHOSTUNREACH, errno.EOPNOTSUPP, errno.ENETUNREACH, errno.ETIMEDOUT,
-    }
-)  # fmt: skip
-"""Errors of the connection that would have been next, not of the socket; see accept(2)."""
-
-Reporter = Callable[[str, str, Mapping[str, object]], None]
-"""Takes event, level and fields of a line for the log, and lets one a second of each event through."""
-
-
-class _Way(enum.Enum):
-    IN = enum.auto()
-    """An opening can make room."""
-    WAIT = enum.auto()
-    """In the backlog."""
-    AWAY = enum.auto()
-    """Only with a reason."""
-
-
 class Acceptor:
-    """Takes connections from listening sockets; owns these.
+    """Accepts connections from listening sockets, which it owns.
 
     Args:
-        sockets: bound, listening, and not blocking.
-        protocol: makes the server's end of a connection. It tells `admission` when its hello was good and
-            when it is gone.
-        admission: the books, shared with other acceptors.
-        report: writes to the log.
-        tls: the context for a new connection; None for plain ones.
-        behind: told when connections begin to wait in the backlog, and when none does any more.
-        busy: sent to plain connections that are turned away.
-        handshake_s: time for a TLS handshake.
+        protocol: creates a connection, which must report its welcome and its end to `admission`.
+        admission: is shared with the other acceptors.
+        tls: returns the context for a new connection. None means plain TCP.
+        behind: is called when connections begin to wait in the listen backlog, and when that ends.
+        busy: is sent to plain connections that are turned away.
     """
 
     def __init__(
         self,
         sockets: Sequence[socket.socket],
-        protocol: Callable[[], "End"],
+        protocol: Callable[[], Abortable],
         admission: Admission,
         report: Reporter,
         *,
@@ -194,36 +177,31 @@ class Acceptor:
         self._report = report
         self._tls = tls
         self._busy = busy
-        self._tell_behind = behind
+        self._on_behind = behind
         self._behind: asyncio.TimerHandle | None = None
-        """Set while connections wait: looks whether some still do."""
+        """This timer runs while connections wait in the listen backlog."""
         self._handshake_s = handshake_s
         self._per_turn = ACCEPTS_PER_TURN if tls is None else TLS_ACCEPTS_PER_TURN
         self._loop = asyncio.get_running_loop()
         self._watching = False
         self._timer: asyncio.TimerHandle | None = None
-        self._waiting = False
-        """For room."""
-        self._arriving: dict[End, asyncio.Task[None]] = {}
-        """Accepted, not yet in the hands of its protocol: in a handshake, mostly. Oldest first."""
-        self._untouched: dict[End, socket.socket] = {}
-        """Of these, the ones that the loop has not taken over."""
-        self._parked: dict[End, tuple[socket.socket, Peek]] = {}
-        """Accepted during a flood, and silent so far. Most never speak, so no task or transport is made yet."""
+        self._waiting_for_room = False
+        self._arriving: dict[Abortable, asyncio.Task[None]] = {}
+        """These are accepted but not yet attached to their protocol, mostly because of TLS."""
+        self._untouched: dict[Abortable, socket.socket] = {}
+        """These arriving sockets have not been passed to the loop yet."""
+        self._parked: dict[Abortable, tuple[socket.socket, Peek]] = {}
+        """These came during a flood and are silent. Most stay so, and get no task or transport."""
 
     def start(self) -> None:
-        """Accept from now on.
-
-        Raises:
-            OSError: the loop cannot watch the sockets.
-        """
+        """Start accepting. Raises OSError if the loop cannot watch the sockets."""
         self._pause()
         for sock in self._sockets:
             self._loop.add_reader(sock, self._readable, sock)
             self._watching = True
 
     def stop(self) -> None:
-        """Accept nobody any more. Connections stay, those in a handshake too."""
+        """Stop accepting. Connections stay open, even during their handshake."""
         self._pause()
         for sock in self._sockets:
             sock.close()
@@ -234,7 +212,7 @@ class Acceptor:
             self._behind.cancel()
 
     async def close(self) -> None:
-        """Stop, and cut those in a handshake."""
+        """Stop accepting, and abort the handshakes in progress."""
         self.stop()
         arriving = list(self._arriving.values())
         for task in arriving:
@@ -245,7 +223,7 @@ class Acceptor:
     # --- when to accept -----------------------------------------------------------------------
 
     def _pause(self, duration_s: float | None = None) -> None:
-        """Leave all in the backlog, for a while or until `start`."""
+        """Leave connections in the listen backlog for a while, or until `start`."""
         if self._watching:
             self._watching = False
             for sock in self._sockets:
@@ -253,8 +231,8 @@ class Acceptor:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._waiting = False
-        self._admission.forget(self._room)
+        self._waiting_for_room = False
+        self._admission.forget(self._on_room)
         if duration_s is not None and self._sockets:
             self._timer = self._loop.call_later(duration_s, self._resume)
 
@@ -265,16 +243,16 @@ class Acceptor:
             self._exhausted(error)
 
     def _fall_behind(self) -> None:
-        """Some may be left in the backlog. The loop tells nobody when none is any more."""
+        """Note that connections may be waiting. No event marks the end of that, so set a timer."""
         if self._behind is None:
-            self._tell_behind(True)
+            self._on_behind(True)
         else:
             self._behind.cancel()
-        self._behind = self._loop.call_later(BEHIND_S, self._look_behind)
+        self._behind = self._loop.call_later(BEHIND_S, self._check_behind)
 
-    def _look_behind(self) -> None:
+    def _check_behind(self) -> None:
         if self._watching:
-            self._catch_up()  # all this time the loop had nobody
+            self._catch_up()  # the loop has seen no connection all this time
         else:
             self._fall_behind()
 
@@ -282,67 +260,62 @@ class Acceptor:
         if self._behind is not None:
             self._behind.cancel()
             self._behind = None
-            self._tell_behind(False)
+            self._on_behind(False)
 
     def _wait(self) -> None:
-        """Leave all in the backlog until there may be room."""
+        """Pause until there may be room."""
         self._fall_behind()
         self._pause(FLOOD_RETRY_S if self._admission.flooded(self._loop.time()) else RETRY_S)
-        self._waiting = True
-        self._admission.when_room(self._room)
+        self._waiting_for_room = True
+        self._admission.when_room(self._on_room)
 
-    def _room(self) -> None:
-        """There is room. Called in the midst of something else."""
-        if self._waiting:
+    def _on_room(self) -> None:
+        """Resume in the next turn, because the caller is in the middle of something else."""
+        if self._waiting_for_room:
             self._pause(0.0)
 
     def _readable(self, sock: socket.socket) -> None:
-        """Somebody is in the backlog."""
-        if not self._watching:  # another socket found no room, in this turn of the loop
+        if not self._watching:  # another socket found no room in this turn
             return
         now = self._loop.time()
-        if not self._pressed():
+        if not self._no_room():
             for _ in range(self._per_turn):
-                if not self._accept(sock, partial(self._let_in, now)) or self._pressed():
+                if not self._accept(sock, partial(self._admit, now)) or self._no_room():
                     return
             self._fall_behind()
-            return
-        way = self._way(now)
-        if way is _Way.IN:
-            self._replace(sock, now)
-        elif way is _Way.AWAY:
-            self._refuse(sock)
+        elif self._admission.pressed(now):
+            self._make_room(sock, now)
         else:
             self._wait()
 
-    def _pressed(self) -> bool:
-        """There is no room."""
-        return self._shaking() or self._admission.full or self._admission.crowded
+    def _no_room(self) -> bool:
+        return self._handshakes_full() or self._admission.full or self._admission.crowded
 
-    def _shaking(self) -> bool:
-        """No further handshake may begin. During a flood, connections that have not begun theirs do not count."""
+    def _handshakes_full(self) -> bool:
+        """True if no handshake may begin. During a flood, silent connections do not count."""
         idle = len(self._untouched) if self._admission.flooded(self._loop.time()) else 0
         return self._tls is not None and len(self._arriving) - idle >= TLS_HANDSHAKES_MAX
 
-    def _way(self, now: float) -> _Way:
-        """What becomes of the next connection when there is no room."""
-        if not self._admission.pressed(now):
-            return _Way.WAIT
-        # What is cut for a handshake or a descriptor gives it back in the next turn of the loop.
-        if self._shaking():
+    def _make_room(self, sock: socket.socket, now: float) -> None:
+        """Evict an opening. It frees its handshake or its descriptor only in the next turn."""
+        if self._handshakes_full():
             self._admission.evict(now, self._arriving)
-            return _Way.WAIT
-        if self._admission.full:
-            return _Way.WAIT if self._admission.evict(now) else _Way.AWAY
-        return _Way.WAIT if self._admission.victim(now) is None else _Way.IN
+        elif self._admission.full:
+            if not self._admission.evict(now):
+                self._refuse(sock)
+                return
+        elif self._admission.victim(now) is not None:
+            self._replace(sock, now)
+            return
+        self._wait()
 
     def _replace(self, sock: socket.socket, now: float) -> None:
-        """Accept connections in the places of openings that had their time."""
+        """Accept connections in place of openings that have used up their time."""
         admission = self._admission
 
         def take(conn: socket.socket, address: object) -> None:
-            admission.evict(now)  # only now is it certain that somebody needs the place
-            self._let_in(now, conn, address)
+            admission.evict(now)  # only now is it certain that the place is needed
+            self._admit(now, conn, address)
 
         flooded = admission.flooded(now)
         if flooded:
@@ -356,7 +329,7 @@ class Acceptor:
         self._fall_behind()
 
     def _accept(self, sock: socket.socket, take: Callable[[socket.socket, object], None]) -> bool:
-        """Take one from the backlog; False if there is none, or if it cannot be had now."""
+        """Pass one connection to `take`. Returns False if there is no point in trying again now."""
         try:
             conn, address = sock.accept()
         except (BlockingIOError, InterruptedError):
@@ -370,25 +343,24 @@ class Acceptor:
         take(conn, address)
         return True
 
-    # --- what becomes of a connection ---------------------------------------------------------
+    # --- accepted connections -----------------------------------------------------------------
 
-    def _let_in(self, now: float, sock: socket.socket, address: object) -> None:
+    def _admit(self, now: float, sock: socket.socket, address: object) -> None:
         peer = self._protocol()
         self._admission.opened(peer, host_of(address), now, partial(self._abort, peer))
         if self._admission.flooded(now) and not _whole_record(unread(sock) or b""):
             done = partial(self._unpark, peer, address)
             self._parked[peer] = sock, Peek(sock, _whole_record, EVICT_AFTER_S, done)
         else:
-            self._hand_on(peer, sock, address)
+            self._attach(peer, sock, address)
 
-    def _unpark(self, peer: "End", address: object, failure: str | None) -> None:
+    def _unpark(self, peer: Abortable, address: object, failure: str | None) -> None:
         if failure is None:
-            self._hand_on(peer, self._parked.pop(peer)[0], address)
+            self._attach(peer, self._parked.pop(peer)[0], address)
         else:
             self._abort(peer)
 
-    def _abort(self, peer: "End") -> None:
-        """Cut an opening, wherever it is."""
+    def _abort(self, peer: Abortable) -> None:
         if peer in self._parked:
             sock, peek = self._parked.pop(peer)
             peek.cancel()
@@ -398,21 +370,22 @@ class Acceptor:
             self._arriving[peer].cancel()
         peer.abort()
 
-    def _hand_on(self, peer: "End", sock: socket.socket, address: object) -> None:
+    def _attach(self, peer: Abortable, sock: socket.socket, address: object) -> None:
         task = self._loop.create_task(self._arrive(peer, sock, shown(address)))
         self._arriving[peer] = task
         self._untouched[peer] = sock
         task.add_done_callback(partial(self._arrived, peer))
 
-    async def _arrive(self, peer: "End", sock: socket.socket, name: str) -> None:
-        """Give a connection to its protocol, after the handshake if there is one."""
+    async def _arrive(self, peer: Abortable, sock: socket.socket, name: str) -> None:
+        """Attach a socket to its protocol, after the TLS handshake if there is one."""
         context = None if self._tls is None else self._tls()
         until = self._loop.time() + self._handshake_s
         reason = "closed during the handshake"
         try:
             if context is not None:
                 await self._first_record(sock)
-                # Thousands of honest handshakes are slow too. If they were cut early, all would fail.
+                # Honest handshakes are slow when there are thousands. Evicted early, all would
+                # fail.
                 self._admission.advanced(peer, Stage.CREDIBLE)
             del self._untouched[peer]
             left_s = max(RETRY_S, round(until - self._loop.time(), 1))
@@ -422,7 +395,7 @@ class Acceptor:
                 ssl=context,
                 ssl_handshake_timeout=None if context is None else left_s,
             )
-            # Both loops succeed as well when the peer went away; then the protocol hears of nothing.
+            # Both loops also succeed if the peer has left. They never call the protocol then.
             if context is None or transport.get_extra_info("ssl_object") is not None:
                 return
         except OSError as error:
@@ -432,11 +405,7 @@ class Acceptor:
             self._report("handshake_failed", "warning", {"peer": name, "reason": reason})
 
     async def _first_record(self, sock: socket.socket) -> None:
-        """Wait until the peer has begun its handshake.
-
-        Raises:
-            OSError: it went away, or took too long.
-        """
+        """Wait for the start of the handshake. Raises OSError if the peer leaves or is too slow."""
         outcome: asyncio.Queue[str | None] = asyncio.Queue()
         peek = Peek(sock, _whole_record, self._handshake_s, outcome.put_nowait)
         try:
@@ -445,8 +414,7 @@ class Acceptor:
         finally:
             peek.cancel()
 
-    def _arrived(self, peer: "End", task: "asyncio.Task[None]") -> None:
-        """It is with its protocol, or it is gone."""
+    def _arrived(self, peer: Abortable, task: "asyncio.Task[None]") -> None:
         del self._arriving[peer]
         sock = self._untouched.pop(peer, None)
         if sock is not None:
@@ -454,18 +422,18 @@ class Acceptor:
         if task.cancelled() or task.exception() is not None:
             self._admission.closed(peer)
         if self._tls is not None:
-            self._room()  # for one more handshake
+            self._on_room()  # for one more handshake
         if not task.cancelled():
-            task.result()  # the loop reports what nobody expected
+            task.result()  # lets the loop report an unexpected error
 
     def _refuse(self, sock: socket.socket) -> None:
-        """Turn away who is in the backlog, as many as a turn of the loop may take."""
+        """Turn away as many waiting connections as one turn allows."""
         before = self._admission.turned_away
         for _ in range(self._per_turn):
             if not self._accept(sock, self._turn_away):
                 break
         if refused := self._admission.turned_away - before:
-            self._tell_full(refused)
+            self._report_full(refused)
         if self._watching:
             self._pause(TURN_AWAY_PAUSE_S)
 
@@ -477,12 +445,13 @@ class Acceptor:
                 sock.send(self._busy)
             sock.recv(DRAIN_BYTES)
 
-    # --- what is said about it ----------------------------------------------------------------
+    # --- logging ------------------------------------------------------------------------------
 
-    def _tell_full(self, refused: int) -> None:
+    def _report_full(self, refused: int) -> None:
         text = (
-            f"turned away {refused} new connections: {self._admission.connections} are open, of at most "
-            f"{self._admission.connections_max}; raise the limit of open files of rdzv-server (`ulimit -n`)"
+            f"turned away {refused} new connections: {self._admission.connections} are open, "
+            f"of at most {self._admission.connections_max}; raise the limit of open files "
+            "of rdzv-server (`ulimit -n`)"
         )
         self._report("connections_full", "error", {"text": text, **self._numbers()})
 
@@ -490,9 +459,9 @@ class Acceptor:
         self._fall_behind()
         self._pause(EXHAUSTED_PAUSE_S)
         text = (
-            f"cannot accept connections: {error.strerror or error}; {self._admission.connections} are open, "
-            f"of at most {self._admission.connections_max}; if files are short, raise the limit of open "
-            "files of rdzv-server (`ulimit -n`) or of the machine"
+            f"cannot accept connections: {error.strerror or error}; {self._admission.connections} "
+            f"are open, of at most {self._admission.connections_max}; if files are short, raise "
+            "the limit of open files of rdzv-server (`ulimit -n`) or of the machine"
         )
         self._report("accept_failed", "error", {"text": text, **self._numbers()})
 
@@ -505,7 +474,7 @@ class Acceptor:
 
 
 def _whole_record(data: bytes) -> bool:
-    """Whether these first bytes hold a whole TLS record, or enough of another protocol to tell which it is."""
+    """True if the bytes hold a whole TLS record, or enough to identify another protocol."""
     if len(data) < TLS_HEADER_BYTES:
         return False
     length = int.from_bytes(data[3:TLS_HEADER_BYTES], "big")

@@ -1,19 +1,18 @@
-"""Who holds a descriptor, and who of them has not said yet what it wants: counts, limits, who goes first.
+"""Connection limits, and which unauthenticated connection is closed first.
 
-Only those who said a good hello may hold most of the descriptors, so nobody who merely connects can take
-them all. There is no quota for an address whose hellos come in time: a whole cluster may connect from
-one, and its surplus waits in the listen backlog (SEMANTICS T11, B24).
+An *opening* is a connection whose hello has not been accepted yet. Openings get few of the
+descriptors, so strangers cannot take them all. There is no quota per address, because a whole
+cluster may connect from one. Its surplus waits in the listen backlog.
 
-The backlog is a queue, so idle connections that keep their places for seconds lock out everybody behind them. A
-flood differs from a large job in its outcome: most of its connections never get in. While that is so, places
-change hands quickly. They are taken from the stage at which most connections are stuck.
+That backlog is a queue, so idle openings lock out all clients behind them. A flood differs from a
+large job in its outcome: most of its connections never get in. During a flood, openings are evicted
+quickly from the stage at which most are stuck.
 """
 
 import enum
 from collections import Counter
 from collections.abc import Callable, Container
 from dataclasses import dataclass
-from typing import Protocol
 
 CONNECTIONS_MAX = 64
 """At a time. A probe and a scrape take milliseconds, so this is dozens of each in the same moment."""
@@ -26,62 +25,53 @@ def connections_max(capacity: int) -> int:
 
 
 RESERVE = 64
-"""Descriptors that connections never get: logs, listeners, the loop's own, databases, and one for each
-connection that is turned away with a reason (T12)."""
+"""Descriptors kept for logs, listeners, the loop, databases, and for refusing a connection."""
 
 UNLIMITED = 1 << 20
-"""What `unlimited` open files stands for: the most that Linux gives a process as it comes."""
+"""This stands for `unlimited` open files. It is the most that Linux allows by default."""
 
 OPENINGS_MAX = 256
-"""Connections without a good hello (T11). A hello takes one round trip, so this many at a time let
-thousands a second in, and bound what strangers cost in memory and handshakes."""
+"""A hello takes one round trip, so this many openings let in thousands of clients a second. The
+limit bounds what strangers can cost in memory and handshakes.
+"""
 
 OPENINGS_PER_HOST = 32
-"""An address with more than this has its own evicted first (T11)."""
+"""If an address has more openings than this, its own are evicted first."""
 
 EVICT_AFTER_S = 2.0
-"""An opening younger than this is never evicted: an honest client on a slow network is done by then. Where
-there is no pressure it has the whole time for a hello."""
+"""Only a flood evicts a younger opening. An honest client on a slow network is done by then."""
 
 JUDGED_AFTER_S = 1.0
-"""Places must be short for this long before it counts as a flood. A client waits this long when a flood begins,
-and the backlog holds what arrives meanwhile."""
+"""Places must be short for this long before it counts as a flood. Clients wait in the listen
+backlog meanwhile.
+"""
 
 FLOOD_LASTS_S = 5.0
 """A flood is remembered this long, so that a short pause does not earn it another second."""
 
 STALL_S = 0.3
-"""Acceptors without room look three times in this time. After a longer gap the server did not run, or had room."""
+"""An acceptor without room checks three times in this period. A longer gap means that the server
+was stalled or had room.
+"""
 
 
 class Stage(enum.IntEnum):
     """How far an opening has come."""
 
     SILENT = 0
-    """It has sent no complete first message. A client sends that at once, however far away it is."""
+    """Its first message is incomplete. A client sends that at once, however far away it is."""
     SPOKE = 1
-    """It has sent a hello without a ticket, as anybody can. It needs a round trip to go on."""
+    """It has sent a hello without a ticket, as any stranger can. Its proof takes a round trip."""
     CREDIBLE = 2
-    """It has shown a ticket or a proof, needs none, or is in a TLS handshake. A flood does not shorten its time."""
+    """It has shown a ticket or a proof, needs none, or has begun TLS. Floods do not hurry it."""
 
 
 FLOOD_EVICT_AFTER_S = {Stage.SILENT: 0.02, Stage.SPOKE: 0.06}
-"""Instead of `EVICT_AFTER_S` during a flood: 256 places then serve 12,800 or 4,200 connections a second."""
-
-
-class Entry(Protocol):
-    """A connection, from when it was accepted."""
-
-    def abort(self) -> None:
-        """Cut it now."""
+"""These replace `EVICT_AFTER_S` in a flood: 256 places serve 12,800 or 4,200 connects a second."""
 
 
 def capacity(nofile: int) -> int:
-    """Connections that may be open at a time.
-
-    Args:
-        nofile: soft limit of open files; negative if there is none.
-    """
+    """Return how many connections a limit of open files allows. Negative means unlimited."""
     return max(1, (UNLIMITED if nofile < 0 else nofile) - RESERVE)
 
 
@@ -94,16 +84,9 @@ class _Opening:
 
 
 class Admission:
-    """The books of all connections of this process.
+    """Counts the connections of this process. Any hashable object can stand for a connection.
 
-    Args:
-        connections_max: at a time; see `capacity`.
-        openings_max: of these, without a good hello. By default what `OPENINGS_MAX` allows, and no more
-            than a quarter of all.
-
-    Attributes:
-        evicted: openings that had to go, since the start.
-        turned_away: connections that were told that the server is full, since the start.
+    Methods ignore entries that they do not know, because an entry can be evicted at any time.
     """
 
     def __init__(self, connections_max: int, openings_max: int | None = None) -> None:
@@ -113,7 +96,7 @@ class Admission:
         self.evicted = self.turned_away = 0
         self._connections: set[object] = set()
         self._openings: dict[object, _Opening] = {}
-        """Oldest first."""
+        """The oldest comes first."""
         self._by_host: Counter[str] = Counter()
         self._greedy: set[str] = set()
         """Addresses with more than `OPENINGS_PER_HOST`."""
@@ -125,44 +108,30 @@ class Admission:
 
     @property
     def connections(self) -> int:
-        """Open now, openings among them."""
         return len(self._connections)
 
     @property
     def openings(self) -> int:
-        """Without a good hello so far."""
         return len(self._openings)
 
     @property
     def full(self) -> bool:
-        """No descriptor is left for another one."""
         return len(self._connections) >= self.connections_max
 
     @property
     def crowded(self) -> bool:
-        """As many openings as there may be."""
         return len(self._openings) >= self.openings_max
 
-    def opened(
-        self, entry: Entry, host: str, now: float, abort: Callable[[], None] | None = None
-    ) -> None:
-        """A connection was accepted.
-
-        Args:
-            entry: what it goes by from now on.
-            host: address of the peer.
-            now: monotonic seconds.
-            abort: how to cut it as long as it is an opening, where `entry.abort` is not all of it.
-        """
+    def opened(self, entry: object, host: str, now: float, abort: Callable[[], None]) -> None:
+        """Count a new connection from `host` as an opening. `abort` is called to evict it."""
         self._connections.add(entry)
-        self._openings[entry] = _Opening(host, now, entry.abort if abort is None else abort)
+        self._openings[entry] = _Opening(host, now, abort)
         self._by_stage[Stage.SILENT] += 1
         self._by_host[host] += 1
         if self._by_host[host] > OPENINGS_PER_HOST:
             self._greedy.add(host)
 
     def advanced(self, entry: object, stage: Stage) -> None:
-        """An opening has reached a stage. Unknown entries are fine."""
         opening = self._openings.get(entry)
         if opening is not None:
             self._by_stage[opening.stage] -= 1
@@ -170,11 +139,10 @@ class Admission:
             opening.stage = stage
 
     def pressed(self, now: float) -> bool:
-        """Note that a connection waits and finds no room.
+        """Note that a connection finds no room, and return True if openings may be evicted.
 
-        Returns:
-            Whether openings may be evicted. Not at the first look: after a stall of the server all of them
-            are old, and their hellos are still unread.
+        The first call returns False. After a stall of the server all openings are old, but their
+        hellos may just be unread.
         """
         looked, self._pressed_at = now - self._pressed_at < STALL_S, now
         if looked and now - self._judged_at < JUDGED_AFTER_S:
@@ -189,44 +157,33 @@ class Admission:
         return looked
 
     def flooded(self, now: float) -> bool:
-        """Places are short, and most of those who take one never get in."""
+        """True while places are short and most openings never get in."""
         return now < self._flood_until
 
     def hold(self, holder: object) -> None:
-        """Something else takes a descriptor, until `closed`: the port of a store."""
+        """Count another descriptor, such as a store's port, until `closed` is called."""
         self._connections.add(holder)
 
     def greeted(self, entry: object) -> None:
-        """A good hello came. Unknown entries are fine, those that were evicted among them."""
+        """End an opening because its hello was accepted."""
         if self._drop_opening(entry, got_in=True):
-            self._tell()
+            self._notify()
 
     def handed_over(self, old: object, new: object) -> None:
-        """The connection goes by another entry from now on, and its peer has said what it wants."""
+        """Count a connection under a new entry, and no longer as an opening."""
         if old in self._connections:
             self._connections.remove(old)
             self._connections.add(new)
             self.greeted(old)
 
     def closed(self, entry: object) -> None:
-        """The connection is gone. Unknown entries are fine."""
         if entry in self._connections:
             self._connections.remove(entry)
             self._drop_opening(entry)
-            self._tell()
+            self._notify()
 
     def evict(self, now: float, among: Container[object] | None = None) -> bool:
-        """Cut the oldest opening that had its time, of an address with too many before all others.
-
-        It stops to be an opening at once, and to be a connection when it is closed.
-
-        Args:
-            now: monotonic seconds.
-            among: only these; None stands for all.
-
-        Returns:
-            Whether there was one.
-        """
+        """Abort the `victim`, if there is one. Its descriptor counts until `closed` is called."""
         chosen = self.victim(now, among)
         if chosen is None:
             return False
@@ -234,11 +191,11 @@ class Admission:
         self._drop_opening(chosen)
         self.evicted += 1
         abort()
-        self._tell()
+        self._notify()
         return True
 
     def victim(self, now: float, among: Container[object] | None = None) -> object | None:
-        """The opening that `evict` would cut."""
+        """Return the oldest opening whose time is up, preferring addresses that have too many."""
         chosen = None
         for entry, opening in self._openings.items():
             if now - opening.since <= EVICT_AFTER_S:
@@ -258,7 +215,8 @@ class Admission:
         stage = max(FLOOD_EVICT_AFTER_S, key=self._by_stage.__getitem__)
         if 4 * self._by_stage[stage] < len(self._openings):
             return None  # credible clients hold most places, and the rest may just be unread
-        # Other addresses are spared only if the greedy ones hold enough places to keep the queue moving.
+        # Other addresses are spared only if the greedy ones hold enough places to keep the queue
+        # moving.
         spare = 4 * sum(self._by_host[host] for host in self._greedy) > 3 * len(self._openings)
         for entry, opening in self._openings.items():
             if now - opening.since <= FLOOD_EVICT_AFTER_S[stage]:
@@ -268,11 +226,10 @@ class Admission:
         return None
 
     def when_room(self, callback: Callable[[], None]) -> None:
-        """Call back once, when there is room for another opening. It must only take note of that."""
+        """Call back once when there is room. The callback must not accept a connection itself."""
         self._waiting[callback] = None
 
     def forget(self, callback: Callable[[], None]) -> None:
-        """It does not wait any more."""
         self._waiting.pop(callback, None)
 
     def _drop_opening(self, entry: object, *, got_in: bool = False) -> bool:
@@ -288,7 +245,7 @@ class Admission:
             del self._by_host[opening.host]
         return True
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         if self._waiting and not self.full and not self.crowded:
             waiting, self._waiting = self._waiting, {}
             for callback in waiting:

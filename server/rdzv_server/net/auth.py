@@ -1,10 +1,7 @@
-"""Who may come in: challenge and proof of one connection, before the core hears its hello.
+"""Token authentication: the challenge and the proof that precede a hello's way to the core.
 
-A hello is held here until the client has proved that it knows a token. A wrong proof is answered late,
-and the later the more of them came from the same address of late, so that nobody can try many; a right
-one is never delayed, whoever else shares its address (T19).
-
-The tokens in force: read from a file, read again when it changes.
+A wrong proof is answered late, and later still if its address has failed recently, which limits
+guessing. A correct proof is never delayed, even if it shares that address.
 """
 
 import random
@@ -22,46 +19,36 @@ from rdzv_server.net.admission import Stage
 
 
 class TokenBook:
-    """What the token file holds.
+    """The tokens in the token file.
 
-    Args:
-        path: of the file.
-
-    Raises:
-        ValueError: it cannot be read, is open to others, or holds no good token; the text says what
-            to do, and shows no secret.
+    Loading raises ValueError if the file is unreadable, is open to other users, or holds no valid
+    token. The message gives advice and never shows a secret.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._nobodys = Token(EVERYTHING, secrets.token_bytes(auth.SECRET_BYTES))
+        self._decoy = Token(EVERYTHING, secrets.token_bytes(auth.SECRET_BYTES))
         self._tokens = self._read()
 
     @property
     def keys(self) -> list[str]:
-        """Ids of the tokens in force; not secret."""
+        """The ids of the tokens. They are not secret."""
         return [token.key for token in self._tokens]
 
     def reload(self) -> None:
-        """Take what the file holds now. Connections that stand are not asked again.
-
-        Raises:
-            ValueError: as at the start; the tokens of before stay in force.
-        """
+        """Read the file again, keeping the old tokens on failure. Open connections stay valid."""
         self._tokens = self._read()
 
     def secret(self, key: str, grant: Grant) -> tuple[bytes, bool]:
-        """The secret of a token that somebody says to have.
+        """Return the secret of the token that a client claims, and whether that token is known.
 
-        Returns:
-            The secret, and True; or for a token that is not in force another one, that nobody knows,
-            and False: so that the answer takes the same time.
+        An unknown token gets a random secret, so that checking it takes the same time.
         """
-        found = self._nobodys
+        found = self._decoy
         for token in self._tokens:
             if token.key == key and (token.master or token.grant == grant):
                 found = token
-        known = found is not self._nobodys
+        known = found is not self._decoy
         return (found.derive(grant) if found.master else found).secret, known
 
     def _read(self) -> list[Token]:
@@ -69,63 +56,58 @@ class TokenBook:
             return files.read_tokens(str(self.path))
         except OSError as error:
             raise ValueError(
-                f"cannot read token file {self.path}: {error.strerror or error} (`rdzv token new > "
-                f"{self.path}` makes one)"
+                f"cannot read token file {self.path}: {error.strerror or error} "
+                f"(`rdzv token new > {self.path}` makes one)"
             ) from None
 
 
 Hello = HelloNode | HelloWorker | HelloAdmin
 
 DELAY_S = (0.1, 0.3)
-"""Before a wrong proof is answered: hides how long the check took."""
+"""A wrong proof is answered after a delay in this range, which hides how long the check took."""
 
 DELAY_S_MAX = 3.0
-"""Below the time for a hello, so that an answer still comes; a rate of a few tries a second."""
+"""This is below the hello timeout, so that the client still gets its answer."""
 
 FORGOTTEN_S = 10.0
-"""Wrong proofs of an address count for so long."""
+"""An address's wrong proofs are forgotten after this long."""
 
 ADDRESSES_MAX = 1_024
-"""Addresses whose wrong proofs are counted; the ones that tried longest ago make way."""
+"""Wrong proofs are counted for this many addresses. The least recent one is dropped first."""
 
 
-class Passed(NamedTuple):
-    """Somebody proved who he is."""
+class Authentication(NamedTuple):
+    """The result of a correct proof."""
 
     hello: Hello
     grant: Grant
     proof: bytes
-    """That the server knows the token as well."""
+    """This shows the client that the server knows the token too."""
 
 
 @dataclass(frozen=True)
 class Challenge:
-    """A hello that waits for its proof. Good for one try."""
+    """A hello that waits for its proof. It allows one attempt."""
 
     hello: Hello
     body: bytes
-    """Of the hello's frame, as it came."""
+    """The hello's frame, exactly as it was received."""
     nonce: bytes
 
     def message(self) -> Welcome:
-        """What the client is sent."""
         return Welcome(server="rdzv", instance="", epoch=0, challenge=self.nonce)
 
 
 class Delays:
-    """How late refusals are.
-
-    Args:
-        rng: source of jitter.
-    """
+    """Chooses how long each refusal is delayed."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._failures: OrderedDict[str, tuple[float, int]] = OrderedDict()
-        """By address: time of the last refusal, and how many came in a row."""
+        """The time of each address's last refusal, and how many it has had in a row."""
 
     def next_s(self, host: str, now: float) -> float:
-        """Of the next refusal of an address; counts one."""
+        """Count a refusal of this address, and return its delay."""
         last, count = self._failures.pop(host, (now, 0))
         if now - last > FORGOTTEN_S:
             count = 0
@@ -136,21 +118,16 @@ class Delays:
 
 
 class Gate:
-    """Challenges and proofs.
-
-    Args:
-        tokens: in force.
-    """
+    """Issues challenges and checks proofs."""
 
     def __init__(self, tokens: TokenBook) -> None:
         self._tokens = tokens
 
     def challenge(self, hello: Hello, body: bytes) -> Challenge:
-        """Ask the sender of a hello for a proof."""
         return Challenge(hello, body, secrets.token_bytes(auth.NONCE_BYTES))
 
     def stage(self, hello: Hello) -> Stage:
-        """How far a connection has come with this hello: a good ticket keeps its place during a flood."""
+        """Rate a hello. With a valid ticket, its connection keeps its place during a flood."""
         ticket = hello.ticket
         if ticket is None:
             return Stage.SPOKE
@@ -160,30 +137,29 @@ class Gate:
         good = auth.same(auth.ticket_mac(secret), ticket.mac) and known
         return Stage.CREDIBLE if good else Stage.SPOKE
 
-    def check(self, asked: Challenge, answer: Authenticate, certificate: bytes) -> Passed | None:
-        """Whether the answer is right.
+    def check(
+        self, challenge: Challenge, answer: Authenticate, certificate: bytes
+    ) -> Authentication | None:
+        """Check a proof, and return None if it is wrong. The challenge must not be used again.
 
-        Args:
-            asked: what was asked; must not be used again.
-            answer: what came.
-            certificate: digest of the server's own on this connection; empty without TLS.
+        `certificate` is the digest of the server's certificate. It is empty without TLS.
         """
         grant = Grant(Scope(answer.scope), answer.run)
         secret, known = self._tokens.secret(answer.key.hex(), grant)
-        transcript = Transcript(asked.body, asked.nonce, answer.nonce, grant, certificate)
+        transcript = Transcript(challenge.body, challenge.nonce, answer.nonce, grant, certificate)
         if auth.same(transcript.client_proof(secret), answer.proof) and known:
-            return Passed(asked.hello, grant, transcript.server_proof(secret))
+            return Authentication(challenge.hello, grant, transcript.server_proof(secret))
         return None
 
 
 def wrong_proof(answer: Authenticate) -> Error:
-    """The same for a token that is not known and a wrong secret (T19)."""
+    """Build the refusal. It does not reveal if the key was unknown or the secret was wrong."""
     run = f"run {answer.run!r}" if answer.run else "all runs"
     return Error(
         code=ErrorCode.UNAUTHENTICATED,
         message=(
-            f"the token with key id {answer.key.hex()} (scope {answer.scope!r}, {run}) is not in force "
-            "on this server"
+            f"the token with key id {answer.key.hex()} (scope {answer.scope!r}, {run}) "
+            "is not in force on this server"
         ),
         action=ERRORS[ErrorCode.UNAUTHENTICATED].action,
     )

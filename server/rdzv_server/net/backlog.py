@@ -1,44 +1,33 @@
-"""What a run has caused and is not through yet: changes that are not stored, and answers that are not sent.
+"""Backpressure for each run, on changes that are not stored and answers that are not sent.
 
-Small requests can cause a lot of both. A run that has too much of either waits until it has less. Nothing is refused,
-and heartbeats pass what waits, so the run keeps its nodes.
+Small requests can cause a lot of both. A run that has too much of either waits until it has less.
+Nothing is refused, and heartbeats overtake the waiting requests, so the run keeps its nodes.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
-
-from msgspec.structs import replace
+import weakref
+from collections.abc import Iterable, Sequence
 
 from rdzv_proto import messages as msg
 from rdzv_server.core.events import Effect, Persist, Send, StoreSend
 from rdzv_server.core.requests import HANDLERS
 from rdzv_server.core.state.sessions import Role
-
-if TYPE_CHECKING:
-    from rdzv_server.net.connection import Connection
-    from rdzv_server.net.pacing import Share
-    from rdzv_server.net.server import Server
+from rdzv_server.net.pacing import Action, Pace, Share
 
 UNSENT_BYTES_MAX = 128 << 20
-"""Answers of one run that its sockets have not taken: 100 ms of a link of 10 Gbit/s. Two dozen clients that
-stop reading do not fill it, so the others need not wait until those are cut."""
+"""A run's unsent answers may fill a 10 Gbit/s link for 100 ms. Two dozen clients that stop reading
+stay below this, so the others need not wait until those are dropped.
+"""
 
 UNSTORED_BYTES_MAX = 4 << 20
-"""Changes of one run and the answers that wait for them. Other runs wait for the same commit, and etcd needs about
-half a second for this much."""
-
-PINNED_BYTES_MAX = 256 << 20
-"""Values that the waiting answers of one run keep alive: four versions of everything that its keys may hold."""
+"""This limits a run's changes and the answers that wait for them. Other runs wait for the same
+commit, and etcd needs about half a second for this much.
+"""
 
 ITEM_BYTES = 1_000
-"""What a record or a waiting answer counts beside its bytes. Storages take their time for each record."""
+"""Each record or waiting answer counts this much extra, because storage takes time per record."""
 
 ROW_BYTES = 100
-"""Memory of a row in a page, or of a postponed request without its bytes."""
-
-POSTPONED_BYTES_MAX = 2 << 20
-"""Requests of one connection that are read ahead to find its heartbeats: more than the largest one."""
+"""The memory overhead of a row in a page, or of a postponed request."""
 
 SMALL_BYTES_MAX = 4_096
 """A value of this size costs less than its connection, and is always sent at once."""
@@ -46,25 +35,23 @@ SMALL_BYTES_MAX = 4_096
 PACED = frozenset(
     (msg.Barrier, msg.Members, *(kind for kind in HANDLERS[Role.NODE] if kind.op.startswith("kv_")))
 )
-"""Requests that wait for room. Joins and leaves do not, because a world must form in time."""
-
-_WITH_LISTS = frozenset((msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released))
+"""These requests wait for room. Joins and leaves do not, because a world must form in time."""
 
 
 class Room:
-    """So many bytes, and those who wait for them, in order. The last one that gets in may exceed the limit."""
+    """A limit on bytes, with a queue of steps that wait for it. One step may overshoot it."""
 
-    def __init__(self, server: "Server", share: "Share", bytes_max: int) -> None:
-        self._server, self.share, self._bytes_max = server, share, bytes_max
+    def __init__(self, pace: Pace, share: Share, bytes_max: int) -> None:
+        self._pace, self._share, self._bytes_max = pace, share, bytes_max
         self.used = 0
         self.full = False
-        """A newcomer has to wait."""
-        self._waiting: dict[Callable[[], None], None] = {}
+        """New work must join the queue."""
+        self._waiting: dict[Action, None] = {}
         self._scheduled = False
 
     @property
     def exceeded(self) -> bool:
-        """Even the first who waits cannot go on."""
+        """True if even the head of the queue must wait."""
         return self.used > self._bytes_max
 
     def add(self, size: int) -> None:
@@ -72,28 +59,27 @@ class Room:
         self.used += size
         self._changed()
 
-    def wait(self, step: Callable[[], None]) -> None:
+    def wait(self, step: Action) -> None:
         """Call `step` once, when there is room."""
         self._waiting[step] = None
         self._changed()
 
-    def cancel(self, step: Callable[[], None]) -> None:
-        """Its connection is gone."""
+    def cancel(self, step: Action) -> None:
         self._waiting.pop(step, None)
         self._changed()
 
-    def go_on(self) -> None:
-        """Serve those who wait, as far as the room and the run's share of this turn go."""
-        server, share = self._server, self.share
+    def _serve(self) -> None:
+        """Run waiting steps while there is room and the share of this turn lasts."""
+        pace, share = self._pace, self._share
         try:
             while self._waiting and not self.exceeded:
-                began, left_s = server.begin(), server.turns.left_s(share)
+                began, left_s = pace.begin(), pace.left_s(share)
                 if left_s <= 0 or not self._waiting:
                     break
                 step = next(iter(self._waiting))
                 del self._waiting[step]
                 step()
-                share.left_s = left_s - (server.now() - began)
+                share.left_s = left_s - (pace.now() - began)
         finally:
             self._scheduled = False
             self._changed()
@@ -103,11 +89,11 @@ class Room:
         self.full = over or bool(self._waiting)
         if self._waiting and not over and not self._scheduled:
             self._scheduled = True
-            self._server.next_turn(self)
+            self._pace.defer(self._share, self._serve)
 
 
 class Pinned:
-    """The memory of answers that wait. They keep values alive that the run may have overwritten since.
+    """Counts the memory of waiting answers, which can keep overwritten values alive.
 
     A value that many answers share counts once.
     """
@@ -143,16 +129,33 @@ def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | None]:
 
 
 class Backlog:
-    """The two rooms of a run's sessions, or of its stores."""
+    """The limits for a run's sessions, or for its stores."""
 
-    def __init__(self, server: "Server", share: "Share") -> None:
-        self.unsent = Room(server, share, UNSENT_BYTES_MAX)
-        self.unstored = Room(server, share, UNSTORED_BYTES_MAX)
+    def __init__(self, pace: Pace, share: Share) -> None:
+        self.unsent = Room(pace, share, UNSENT_BYTES_MAX)
+        self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
         self.pinned = Pinned()
 
 
+class Backlogs:
+    """The backlogs of all runs. Each lives as long as a connection refers to it."""
+
+    def __init__(self, pace: Pace) -> None:
+        self._pace = pace
+        self._by_run = weakref.WeakValueDictionary[tuple[str, bool], Backlog]()
+
+    def of(self, run: str, share: Share, *, stores: bool = False) -> Backlog | None:
+        """Return a run's backlog. Tools and the shared store have no run and no backlog."""
+        if not run:
+            return None
+        backlog = self._by_run.get((run, stores))
+        if backlog is None:
+            backlog = self._by_run[run, stores] = Backlog(self._pace, share)
+        return backlog
+
+
 def weight(effects: Iterable[Effect]) -> int:
-    """What the effects of one request count while they wait for a commit."""
+    """Estimate the bytes that one request's effects hold while they wait for a commit."""
     size = ITEM_BYTES
     for effect in effects:
         if isinstance(effect, Persist):
@@ -160,7 +163,7 @@ def weight(effects: Iterable[Effect]) -> int:
                 size += ITEM_BYTES + len(key) + len(record or b"")
         elif isinstance(effect, StoreSend):
             size += len(effect.data)
-        elif isinstance(effect, Send):  # its values are those of the state, and no copies
+        elif isinstance(effect, Send):  # it shares its values with the state
             message = effect.message
             if type(message) is msg.KvValues:
                 size += 8 * len(message.values)
@@ -169,84 +172,3 @@ def weight(effects: Iterable[Effect]) -> int:
             elif type(message) is msg.MemberPage:
                 size += ROW_BYTES * len(message.members)
     return size
-
-
-def may_be_large(message: msg.AnyReply | msg.AnyPush) -> bool:
-    """Whether an answer needs room before it is encoded."""
-    if type(message) is msg.KvValue or type(message) is msg.KvSwapped:
-        return len(message.value or b"") > SMALL_BYTES_MAX
-    return type(message) in _WITH_LISTS
-
-
-class Postponed:
-    """The answers and requests of one connection that wait for room. Answers go first.
-
-    Both wait in their smaller form: answers are not encoded, and requests are not decoded.
-    """
-
-    def __init__(self, server: "Server", connection: "Connection", backlog: Backlog) -> None:
-        self._server, self._connection, self._backlog = server, connection, backlog
-        self._answers: deque[tuple[int, msg.AnyReply | msg.AnyPush]] = deque()
-        self._requests: deque[tuple[int, bytes]] = deque()
-        self._bytes = 0
-
-    @property
-    def full(self) -> bool:
-        """Nothing more should be read from the connection."""
-        return self._bytes > POSTPONED_BYTES_MAX
-
-    def add_answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
-        """Send this later."""
-        self._answers.append((request_id, message))
-        self._backlog.pinned.change(message, 1)
-        if self._backlog.pinned.used <= PINNED_BYTES_MAX:
-            self.schedule()
-            return
-        self.end()
-        self._connection.cut(
-            "slow_reader", f"the unread answers of its run hold more than {PINNED_BYTES_MAX} bytes"
-        )
-
-    def add_request(self, request_id: int, body: bytes) -> None:
-        """Do this later."""
-        self._requests.append((request_id, bytes(body)))
-        self._bytes += ROW_BYTES + len(body)
-        self.schedule()
-
-    def passing(self, beat: msg.Heartbeat) -> msg.Heartbeat:
-        """A heartbeat that passes a retry must leave its reply on record, or the request would be done twice."""
-        return replace(beat, pending=[*beat.pending, *(number for number, _ in self._requests)])
-
-    def schedule(self) -> None:
-        """Wait for the room that the next step needs. The connection calls this again when its peer has read all."""
-        if not self._answers and not self._requests:
-            self.end()
-        elif self._connection.counted_bytes:
-            pass
-        elif self._answers:
-            self._backlog.unsent.wait(self._answer)
-        else:
-            self._backlog.unstored.wait(self._request)
-
-    def end(self) -> None:
-        """Drop what is left. The client asks for it again on its next connection."""
-        while self._answers:
-            self._backlog.pinned.change(self._answers.pop()[1], -1)
-        self._requests.clear()
-        self._backlog.unsent.cancel(self._answer)
-        self._backlog.unstored.cancel(self._request)
-        self._connection.postponed = None
-
-    def _answer(self) -> None:
-        request_id, message = self._answers.popleft()
-        self._backlog.pinned.change(message, -1)
-        self._connection.send_counted(self._connection.codec.encode(request_id, message))
-        self.schedule()
-
-    def _request(self) -> None:
-        connection = self._connection
-        if not self._answers:
-            _, body = self._requests.popleft()
-            self._bytes -= ROW_BYTES + len(body)
-            self._server.received(connection, *connection.codec.decode_request(body))
-        self.schedule()

@@ -1,13 +1,14 @@
-"""One TCP connection: bytes to requests, messages to bytes.
+"""A client's connection, which turns bytes into requests and messages into bytes.
 
-All frames of one read go to the core before anything is written, and each connection is written to
-once per turn of the loop. Rubbish is answered here, and a hello waits here for its proof, so that the core only
-ever sees typed messages of those who may come in.
+Malformed input is answered here, and a hello waits here for its proof. The core therefore sees only
+typed messages, and only hellos of authenticated clients.
 """
 
 import asyncio
 import socket
-from typing import TYPE_CHECKING, TypeVar
+from collections import deque
+from functools import partial
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -15,25 +16,23 @@ from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING
 from rdzv_proto.errors import ERRORS, ErrorCode
-from rdzv_proto.framing import (
-    MAGIC,
-    PREAMBLE_BYTES,
-    FrameTooLargeError,
-    Opening,
-    sniff,
-)
+from rdzv_proto.framing import MAGIC, PREAMBLE_BYTES, FrameTooLargeError, Opening, sniff
 from rdzv_server import log, tls
-from rdzv_server.core.events import VersionAgreed
-from rdzv_server.core.state.tcpstore import SHARED
+from rdzv_server.core import events
+from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.net import read_only
-from rdzv_server.net.admission import Stage
-from rdzv_server.net.auth import Challenge, wrong_proof
-from rdzv_server.net.backlog import PACED, Backlog, Postponed, may_be_large
-from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Budget
-from rdzv_server.net.stream import Framed
-
-if TYPE_CHECKING:
-    from rdzv_server.net.server import Server
+from rdzv_server.net.accept import Reporter
+from rdzv_server.net.admission import Admission, Stage
+from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, wrong_proof
+from rdzv_server.net.backlog import (
+    PACED,
+    ROW_BYTES,
+    SMALL_BYTES_MAX,
+    Backlog,
+    Backlogs,
+)
+from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Budget, Pace
+from rdzv_server.net.stream import FrameStream, Stream
 
 _NO_HTTP = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
@@ -41,41 +40,82 @@ _NO_HTTP = (
 )
 
 UNACKNOWLEDGED_MS_MIN = 5_000
-"""However short the lease: a few packets lost in a row are no cut link."""
+"""However short the lease is, a few lost packets in a row must not end a connection."""
 
 OPENING_FRAMES_MAX = 8
-"""Frames until a hello is accepted. A client needs four: hello and proof, and both again if its session is lost.
-All new connections share their time, so more frames would delay members that come back."""
+"""A client needs up to four frames to get in: hello and proof, and both again if its session is
+lost. New connections share their time, so more frames would delay members that reconnect.
+"""
 
-_Answer = TypeVar("_Answer", msg.Welcome, msg.Error)
 
 PAUSE_S = 0.05
-"""A connection that is not read, because too many of its requests wait, is looked at again after this long."""
+"""A connection with too many postponed requests is checked again after this long."""
+
+PINNED_BYTES_MAX = 256 << 20
+"""A run's waiting answers may keep alive four versions of everything that its keys can hold."""
+
+POSTPONED_BYTES_MAX = 2 << 20
+"""A connection is read this far ahead to find its heartbeats. The largest request is smaller."""
+
+_ONE_VALUE = (msg.KvValue, msg.KvSwapped)
+_MAY_BE_LARGE = frozenset(
+    (*_ONE_VALUE, msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released, msg.Joined)
+)
+
+_DENIED = (ErrorCode.UNAUTHENTICATED, ErrorCode.NOT_PERMITTED)
 
 _LINUX_USER_TIMEOUT = getattr(socket, "TCP_USER_TIMEOUT", None)
 
 
-class Connection(Framed):
-    """The server's end of one connection.
+class Host(Protocol):
+    """The part of the server that connections use."""
 
-    Args:
-        server: whom requests go to.
-        conn: its number, never reused.
-    """
+    pace: Pace
+    backlogs: Backlogs
+    admission: Admission
+    gate: Gate | None
+    delays: Delays
+    report: Reporter
+    core: Coordinator
+    """Connections only query the core. All input goes through the methods below."""
 
-    # The largest frame it may be sent, and room for pushes beside it.
+    def connected(self, stream: Stream) -> None:
+        """Register an open socket."""
+
+    def disconnected(self, stream: Stream, reason: str) -> None:
+        """Forget a closed socket."""
+
+    def opened(self, connection: "Connection") -> None:
+        """Announce a connection to the core, after a valid preamble."""
+
+    def lost(self, connection: "Connection", reason: str) -> None:
+        """Remove a connection from the core, even if its socket is still draining."""
+
+    def received(self, connection: "Connection", request_id: int, message: msg.AnyRequest) -> None:
+        """Pass a request to the core. `Pace.begin` must have been called."""
+
+    def handle(self, event: events.Event, cause: Stream | None = None) -> None:
+        """Pass an event to the core. Effects that wait for a commit are charged to `cause`."""
+
+    def shared_store(self, conn: int) -> Stream | None:
+        """Create the protocol for a TCPStore client on the main port, if those are served."""
+
+
+class Connection(FrameStream):
+    """The server's end of a connection that speaks the rdzv protocol."""
+
+    # This allows the largest frame, and some pushes beside it.
     write_bytes_max = limits.FRAME_BYTES_MAX_CLIENT + (1 << 20)
 
-    def __init__(self, server: "Server", conn: int) -> None:
-        super().__init__(server, conn)
+    def __init__(self, host: Host, conn: int) -> None:
+        super().__init__(host.pace, host.report, conn)
+        self._host = host
         self.greeted = False
-        """Its hello was accepted."""
+        """Its welcome has been sent."""
         self.codec = codec.SUPPORTED.oldest
-        """Of the version agreed on, from the hello on."""
+        """The hello replaces this with the codec of the agreed version."""
         self.postponed: Postponed | None = None
-        """What waits for room in its run's backlog."""
-        self._patience: asyncio.TimerHandle | None = None
-        """The time for its preamble."""
+        self._preamble_timer: asyncio.TimerHandle | None = None
         self._opening = b""
         self._open = False
         self._accepted = False
@@ -85,147 +125,160 @@ class Connection(Framed):
         self.resuming = False
         """Its hello names a session from an earlier welcome."""
         self._proof: bytes | None = None
-        """The server's, for the answer to the hello."""
+        """The server's proof, which goes into the answer to the hello."""
 
     # --- from the loop ------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """A peer connected; nothing is told to the core before its preamble is good."""
         super().connection_made(transport)
         log.debug("connection_opened", peer=self.peer)
-        self._patience = self._server.connected(self)
+        self._host.connected(self)
+        timeout_s = self._host.core.tables.settings.hello_timeout_s
+        self._preamble_timer = asyncio.get_running_loop().call_later(
+            timeout_s, self._preamble_timed_out
+        )
 
     def data_received(self, data: bytes) -> None:
-        """Bytes came."""
-        if self._deaf:
+        if self._ignoring_input:
             return
         if not self._open:
-            data = self._greet(data)
+            data = self._read_preamble(data)
             if not self._open:
                 return
-        self.work(data)
-        if self.postponed is not None and self.postponed.full and not (self._held or self._deaf):
-            self._hold(PAUSE_S)
+        self.feed(data)
+        if (
+            self.postponed is not None
+            and self.postponed.full
+            and not (self._paused or self._ignoring_input)
+        ):
+            self._pause(PAUSE_S)
 
-    def go_on(self) -> None:
-        """Read on, unless too many requests wait. Heartbeats cannot be seen then, so the session counts as alive."""
-        if self.postponed is not None and self.postponed.full and not self._deaf:
-            self._server.later(PAUSE_S, self.go_on)
-            self._server.alive(self)
+    def resume(self) -> None:
+        """Read on, unless too many requests wait. Those hide its heartbeats, so vouch for it."""
+        if self.postponed is not None and self.postponed.full and not self._ignoring_input:
+            self._pace.later(PAUSE_S, self.resume)
+            self._host.handle(events.PeerActive(self.conn))
         else:
-            super().go_on()
+            super().resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End of stream, reset, or cut by us."""
         if self.postponed is not None:
-            self._deaf = True  # later requests must not be done without the earlier ones
+            self._ignoring_input = True  # later requests must not be done without the earlier ones
             self.postponed.end()
-        self._gone()
-        self._patient()
+        self._release()
+        self._cancel_preamble_timer()
         reason = "connection closed" if exc is None else str(exc)
         log.debug("connection_closed", peer=self.peer, reason=reason)
-        self._server.disconnected(self, reason)
+        self._host.disconnected(self, reason)
 
-    def _patient(self) -> None:
-        """Nobody waits for a preamble any more."""
-        if self._patience is not None:
-            self._patience.cancel()
-            self._patience = None
+    def _cancel_preamble_timer(self) -> None:
+        if self._preamble_timer is not None:
+            self._preamble_timer.cancel()
+            self._preamble_timer = None
 
-    def expect_preamble(self) -> None:
-        """The time for the preamble is over."""
+    def _preamble_timed_out(self) -> None:
         if not self._open and not self._closing:
             if self._opening:
-                self._server.refused(self, "foreign_protocol", "an incomplete preamble")
+                self.warn("foreign_protocol", "an incomplete preamble")
             self.abort()
 
-    # --- from the server ----------------------------------------------------------------------
+    # --- output -------------------------------------------------------------------------------
 
-    def welcome(self, welcome: msg.Welcome, run: str) -> msg.Welcome:
-        """The hello was accepted: larger frames are fine from now on.
+    def answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
+        """Send a message. A large one waits while too much is unsent."""
+        if not self.greeted:
+            self._answer_hello(request_id, message)
+        elif type(message) not in _MAY_BE_LARGE or (
+            isinstance(message, _ONE_VALUE) and len(message.value or b"") <= SMALL_BYTES_MAX
+        ):
+            self.send(self.codec.encode(request_id, message))
+        elif self._closing:
+            return
+        elif type(message) is msg.Joined:
+            # Each node of a world gets its own. Other runs must not wait while all are encoded.
+            self.send_lazily(partial(self.codec.encode, request_id, message))
+        elif self.backlog and (self.backlog.unsent.full or self.counted_bytes > UNREAD_BYTES_MAX):
+            self._postponed(self.backlog).add_answer(request_id, message)
+        else:
+            self.send_counted(self.codec.encode(request_id, message))
 
-        Args:
-            welcome: from the core.
-            run: for the log; empty for an admin.
+    def _answer_hello(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
+        if isinstance(message, msg.Welcome | msg.Error):
+            message = self._with_proof(message)
+        if isinstance(message, msg.Welcome):
+            self._welcome(message)
+        elif isinstance(message, msg.Error) and message.code in _DENIED:
+            self._deny(request_id, message)
+            return
+        self.send(self.codec.encode(request_id, message))
+        if isinstance(message, msg.Error) and message.code == ErrorCode.SERVER_BUSY:
+            self.warn("connection_quota", message.message)
+            self.finish()  # it must not keep the descriptor that it was refused
 
-        Returns:
-            What to send.
-        """
+    def _welcome(self, welcome: msg.Welcome) -> None:
         self.greeted = True
+        run = self._host.core.run_of(self.conn)
         log.debug(
             "connection_welcomed", peer=self.peer, run=run or "-", session=welcome.session,
             resumed=welcome.resumed, protocol=self.codec.version,
         )  # fmt: skip
         self._frames.frame_bytes_max = limits.FRAME_BYTES_MAX
-        self._budget = Budget(self._server.now())
-        self._end_unacknowledged(welcome.lease_ms)
-        return self.proved(welcome)
+        self._budget = Budget(self._pace.now())
+        self._set_tcp_timeout(welcome.lease_ms)
+        self._host.admission.greeted(self)
 
-    def answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
-        """Send a message. A large one waits while too much is unsent."""
-        backlog = self.backlog
-        if self._closing:
-            return
-        if backlog is None or not may_be_large(message):
-            self.send(self.codec.encode(request_id, message))
-        elif backlog.unsent.full or self.counted_bytes > UNREAD_BYTES_MAX:
-            self._postponed(backlog).add_answer(request_id, message)
-        else:
-            self.send_counted(self.codec.encode(request_id, message))
-
-    def proved(self, answer: _Answer) -> _Answer:
-        """The answer to a hello, with the server's proof if the client has given its own."""
+    def _with_proof(self, answer: msg.Welcome | msg.Error) -> msg.Welcome | msg.Error:
+        """Add the server's proof to the answer to a hello, if the client has given its own."""
         proof, self._proof = self._proof, None
         return answer if proof is None else replace(answer, proof=proof)
 
-    def deny(self, request_id: int, error: msg.Error) -> None:
-        """Somebody may not come in. He learns it after a while, and until then nothing is read."""
-        self._server.refused(self, "auth_failed", error.message)
-        self._deaf = True
-        self._server.laggards.whole(self)
+    def _deny(self, request_id: int, error: msg.Error) -> None:
+        """Refuse a client. The answer is delayed, and nothing is read until then."""
+        self.warn("auth_failed", error.message)
+        self._ignoring_input = True
+        self._pace.slow_peers.frame_complete(self)
         if self._transport is not None:
             self._transport.pause_reading()
 
-        def say() -> None:
+        def refuse() -> None:
             self.send(self.codec.encode(request_id, error))
             self.finish()
 
-        self._server.later(self._server.delay_of_refusal_s(self), say)
+        self._pace.later(self._host.delays.next_s(self.peer_host, self._pace.now()), refuse)
 
-    def reads(self) -> None:
-        """A peer that takes its answers is alive, though nothing of it may be read until it has them."""
+    def made_progress(self) -> None:
+        """A peer that reads its answers is alive, even while its own input is paused."""
         if self.greeted:
-            self._server.alive(self)
+            self._host.handle(events.PeerActive(self.conn))
 
     def goodbye(self, goodbye: msg.Goodbye | None) -> None:
-        """Say why, if there is a why, and close."""
+        """Send the goodbye and close. Without a goodbye, abort."""
         if goodbye is None:
             self.abort()
             return
         self.send(self.codec.encode(0, goodbye))
         self.finish()
 
-    # --- inside -------------------------------------------------------------------------------
-
-    def _postponed(self, backlog: Backlog) -> Postponed:
+    def _postponed(self, backlog: Backlog) -> "Postponed":
         if self.postponed is None:
-            self.postponed = Postponed(self._server, self, backlog)
+            self.postponed = Postponed(self._host, self, backlog)
         return self.postponed
 
     def _all_sent(self) -> None:
         if self.postponed is not None:
             self.postponed.schedule()
 
-    def _end_unacknowledged(self, lease_ms: int) -> None:
-        """What is sent and not acknowledged for the lease ends the connection: a link that only
-        works the other way would keep it for a quarter of an hour."""
+    def _set_tcp_timeout(self, lease_ms: int) -> None:
+        """Make TCP give up after one lease. A one-way link would otherwise last for 15 minutes."""
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
         if sock is not None and _LINUX_USER_TIMEOUT is not None:
             limit_ms = max(lease_ms, UNACKNOWLEDGED_MS_MIN)
             sock.setsockopt(socket.IPPROTO_TCP, _LINUX_USER_TIMEOUT, limit_ms)
 
-    def _greet(self, data: bytes) -> bytes:
-        """Take bytes until the preamble is complete; returns what follows it."""
+    # --- input --------------------------------------------------------------------------------
+
+    def _read_preamble(self, data: bytes) -> bytes:
+        """Collect the preamble, and return the bytes that follow it."""
         self._opening += data
         opening = sniff(self._opening)
         if opening is Opening.INCOMPLETE:
@@ -239,53 +292,49 @@ class Connection(Framed):
             self._no_version(f"version {version}")
             return b""
         self._open = True
-        self._patient()
-        self._server.opened(self)
+        self._cancel_preamble_timer()
+        self._host.opened(self)
         return rest
 
     def _foreign(self, opening: Opening) -> None:
-        """Something that is not rdzv: an answer for browsers, a line in the log, and out."""
+        """Handle another protocol. Browsers get an explanation before the connection closes."""
         hint = ""
         if opening is Opening.TCPSTORE:
-            if self._server.tcpstore:
-                self._hand_over()
+            if (store := self._host.shared_store(self.conn)) is not None:
+                self._hand_over(store)
                 return
             hint = (
                 "; torchrun needs --rdzv-backend=rdzv here, not c10d, or rdzv-server needs "
                 "--tcpstore"
             )
-        self._server.refused(self, "foreign_protocol", f"{opening.value} on the rdzv port{hint}")
-        self.finish(_NO_HTTP if opening is Opening.HTTP else b"")
+        self.warn("foreign_protocol", f"{opening.value} on the rdzv port{hint}")
+        if opening is Opening.HTTP:
+            self.send(_NO_HTTP)
+        self.finish()
 
-    def _hand_over(self) -> None:
-        """From here on the socket is a TCPStore client's."""
+    def _hand_over(self, store: Stream) -> None:
+        """Pass the socket, and the bytes read so far, to a TCPStore connection."""
         transport, data = self._transport, self._opening
         if transport is None:
             return
-        self._patient()
-        self._closing = self._deaf = True
+        self._cancel_preamble_timer()
+        self._closing = self._ignoring_input = True
         self._transport, self._opening = None, b""
-        store = self._server.stores.protocol(SHARED)
-        self._server.handed_over(self, store)
+        self._host.admission.handed_over(self, store)
         transport.set_protocol(store)
         store.connection_made(transport)
         store.data_received(data)
 
     def too_large(self, error: FrameTooLargeError) -> None:
-        """A length that exceeds the limit: nothing behind it can be read."""
-        self._server.refused(self, "frame_too_large", str(error))
-        self.goodbye(msg.Goodbye(code=ErrorCode.FRAME_TOO_LARGE, message=str(error)))
-        self._server.lost(self, str(error))
+        self._reject("frame_too_large", ErrorCode.FRAME_TOO_LARGE, str(error))
 
     def take(self, body: bytes) -> None:
-        """Decode one frame and hand it on; answer it here if it is none."""
+        """Decode one frame, and pass on, postpone or refuse its request."""
         if not self._accepted:
             self._opening_frames += 1
             if self._opening_frames > OPENING_FRAMES_MAX:
                 text = f"more than {OPENING_FRAMES_MAX} frames came without an accepted hello"
-                self._server.refused(self, "malformed_request", text)
-                self.goodbye(msg.Goodbye(code=ErrorCode.MALFORMED, message=text))
-                self._server.lost(self, text)
+                self._reject("malformed_request", ErrorCode.MALFORMED, text)
                 return
         try:
             request_id, message = self.codec.decode_request(body, agreed=self.greeted)
@@ -310,30 +359,29 @@ class Connection(Framed):
             if not isinstance(message, msg.Heartbeat):
                 self._postponed(backlog).add_request(request_id, body)
                 return
-            message = self._postponed(backlog).passing(message)
+            message = self._postponed(backlog).overtake(message)
         if self._accepted:
-            self._server.received(self, request_id, message)
+            self._host.received(self, request_id, message)
         else:
             self._before_welcome(request_id, message, body)
-            self.backlog = self.backlog or self._server.backlog_of(self)
 
     def _before_welcome(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
-        """A hello goes on to the core when its sender has proved who he is, if he has to."""
-        gate = self._server.gate
+        """Pass a hello on to the core once its sender has given any proof that is required."""
+        gate = self._host.gate
         ssl_object = (
             None if self._transport is None else self._transport.get_extra_info("ssl_object")
         )
-        if isinstance(message, msg.HelloNode | msg.HelloWorker | msg.HelloAdmin):
+        if isinstance(message, Hello):
             if not self._agree(message, body):
                 return
             if gate is not None:
                 self._challenge = gate.challenge(message, body)
-                self._server.advanced(self, gate.stage(message))
+                self._host.admission.advanced(self, gate.stage(message))
                 self.send(self.codec.encode(request_id, self._challenge.message()))
                 return
-            self._server.advanced(self, Stage.CREDIBLE)
+            self._host.admission.advanced(self, Stage.CREDIBLE)
             if (names := tls.peer_names(ssl_object)) is not None:
-                self._server.identified(self, EVERYTHING, names)
+                self._host.handle(events.Authenticated(self.conn, EVERYTHING, names))
         elif (
             isinstance(message, msg.Authenticate)
             and gate is not None
@@ -342,57 +390,138 @@ class Connection(Framed):
             asked, self._challenge = self._challenge, None
             passed = gate.check(asked, message, tls.own_digest(ssl_object))
             if passed is None:
-                self._server.denied()
-                self.deny(request_id, wrong_proof(message))
+                self._host.handle(events.AuthFailed())
+                self._deny(request_id, wrong_proof(message))
                 return
             self._proof = passed.proof
-            self._server.advanced(self, Stage.CREDIBLE)
-            self._server.identified(self, passed.grant, tls.peer_names(ssl_object))
+            self._host.admission.advanced(self, Stage.CREDIBLE)
+            self._host.handle(
+                events.Authenticated(self.conn, passed.grant, tls.peer_names(ssl_object))
+            )
             message = passed.hello
         if isinstance(message, msg.HelloNode | msg.HelloWorker):
             self.resuming = message.resume is not None
-            if not self.resuming and (why := self._server.tables.read_only):
-                self.send(self.codec.encode(request_id, self.proved(read_only.refusal(why))))
+            if not self.resuming and (why := self._host.core.tables.read_only):
+                self.send(self.codec.encode(request_id, self._with_proof(read_only.refusal(why))))
                 return
-        self._server.received(self, request_id, message)
-        if (payer := self._server.payer(self)) is not None:
+        self._host.received(self, request_id, message)
+        if (payer := self._host.core.payer(self.conn)) is not None:
             self._accepted = True
-            self.share = self._server.turns.share(payer)
+            self.share = self._pace.share(payer)
+            self.backlog = self._host.backlogs.of(self._host.core.run_of(self.conn), self.share)
 
-    def _agree(self, hello: msg.HelloNode | msg.HelloWorker | msg.HelloAdmin, body: bytes) -> bool:
-        """Settle the version that is spoken from here on; False if there is none."""
+    def _agree(self, hello: Hello, body: bytes) -> bool:
+        """Agree on a protocol version. Returns False if there is none in common."""
         oldest, newest = codec.announced(hello, body)
         found = codec.SUPPORTED.agree(oldest, newest)
         if found is None:
             client = f" ({hello.client})" if hello.client else ""
             self._no_version(codec.versions(oldest, newest) + client)
-            self._server.lost(self, "no protocol version in common")
+            self._host.lost(self, "no protocol version in common")
             return False
         self.codec = found
-        self._server.handle(VersionAgreed(self.conn, found.version))
+        self._host.handle(events.VersionAgreed(self.conn, found.version))
         return True
 
     def _no_version(self, theirs: str) -> None:
         text = (
             f"the client speaks protocol {theirs}, this server {codec.SUPPORTED} "
-            f"({self._server.version})"
+            f"({self._host.core.tables.identity.version})"
         )
-        self._server.refused(self, "version_refused", text)
+        self.warn("version_refused", text)
         self.goodbye(msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
 
     def _malformed(self, error: codec.MalformedError) -> None:
-        self._server.refused(self, "malformed_request", str(error))
         code = ErrorCode.MALFORMED if error.op_known else ErrorCode.UNSUPPORTED
         if error.request_id > 0:
+            self.warn("malformed_request", str(error))
             self._refuse(error.request_id, code, str(error))
         else:
-            self.goodbye(msg.Goodbye(code=code, message=str(error)))
-            self._server.lost(self, str(error))
+            self._reject("malformed_request", code, str(error))
+
+    def _reject(self, event: str, code: ErrorCode, text: str) -> None:
+        """End the connection because of a protocol violation."""
+        self.warn(event, text)
+        self.goodbye(msg.Goodbye(code=code, message=text))
+        self._host.lost(self, text)
 
     def _refuse(self, request_id: int, code: ErrorCode, text: str) -> None:
+        """Fail one request and keep the connection."""
         text = text[: limits.TEXT_CHARS_MAX]
-        self.send(
-            self.codec.encode(
-                request_id, msg.Error(code=code, message=text, action=ERRORS[code].action)
-            )
+        error = msg.Error(code=code, message=text, action=ERRORS[code].action)
+        self.send(self.codec.encode(request_id, error))
+
+
+class Postponed:
+    """The answers and requests of one connection that wait for room. Answers go first.
+
+    Both wait in their smaller form: answers are not encoded, and requests are not decoded.
+    """
+
+    def __init__(self, host: Host, connection: Connection, backlog: Backlog) -> None:
+        self._host, self._connection, self._backlog = host, connection, backlog
+        self._answers: deque[tuple[int, msg.AnyReply | msg.AnyPush]] = deque()
+        self._requests: deque[tuple[int, bytes]] = deque()
+        self._bytes = 0
+
+    @property
+    def full(self) -> bool:
+        """True if the connection should not be read any further."""
+        return self._bytes > POSTPONED_BYTES_MAX
+
+    def add_answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
+        self._answers.append((request_id, message))
+        self._backlog.pinned.change(message, 1)
+        if self._backlog.pinned.used <= PINNED_BYTES_MAX:
+            self.schedule()
+            return
+        self.end()
+        self._connection.cut(
+            "slow_reader", f"the unread answers of its run hold more than {PINNED_BYTES_MAX} bytes"
         )
+
+    def add_request(self, request_id: int, body: bytes) -> None:
+        self._requests.append((request_id, bytes(body)))
+        self._bytes += ROW_BYTES + len(body)
+        self.schedule()
+
+    def overtake(self, beat: msg.Heartbeat) -> msg.Heartbeat:
+        """Add the waiting requests to a heartbeat that overtakes them.
+
+        One may be a retry. If the core dropped its recorded reply, it would be executed twice.
+        """
+        return replace(beat, pending=[*beat.pending, *(number for number, _ in self._requests)])
+
+    def schedule(self) -> None:
+        """Queue the next step. The connection calls this again when its output has drained."""
+        if not self._answers and not self._requests:
+            self.end()
+        elif self._connection.counted_bytes:
+            pass
+        elif self._answers:
+            self._backlog.unsent.wait(self._answer)
+        else:
+            self._backlog.unstored.wait(self._request)
+
+    def end(self) -> None:
+        """Drop what is left. The client asks for it again on its next connection."""
+        while self._answers:
+            self._backlog.pinned.change(self._answers.pop()[1], -1)
+        self._requests.clear()
+        self._backlog.unsent.cancel(self._answer)
+        self._backlog.unstored.cancel(self._request)
+        self._connection.postponed = None
+
+    def _answer(self) -> None:
+        request_id, message = self._answers.popleft()
+        self._backlog.pinned.change(message, -1)
+        self._connection.send_counted(self._connection.codec.encode(request_id, message))
+        self.schedule()
+
+    def _request(self) -> None:
+        connection = self._connection
+        if not self._answers:
+            _, body = self._requests.popleft()
+            self._bytes -= ROW_BYTES + len(body)
+            self._host.received(connection, *connection.codec.decode_request(body))
+        self.schedule()

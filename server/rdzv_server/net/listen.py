@@ -1,66 +1,53 @@
-"""Sockets to listen on: which addresses, dual stack where it is meant, and errors in one line.
-
-Socket addresses as people write them.
-"""
+"""Opens listening sockets and formats socket addresses."""
 
 import errno
 import functools
 import ipaddress
 import socket
 
+BACKLOG = 4096
+"""A whole cluster connects within a second. With the default of 100, thousands of clients would
+wait for SYN retries after 1 s and 3 s.
+"""
+
+_NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""The machine lacks the address. In a container without IPv6, `localhost` still includes ::1."""
+
+
+class ListenError(Exception):
+    """The server cannot listen on an address. The message is meant for the operator."""
+
 
 def host_of(address: object) -> str:
-    """The host of a socket address; IPv4 in IPv6 clothes (`::ffff:10.0.0.1`) is undressed."""
+    """Return the host of a socket address. IPv4-mapped IPv6 addresses are returned as IPv4."""
     host = str(address[0]) if isinstance(address, tuple) and address else ""
     return host.removeprefix("::ffff:")
 
 
 def shown(address: object) -> str:
-    """`10.0.0.1:29500`, `[fe80::1]:29500`."""
+    """Format a socket address as `10.0.0.1:29500` or `[fe80::1]:29500`."""
     host = host_of(address)
     port = address[1] if isinstance(address, tuple) and len(address) > 1 else 0
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-BACKLOG = 4096
-"""A whole cluster connects within a second. With the default of 100, thousands of connects wait for
-SYN retries of 1 and 3 s (SEMANTICS D3)."""
-
-_NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""This machine does not have the address. In a container without IPv6, `localhost` still stands for ::1 too."""
-
-
-class ListenError(Exception):
-    """The server cannot listen there; the text is for the operator."""
-
-
 def listeners(host: str, port: int) -> list[socket.socket]:
-    """Bound and listening sockets for every address of this machine that `host` stands for.
+    """Listen on every local address that `host` resolves to, or raise ListenError.
 
-    Args:
-        host: name or IP literal. `::` listens on IPv4 as well.
-        port: 0 takes a free one, the same for all addresses.
-
-    Raises:
-        ListenError: name unknown, port in use, address not of this machine.
+    `::` includes IPv4. Port 0 picks one free port for all addresses.
     """
     _resolve.cache_clear()
     try:
         return bind(host, port)
     except OSError as error:
-        shown = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         reason = error.strerror or str(error)
-        advice = " (is another rdzv-server running there? choose another --port)"
-        in_use = error.errno is not None and "in use" in reason.lower()
-        raise ListenError(f"cannot listen on {shown}: {reason}{advice if in_use else ''}") from None
+        if error.errno == errno.EADDRINUSE:
+            reason += " (is another rdzv-server running there? choose another --port)"
+        raise ListenError(f"cannot listen on {shown((host, port))}: {reason}") from None
 
 
 def bind(host: str, port: int) -> list[socket.socket]:
-    """As `listeners`, with the error of the system.
-
-    Raises:
-        OSError
-    """
+    """Like `listeners`, but reuse the last name lookup and raise OSError."""
     sockets: list[socket.socket] = []
     absent: list[OSError] = []
     try:
@@ -83,11 +70,7 @@ def bind(host: str, port: int) -> list[socket.socket]:
 
 
 def is_loopback(host: str) -> bool:
-    """True if every address of that name is a loopback one.
-
-    Raises:
-        ListenError: the name is unknown.
-    """
+    """True if the name has only loopback addresses. Raises ListenError if it is unknown."""
     try:
         return all(
             ipaddress.ip_address(str(address[0]).partition("%")[0]).is_loopback
@@ -102,7 +85,7 @@ _Address = tuple[str, int] | tuple[str, int, int, int] | tuple[int, bytes]
 
 @functools.cache
 def _resolve(host: str) -> list[tuple[socket.AddressFamily, _Address]]:
-    """Remembered since the main port was opened: the event loop opens stores' ports, and must not wait for DNS."""
+    """The result is cached, because the event loop opens store ports and must not wait for DNS."""
     found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     unique = {(family, address): None for family, _, _, _, address in found}
     return list(unique)

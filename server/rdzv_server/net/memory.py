@@ -1,7 +1,7 @@
-"""Gives freed memory back to the system.
+"""Returns freed memory to the operating system.
 
-The C library keeps what a burst of runs used, since small objects lie scattered in it (measured: 30 MB
-held after 240 forgotten runs with 100 KiB of keys each, 6 MB after a trim).
+The C library keeps its heap because small objects are scattered over it. After 240 runs with 100
+KiB of keys each were forgotten, it held 30 MB, and 6 MB after a trim.
 """
 
 import asyncio
@@ -10,11 +10,11 @@ import ctypes
 from collections.abc import Callable
 
 TRIM_S = 1.0
-"""At most one trim a second: runs are often forgotten in bursts, and one walk serves them all."""
+"""Runs are often forgotten in bursts, and one trim after this delay serves them all."""
 
 
 def _find_trim() -> Callable[[int], object] | None:
-    """glibc's `malloc_trim`; other C libraries have none, and need none."""
+    """Find glibc's `malloc_trim`. Other C libraries neither have nor need it."""
     with contextlib.suppress(AttributeError, OSError):
         found: Callable[[int], object] = ctypes.CDLL(None).malloc_trim
         return found
@@ -29,7 +29,6 @@ class Memory:
         self._due = False
 
     def freed(self) -> None:
-        """Something large was dropped just now."""
         if self._trim is not None and not self._due:
             self._due = True
             asyncio.get_running_loop().call_later(TRIM_S, self._give_back)

@@ -1,151 +1,192 @@
-"""How much of whom is done in one turn of the loop, so that nobody waits for a flood.
+"""Fair scheduling: how much each run and each connection may use of one turn of the event loop.
 
-A request costs the server from 5 µs to some milliseconds (a list of 16,384 keys). A connection may bring
-thousands of them in one read, and a run has many connections. What is more than its share of the turn's time is
-done in the next turn, after everybody else's: nothing is refused.
-
-Peers that keep the server waiting: half frames, and answers that are not read.
-
-Time is counted in sweeps of a second. Sweeps do not run while the server does not run, so what it has not
-read itself meanwhile is charged to nobody.
-
-What is written and ended in a turn of the loop: answers together, and in portions what may come in thousands.
-
-A bucket of tokens: so many at once, and so many a second after that.
+A request costs between 5 µs and several milliseconds. One read can bring thousands of requests, and
+a run has many connections. Work beyond a run's share waits for the next turn, behind the work of
+other runs. Nothing is refused.
 """
 
 import itertools
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
-
-if TYPE_CHECKING:
-    from rdzv_server.net.connection import Connection
-    from rdzv_server.net.stream import Peer
-
-
-class TokenBucket:
-    """Begins full.
-
-    Args:
-        per_s: that come back.
-        burst: that it holds.
-        now: monotonic seconds.
-    """
-
-    __slots__ = ("_at", "_burst", "_per_s", "left")
-
-    def __init__(self, per_s: float, burst: float, now: float) -> None:
-        self._per_s, self._burst, self._at = per_s, float(burst), now
-        self.left = self._burst
-        """May be taken from as it is; below 0 it is owed."""
-
-    def fill(self, now: float) -> None:
-        """Put in what has come back."""
-        self.left = min(self.left + (now - self._at) * self._per_s, self._burst)
-        self._at = now
-
-    def take(self, now: float) -> bool:
-        """Take one, if there is one."""
-        self.fill(now)
-        if self.left < 1.0:
-            return False
-        self.left -= 1.0
-        return True
-
+from typing import Protocol
 
 PER_CONNECTION_S = 0.005
-"""Of one connection in a turn."""
+"""One connection may use this much of a turn."""
 
 PER_TURN_S = 0.01
-"""Of all runs together that have more to do than their share. A heartbeat of another run waits for a turn or two,
-and must not wait longer than 50 ms (L10) on a busy machine."""
+"""All busy runs together get this much of a turn. Another run's heartbeat waits for a turn or two,
+and must be answered within 50 ms even on a loaded machine.
+"""
 
 SERVING_S = 0.002
-"""After this much work for runs that wait, the loop looks at its sockets before it serves the next run. A stored
-write needs about five turns, so turns must stay short however many runs are busy."""
+"""After this much deferred work, the loop polls its sockets before it serves the next run. A stored
+write needs about five turns, so turns must stay short however many runs are busy.
+"""
 
 NO_RUN = ""
-"""Whose share those have whose hello is not accepted yet."""
+"""Connections use the share of this name until their hello is accepted."""
 
 PER_RUN_S_MIN = 0.001
-"""However many runs flood the server, each gets on."""
+"""Every run makes progress, however many are busy."""
 
 ALONE_S = 0.05
-"""Of the only run there is: only newcomers wait for it."""
+"""A run that is alone on the server gets more, because only newcomers wait for it."""
 
 OUT_BYTES_MAX = 1 << 20
-"""Answers of one connection in a turn, before they are written: small requests may have large answers."""
+"""A connection's turn ends with this much output, since small requests can have large answers."""
 
 UNREAD_BYTES_MAX = 4 << 20
-"""Answers that a peer has not taken: with more than that, its next requests wait. A reader who takes nothing is
-cut (`Laggards`)."""
+"""A connection's requests wait while its peer has more than this to read."""
 
 RATE_PER_S = 5_000
-"""Requests of one session: a tenth of what the server can do. A training process asks for some dozens."""
+"""A session may use a tenth of the server's request rate. A training process needs dozens."""
 
 BURST = 10_000
-"""That a session may be ahead of its rate: a rank exchange of the largest world."""
+"""A session may be this far ahead of its rate, enough for a rank exchange in the largest world."""
 
 STEP = 50
-"""Requests that a session may do ahead of its rate once its bucket is empty: so it waits 10 ms at a time, not for each
-of them, and never has more done than that."""
+"""A session with an empty bucket may borrow this many requests. It then waits 10 ms at a time
+rather than once per request.
+"""
 
 
-class Waiting(Protocol):
-    """A connection's end."""
+CLOCK_S = 0.01
+"""The core's time is refreshed after this long within a turn. The process can be stopped mid-turn,
+and with the old time, clients that it reads afterwards would count as silent since the stop."""
 
-    def go_on(self) -> None:
-        """Do what waits, as far as this turn allows."""
+FLUSH_AFTER_S = 0.001
+"""Answers are written at the end of a turn, or after this long. Writing each at once would wake its
+reader, which costs the server more than the request itself."""
+
+FLUSHES_PER_TURN = 256
+"""Writing to this many connections takes about 3 ms."""
+
+FLUSH_BYTES_PER_TURN = 4 << 20
+"""The kernel copies this many bytes in about 2 ms."""
+
+LOSSES_S = 0.005
+"""Reporting closed connections to the core may take this much of a turn."""
+
+SWEEP_S = 1.0
+"""Slow peers are checked at this interval."""
+
+FRAME_SWEEPS = 10
+"""A frame must be complete after this many sweeps, so that a trickle of bytes cannot hold a buffer.
+The largest frame then needs 100 KiB/s.
+"""
+
+UNREAD_SWEEPS = 5
+"""A full socket that takes no byte for this many sweeps has a stuck peer or a broken link."""
+
+
+Action = Callable[[], None]
+Soon = Callable[[Action], object]
+Later = Callable[[float, Action], object]
+
+
+class Peer(Protocol):
+    """The part of a `Stream` that this module uses."""
+
+    @property
+    def sent_bytes(self) -> int: ...
+    def flush(self) -> int: ...
+    def made_progress(self) -> None: ...
+    def cut(self, event: str, text: str) -> None: ...
 
 
 class Share:
-    """What the connections of one run may use of the present turn, in seconds."""
+    """The time that one run's connections have left in the current turn."""
 
     __slots__ = ("__weakref__", "exhausted_in", "left_s", "turn", "waiting")
 
     def __init__(self) -> None:
         self.left_s = 0.0
         self.turn = self.exhausted_in = -1
-        self.waiting: deque[Waiting] = deque()
-        """Connections that have more to do, in order. Those that this turn cannot serve cost it nothing."""
+        self.waiting: deque[Action] = deque()
+        """Deferred work, in order. Entries that a turn does not reach cost it nothing."""
 
 
-class Turns:
-    """The present turn, and who shares it."""
+class Pace:
+    """Divides each turn of the loop among the runs, and writes the output at its end.
 
-    def __init__(self) -> None:
-        self.number = 0
+    Args:
+        soon: runs an action in the next turn.
+        later: runs an action after a delay in seconds.
+        set_time: is given the time at which the following requests are handled.
+        flushed: is called after each flush.
+    """
+
+    def __init__(
+        self, soon: Soon, later: Later, set_time: Callable[[float], None], flushed: Action
+    ) -> None:
+        self._soon, self.later = soon, later
+        self._set_time, self._flushed = set_time, flushed
+        self.now: Callable[[], float] = time.monotonic
+        self.outbox = Outbox(soon)
+        self.slow_peers = SlowPeers(later)
+        self.requests = 0
+        """The number of requests read from all connections."""
+        self.in_turn = False
+        """Input has arrived in this turn, so a flush is scheduled for its end."""
+        self.flush_at = 0.0
+        """At this time, output is written even if the turn is not over."""
+        self._time_set_at = 0.0
+        self._turn = 0
         self._shares: weakref.WeakValueDictionary[str, Share] = weakref.WeakValueDictionary()
         self._exhausted = 0
         self._per_run_s = PER_TURN_S
-        self._waited_for: dict[Share, None] = {}
+        self._queue: dict[Share, None] = {}
+        """The shares with deferred work. `_serve` is scheduled while there are any."""
+
+    def begin(self) -> float:
+        """Prepare to handle input, and return the time. A short turn sets the core's time once."""
+        now = self.now()
+        if not self.in_turn or now >= self._time_set_at + CLOCK_S:
+            self._time_set_at = now
+            self._set_time(now)
+            if not self.in_turn:
+                self.in_turn = True
+                self._soon(self._end_turn)
+        return now
+
+    def flush(self) -> None:
+        self.outbox.flush()
+        self._flushed()
+        self.flush_at = self.now() + FLUSH_AFTER_S
 
     def share(self, run: str) -> Share:
-        """Of a run; its connections hold it, and it ends with the last of them."""
+        """Return a run's share. It lives as long as a connection refers to it."""
         share = self._shares.get(run)
         if share is None:
             share = self._shares[run] = Share()
         return share
 
     def left_s(self, share: Share) -> float:
-        """Time that a run may still use in this turn."""
-        if share.turn != self.number:
-            share.turn = self.number
+        """Return the time that a run may still use in this turn."""
+        if share.turn != self._turn:
+            share.turn = self._turn
             share.left_s = self._per_run_s if len(self._shares) > 1 else ALONE_S
         return share.left_s
 
-    def wait(self, share: Share, connection: Waiting) -> None:
-        """A connection has more to do than this turn allows."""
-        share.waiting.append(connection)
-        self._waited_for[share] = None
+    def exhausted(self, share: Share) -> None:
+        """Note that a run has more work than time. Such runs split the next turn."""
+        if share.exhausted_in != self._turn:
+            share.exhausted_in = self._turn
+            self._exhausted += 1
 
-    def go_on(self) -> bool:
-        """Serve those who wait, as far as their shares go. True: some still wait."""
+    def defer(self, share: Share, action: Action) -> None:
+        """Run an action in a later turn, when the share has time for it."""
+        if not self._queue:
+            self._soon(self._serve)
+        share.waiting.append(action)
+        self._queue[share] = None
+
+    def _serve(self) -> None:
         spent_s = 0.0
-        for share in list(self._waited_for):
+        for share in list(self._queue):
             if spent_s >= SERVING_S:
                 self.exhausted(share)
                 continue
@@ -154,28 +195,46 @@ class Turns:
                 if self.left_s(share) <= 0:
                     self.exhausted(share)
                     break
-                share.waiting.popleft().go_on()
+                share.waiting.popleft()()
             spent_s += had_s - share.left_s
-            del self._waited_for[share]
+            del self._queue[share]
             if share.waiting:
-                self._waited_for[share] = None  # It goes to the end of the line.
-        return bool(self._waited_for)
+                self._queue[share] = None  # It goes to the end of the line.
+        if self._queue:
+            self._soon(self._serve)
 
-    def exhausted(self, share: Share) -> None:
-        """A run has more to do than its share."""
-        if share.exhausted_in != self.number:
-            share.exhausted_in = self.number
-            self._exhausted += 1
-
-    def next(self) -> None:
-        """The turn is over. Runs that could not do everything share the next one."""
-        self.number += 1
-        self._per_run_s = max(PER_TURN_S / max(1, self._exhausted), PER_RUN_S_MIN)
+    def _end_turn(self) -> None:
+        self.in_turn = False
+        self._turn += 1
+        self._per_run_s = max(PER_TURN_S / (self._exhausted or 1), PER_RUN_S_MIN)
         self._exhausted = 0
+        self.flush()
+
+
+class TokenBucket:
+    """A rate limit that allows `burst` at once and `per_s` after that."""
+
+    __slots__ = ("_at", "_burst", "_per_s", "left")
+
+    def __init__(self, per_s: float, burst: float, now: float) -> None:
+        self._per_s, self._burst, self._at = per_s, float(burst), now
+        self.left = self._burst
+        """Callers may subtract from this directly. Below zero it is a debt."""
+
+    def fill(self, now: float) -> None:
+        self.left = min(self.left + (now - self._at) * self._per_s, self._burst)
+        self._at = now
+
+    def take(self, now: float) -> bool:
+        self.fill(now)
+        if self.left < 1.0:
+            return False
+        self.left -= 1.0
+        return True
 
 
 class Budget(TokenBucket):
-    """The rate of one session."""
+    """The request rate of one session."""
 
     __slots__ = ()
 
@@ -183,115 +242,64 @@ class Budget(TokenBucket):
         super().__init__(RATE_PER_S, BURST, now)
 
     def refill(self, now: float) -> float:
-        """After `left` has fallen below 0: seconds to wait until it is 0 again, 0 for none."""
+        """Fill the bucket, and return the seconds until its debt is paid."""
         self.fill(now)
         return max(0.0, -self.left / RATE_PER_S)
 
 
-FLUSHES_PER_TURN = 256
-"""Connections that are written to in one turn: about 3 ms."""
-
-FLUSH_BYTES_PER_TURN = 4 << 20
-"""Bytes that are written in one turn: the system copies them, in about 2 ms."""
-
-LOSSES_S = 0.005
-"""Of one turn, for the ends of connections."""
-
-Soon = Callable[[Callable[[], None]], object]
-"""Runs an action in the next turn."""
-
-
 class Outbox:
-    """Connections that have something queued, and writes it.
-
-    Args:
-        soon: runs an action in the next turn.
-    """
+    """The connections that have queued output."""
 
     def __init__(self, soon: Soon) -> None:
         self.answered: list[Peer] = []
-        """Whose own requests were answered: they come first, and all of them."""
-        self.told: deque[Peer] = deque()
-        """Who is told what others did: a new world, or what all gave at a barrier, goes to thousands."""
+        """These have answers to their own requests. All of them are written first."""
+        self.notified: deque[Peer] = deque()
+        """These have output that others caused. A new world or a barrier can reach thousands."""
         self._soon = soon
         self._scheduled = False
 
     def flush(self) -> None:
-        """Write the answers, and as much of the rest as this turn allows; what is left follows by itself."""
+        """Write all answers, and as much of the rest as one turn allows. Later turns finish it."""
         answered, self.answered = self.answered, []
         for peer in answered:
             peer.flush()
-        if not self._scheduled:
-            self._some()
+        if self.notified and not self._scheduled:
+            self._run_batch()
 
-    def _some(self) -> None:
+    def _run_batch(self) -> None:
         self._scheduled = False
         size = 0
         for count in itertools.count(1):
-            if not self.told:
+            if not self.notified:
                 return
-            size += self.told.popleft().flush()
+            size += self.notified.popleft().flush()
             if count >= FLUSHES_PER_TURN or size >= FLUSH_BYTES_PER_TURN:
                 break
-        if self.told:
+        if self.notified:
             self._scheduled = True
-            self._soon(self._some)
+            self._soon(self._run_batch)
 
 
-class Ends:
-    """Connections that are closed, and not told to the core yet: a switch takes thousands along.
+class ClosedConnections:
+    """Reports closed connections over several turns. A failing switch closes thousands at once."""
 
-    Args:
-        soon: runs an action in the next turn.
-        now: monotonic seconds.
-        lose: tells the core of one, and why it ended.
-    """
+    def __init__(self, soon: Soon, now: Callable[[], float]) -> None:
+        self._soon, self._now = soon, now
+        self._reports: deque[Action] = deque()
 
-    def __init__(
-        self, soon: Soon, now: Callable[[], float], lose: Callable[["Connection", str], None]
-    ) -> None:
-        self._soon, self._now, self._lose = soon, now, lose
-        self._ended: deque[tuple[Connection, str]] = deque()
+    def add(self, report: Action) -> None:
+        if not self._reports:
+            self._soon(self._run_batch)
+        self._reports.append(report)
 
-    def add(self, connection: "Connection", reason: str) -> None:
-        """It is closed."""
-        if not self._ended:
-            self._soon(self._some)
-        self._ended.append((connection, reason))
-
-    def _some(self) -> None:
+    def _run_batch(self) -> None:
         until = self._now() + LOSSES_S
-        while self._ended:
-            self._lose(*self._ended.popleft())
+        while self._reports:
+            self._reports.popleft()()
             if self._now() >= until:
                 break
-        if self._ended:
-            self._soon(self._some)
-
-
-SWEEP_S = 1.0
-"""Between two looks at those who are late."""
-
-FRAME_SWEEPS = 10
-"""For a frame that has begun: the largest one needs 100 KiB/s. Who sends a byte now and then holds a
-buffer for no longer."""
-
-UNREAD_SWEEPS = 5
-"""Without one byte taken from a full socket: a peer that does not read, or a cut link."""
-
-
-class SlowPeer(Protocol):
-    """A connection's end."""
-
-    @property
-    def sent_bytes(self) -> int:
-        """Taken by the operating system so far."""
-
-    def reads(self) -> None:
-        """It has taken something since the last look."""
-
-    def cut(self, event: str, text: str) -> None:
-        """Log why, and abort."""
+        if self._reports:
+            self._soon(self._run_batch)
 
 
 @dataclass
@@ -301,45 +309,36 @@ class _Unread:
 
 
 class SlowPeers:
-    """Those who are late now.
+    """Drops peers that leave a frame incomplete or do not read their output.
 
-    Args:
-        later: runs an action after so many seconds.
+    Time is counted in sweeps. A stalled server does not sweep, so peers are not blamed for a stall.
     """
 
-    def __init__(self, later: Callable[[float, Callable[[], None]], object]) -> None:
+    def __init__(self, later: Later) -> None:
         self._later = later
-        self._half: dict[SlowPeer, int] = {}
-        self._unread: dict[SlowPeer, _Unread] = {}
+        self._half: dict[Peer, int] = {}
+        self._unread: dict[Peer, _Unread] = {}
         self._armed = False
 
-    def half_frame(self, peer: SlowPeer, *, anew: bool) -> None:
-        """A frame has begun and is not complete.
-
-        Args:
-            peer: who sends it.
-            anew: it began just now; otherwise more of one came that had begun before.
-        """
-        if anew or peer not in self._half:
+    def half_frame(self, peer: Peer, *, fresh: bool) -> None:
+        """Watch an incomplete frame. `fresh` means that it began in the latest read."""
+        if fresh or peer not in self._half:
             self._half[peer] = 0
             self._arm()
 
-    def unread(self, peer: SlowPeer) -> None:
-        """Something waits because the socket takes no more."""
+    def unread(self, peer: Peer) -> None:
+        """Watch a peer whose socket is full."""
         self._unread.setdefault(peer, _Unread(peer.sent_bytes))
         self._arm()
 
-    def whole(self, peer: SlowPeer) -> None:
-        """No frame is incomplete any more."""
+    def frame_complete(self, peer: Peer) -> None:
         self._half.pop(peer, None)
 
-    def drained(self, peer: SlowPeer) -> None:
-        """Nothing waits any more."""
+    def drained(self, peer: Peer) -> None:
         self._unread.pop(peer, None)
 
-    def gone(self, peer: SlowPeer) -> None:
-        """It is closed."""
-        self.whole(peer)
+    def gone(self, peer: Peer) -> None:
+        self.frame_complete(peer)
         self.drained(peer)
 
     def _arm(self) -> None:
@@ -359,7 +358,7 @@ class SlowPeers:
                 entry.sweeps += 1
             else:
                 entry.sweeps, entry.sent_bytes = 0, sent_bytes
-                peer.reads()
+                peer.made_progress()
             if entry.sweeps >= UNREAD_SWEEPS:
                 peer.cut("slow_reader", f"it has read nothing for {UNREAD_SWEEPS} s")
         if self._half or self._unread:

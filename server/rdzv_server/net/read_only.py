@@ -1,11 +1,14 @@
-"""Hellos while nothing can be stored. A client whose hello gets no answer takes the server for dead."""
+"""Answers that must go out while storage is down.
+
+A client whose hello gets no answer would consider the server dead and end its job.
+"""
 
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Error, ViewChanged, Welcome
+from rdzv_proto.messages import Error, ServerStatus, ViewChanged, Welcome
 from rdzv_server.core.events import Effect, Send
 from rdzv_server.storage import group_commit
 
@@ -13,7 +16,7 @@ _GONE = (ErrorCode.SESSION_LOST, ErrorCode.UNKNOWN_EPOCH)
 
 
 def refusal(why: str) -> Error:
-    """The answer to a new client, whose session would have to be stored. It tries again by itself."""
+    """Refuse a new client, whose session would have to be stored. It retries by itself."""
     return Error(
         code=ErrorCode.SERVER_BUSY,
         message=f"the server takes no new clients until it can store its state: {why}",
@@ -22,22 +25,31 @@ def refusal(why: str) -> Error:
     )
 
 
-def take_answers(effects: list[Effect], resuming: Callable[[int], bool], why: str) -> list[Effect]:
-    """Remove the answers to hellos that need not wait for a commit, and return them.
+def take_answers(
+    effects: list[Effect],
+    resuming: Callable[[int], bool],
+    for_tool: Callable[[Send], bool],
+    why: str,
+) -> list[Effect]:
+    """Remove the answers that need not wait for a commit from `effects`, and return them.
 
-    A session that a client resumes was stored before its first welcome. But the view may tell of a generation that is
-    not stored yet, so it stays behind as a push. The loss of a session may not be stored either, so its client is
-    refused like a new one.
+    A resumed session was stored before its first welcome. But its view may show a generation that
+    is not stored yet, so the view stays behind as a push. The loss of a session may not be stored
+    either, so its client is refused like a new one.
 
     Args:
-        effects: of one step; changed in place.
-        resuming: whether a connection waits for the answer to a hello that named its session.
-        why: nothing can be stored.
+        resuming: tests if a connection awaits the answer to a hello that named its session.
+        for_tool: tests if an answer goes to a tool that only reads.
+        why: the reason why nothing can be stored.
     """
     answers: list[Effect] = []
     kept: list[Effect] = []
     for effect in effects:
         match effect:
+            case Send(conn, request_id, message) if for_tool(effect):
+                if isinstance(message, ServerStatus):
+                    message = replace(message, read_only=why)
+                answers.append(Send(conn, request_id, message))
             case Send(conn, request_id, Welcome() as welcome) if resuming(conn):
                 if welcome.view is not None and welcome.view.fence is not None:
                     kept.append(Send(conn, 0, ViewChanged(view=welcome.view)))

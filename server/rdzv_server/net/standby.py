@@ -1,11 +1,8 @@
-"""What clients meet at a server that stands by: who leads, or a wait until somebody does.
+"""A standby server, which redirects clients to the leader until it becomes the leader itself.
 
-While the leader renews its lease, clients are told at once who it is. When it does not, they have mostly been with
-it and found it gone: they wait here until there is a new one, and learn of that in the moment it is known. So a
-thousand clients neither hammer the servers in between nor come late afterwards. A server that does not know who leads
-keeps nobody, and sends them on to the others.
-
-A server of a cluster, until it is its turn: clients are sent to the one that leads.
+While the leader renews its lease, clients are redirected at once. Otherwise they have probably just
+lost it, so they wait here until a new leader is known. That way thousands of clients neither hammer
+the servers nor arrive late. A standby that cannot reach etcd sends clients away at once.
 """
 
 import asyncio
@@ -29,35 +26,34 @@ from rdzv_proto.messages import Authenticate, Error, Goodbye
 from rdzv_server import log, tls
 from rdzv_server.health import Health
 from rdzv_server.log import say_migrated
-from rdzv_server.net.accept import Acceptor, Reporter
-from rdzv_server.net.admission import Admission, Stage
+from rdzv_server.net.accept import Abortable, Acceptor, Reporter
+from rdzv_server.net.admission import Admission
 from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook, wrong_proof
 from rdzv_server.net.listen import host_of, shown
-from rdzv_server.net.stream import CLOSE_S, End
+from rdzv_server.net.stream import CLOSE_S
 from rdzv_server.storage.base import Lead, Stored
 
 if TYPE_CHECKING:
     from rdzv_server.storage.etcd.cluster import Cluster
 
 HELLO_S = 5.0
-"""For a hello, as at a server that leads."""
+"""A hello may take as long here as at the leader."""
 
 HOLD_S = 2.0, 4.0
-"""How long a client waits for a new leader: below its patience with a hello (5 s), and above the time in which it
-follows one name only once; different for each, so that they do not come back as one wave."""
+"""A client waits for a new leader for a random time in this range, so clients return spread out.
+That is less than its hello timeout (5 s), and more than the period in which it follows the same
+redirect only once.
+"""
 
 RETRY_AFTER_MS = 200
-"""Where nobody leads, before the next attempt."""
+"""Clients wait this long before their next attempt if there is no leader."""
 
 
 class Redirector:
-    """All connections of a server that stands by.
+    """Holds the connections of a standby and decides when and where to redirect them.
 
-    Args:
-        address: own, as HOST:PORT.
-        admission: the books of all connections.
-        gate: exchanges proofs, since a client with a token follows only a proved redirect. None: no token.
-        report: writes to the log.
+    `address` is this server's HOST:PORT. The `gate` is needed because a client with a token follows
+    a redirect only if the server has proved itself.
     """
 
     def __init__(
@@ -68,126 +64,112 @@ class Redirector:
         report: Reporter = lambda *line: None,
     ) -> None:
         self.gate, self._report = gate, report
-        self._address, self._admission = address, admission
+        self._address, self.admission = address, admission
         self._rng = random.Random(secrets.token_bytes(8))  # nosec B311 (jitter only)
         self._delays = Delays(self._rng)
         self._loop = asyncio.get_running_loop()
-        self._ends: set[Waiting] = set()
-        self._waiting: set[Waiting] = set()
+        self._connections: set[StandbyConnection] = set()
+        self._waiting: set[StandbyConnection] = set()
         self.leader = ""
-        """Who leads, as HOST:PORT; empty if nobody does."""
+        """The leader's HOST:PORT, or empty if there is none."""
         self._alive = False
-        """It has renewed its lease lately."""
+        """The leader has renewed its lease recently."""
         self.trouble = ""
-        """Why this server cannot take over."""
+        """The reason why this server cannot take over."""
         self.leaderless = False
         """See `Goodbye.leaderless`."""
-        self._blind = True
-        """It cannot say who leads: also before it has asked, which takes long where etcd is out of reach. A leader that
-        lost it has just become a standby then, and all its clients come here first."""
+        self._leader_unknown = True
+        """The leader is unknown. This holds from the start: a leader that has lost etcd becomes a
+        standby, all its clients come here first, and its first query takes long to fail.
+        """
 
-    def protocol(self) -> "Waiting":
-        """A new connection's end."""
-        return Waiting(self)
+    def protocol(self) -> "StandbyConnection":
+        return StandbyConnection(self)
 
-    def blind(self, trouble: str = "", *, leaderless: bool = False) -> None:
-        """Nothing is known of leaders: whoever is here may know more at another server."""
+    def forget_leader(self, trouble: str = "", *, leaderless: bool = False) -> None:
+        """Forget the leader and send clients away, since another server may know more."""
         self.trouble, self.leaderless = trouble, leaderless
-        self._blind = True
+        self._leader_unknown = True
         self.leader, self._alive = "", False
-        self._send_all_on("")
+        self._redirect_all("")
 
-    def told(self, leader: str, alive: bool) -> None:
-        """Who leads now, and whether it has renewed its lease lately. Our own address is that of a start before
-        this one, whose lease still runs."""
-        self._blind = self.leaderless = False
+    def set_leader(self, leader: str, alive: bool) -> None:
+        """Note the leader. Our own address means an earlier process whose lease is still valid."""
+        self._leader_unknown = self.leaderless = False
         self.trouble = ""
         self.leader = "" if leader == self._address else leader
         self._alive = alive and bool(self.leader)
         if self._alive:
-            self._send_all_on(self.leader)
+            self._redirect_all(self.leader)
 
     def lead(self) -> None:
-        """This server leads from now on: all who wait come to it again, and this time it is the other one
-        who answers."""
-        self.leader, self._alive = self._address, True  # for those whose proof is on its way
-        self._send_all_on(self._address)
+        """Redirect waiting clients to this very server, which is about to serve."""
+        self.leader, self._alive = self._address, True  # for clients whose proof is on its way
+        self._redirect_all(self._address)
 
     def close(self) -> None:
-        """Cut whoever is left."""
-        for end in list(self._ends):
-            end.abort()
+        for connection in list(self._connections):
+            connection.abort()
 
     # --- from connections ---------------------------------------------------------------------
 
-    def opened(self, end: "Waiting") -> None:
-        """A connection stands."""
-        self._ends.add(end)
+    def opened(self, connection: "StandbyConnection") -> None:
+        self._connections.add(connection)
 
-    def gone(self, end: "Waiting") -> None:
-        """It is closed."""
-        self._admission.closed(end)
-        self._ends.discard(end)
-        self._waiting.discard(end)
-
-    def advanced(self, end: "Waiting", stage: Stage) -> None:
-        """It was asked for its proof."""
-        self._admission.advanced(end, stage)
+    def gone(self, connection: "StandbyConnection") -> None:
+        self.admission.closed(connection)
+        self._connections.discard(connection)
+        self._waiting.discard(connection)
 
     def denied(self, address: object, why: Error) -> float:
-        """A proof was wrong. Returns the delay of the answer, in seconds."""
+        """Log a wrong proof, and return the delay of its answer in seconds."""
         self._report("auth_failed", "warning", {"peer": shown(address), "reason": why.message})
         return self._delays.next_s(host_of(address), self._loop.time())
 
-    def greeted(self, end: "Waiting") -> None:
-        """Its hello came."""
-        self._admission.greeted(end)
-        if self._alive or self._blind:
-            end.send_on(self.leader)
+    def greeted(self, connection: "StandbyConnection") -> None:
+        """Redirect a client that has completed its hello, or hold it until there is a leader."""
+        self.admission.greeted(connection)
+        if self._alive or self._leader_unknown:
+            connection.redirect(self.leader)
             return
-        self._waiting.add(end)
-        self._loop.call_later(self._rng.uniform(*HOLD_S), self._held, end)
+        self._waiting.add(connection)
+        self._loop.call_later(self._rng.uniform(*HOLD_S), self._hold_expired, connection)
 
-    def _held(self, end: "Waiting") -> None:
-        if end in self._waiting:
-            self._waiting.discard(end)
-            end.send_on(self.leader)
+    def _hold_expired(self, connection: "StandbyConnection") -> None:
+        if connection in self._waiting:
+            self._waiting.discard(connection)
+            connection.redirect(self.leader)
 
-    def _send_all_on(self, leader: str) -> None:
+    def _redirect_all(self, leader: str) -> None:
         waiting, self._waiting = self._waiting, set()
-        for end in waiting:
-            end.send_on(leader)
+        for connection in waiting:
+            connection.redirect(leader)
 
 
-class Waiting(End):
-    """One connection: reads a hello, and answers with goodbye.
+class StandbyConnection(Abortable):
+    """A connection to a standby. It reads a hello and answers with a goodbye."""
 
-    Args:
-        standby: what it belongs to.
-    """
-
-    def __init__(self, standby: Redirector) -> None:
-        self._standby = standby
+    def __init__(self, redirector: Redirector) -> None:
+        self._redirector = redirector
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._opening = b""
         self._frames: FrameBuffer | None = None
-        """None before the preamble."""
-        self._deaf = False
+        """This is None until the preamble has arrived."""
+        self._ignoring_input = False
         self._codec = codec.SUPPORTED.oldest
         self._challenge: Challenge | None = None
         self._proof: bytes | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """A client connected."""
         self._transport = cast("asyncio.Transport", transport)
-        self._standby.opened(self)
+        self._redirector.opened(self)
         self._timer = self._loop.call_later(HELLO_S, self.abort)
 
     def data_received(self, data: bytes) -> None:
-        """Bytes came; nothing behind the hello and its proof is looked at."""
-        if self._deaf:
+        """Read the preamble, the hello and the proof. Anything after them is ignored."""
+        if self._ignoring_input:
             return
         if self._frames is None:
             self._opening += data
@@ -198,29 +180,29 @@ class Waiting(End):
                 self.abort()
                 return
             if not codec.SUPPORTED.may_agree(self._opening[len(MAGIC)]):
-                self.send_on(self._standby.leader)  # whoever leads says which versions it speaks
+                self.redirect(self._redirector.leader)  # the leader will explain the mismatch
                 return
             self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_HELLO)
             data = self._opening[PREAMBLE_BYTES:]
         self._frames.feed(data)
         try:
-            while not self._deaf and (body := self._frames.pop()) is not None:
+            while not self._ignoring_input and (body := self._frames.pop()) is not None:
                 self._take(body)
         except (FrameTooLargeError, codec.MalformedError):
             self.abort()
 
     def _take(self, body: bytes) -> None:
         request_id, message = self._codec.decode_request(body)
-        gate, transport = self._standby.gate, self._transport
+        gate, transport = self._redirector.gate, self._transport
         if gate is None or transport is None:
             self._greeted()
         elif isinstance(message, Hello) and self._challenge is None:
             agreed = codec.SUPPORTED.agree(*codec.announced(message, body))
             if agreed is None:
-                self.send_on(self._standby.leader)
+                self.redirect(self._redirector.leader)
                 return
             self._codec, self._challenge = agreed, gate.challenge(message, body)
-            self._standby.advanced(self, gate.stage(message))
+            self._redirector.admission.advanced(self, gate.stage(message))
             transport.write(agreed.encode(request_id, self._challenge.message()))
         elif isinstance(message, Authenticate) and self._challenge is not None:
             certificate = tls.own_digest(transport.get_extra_info("ssl_object"))
@@ -228,39 +210,38 @@ class Waiting(End):
                 self._proof = passed.proof
                 self._greeted()
                 return
-            self._deaf, why = True, wrong_proof(message)
-            self._patient()
-            delay_s = self._standby.denied(transport.get_extra_info("peername"), why)
+            self._ignoring_input, why = True, wrong_proof(message)
+            self._cancel_timer()
+            delay_s = self._redirector.denied(transport.get_extra_info("peername"), why)
             self._timer = self._loop.call_later(delay_s, self._finish, request_id, why)
         else:
             self.abort()
 
     def _greeted(self) -> None:
-        self._deaf = True
-        self._patient()
-        self._standby.greeted(self)
+        self._ignoring_input = True
+        self._cancel_timer()
+        self._redirector.greeted(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """It is closed."""
         self._transport = None
-        self._patient()
-        self._standby.gone(self)
+        self._cancel_timer()
+        self._redirector.gone(self)
 
-    def send_on(self, leader: str) -> None:
-        """Say who leads, and close."""
-        self._deaf = True
+    def redirect(self, leader: str) -> None:
+        """Name the leader in a goodbye, and close."""
+        self._ignoring_input = True
         text = f"{leader} leads" if leader else "no server leads now"
-        standby = self._standby
-        trusted = standby.gate is None or self._proof is not None
-        if trusted and standby.trouble and not leader:
-            text = f"it knows no leader and cannot take over: {standby.trouble}"
+        redirector = self._redirector
+        trusted = redirector.gate is None or self._proof is not None
+        if trusted and redirector.trouble and not leader:
+            text = f"it knows no leader and cannot take over: {redirector.trouble}"
         goodbye = Goodbye(
             code=ErrorCode.NOT_LEADER,
             message=f"this server stands by: {text}",
             retry_after_ms=0 if leader else RETRY_AFTER_MS,
             leader=leader,
             proof=self._proof,
-            leaderless=standby.leaderless and not leader,
+            leaderless=redirector.leaderless and not leader,
         )
         self._finish(0, goodbye)
 
@@ -271,30 +252,24 @@ class Waiting(End):
             self._loop.call_later(CLOSE_S, self.abort)
 
     def abort(self) -> None:
-        """Cut it."""
-        self._deaf = True
+        self._ignoring_input = True
         if self._transport is not None:
             self._transport.abort()
 
-    def _patient(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
 
 NOBODY = "nobody"
-"""Leads, where nobody does: for people and probes."""
+"""Logs and probes show this name if there is no leader."""
 
 
 class Standby:
-    """The time until this server leads.
+    """Accepts and redirects clients until this server wins the election.
 
-    Args:
-        cluster: its part in it.
-        opened: sockets and books; both are used again afterwards.
-        health: told who leads.
-        report: writes to the log what comes from outside.
-        status: told the same, in words for people.
+    `health` and `status` are kept informed about the leader, for probes and for people.
     """
 
     def __init__(
@@ -311,49 +286,45 @@ class Standby:
     ) -> None:
         self._cluster, self._health, self._status = cluster, health, status
         gate = None if tokens is None else Gate(tokens)
-        self._standby = Redirector(cluster.address, admission, gate, report)
-        # Others of the same sockets: those of the configuration stay open for the time after.
+        self._redirector = Redirector(cluster.address, admission, gate, report)
+        # The acceptor closes its sockets, but the server needs them afterwards.
         self._acceptor = Acceptor(
-            [sock.dup() for sock in sockets], self._standby.protocol, admission, report,
+            [sock.dup() for sock in sockets], self._redirector.protocol, admission, report,
             tls=None if certificate is None else lambda: certificate.context,
         )  # fmt: skip
         self._leader: str | None = None
         self._trouble = ""
 
     async def turn(self, ready: Callable[[], None]) -> tuple[Stored, Lead]:
-        """Stand by until it is this server's turn.
-
-        Args:
-            ready: called when it is known that another one leads, or nobody can be asked.
-        """
+        """Wait to become the leader. `ready` is called once if another leads or etcd is down."""
         self._acceptor.start()
-        said = False
+        announced = False
 
-        def told(leader: str, alive: bool) -> None:
-            nonlocal said
+        def on_leader(leader: str, alive: bool) -> None:
+            nonlocal announced
             if self._trouble:
-                self._standby.blind(self._trouble, leaderless=self._cluster.leaderless)
+                self._redirector.forget_leader(self._trouble, leaderless=self._cluster.leaderless)
             else:
-                self._standby.told(leader, alive)
-            self._told(leader)
-            if (leader or self._trouble) and not said:
-                said = True
+                self._redirector.set_leader(leader, alive)
+            self._show_leader(leader)
+            if (leader or self._trouble) and not announced:
+                announced = True
                 ready()
 
-        store, records, lead = await self._cluster.win(told, self._troubled)
+        store, records, lead = await self._cluster.win(on_leader, self._on_trouble)
         self._health.standby = ""
         say_migrated(store.migrated, len(records))
         return Stored(store, records, self._cluster.where), lead
 
     async def over(self, *, leads: bool) -> None:
-        """Accept nobody any more, and send those who wait to where they belong: here, if this server leads."""
+        """Stop accepting. Waiting clients are redirected here if this server leads, or dropped."""
         if leads:
-            self._standby.lead()
+            self._redirector.lead()
         await self._acceptor.close()
         if not leads:
-            self._standby.close()
+            self._redirector.close()
 
-    def _told(self, leader: str) -> None:
+    def _show_leader(self, leader: str) -> None:
         if leader == self._leader:
             return
         known, self._leader, who = self._leader, leader, leader or NOBODY
@@ -363,7 +334,7 @@ class Standby:
         self._status(f"standby: {who} leads")
         log.event("standby", leader=who, text="clients are sent to the server that leads")
 
-    def _troubled(self, text: str) -> None:
+    def _on_trouble(self, text: str) -> None:
         before = self._trouble
         self._trouble = self._health.cannot_lead = text
         if bool(text) == bool(before):

@@ -1,8 +1,6 @@
-"""The server's end of any connection: whose it is, what is sent on it, and how it ends.
+"""The byte streams under all connections: queued output, and input that is split into frames.
 
-Sending is queued and leaves with one write per turn of the loop. A peer that does not read is cut.
-
-A connection that brings frames: whole ones are handed on, as many as this turn of the loop allows.
+Output leaves in one write per turn of the loop. A peer that does not read it is dropped.
 """
 
 import asyncio
@@ -10,10 +8,12 @@ import socket
 import sys
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, ClassVar, cast
+from typing import ClassVar, cast
 
 from rdzv_proto import limits
 from rdzv_proto.framing import FrameBuffer, FrameTooLargeError
+from rdzv_server.net.accept import Abortable, Reporter
+from rdzv_server.net.backlog import Backlog
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.pacing import (
     NO_RUN,
@@ -22,73 +22,55 @@ from rdzv_server.net.pacing import (
     STEP,
     UNREAD_BYTES_MAX,
     Budget,
-    Share,
+    Pace,
 )
 
-if TYPE_CHECKING:
-    from rdzv_server.net.backlog import Backlog
-    from rdzv_server.net.server import Server
-
 JOINED_BYTES_MAX = 64 * 1024
-"""Up to here one copy is cheaper than a second system call; large values, which many connections share, are not
-copied."""
+"""Up to this size a copy is cheaper than a second system call. Larger values are often shared by
+many connections, and are not copied.
+"""
 
 TLS_PIECE_BYTES = 64 * 1024
-"""TLS passes each write on to a buffer whose size it does not report. Written in pieces of this size, an unread
-answer stays where it can be counted."""
+"""TLS passes each write on to a buffer whose size it does not report. Writing in pieces keeps an
+unread answer where it can be counted.
+"""
 
 CLOSE_S = 1.0
-"""Time for last words to drain; then the connection is cut. `close()` alone waits for ever on a peer
-that has vanished."""
+"""A closing connection is aborted after this long. `close()` would wait forever for a dead peer."""
 
 
-class End(asyncio.Protocol):
-    """The server's end of any accepted connection."""
-
-    def abort(self) -> None:
-        """Cut the connection now."""
-        raise NotImplementedError
-
-
-class Peer(End):
-    """One connection.
-
-    Args:
-        server: what it belongs to.
-        conn: its number, never reused.
-    """
+class Stream(Abortable):
+    """The output side of a connection. `conn` is its number, which is never reused."""
 
     write_bytes_max: ClassVar[int]
-    """Unsent bytes. A reader that falls behind further is cut, so that it cannot hold memory."""
+    """A peer with more unsent bytes than this is dropped, so that it cannot hold memory."""
 
-    def __init__(self, server: "Server", conn: int) -> None:
-        self._server = server
+    def __init__(self, pace: Pace, report: Reporter, conn: int) -> None:
+        self._pace, self._report = pace, report
         self.conn = conn
         self.peer = self.peer_host = self.local_host = ""
         self._transport: asyncio.Transport | None = None
-        self._closing = False
+        self._closing = self._ignoring_input = False
         self._out: list[bytes] = []
         self._out_bytes = self._written_bytes = 0
         self._make_first: Callable[[], bytes] | None = None
-        """Makes the bytes for which the first entry of `_out` keeps the place."""
+        """Produces the bytes for the placeholder at the start of `_out`."""
         self._pieces: deque[memoryview] | None = None
-        """Under TLS: what is flushed, and waits for room in the transport."""
+        """Under TLS, flushed output waits here for room in the transport."""
         self._pieces_bytes = 0
         self._full = False
         """The socket did not take everything."""
         self.backlog: Backlog | None = None
-        """Of its run, if it has one."""
+        """The backlog of its run, if it belongs to one."""
         self.counted_bytes = 0
-        """What the backlog counts of its unsent answers."""
+        """The unsent bytes that are charged to the backlog."""
         self._reading = False
-        """What is sent now is an answer: whoever reads puts it among the answers when the input is through."""
+        """Its input is being handled, so output is an answer and joins `Outbox.answered` later."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """A peer connected."""
-        self._transport = transport = cast(
-            "asyncio.Transport", transport
-        )  # uvloop's is no subclass
-        # Told of every byte that the socket does not take at once: see `Laggards`.
+        # uvloop's transports are not subclasses of asyncio's.
+        self._transport = transport = cast("asyncio.Transport", transport)
+        # `SlowPeers` must learn of every byte that the socket does not take at once.
         if transport.get_extra_info("ssl_object") is None:
             transport.set_write_buffer_limits(high=0)
         else:  # TLS pauses at its limit and not above it, so with 0 an idle peer would look stuck.
@@ -102,40 +84,38 @@ class Peer(End):
         self.peer = shown(transport.get_extra_info("peername"))
 
     def pause_writing(self) -> None:
-        """The socket takes no more for now."""
         self._full = True
-        self._server.laggards.unread(self)
+        self._pace.slow_peers.unread(self)
 
     def resume_writing(self) -> None:
-        """It took everything."""
         self._full = False
         self._write_pieces()
         if not self._full:
-            self._server.laggards.drained(self)
+            self._pace.slow_peers.drained(self)
             self._count(self._out_bytes)
 
     @property
     def unsent_bytes(self) -> int:
-        """Written, and not taken by the operating system yet."""
+        """Bytes that were flushed but that the operating system has not taken yet."""
         if self._transport is None:
             return 0
         return self._transport.get_write_buffer_size() + self._pieces_bytes
 
     @property
     def sent_bytes(self) -> int:
-        """Taken by the operating system so far."""
+        """Bytes that the operating system has taken so far."""
         return self._written_bytes - self.unsent_bytes
 
     def send(self, data: bytes) -> None:
-        """Queue something; it leaves with `flush`."""
+        """Queue bytes for the next flush."""
         if not self._closing:
             if not self._out and not self._reading:
-                self._server.outbox.told.append(self)
+                self._pace.outbox.notified.append(self)
             self._out.append(data)
             self._out_bytes += len(data)
 
     def send_lazily(self, make: Callable[[], bytes]) -> None:
-        """Queue something and make its bytes at the flush. The flushes of thousands take several turns."""
+        """Queue bytes that are only produced at the flush, which spreads the work over turns."""
         if self._out:
             self.send(make())
         elif not self._closing:
@@ -143,7 +123,7 @@ class Peer(End):
             self._make_first = make
 
     def send_counted(self, data: bytes) -> None:
-        """Queue something that may be large. It counts at once, because many may be queued before any is written."""
+        """Queue large output and charge it at once, since much may be queued before any flush."""
         if not self._closing:
             self.send(data)
             self._count(self.counted_bytes + len(data))
@@ -156,10 +136,10 @@ class Peer(End):
                 self._all_sent()
 
     def _all_sent(self) -> None:
-        """The socket has taken everything that was counted."""
+        """Called when the socket has taken everything that was charged."""
 
     def flush(self) -> int:
-        """Write what was queued, in one call; returns how many bytes that was."""
+        """Write the queued output in one call, and return its size."""
         transport, out, size = self._transport, self._out, self._out_bytes
         self._out, self._out_bytes = [], 0
         if transport is None or not out:
@@ -182,10 +162,10 @@ class Peer(End):
             transport.writelines(out)
         if self._full:
             self._count(self.unsent_bytes)
+            if self.unsent_bytes > self.write_bytes_max:
+                self.cut("slow_reader", f"more than {self.write_bytes_max} bytes are not read")
         elif self.counted_bytes:
             self._count(0)
-        if self._full and self.unsent_bytes > self.write_bytes_max:
-            self.cut("slow_reader", f"more than {self.write_bytes_max} bytes are not read")
         return size
 
     def _write_pieces(self) -> None:
@@ -198,39 +178,39 @@ class Peer(End):
             self._pieces_bytes -= len(piece)
             self._transport.write(piece)
 
-    def finish(self, last_words: bytes = b"") -> None:
-        """Send what is queued, then close; cut if that takes too long."""
+    def finish(self) -> None:
+        """Send what is queued and close. Abort if that takes too long."""
         transport = self._transport
-        if last_words:
-            self._out.append(last_words)
-            self._out_bytes += len(last_words)
+        self._ignoring_input = True
         self.flush()
         self._closing = True
         self._write_pieces()
         if transport is not None:
             transport.close()
-            self._server.later(CLOSE_S, self.abort)
+            self._pace.later(CLOSE_S, self.abort)
 
-    def reads(self) -> None:
-        """It has taken something of what waits for it."""
+    def made_progress(self) -> None:
+        """Called when a slow peer has read some of its output."""
+
+    def warn(self, event: str, text: str) -> None:
+        self._report(event, "warning", {"peer": self.peer, "reason": text})
 
     def cut(self, event: str, text: str) -> None:
-        """Log why, and abort."""
-        self._server.refused(self, event, text)
+        """Log the reason and abort."""
+        self.warn(event, text)
         self.abort()
 
     def abort(self) -> None:
-        """Cut the connection now."""
-        self._closing = True
+        self._closing = self._ignoring_input = True
         self._drop_unsent()
         if self._transport is not None:
             self._transport.abort()
 
-    def _gone(self) -> None:
-        """The socket is closed."""
+    def _release(self) -> None:
+        """Release everything after the socket has closed."""
         self._closing = True
         self._transport = None
-        self._server.laggards.gone(self)
+        self._pace.slow_peers.gone(self)
         self._drop_unsent()
         self._count(0)
 
@@ -240,69 +220,51 @@ class Peer(End):
         self._make_first = None
 
 
-class Framed(Peer):
-    """Frames of one connection.
+class FrameStream(Stream):
+    """A stream whose input consists of frames. It handles as many as each turn allows."""
 
-    Args:
-        server: what it belongs to.
-        conn: its number, never reused.
-    """
-
-    def __init__(self, server: "Server", conn: int) -> None:
-        super().__init__(server, conn)
-        self._deaf = False
-        """What still comes is not looked at."""
-        self._held = False
-        """It waits for its next turn, and is not read meanwhile."""
-        self._held_until_read = False
+    def __init__(self, pace: Pace, report: Reporter, conn: int) -> None:
+        super().__init__(pace, report, conn)
+        self._paused = False
+        """The socket is not read until `resume` is called."""
+        self._paused_until_read = False
         self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_HELLO)
-        self.share: Share = server.turns.share(NO_RUN)
-        """Of its run, from its hello on."""
+        self.share = pace.share(NO_RUN)
+        """This becomes its run's share when its hello is accepted."""
         self._budget: Budget | None = None
 
     def take(self, body: bytes) -> None:
-        """One whole frame came."""
+        """Handle one complete frame."""
         raise NotImplementedError
 
     def too_large(self, error: FrameTooLargeError) -> None:
-        """A length that exceeds the limit came; nothing behind it can be read."""
+        """Handle a frame length above the limit. Nothing after it can be read."""
         raise NotImplementedError
 
-    def go_on(self) -> None:
-        """Its next turn has come, its rate allows more, or its peer has read."""
-        self._held = False
-        if not self._deaf:
-            self.work(b"")
-            if not self._held and self._transport is not None:
+    def resume(self) -> None:
+        """Continue after `_pause`."""
+        self._paused = False
+        if not self._ignoring_input:
+            self.feed(b"")
+            if not self._paused and self._transport is not None:
                 self._transport.resume_reading()
 
     def resume_writing(self) -> None:
-        """The peer has read everything."""
         super().resume_writing()
-        if self._held_until_read:
-            self._held_until_read = False
-            self._server.next_turn(self)
+        if self._paused_until_read:
+            self._paused_until_read = False
+            self._pace.defer(self.share, self.resume)
 
-    def finish(self, last_words: bytes = b"") -> None:
-        """Send what is queued, then close."""
-        self._deaf = True
-        super().finish(last_words)
-
-    def abort(self) -> None:
-        """Cut the connection now."""
-        self._deaf = True
-        super().abort()
-
-    def work(self, data: bytes) -> None:
-        """Take bytes, and hand on the requests that are complete, as many as this turn allows."""
-        if self._held:  # read before it was held
+    def feed(self, data: bytes) -> None:
+        """Handle the complete requests in the input, as far as this turn allows."""
+        if self._paused:  # the loop had already read this
             self._frames.feed(data)
             return
-        server, share = self._server, self.share
-        began = server.begin()
-        if self._deaf:
-            return  # another server leads, and everybody was dropped
-        left_s = server.turns.left_s(share)
+        pace, share = self._pace, self.share
+        began = pace.begin()
+        if self._ignoring_input:
+            return  # `begin` found the leadership lost, and dropped all connections
+        left_s = pace.left_s(share)
         done, more, wait_s = 0, False, 0.0
         self._reading = True
         try:
@@ -317,26 +279,26 @@ class Framed(Peer):
         except FrameTooLargeError as error:
             self.too_large(error)
         self._reading = False
-        now = server.now()
+        now = pace.now()
         share.left_s -= now - began
         if more and share.left_s <= 0:
-            server.turns.exhausted(share)
-        server.requests += done
+            pace.exhausted(share)
+        pace.requests += done
         if (budget := self._budget) is not None:
             budget.left -= done
             if budget.left < 0:
                 wait_s = budget.refill(now)
         if self._out:
-            server.outbox.answered.append(self)
-        if now >= server.flush_at:
-            server.flush()
-        if not self._deaf and (more or wait_s):
-            self._hold(wait_s)
+            pace.outbox.answered.append(self)
+        if now >= pace.flush_at:
+            pace.flush()
+        if not self._ignoring_input and (more or wait_s):
+            self._pause(wait_s)
 
     def _take_many(self, data: bytes, until: float) -> tuple[int, bool]:
-        """Returns how many requests were done, and whether this turn allowed no more."""
+        """Return how many requests were handled, and whether more must wait for another turn."""
         done, more = 0, False
-        now, take, share = self._server.now, self.take, self.share
+        now, take, share = self._pace.now, self.take, self.share
         allowed = sys.maxsize
         if self._budget is not None:
             self._budget.fill(now())
@@ -346,7 +308,7 @@ class Framed(Peer):
             for body in bodies:
                 done += 1
                 take(body)
-                if self._deaf:
+                if self._ignoring_input:
                     break
                 # Requests behind a hello must not use the time for hellos.
                 if self.share is not share:
@@ -358,21 +320,21 @@ class Framed(Peer):
         finally:
             bodies.close()
         left = len(self._frames) > 0
-        if left and not more and not self._deaf:
-            self._server.laggards.half_frame(self, anew=done > 0)
+        if left and not more and not self._ignoring_input:
+            self._pace.slow_peers.half_frame(self, fresh=done > 0)
         else:
-            self._server.laggards.whole(self)
+            self._pace.slow_peers.frame_complete(self)
         return done, more and left
 
-    def _hold(self, wait_s: float) -> None:
-        """Read no further until its peer has read, its rate allows more, or its next turn has come."""
-        self._held = True
-        self._server.laggards.whole(self)
+    def _pause(self, wait_s: float) -> None:
+        """Stop reading until the peer has read, the rate allows more, or the next turn comes."""
+        self._paused = True
+        self._pace.slow_peers.frame_complete(self)
         if self._transport is not None:
             self._transport.pause_reading()
         if self.unsent_bytes > UNREAD_BYTES_MAX:
-            self._held_until_read = True
+            self._paused_until_read = True
         elif wait_s:
-            self._server.later(wait_s, self.go_on)
+            self._pace.later(wait_s, self.resume)
         else:
-            self._server.next_turn(self)
+            self._pace.defer(self.share, self.resume)

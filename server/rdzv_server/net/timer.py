@@ -1,4 +1,4 @@
-"""The one timer of a server: it enters the core when a deadline is due, and at least once a tick."""
+"""The server's timer, which enters the core at each deadline and at least once per tick."""
 
 import asyncio
 import time
@@ -10,12 +10,7 @@ from rdzv_server.core.state.clock import TICK_S
 
 
 class Timer:
-    """Made in the running event loop.
-
-    Args:
-        core: whose deadlines these are.
-        due: called at one of them, with the time to tell the core.
-    """
+    """Calls `due` with the current time when one of the core's deadlines is reached."""
 
     def __init__(self, core: Coordinator, due: Callable[[float], None]) -> None:
         self._core, self._due = core, due
@@ -25,7 +20,7 @@ class Timer:
         self._stopped = False
 
     def arm(self) -> None:
-        """The core may have an earlier deadline now. A later one is found when the present one is due."""
+        """Move the timer forward if the core now has an earlier deadline."""
         if self._stopped or (self._handle is not None and self._core.quiet_until(self._at)):
             return
         now = time.monotonic()
@@ -35,12 +30,12 @@ class Timer:
             if self._handle is not None:
                 self._handle.cancel()
             self._at = at
-            # uvloop makes a `call_soon` of less than half a millisecond, which comes before the sockets are
-            # looked at: the second phase of an expiry would come right after the first one.
+            # uvloop turns a delay below 0.5 ms into `call_soon`. The two phases of an expiry would
+            # then run without a poll of the sockets between them.
             self._handle = self._loop.call_later(max(SOCKET_POLL_S, at - now), self._fire)
 
     def stop(self) -> None:
-        """For good."""
+        """Stop the timer. It cannot be armed again."""
         self._stopped = True
         if self._handle is not None:
             self._handle.cancel()

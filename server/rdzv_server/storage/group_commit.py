@@ -1,9 +1,8 @@
-"""Nothing is told before it is safe: effects wait until what they rest on is stored (S26).
+"""Group commit: effects wait until the changes that they depend on are stored.
 
-Commits are made by one thread, one after the other; what comes up meanwhile goes into the next one, so that a
-busy server makes few and large ones. While the store cannot be written, nothing that rests on it is said; heartbeats
-are answered all the same, and the write is tried again until it works (S28). A commit that hangs is reported like
-one that fails.
+One thread makes one commit at a time. Changes that arrive meanwhile go into the next one, so a busy
+server makes few, large commits. A failed commit is retried until it succeeds, and its effects keep
+waiting. A commit that hangs is reported like one that fails.
 """
 
 import asyncio
@@ -13,33 +12,38 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from queue import SimpleQueue
+from typing import Protocol
 
-from rdzv_server.core.events import Effect, Persist, Send
-from rdzv_server.net.backlog import Backlog
+from rdzv_server.core.events import Effect, Persist
 from rdzv_server.storage.base import RecordStore, StorageError
 
 RETRY_S = 1.0
-"""After a commit failed: space may have come back."""
+"""A failed commit is retried after this long, since space may have been freed."""
 
 HANG_S = 1.0
-"""A commit takes milliseconds. One that takes longer than this is reported; etcd warns of its own disk at the same
-limit."""
+"""A commit takes milliseconds. A slower one is reported after this long, as etcd does too."""
 
 HANG_STEPS = 4
-"""That time is counted in steps, so that a pause of the whole process uses up one step and does not blame the disk."""
+"""`HANG_S` is counted in steps, so a pause of the whole process is not blamed on the disk."""
 
 CLOSE_S = 2.0
-"""At the end, for what is not stored yet."""
+"""Shutdown waits this long for the last commit, and again for the store to close."""
+
+
+class Account(Protocol):
+    """Counts bytes that wait for a commit."""
+
+    def add(self, size: int) -> None: ...
 
 
 class GroupCommit:
-    """Effects on their way, in order.
+    """Stores changes, and releases effects in order.
 
     Args:
-        store: where records go; None: nothing is stored, and nothing ever waits.
-        execute: does effects.
-        trouble: told why nothing can be stored, and with an empty text that it can be again.
-        took: told how long each commit took, in seconds; by the thread.
+        store: takes the records. Without it, nothing is stored and nothing waits.
+        execute: executes effects.
+        trouble: is called with the reason when storing fails, and with "" when it works again.
+        took: is called in the thread with the duration of each commit, in seconds.
     """
 
     def __init__(
@@ -59,23 +63,23 @@ class GroupCommit:
             # A daemon: a disk that hangs must not hold up the end of the process.
             threading.Thread(target=self._work, name="rdzv-store", daemon=True).start()
         self._changes: dict[bytes, bytes | None] = {}
-        """Not being written yet."""
+        """These go into the next commit."""
         self._waiting: deque[tuple[int, list[Effect]]] = deque()
-        """With the commit that each of them waits for."""
-        self._charges: dict[int, Counter[Backlog]] = {}
-        """By commit: the bytes that each run gets back with it."""
+        """Each step's effects, with the number of the commit that they wait for."""
+        self._charges: dict[int, Counter[Account]] = {}
+        """The bytes that each commit gives back to each account."""
         self._next = 1
-        """Number of the commit that the changes go into."""
+        """The number of the next commit."""
         self._busy = False
         self._failed = self._hung = False
         self._watch: asyncio.TimerHandle | None = None
         self.clean = True
-        """Everything that was told is safe, and nothing waits."""
+        """All changes are stored, and no effect is waiting."""
         self._idle = asyncio.Event()
         self._idle.set()
 
     def take(self, effects: list[Effect]) -> None:
-        """Do effects now, or as soon as what they rest on is stored; never, if that cannot be any more."""
+        """Execute one step's effects as soon as all changes up to that step are stored."""
         if self._closed:
             if not (effects and isinstance(effects[0], Persist)):
                 self._execute(effects)
@@ -88,53 +92,40 @@ class GroupCommit:
         else:
             self._waiting.append((self._next if self._changes else self._next - 1, effects))
 
-    def charge(self, backlog: Backlog, size: int) -> None:
-        """Count the effects that were just taken against a run, for as long as they wait."""
+    def charge(self, account: Account, size: int) -> None:
+        """Charge an account for the effects that were just taken, for as long as they wait."""
         if self._waiting:
             number = self._waiting[-1][0]
             if number not in self._charges:
                 self._charges[number] = Counter()
-            self._charges[number][backlog] += size
-            backlog.unstored.add(size)
-
-    def withdraw(self, wanted: Callable[[Send], bool]) -> list[Send]:
-        """Remove answers from those that wait, and return them in their order."""
-        found: list[Send] = []
-        for _, effects in self._waiting:
-            kept: list[Effect] = []
-            for effect in effects:
-                if isinstance(effect, Send) and wanted(effect):
-                    found.append(effect)
-                else:
-                    kept.append(effect)
-            effects[:] = kept
-        return found
+            self._charges[number][account] += size
+            account.add(size)
 
     def waiting(self) -> list[list[Effect]]:
-        """The effects that wait, step by step. The caller may change a step's list in place."""
+        """Return the waiting effects of each step. The caller may edit these lists in place."""
         return [effects for _, effects in self._waiting]
 
     async def close(self) -> None:
-        """Store what is left, within a limit; nothing is stored after that."""
+        """Store what is left, within a time limit, and close the store."""
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._idle.wait(), CLOSE_S)
         self._closed = True
         if self._store is None:
             return
-        let_go = asyncio.Event()
+        closed = asyncio.Event()
         store = self._store
 
         def close() -> None:
             store.close()
-            self._call(let_go.set)
+            self._call(closed.set)
 
         self._jobs.put(close)
         self._jobs.put(None)
         with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(let_go.wait(), CLOSE_S)
+            await asyncio.wait_for(closed.wait(), CLOSE_S)
 
     def abandon(self) -> None:
-        """Store and tell nothing any more, whatever waits: another server leads."""
+        """Drop all changes and effects, because another server has become the leader."""
         self._closed = True
         self._changes.clear()
         self._waiting.clear()
@@ -143,12 +134,11 @@ class GroupCommit:
     # --- inside -------------------------------------------------------------------------------
 
     def _work(self) -> None:
-        """The thread."""
         while (job := self._jobs.get()) is not None:
             job()
 
     def _call(self, action: Callable[[], object]) -> None:
-        """From the thread: in the loop, if there still is one."""
+        """Pass an action from the thread to the loop, unless the loop is closed."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(action)
 
@@ -157,7 +147,7 @@ class GroupCommit:
             self._busy = True
             self.clean = False
             self._idle.clear()
-            self._loop.call_soon(self._commit)  # with what else comes in this turn
+            self._loop.call_soon(self._commit)  # the rest of this turn joins the commit
 
     def _commit(self) -> None:
         if self._closed:
@@ -177,8 +167,9 @@ class GroupCommit:
         self._hung = True
         since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         self._trouble(
-            f"a commit to {self._store.name} has been hanging since {since}: check the disk or the service that "
-            "holds the state; the server goes on by itself when the commit returns"
+            f"a commit to {self._store.name} has been hanging since {since}: check the disk or "
+            "the service that holds the state; the server goes on by itself when the "
+            "commit returns"
         )
 
     def _stop_watching(self) -> None:
@@ -186,14 +177,14 @@ class GroupCommit:
             self._watch.cancel()
 
     def _write(self, number: int, changes: dict[bytes, bytes | None]) -> None:
-        """In the thread."""
+        """Make one commit. This runs in the thread."""
         assert self._store is not None, "nothing to write to"
         began = time.perf_counter()
         try:
             self._store.commit(changes)
-        except Exception as error:  # noqa: BLE001 (whatever it is, nothing of it was stored)
+        except Exception as error:  # noqa: BLE001 (any error means that the commit failed)
             failure = error
-            self._call(lambda: self._not_done(number, changes, failure))
+            self._call(lambda: self._retry(number, changes, failure))
         else:
             self._took(time.perf_counter() - began)
             self._call(lambda: self._done(number))
@@ -209,19 +200,19 @@ class GroupCommit:
         try:
             self._release(number)
         finally:
-            self._next_one()
+            self._start_next()
 
-    def _next_one(self) -> None:
+    def _start_next(self) -> None:
         if self._changes:
             self._start()
         elif not self._busy:
-            self.clean = not self._waiting  # some still do if an effect raised
+            self.clean = not self._waiting  # effects are left over if one of them raised
             self._idle.set()
             if self._store is not None:
                 self._jobs.put(self._store.tidy)
 
-    def _not_done(self, number: int, changes: dict[bytes, bytes | None], error: Exception) -> None:
-        """None of it is safe: it goes into the next commit, under what came since."""
+    def _retry(self, number: int, changes: dict[bytes, bytes | None], error: Exception) -> None:
+        """Move a failed commit's changes into the next one. Newer changes take precedence."""
         if self._closed:
             return
         self._stop_watching()
@@ -235,7 +226,7 @@ class GroupCommit:
 
     def _release(self, number: int) -> None:
         for done in [at for at in self._charges if at <= number]:
-            for backlog, size in self._charges.pop(done).items():
-                backlog.unstored.add(-size)
+            for account, size in self._charges.pop(done).items():
+                account.add(-size)
         while self._waiting and self._waiting[0][0] <= number:
             self._execute(self._waiting.popleft()[1])

@@ -1,4 +1,4 @@
-"""Accepting on real sockets: what waits, what is cut, what is turned away, and that nothing spins."""
+"""The acceptor on real sockets: waiting, eviction, refusal and TLS handshakes."""
 
 import asyncio
 import contextlib
@@ -9,29 +9,30 @@ import resource
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
-from typing import cast
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from typing import Any, cast
 
 import pytest
 import trustme
 
-from rdzv_server.net import accept, admission
-from rdzv_server.net.accept import Acceptor
-from rdzv_server.net.admission import Admission
+from rdzv_server.net import accept
+from rdzv_server.net.accept import PEEK_BYTES, Abortable, Acceptor, Peek
+from rdzv_server.net.admission import EVICT_AFTER_S, Admission
 from rdzv_server.net.listen import listeners
-from rdzv_server.net.stream import Peer
-from tests.unit.server.net.waiting import PATIENCE_S, pause, until
+from tests.unit.server.net.conftest import Contexts
+from tests.unit.server.net.peers import Dialer, Peer
+from tests.unit.server.net.waiting import pause, until
 
 BUSY = b"busy"
 
 
-class Guest(asyncio.Protocol):
+class Guest(Abortable):
     """The server's end: a good hello is b"hello", and is answered with b"welcome"."""
 
-    def __init__(self, books: Admission) -> None:
-        self._books = books
+    def __init__(self, admission: Admission) -> None:
+        self._admission = admission
         self._transport: asyncio.Transport | None = None
-        self.greeted = self.lost = False
+        self.lost = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -39,36 +40,24 @@ class Guest(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         assert self._transport is not None
         if data == b"hello":
-            self.greeted = True
-            self._books.greeted(self)
+            self._admission.greeted(self)
         self._transport.write(b"welcome")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
-        self._books.closed(self)
+        self._admission.closed(self)
 
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
 
 
-class Client:
-    """The other end."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self.writer = reader, writer
-
-    async def hello(self) -> None:
-        self.writer.write(b"hello")
-        assert await asyncio.wait_for(self._reader.readexactly(7), PATIENCE_S) == b"welcome"
-
-    async def rest(self) -> bytes:
-        """Everything up to the end of the stream."""
-        return await asyncio.wait_for(self._reader.read(), PATIENCE_S)
+async def greet(client: Peer) -> None:
+    await client.exchange(b"hello", b"welcome")
 
 
 class Counted(socket.socket):
-    """A listening socket that counts, and fails as it is told."""
+    """A listening socket that counts its accepts and can be made to fail."""
 
     calls = 0
     failing: int | None = None
@@ -80,285 +69,251 @@ class Counted(socket.socket):
         return super().accept()
 
 
-class House:
-    """An acceptor with all that is around it."""
+class Port(Dialer):
+    """An acceptor, with a record of its connections and log lines."""
 
-    def __init__(
-        self,
-        books: Admission,
-        host: str = "127.0.0.1",
-        tls: Callable[[], ssl.SSLContext] | None = None,
-        handshake_s: float = 30,
-    ) -> None:
-        self.books = books
-        (sock,) = listeners(host, 0)
+    def __init__(self, admission: Admission, **options: Any) -> None:
+        self.admission = admission
+        (sock,) = listeners("127.0.0.1", 0)
         self.sock = Counted(fileno=sock.detach())
         self.sock.setblocking(False)
-        self.port: int = self.sock.getsockname()[1]
+        super().__init__(self.sock.getsockname()[1])
         self.lines: list[tuple[str, str, Mapping[str, object]]] = []
         self.guests: list[Guest] = []
         self.behind: list[bool] = []
-        """What the acceptor told of its backlog."""
-        self._clients: list[Client] = []
+        options = {"behind": self.behind.append, "busy": BUSY, "handshake_s": 30, **options}
         self.acceptor = Acceptor(
-            [self.sock],
-            self.protocol,
-            books,
-            lambda *line: self.lines.append(line),
-            tls=tls,
-            behind=self.behind.append,
-            busy=BUSY,
-            handshake_s=handshake_s,
+            [self.sock], self.protocol, admission, lambda *line: self.lines.append(line), **options
         )
         self.acceptor.start()
 
-    def protocol(self) -> Peer:
-        self.guests.append(Guest(self.books))
-        return cast("Peer", self.guests[-1])
+    def protocol(self) -> Guest:
+        self.guests.append(Guest(self.admission))
+        return self.guests[-1]
 
-    async def connect(self, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> Client:
-        client = Client(
-            *await asyncio.open_connection(
-                "127.0.0.1",
-                self.port,
-                local_addr=(host, 0),
-                ssl=tls,
-                server_hostname=tls and "localhost",
-            )
-        )
-        self._clients.append(client)
-        return client
-
-    async def member(self) -> Client:
+    async def member(self) -> Peer:
         client = await self.connect()
-        await client.hello()
+        await greet(client)
         return client
 
-    async def opening(self, host: str = "127.0.0.1") -> Client:
-        """Connected, accepted, silent."""
+    async def opening(self, host: str = "127.0.0.1") -> Peer:
+        """Connect and wait to be accepted, but send nothing."""
         count = len(self.guests) + 1
-        client = await self.connect(host)
+        client = await self.connect(local_addr=(host, 0))
         await until(lambda: len(self.guests) == count)
         return client
 
     def lost(self) -> list[int]:
-        """Which guests are gone."""
         return [i for i, guest in enumerate(self.guests) if guest.lost]
 
     async def close(self) -> None:
         await self.acceptor.close()
-        for client in self._clients:
-            client.writer.transport.abort()
+        await self.hang_up()
         for guest in self.guests:
             guest.abort()
-        await until(lambda: not self.books.connections)
+        await until(lambda: not self.admission.connections)
+
+
+Listen = Callable[..., Port]
 
 
 @pytest.fixture
-async def open_house() -> AsyncIterator[Callable[..., House]]:
-    """Makes acceptors, and closes them; then nobody is left in the books."""
-    made: list[House] = []
+async def listen() -> AsyncIterator[Listen]:
+    """Starts acceptors. After the test, no connection may still be counted."""
+    made: list[Port] = []
 
-    def make(*args: object, **options: object) -> House:
-        made.append(House(*args, **options))  # type: ignore[arg-type]
+    def make(admission: Admission, **options: Any) -> Port:
+        made.append(Port(admission, **options))
         return made[-1]
 
     yield make
-    for house in made:
-        await house.close()
+    for port in made:
+        await port.close()
+
+
+@pytest.fixture(autouse=True)
+def short_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("RETRY_S", "BEHIND_S", "TURN_AWAY_PAUSE_S"):
+        monkeypatch.setattr(accept, name, getattr(accept, name) / 5)
+
+
+@pytest.fixture
+def flooded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Admission, "flooded", lambda *_: True)
+    monkeypatch.setattr(accept, "EVICT_AFTER_S", 600)
 
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Openings are old soon."""
-    monkeypatch.setattr(admission, "EVICT_AFTER_S", 0.05)
-
-
-@pytest.fixture(scope="module")
-def certificates() -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Contexts for the server and for its clients."""
-    authority = trustme.CA()
-    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    authority.issue_cert("localhost").configure_cert(server)
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    authority.configure_trust(client)
-    return server, client
+    monkeypatch.setattr("rdzv_server.net.admission.EVICT_AFTER_S", 0.05)
 
 
 # --- openings ---------------------------------------------------------------------------------
 
 
 async def test_t11_the_surplus_of_openings_waits_in_the_backlog_and_is_served_later(
-    open_house: Callable[..., House],
+    listen: Listen,
 ) -> None:
-    house = open_house(Admission(100, 4))
-    clients = [await house.connect() for _ in range(20)]
-    await until(lambda: house.books.crowded)
-    calls = house.sock.calls
-    await pause(0.3)
-    assert len(house.guests) == 4
-    assert house.sock.calls == calls, "nobody asks for connections that cannot be taken"
+    port = listen(Admission(100, 4))
+    clients = [await port.connect() for _ in range(20)]
+    await until(lambda: port.admission.crowded)
+    calls = port.sock.calls
+    await pause(3 * accept.RETRY_S)
+    assert len(port.guests) == 4
+    assert port.sock.calls == calls, "it does not accept without room"
     for client in clients:
-        await client.hello()
-    assert (len(house.guests), house.books.openings, house.books.evicted) == (20, 0, 0)
-    assert not house.lines
+        await greet(client)
+    assert (len(port.guests), port.admission.openings, port.admission.evicted) == (20, 0, 0)
+    assert not port.lines
 
 
-async def test_l10_while_connections_wait_the_acceptor_says_so_and_when_none_does_any_more(
-    open_house: Callable[..., House],
+async def test_l10_the_start_and_the_end_of_a_listen_backlog_are_reported(
+    listen: Listen,
 ) -> None:
-    house = open_house(Admission(100, 4))
+    port = listen(Admission(100, 4))
     for _ in range(4):
-        await house.opening()
-    assert not house.behind, "all are accepted"
-    waiting = [await house.connect() for _ in range(3)]
-    await until(lambda: house.behind == [True])
-    await pause(0.5)
-    assert house.behind == [True]
-    for guest in house.guests[:3]:
+        await port.opening()
+    assert not port.behind, "all are accepted"
+    waiting = [await port.connect() for _ in range(3)]
+    await until(lambda: port.behind == [True])
+    await pause(2.5 * accept.BEHIND_S)
+    assert port.behind == [True]
+    for guest in port.guests[:3]:
         guest.abort()
     for client in waiting:
-        await client.hello()
-    await until(lambda: house.behind == [True, False])
+        await greet(client)
+    await until(lambda: port.behind == [True, False])
 
 
-async def test_l10_connections_that_gave_up_waiting_do_not_wait_for_ever(
-    open_house: Callable[..., House],
-) -> None:
-    house = open_house(Admission(100, 1))
-    first = await house.opening()
-    gone = await house.connect()
-    await until(lambda: house.behind == [True])
+async def test_l10_the_backlog_ends_when_its_clients_give_up(listen: Listen) -> None:
+    port = listen(Admission(100, 1))
+    first = await port.opening()
+    gone = await port.connect()
+    await until(lambda: port.behind == [True])
     gone.writer.transport.abort()
     first.writer.transport.abort()
-    await until(lambda: house.behind == [True, False])
+    await until(lambda: port.behind == [True, False])
 
 
-async def test_b24_a_burst_of_good_hellos_gets_in_whole(open_house: Callable[..., House]) -> None:
-    house = open_house(Admission(1000, 8))
-    await asyncio.gather(*[house.member() for _ in range(200)])
-    assert house.books.connections == 200
-    assert not house.lines
+async def test_b24_a_burst_of_good_hellos_gets_in_whole(listen: Listen) -> None:
+    port = listen(Admission(1000, 8))
+    await asyncio.gather(*[port.member() for _ in range(200)])
+    assert port.admission.connections == 200
+    assert not port.lines
 
 
 @pytest.mark.usefixtures("impatient")
 async def test_t11_silent_ones_are_evicted_oldest_first_and_only_as_many_as_are_needed(
-    open_house: Callable[..., House],
+    listen: Listen,
 ) -> None:
-    house = open_house(Admission(100, 2))
-    first, second = await house.opening(), await house.opening()
-    await pause(0.2)
-    assert house.lost() == [], "without pressure they have all their time"
-    await house.member()
-    assert house.lost() == [0]
+    port = listen(Admission(100, 2))
+    first, second = await port.opening(), await port.opening()
+    await pause(0.1)
+    assert port.lost() == [], "without pressure they have all their time"
+    await port.member()
+    assert port.lost() == [0]
     assert await first.rest() == b""
-    await second.hello()
+    await greet(second)
 
 
 @pytest.mark.usefixtures("impatient")
 async def test_t11_an_address_with_many_silent_ones_is_evicted_first(
-    open_house: Callable[..., House], monkeypatch: pytest.MonkeyPatch
+    listen: Listen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "OPENINGS_PER_HOST", 1)
-    house = open_house(Admission(100, 3))
-    slow = await house.opening("127.0.0.1")
+    monkeypatch.setattr("rdzv_server.net.admission.OPENINGS_PER_HOST", 1)
+    port = listen(Admission(100, 3))
+    slow = await port.opening("127.0.0.1")
     for _ in range(2):
-        await house.opening("127.0.0.2")
-    await house.member()
-    assert house.lost() == [1]
-    await slow.hello()
+        await port.opening("127.0.0.2")
+    await port.member()
+    assert port.lost() == [1]
+    await greet(slow)
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_s32_a_stall_of_the_server_evicts_nobody_whose_hello_waits_in_the_socket(
-    open_house: Callable[..., House],
+async def test_s32_a_stall_evicts_no_client_whose_hello_is_unread(
+    listen: Listen,
 ) -> None:
-    house = open_house(Admission(100, 2))
-    clients = [await house.opening(), await house.opening()]
-    late = await house.connect()
+    port = listen(Admission(100, 2))
+    clients = [await port.opening(), await port.opening()]
+    late = await port.connect()
     await pause(0.01)
-    hellos = [asyncio.ensure_future(client.hello()) for client in (*clients, late)]
+    hellos = [asyncio.ensure_future(greet(client)) for client in (*clients, late)]
     await asyncio.wait(hellos, timeout=0)
     time.sleep(0.4)
     await asyncio.gather(*hellos)
-    assert house.books.evicted == 0
+    assert port.admission.evicted == 0
 
 
 async def test_during_a_flood_a_late_hello_is_served_and_silent_ones_leave_nothing_behind(
-    open_house: Callable[..., House], monkeypatch: pytest.MonkeyPatch
+    listen: Listen, flooded: None
 ) -> None:
-    monkeypatch.setattr(Admission, "flooded", lambda books, now: True)
-    monkeypatch.setattr(accept, "EVICT_AFTER_S", 600)
-    house = open_house(Admission(100, 3))
-    evicted, late, leaving, silent = [await house.opening() for _ in range(4)]
+    port = listen(Admission(100, 3))
+    evicted, late, leaving, silent = [await port.opening() for _ in range(4)]
     assert await evicted.rest() == b""
-    await late.hello()
+    await greet(late)
     leaving.writer.close()
-    await until(lambda: house.books.connections == 2)
-    house.acceptor.stop()
+    await until(lambda: port.admission.connections == 2)
+    port.acceptor.stop()
     assert await silent.rest() == b""
-    assert house.books.connections == 1
+    assert port.admission.connections == 1
 
 
 # --- no descriptor left -----------------------------------------------------------------------
 
 
-async def test_t12_above_the_limit_everybody_is_told_why_and_members_stay(
-    open_house: Callable[..., House],
+async def test_t12_above_the_limit_new_clients_get_a_reason_and_members_stay(
+    listen: Listen,
 ) -> None:
-    house = open_house(Admission(3, 3))
-    members = [await house.member() for _ in range(3)]
+    port = listen(Admission(3, 3))
+    members = [await port.member() for _ in range(3)]
     for _ in range(5):
-        client = await house.connect()
-        client.writer.write(b"hello")
+        client = await port.connect(b"hello")
         assert await client.rest() == BUSY, "and no reset, though its hello was not wanted"
     for member in members:
-        await member.hello()
-    assert house.lost() == []
-    assert house.books.turned_away == 5
-    assert {line[:2] for line in house.lines} == {("connections_full", "error")}
-    fields = house.lines[0][2]
+        await greet(member)
+    assert port.lost() == []
+    assert port.admission.turned_away == 5
+    assert {line[:2] for line in port.lines} == {("connections_full", "error")}
+    fields = port.lines[0][2]
     assert (fields["connections"], fields["limit"]) == (3, 3)
     assert "turned away 1 new connections: 3 are open, of at most 3" in str(fields["text"])
     assert "`ulimit -n`" in str(fields["text"])
     members[0].writer.close()
-    await until(lambda: not house.books.full)
-    await house.member()
+    await until(lambda: not port.admission.full)
+    await port.member()
 
 
 async def test_a_flood_above_the_limit_is_turned_away_in_portions(
-    open_house: Callable[..., House], monkeypatch: pytest.MonkeyPatch
+    listen: Listen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accept, "ACCEPTS_PER_TURN", 4)
-    monkeypatch.setattr(accept, "TURN_AWAY_PAUSE_S", 0.01)
-    house = open_house(Admission(1, 1))
-    await house.member()
-    clients = await asyncio.gather(*[house.connect() for _ in range(30)])
+    port = listen(Admission(1, 1))
+    await port.member()
+    clients = await asyncio.gather(*[port.connect() for _ in range(30)])
     assert {await client.rest() for client in clients} == {BUSY}
-    assert len(house.lines) >= 30 / 4
+    assert len(port.lines) >= 30 / 4
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_a_silent_one_goes_before_anybody_is_turned_away(
-    open_house: Callable[..., House],
-) -> None:
-    house = open_house(Admission(2, 2))
-    member = await house.member()
-    await house.opening()
+async def test_a_silent_opening_is_evicted_before_a_client_is_refused(listen: Listen) -> None:
+    port = listen(Admission(2, 2))
+    member = await port.member()
+    await port.opening()
     await pause(0.1)
-    await house.member()
-    await member.hello()
-    assert house.lost() == [1]
-    assert house.books.turned_away == 0
+    await port.member()
+    await greet(member)
+    assert port.lost() == [1]
+    assert port.admission.turned_away == 0
 
 
-async def test_t12_without_descriptors_accepting_rests_and_goes_on_when_there_are_some(
-    open_house: Callable[..., House], monkeypatch: pytest.MonkeyPatch
+async def test_t12_accepting_pauses_until_descriptors_are_free(
+    listen: Listen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accept, "EXHAUSTED_PAUSE_S", 0.05)
-    house = open_house(Admission(100))
-    member = await house.member()
-    before = house.sock.calls
+    port = listen(Admission(100))
+    member = await port.member()
+    before = port.sock.calls
     raw = socket.socket()
     raw.setblocking(False)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -366,56 +321,55 @@ async def test_t12_without_descriptors_accepting_rests_and_goes_on_when_there_ar
     os.close(free)
     resource.setrlimit(resource.RLIMIT_NOFILE, (free, hard))
     try:
-        raw.connect_ex(("127.0.0.1", house.port))
-        await pause(0.5)
-        tries = house.sock.calls - before
-        await member.hello()
+        raw.connect_ex(("127.0.0.1", port.port))
+        began = time.monotonic()
+        await until(lambda: port.sock.calls - before >= 3)
+        assert time.monotonic() - began > 0.09, "it pauses between attempts"
+        await greet(member)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     with raw:
-        await until(lambda: len(house.guests) == 2)
-    assert 2 <= tries <= 12
-    assert {line[:2] for line in house.lines} == {("accept_failed", "error")}
-    assert house.lines[0][2]["nofile"] == free
-    assert "Too many open files; 1 are open, of at most 100" in str(house.lines[0][2]["text"])
+        await until(lambda: len(port.guests) == 2)
+    assert {line[:2] for line in port.lines} == {("accept_failed", "error")}
+    assert port.lines[0][2]["nofile"] == free
+    assert "Too many open files; 1 are open, of at most 100" in str(port.lines[0][2]["text"])
 
 
 @pytest.mark.parametrize("number", [errno.ECONNABORTED, errno.EPROTO])
-async def test_an_error_of_one_connection_is_none_of_the_socket(
-    open_house: Callable[..., House], number: int
+async def test_an_error_of_one_connection_does_not_pause_accepting(
+    listen: Listen, number: int
 ) -> None:
-    house = open_house(Admission(100))
-    house.sock.failing = number
-    client = await house.connect()
-    await until(lambda: house.sock.calls > 0)
-    house.sock.failing = None
-    await client.hello()
-    assert not house.lines
+    port = listen(Admission(100))
+    port.sock.failing = number
+    client = await port.connect()
+    await until(lambda: port.sock.calls > 0)
+    port.sock.failing = None
+    await greet(client)
+    assert not port.lines
 
 
-async def test_an_error_that_nobody_foresaw_does_not_spin(
-    open_house: Callable[..., House],
-) -> None:
-    house = open_house(Admission(100))
-    house.sock.failing = errno.EINVAL
-    client = await house.connect()
-    await pause(0.3)
-    assert house.sock.calls == 1
-    assert "Invalid argument" in str(house.lines[0][2]["text"])
-    house.sock.failing = None
-    await client.hello()
+async def test_an_unexpected_error_does_not_spin(listen: Listen) -> None:
+    port = listen(Admission(100))
+    port.sock.failing = errno.EINVAL
+    client = await port.connect()
+    await until(lambda: port.lines)
+    await pause(0.1)
+    assert port.sock.calls == 1
+    assert "Invalid argument" in str(port.lines[0][2]["text"])
+    port.sock.failing = None
+    await greet(client)
 
 
-async def test_a_flood_of_connects_leaves_every_turn_of_the_loop_to_others_too(
-    open_house: Callable[..., House], monkeypatch: pytest.MonkeyPatch
+async def test_accepts_per_turn_are_limited(
+    listen: Listen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accept, "ACCEPTS_PER_TURN", 16)
-    house = open_house(Admission(1000, 1000))
-    clients = [socket.create_connection(("127.0.0.1", house.port), 5) for _ in range(100)]
+    port = listen(Admission(1000, 1000))
+    clients = [socket.create_connection(("127.0.0.1", port.port), 5) for _ in range(100)]
     accepted: list[int] = []
 
     def turn() -> None:
-        accepted.append(len(house.guests))
+        accepted.append(len(port.guests))
         if accepted[-1] < 100:
             asyncio.get_running_loop().call_soon(turn)
 
@@ -428,21 +382,19 @@ async def test_a_flood_of_connects_leaves_every_turn_of_the_loop_to_others_too(
 
 # --- TLS --------------------------------------------------------------------------------------
 
-Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
-
 
 async def test_a_connection_under_tls_is_one_opening_from_its_handshake_to_its_hello(
-    open_house: Callable[..., House], certificates: Contexts
+    listen: Listen, certificates: Contexts
 ) -> None:
     server, client = certificates
-    house = open_house(Admission(100), tls=lambda: server)
-    guest = await house.connect(tls=client)
-    assert (house.books.connections, house.books.openings) == (1, 1)
-    await guest.hello()
-    assert (house.books.connections, house.books.openings) == (1, 0)
+    port = listen(Admission(100), tls=lambda: server)
+    guest = await port.connect(ssl=client)
+    assert (port.admission.connections, port.admission.openings) == (1, 1)
+    await greet(guest)
+    assert (port.admission.connections, port.admission.openings) == (1, 0)
     guest.writer.transport.abort()
-    await until(lambda: house.books.connections == 0)
-    assert not house.lines
+    await until(lambda: port.admission.connections == 0)
+    assert not port.lines
 
 
 @pytest.mark.parametrize(
@@ -453,39 +405,35 @@ async def test_a_connection_under_tls_is_one_opening_from_its_handshake_to_its_h
     ],
 )
 async def test_a_peer_without_tls_is_closed_and_reported_once(
-    open_house: Callable[..., House], certificates: Contexts, sent: bytes, words: str
+    listen: Listen, certificates: Contexts, sent: bytes, words: str
 ) -> None:
-    house = open_house(Admission(100), tls=lambda: certificates[0])
-    client = await house.connect()
-    client.writer.write(sent)
+    port = listen(Admission(100), tls=lambda: certificates[0])
+    client = await port.connect(sent)
     with contextlib.suppress(ConnectionError):
         await client.rest()
-    await until(lambda: bool(house.lines))
-    ((event, level, fields),) = house.lines
+    await until(lambda: port.lines)
+    ((event, level, fields),) = port.lines
     assert (event, level) == ("handshake_failed", "warning")
     assert fields["peer"] == "{}:{}".format(*client.writer.get_extra_info("sockname"))
     assert words in str(fields["reason"])
-    assert house.books.connections == 0
+    assert port.admission.connections == 0
 
 
-async def test_t10_a_peer_that_says_nothing_has_no_longer_than_a_hello_has(
-    open_house: Callable[..., House], certificates: Contexts
-) -> None:
-    house = open_house(Admission(100), tls=lambda: certificates[0], handshake_s=0.2)
-    client = await house.connect()
-    with contextlib.suppress(ConnectionError):
-        assert await client.rest() == b""
-    await until(lambda: house.books.connections == 0)
-    assert [line[0] for line in house.lines] == ["handshake_failed"]
-    assert "longer than 0.2 seconds" in str(house.lines[0][2]["reason"])
+async def test_t10_a_silent_tls_peer_times_out(listen: Listen, certificates: Contexts) -> None:
+    port = listen(Admission(100), tls=lambda: certificates[0], handshake_s=0.2)
+    client = await port.connect()
+    await client.dropped()
+    await until(lambda: port.admission.connections == 0)
+    assert [line[0] for line in port.lines] == ["handshake_failed"]
+    assert "longer than 0.2 seconds" in str(port.lines[0][2]["reason"])
 
 
 @pytest.mark.parametrize("how", ["close", "abort"])
 async def test_a_peer_that_leaves_during_its_handshake_leaves_nothing_behind(
-    open_house: Callable[..., House], certificates: Contexts, how: str
+    listen: Listen, certificates: Contexts, how: str
 ) -> None:
-    house = open_house(Admission(100), tls=lambda: certificates[0])
-    client = await house.opening()
+    port = listen(Admission(100), tls=lambda: certificates[0])
+    client = await port.opening()
     client.writer.write(b"\x16\x03\x01\x02\x00")
     if how == "close":
         client.writer.close()
@@ -495,123 +443,157 @@ async def test_a_peer_that_leaves_during_its_handshake_leaves_nothing_behind(
             socket.SOL_SOCKET, socket.SO_LINGER, linger
         )
         client.writer.transport.abort()
-    await until(lambda: house.books.connections == 0)
-    assert [line[0] for line in house.lines] == ["handshake_failed"]
+    await until(lambda: port.admission.connections == 0)
+    assert [line[0] for line in port.lines] == ["handshake_failed"]
 
 
 @pytest.mark.usefixtures("impatient")
 async def test_handshakes_are_limited_and_the_oldest_silent_one_makes_way(
-    open_house: Callable[..., House], certificates: Contexts, monkeypatch: pytest.MonkeyPatch
+    listen: Listen, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accept, "TLS_HANDSHAKES_MAX", 2)
     server, tls = certificates
-    house = open_house(Admission(100), tls=lambda: server)
-    first, _ = await house.opening(), await house.opening()
-    client = await house.connect(tls=tls)
-    await client.hello()
+    port = listen(Admission(100), tls=lambda: server)
+    first, _ = await port.opening(), await port.opening()
+    client = await port.connect(ssl=tls)
+    await greet(client)
     assert await first.rest() == b""
-    assert (len(house.guests), house.books.openings, house.books.evicted) == (3, 1, 1)
-    assert not house.lines, "a peer that had to go did nothing wrong"
+    assert (len(port.guests), port.admission.openings, port.admission.evicted) == (3, 1, 1)
+    assert not port.lines, "a peer that had to go did nothing wrong"
 
 
 async def test_a_flood_does_not_shorten_the_time_of_a_real_handshake(
-    open_house: Callable[..., House], certificates: Contexts, monkeypatch: pytest.MonkeyPatch
+    listen: Listen, certificates: Contexts, flooded: None
 ) -> None:
-    monkeypatch.setattr(Admission, "flooded", lambda books, now: True)
-    monkeypatch.setattr(accept, "EVICT_AFTER_S", 600)
-    house = open_house(Admission(100), tls=lambda: certificates[0])
+    port = listen(Admission(100), tls=lambda: certificates[0])
     began = asyncio.get_running_loop().time()
-    await house.connect(tls=certificates[1])
-    assert house.books.victim(began + admission.EVICT_AFTER_S - 0.1) is None
+    await port.connect(ssl=certificates[1])
+    assert port.admission.victim(began + EVICT_AFTER_S - 0.1) is None
 
 
 async def test_a_handshake_that_ends_lets_the_next_one_in(
-    open_house: Callable[..., House], certificates: Contexts, monkeypatch: pytest.MonkeyPatch
+    listen: Listen, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accept, "TLS_HANDSHAKES_MAX", 1)
     monkeypatch.setattr(accept, "RETRY_S", 60.0)
     server, tls = certificates
-    house = open_house(Admission(100), tls=lambda: server)
-    for client in await asyncio.gather(*[house.connect(tls=tls) for _ in range(10)]):
-        await client.hello()
+    port = listen(Admission(100), tls=lambda: server)
+    for client in await asyncio.gather(*[port.connect(ssl=tls) for _ in range(10)]):
+        await greet(client)
 
 
-async def test_the_next_connection_gets_the_certificate_of_then(
-    open_house: Callable[..., House], certificates: Contexts
+async def test_new_connections_get_the_current_certificate(
+    listen: Listen, certificates: Contexts
 ) -> None:
     server, tls = certificates
     other = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("localhost").configure_cert(other)
     contexts = [server]
-    house = open_house(Admission(100), tls=lambda: contexts[0])
-    await (await house.connect(tls=tls)).hello()
+    port = listen(Admission(100), tls=lambda: contexts[0])
+    await greet(await port.connect(ssl=tls))
     contexts[0] = other
     with pytest.raises(ssl.SSLCertVerificationError):
-        await house.connect(tls=tls)
-    await until(lambda: bool(house.lines))
-    assert house.lines[0][2]["reason"] == "closed during the handshake"
+        await port.connect(ssl=tls)
+    await until(lambda: port.lines)
+    assert port.lines[0][2]["reason"] == "closed during the handshake"
 
 
 # --- the end ----------------------------------------------------------------------------------
 
 
 async def test_closing_cuts_handshakes_and_keeps_connections(
-    open_house: Callable[..., House], certificates: Contexts
+    listen: Listen, certificates: Contexts
 ) -> None:
     server, tls = certificates
-    house = open_house(Admission(100), tls=lambda: server)
-    member = await house.connect(tls=tls)
-    await member.hello()
-    shaking = await house.opening()
-    await house.acceptor.close()
-    await house.acceptor.close()
-    assert house.books.connections == 1
+    port = listen(Admission(100), tls=lambda: server)
+    member = await port.connect(ssl=tls)
+    await greet(member)
+    shaking = await port.opening()
+    await port.acceptor.close()
+    await port.acceptor.close()
+    assert port.admission.connections == 1
     assert await shaking.rest() == b""
-    await member.hello()
+    await greet(member)
     with pytest.raises(ConnectionRefusedError):
-        await house.connect()
+        await port.connect()
 
 
-async def test_stopping_takes_nobody_new_and_keeps_what_is_there(
-    open_house: Callable[..., House],
-) -> None:
-    house = open_house(Admission(100, 2))
-    member, opening = await house.member(), await house.opening()
-    house.acceptor.stop()
-    house.acceptor.stop()
+async def test_stopping_refuses_new_connections_and_keeps_open_ones(listen: Listen) -> None:
+    port = listen(Admission(100, 2))
+    member, opening = await port.member(), await port.opening()
+    port.acceptor.stop()
+    port.acceptor.stop()
     with pytest.raises(ConnectionRefusedError):
-        await house.connect()
-    await member.hello()
-    await opening.hello()
+        await port.connect()
+    await greet(member)
+    await greet(opening)
 
 
-async def test_stopping_while_there_is_no_room_stays_stopped(
-    open_house: Callable[..., House],
-) -> None:
-    house = open_house(Admission(100, 1))
-    opening = await house.opening()
-    waiting = await house.connect()
+async def test_stopping_while_there_is_no_room_stays_stopped(listen: Listen) -> None:
+    port = listen(Admission(100, 1))
+    opening = await port.opening()
+    waiting = await port.connect()
     await pause(0.05)
-    house.acceptor.stop()
-    await opening.hello()
-    with contextlib.suppress(ConnectionError):
-        assert await waiting.rest() == b""
-    assert len(house.guests) == 1
+    port.acceptor.stop()
+    await greet(opening)
+    await waiting.dropped()
+    assert len(port.guests) == 1
 
 
-async def test_what_was_accepted_in_the_turn_of_the_end_is_closed(
-    open_house: Callable[..., House],
-) -> None:
-    house = open_house(Admission(100))
+async def test_a_connection_accepted_while_closing_is_closed(listen: Listen) -> None:
+    port = listen(Admission(100))
     ends: list[asyncio.Task[None]] = []
-    plain = house.protocol
+    plain = port.protocol
 
-    def protocol() -> Peer:
-        ends.append(asyncio.ensure_future(house.acceptor.close()))
+    def protocol() -> Guest:
+        ends.append(asyncio.ensure_future(port.acceptor.close()))
         return plain()
 
-    house.acceptor._protocol = protocol
-    client = await house.connect()
+    port.acceptor._protocol = protocol
+    client = await port.connect()
     assert await client.rest() == b""
     await asyncio.gather(*ends)
-    assert house.books.connections == 0
+    assert port.admission.connections == 0
+
+
+# --- waiting for the first message --------------------------------------------------------------
+
+
+Pair = tuple[socket.socket, socket.socket]
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as client,
+        listener.accept()[0] as accepted,
+    ):
+        yield client, accepted
+
+
+@pytest.mark.parametrize("rest", [b".", b"x" * PEEK_BYTES, b""], ids=["end", "too long", "close"])
+async def test_half_a_message_waits_for_the_rest_and_stays_unread(pair: Pair, rest: bytes) -> None:
+    client, accepted = pair
+    seen: list[bytes] = []
+    ends: list[str | None] = []
+
+    def complete(data: bytes) -> bool:
+        seen.append(data)
+        return data.endswith(b".")
+
+    Peek(accepted, complete, 60, ends.append)
+    client.sendall(b"half")
+    await until(lambda: seen)
+    assert not ends
+    client.sendall(rest)
+    client.close()
+    await until(lambda: ends)
+    assert ends == [None if rest else "closed before its first message"]
+    assert accepted.recv(4) == b"half"
+
+
+async def test_silence_has_a_deadline(pair: Pair) -> None:
+    ends: list[str | None] = []
+    assert not Peek(pair[1], bool, 0.01, ends.append).look()
+    await until(lambda: ends == ["its first message took longer than 0.01 seconds"])

@@ -1,4 +1,8 @@
-"""Who may come in: limits, and who goes first when there are too many."""
+"""Connection limits and the order of eviction."""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
 
 import pytest
 
@@ -8,32 +12,36 @@ from rdzv_server.net.admission import (
     OPENINGS_PER_HOST,
     RESERVE,
     Admission,
+    Stage,
     capacity,
 )
+from rdzv_server.net.listen import BACKLOG
 
 LATE = EVICT_AFTER_S + 0.1
 
 
-class Entry:
-    """A connection that knows whether it was cut."""
-
-    def __init__(self) -> None:
-        self.cut = 0
+@dataclass(eq=False)
+class Caller:
+    came_at: float = 0
+    host: str = ""
+    stage: Stage = Stage.SILENT
+    needs_s: float | None = None
+    """The time from accept to welcome. None means that it never gets in."""
+    in_at: float = float("inf")
+    cut: bool = False
 
     def abort(self) -> None:
-        self.cut += 1
+        self.cut = True
 
 
-def filled(admission: Admission, count: int, host: str = "10.0.0.1", at: float = 0) -> list[Entry]:
-    """That many openings."""
-    entries = [Entry() for _ in range(count)]
+def filled(admission: Admission, count: int, host: str = "10.0.0.1", at: float = 0) -> list[Caller]:
+    entries = [Caller() for _ in range(count)]
     for entry in entries:
-        admission.opened(entry, host, at)
+        admission.opened(entry, host, at, entry.abort)
     return entries
 
 
-def cut(entries: list[Entry]) -> list[int]:
-    """Which of them were cut."""
+def cut(entries: list[Caller]) -> list[int]:
     return [i for i, entry in enumerate(entries) if entry.cut]
 
 
@@ -70,12 +78,12 @@ def test_openings_and_members_count_up_to_the_limit_together() -> None:
     assert (admission.full, admission.openings) == (False, 0)
     (opening,) = filled(admission, 1)
     assert (admission.full, admission.openings) == (True, 1)
-    for entry in (opening, opening, members[0], Entry()):
+    for entry in (opening, opening, members[0], Caller()):
         admission.closed(entry)
     assert (admission.connections, admission.openings) == (2, 0)
 
 
-def test_the_oldest_goes_first_and_nobody_within_its_time() -> None:
+def test_the_oldest_opening_is_evicted_first_and_none_early() -> None:
     admission = Admission(8)
     entries = filled(admission, 1) + filled(admission, 1, at=1)
     assert not admission.evict(EVICT_AFTER_S)
@@ -106,7 +114,7 @@ def test_a_member_is_never_evicted() -> None:
     assert not member.cut
 
 
-def test_t11_an_address_with_too_many_has_its_own_evicted_before_older_ones_of_others() -> None:
+def test_t11_a_greedy_address_is_evicted_first() -> None:
     admission = Admission(1000)
     honest = filled(admission, OPENINGS_PER_HOST, "10.0.0.1", at=0)
     hostile = filled(admission, OPENINGS_PER_HOST + 2, "10.0.0.2", at=1)
@@ -117,7 +125,7 @@ def test_t11_an_address_with_too_many_has_its_own_evicted_before_older_ones_of_o
     assert (cut(honest), cut(hostile)) == ([0], [0, 1])
 
 
-def test_the_one_with_too_many_is_left_alone_while_its_openings_are_young() -> None:
+def test_young_openings_of_a_greedy_address_are_spared() -> None:
     admission = Admission(1000)
     honest = filled(admission, 1, "10.0.0.1", at=0)
     hostile = filled(admission, OPENINGS_PER_HOST + 1, "10.0.0.2", at=1)
@@ -125,7 +133,7 @@ def test_the_one_with_too_many_is_left_alone_while_its_openings_are_young() -> N
     assert (cut(honest), cut(hostile)) == ([0], [])
 
 
-def test_only_the_named_ones_are_looked_at() -> None:
+def test_eviction_can_be_limited_to_some_openings() -> None:
     admission = Admission(1000)
     entries = filled(admission, 3)
     assert not admission.evict(LATE, among=())
@@ -133,20 +141,12 @@ def test_only_the_named_ones_are_looked_at() -> None:
     assert cut(entries) == [1]
 
 
-def test_an_opening_may_be_cut_in_another_way_than_a_connection() -> None:
-    admission, ways = Admission(8), []
-    entry = Entry()
-    admission.opened(entry, "10.0.0.1", 0, lambda: ways.append("handshake"))
-    admission.evict(LATE)
-    assert (ways, entry.cut) == (["handshake"], 0)
-
-
-def test_a_connection_that_is_handed_over_counts_once_and_is_no_opening() -> None:
+def test_a_handed_over_connection_counts_once_and_not_as_an_opening() -> None:
     admission = Admission(8)
     (old,) = filled(admission, 1)
-    new = Entry()
+    new = Caller()
     admission.handed_over(old, new)
-    admission.handed_over(old, Entry())
+    admission.handed_over(old, Caller())
     assert (admission.connections, admission.openings) == (1, 0)
     admission.closed(old)
     assert admission.connections == 1
@@ -156,7 +156,7 @@ def test_a_connection_that_is_handed_over_counts_once_and_is_no_opening() -> Non
 
 def test_a_port_of_a_store_takes_a_descriptor_but_no_opening() -> None:
     admission = Admission(1)
-    port = Entry()
+    port = Caller()
     admission.hold(port)
     assert (admission.full, admission.openings) == (True, 0)
     assert not admission.evict(99)
@@ -164,7 +164,7 @@ def test_a_port_of_a_store_takes_a_descriptor_but_no_opening() -> None:
     assert not admission.full
 
 
-def test_who_waits_is_told_once_and_only_when_there_is_room() -> None:
+def test_a_waiter_is_called_once_when_there_is_room() -> None:
     admission, told = Admission(4, 2), []
     members = filled(admission, 2)
     for member in members:
@@ -186,3 +186,88 @@ def test_who_waits_is_told_once_and_only_when_there_is_room() -> None:
     admission.forget(room)
     admission.closed(openings[0])
     assert told == [3]
+
+
+# --- floods and large jobs, in virtual time -----------------------------------------------------
+
+
+STEP_S = 0.01
+
+HOSTS: dict[str, Callable[[int], str]] = {
+    "same": lambda number: "home",
+    "one": lambda number: "stranger",
+    "many": str,
+    "mixed": lambda number: str(number) if number % 5 else "stranger",
+}
+
+
+def play(callers: list[Caller], seconds: float) -> Admission:
+    """Admit the callers as an acceptor would."""
+    admission = Admission(20_000)
+    coming = deque(sorted(callers, key=lambda caller: caller.came_at))
+    backlog: deque[Caller] = deque()
+    due: dict[int, list[Caller]] = {}
+    for step in range(round(seconds / STEP_S)):
+        now = step * STEP_S
+        while coming and coming[0].came_at <= now:
+            backlog.append(coming.popleft())
+        for caller in due.pop(step, []):
+            if not caller.cut:
+                caller.in_at = now
+                admission.greeted(caller)
+        while backlog and (
+            not admission.crowded or (admission.pressed(now) and admission.evict(now))
+        ):
+            caller = backlog.popleft()
+            admission.opened(caller, caller.host, now, caller.abort)
+            admission.advanced(caller, caller.stage)
+            if caller.needs_s is not None:
+                due.setdefault(step + round(caller.needs_s / STEP_S), []).append(caller)
+        assert len(backlog) <= BACKLOG
+        assert admission.openings <= OPENINGS_MAX
+    return admission
+
+
+def flood(hosts: str, *stages: Stage) -> list[Caller]:
+    return [Caller(n / 2_000, HOSTS[hosts](n), stages[n % len(stages)]) for n in range(12_000)]
+
+
+@pytest.mark.parametrize("hosts", HOSTS)
+@pytest.mark.parametrize("stages", [[Stage.SILENT], [Stage.SPOKE], [Stage.SILENT, Stage.SPOKE]])
+def test_a_distant_token_holder_gets_in_within_two_seconds(hosts: str, stages: list[Stage]) -> None:
+    honest = [Caller(n / 10, "home", Stage.CREDIBLE, 0.5) for n in range(40)]
+    play(flood(hosts, *stages) + honest, 6)
+    assert max(caller.in_at - caller.came_at for caller in honest) < 2
+
+
+@pytest.mark.parametrize(("hosts", "stage"), [("same", Stage.SILENT), ("one", Stage.SPOKE)])
+def test_a_client_without_a_ticket_survives_a_flood_of_another_stage_or_address(
+    hosts: str, stage: Stage
+) -> None:
+    honest = [Caller(n / 10, "home", Stage.SPOKE, 0.5) for n in range(40)]
+    play(flood(hosts, stage) + honest, 6)
+    assert max(caller.in_at - caller.came_at for caller in honest) < 2
+
+
+@pytest.mark.parametrize(
+    ("stage", "needs_s"), [(Stage.SILENT, 0.9), (Stage.SPOKE, 0.9), (Stage.CREDIBLE, 1.9)]
+)
+def test_thousands_of_slow_clients_from_one_address_are_not_a_flood(
+    stage: Stage, needs_s: float
+) -> None:
+    herd = [Caller(0, "home", stage, needs_s) for _ in range(4_000)]
+    dead = [Caller(0, "home", Stage.SILENT) for _ in range(20)]
+    play(dead + herd, 40)
+    assert all(caller.in_at < 40 for caller in herd)
+
+
+def test_a_large_job_gets_in_during_a_flood() -> None:
+    herd = [Caller(2 + n / 3_000, "home", Stage.CREDIBLE, 0.05) for n in range(3_000)]
+    play(flood("same", Stage.SPOKE) + herd, 6)
+    assert max(caller.in_at - caller.came_at for caller in herd) < 2
+
+
+def test_a_flood_is_forgotten() -> None:
+    admission = play(flood("one", Stage.SILENT), 3)
+    assert admission.flooded(3)
+    assert not admission.flooded(10)

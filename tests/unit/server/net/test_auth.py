@@ -1,121 +1,76 @@
+import os
 import random
+from pathlib import Path
+
+import pytest
 
 from rdzv.session.auth import Prover
-from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
-from rdzv_proto.messages import Authenticate, HelloAdmin
+from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
+from rdzv_proto.messages import HelloAdmin
 from rdzv_server.net.admission import Stage
 from rdzv_server.net.auth import (
     ADDRESSES_MAX,
     DELAY_S,
     DELAY_S_MAX,
     FORGOTTEN_S,
-    Challenge,
     Delays,
     Gate,
+    TokenBook,
 )
+from tests.unit.server.net.peers import MASTER, prove
 
-MASTER = Token(EVERYTHING, b"m" * 32)
+A, B = Token(EVERYTHING, b"a" * 32), Token(EVERYTHING, b"b" * 32)
+JOIN = Grant(Scope.JOIN, "llama")
 BODY = b"the hello as it was sent"
 CERTIFICATE = b"d" * 32
 
 
-class Book:
-    """Tokens in force, without a file."""
-
-    def __init__(self, *tokens: Token) -> None:
-        self._tokens = tokens
-
-    def secret(self, key: str, grant: Grant) -> tuple[bytes, bool]:
-        for token in self._tokens:
-            if token.key == key:
-                return token.derive(grant).secret, True
-        return b"?" * 32, False
+def passes(gate: Gate, token: Token = MASTER, **changed: bytes) -> bool:
+    asked = gate.challenge(HelloAdmin(), BODY)
+    seen = {"body": BODY, "challenge": asked.nonce, "certificate": CERTIFICATE} | changed
+    return gate.check(asked, prove(token=token, **seen)[0], CERTIFICATE) is not None
 
 
-def gate() -> Gate:
-    return Gate(Book(MASTER))  # type: ignore[arg-type]
+def test_t2_a_correct_proof_passes_and_gets_the_servers_proof(gate: Gate) -> None:
+    asked = gate.challenge(HelloAdmin(), BODY)
+    answer, expected = prove(BODY, asked.nonce, MASTER.derive(JOIN), CERTIFICATE)
+    assert gate.check(asked, answer, CERTIFICATE) == (HelloAdmin(), JOIN, expected)
 
 
-def answer(asked: Challenge, token: Token, **changed: object) -> Authenticate:
-    fields = {"body": BODY, "certificate": CERTIFICATE, "grant": token.grant, "nonce": b"n" * 32}
-    fields |= changed
-    transcript = Transcript(
-        fields["body"], asked.nonce, b"n" * 32, fields["grant"], fields["certificate"],  # type: ignore[arg-type]
-    )  # fmt: skip
-    return Authenticate(
-        key=bytes.fromhex(token.key), scope=token.grant.scope.value, run=token.grant.run,
-        nonce=fields["nonce"], proof=transcript.client_proof(token.secret),  # type: ignore[arg-type]
-    )  # fmt: skip
+def test_t2_challenges_are_never_the_same(gate: Gate) -> None:
+    assert len({gate.challenge(HelloAdmin(), BODY).nonce for _ in range(1000)}) == 1000
 
 
-def test_t2_who_knows_the_token_passes_and_gets_a_proof_of_the_server() -> None:
-    token = MASTER.derive(Grant(Scope.JOIN, "llama"))
-    asked = gate().challenge(HelloAdmin(), BODY)
-    passed = gate().check(asked, answer(asked, token), CERTIFICATE)
-    assert passed is not None
-    assert passed.grant == token.grant
-    assert passed.hello == HelloAdmin()
-    expected = Transcript(BODY, asked.nonce, b"n" * 32, token.grant, CERTIFICATE)
-    assert passed.proof == expected.server_proof(token.secret)
+def test_t4_t6_t21_a_proof_covers_certificate_challenge_and_hello(gate: Gate) -> None:
+    assert passes(gate)
+    assert not passes(gate, certificate=b"x" * 32)
+    assert not passes(gate, certificate=b"")
+    assert not passes(gate, challenge=gate.challenge(HelloAdmin(), BODY).nonce)
+    assert not passes(gate, body=BODY + b"!")
 
 
-def test_t2_challenges_are_never_the_same() -> None:
-    assert len({gate().challenge(HelloAdmin(), BODY).nonce for _ in range(1000)}) == 1000
-
-
-def test_t21_a_changed_hello_does_not_pass() -> None:
-    asked = gate().challenge(HelloAdmin(), BODY)
-    assert gate().check(asked, answer(asked, MASTER, body=BODY + b"!"), CERTIFICATE) is None
-
-
-def test_t4_a_proof_for_another_certificate_does_not_pass() -> None:
-    asked = gate().challenge(HelloAdmin(), BODY)
-    assert gate().check(asked, answer(asked, MASTER, certificate=b"x" * 32), CERTIFICATE) is None
-    assert gate().check(asked, answer(asked, MASTER, certificate=b""), CERTIFICATE) is None
-
-
-def test_t6_a_proof_for_another_challenge_does_not_pass() -> None:
-    first, second = (gate().challenge(HelloAdmin(), BODY) for _ in range(2))
-    assert gate().check(second, answer(first, MASTER), CERTIFICATE) is None
-
-
-def test_t3_a_token_claims_no_more_than_it_is_for() -> None:
-    token = MASTER.derive(Grant(Scope.JOIN, "llama"))
-    asked = gate().challenge(HelloAdmin(), BODY)
+def test_t3_a_token_cannot_claim_another_grant(gate: Gate) -> None:
+    token = MASTER.derive(JOIN)
     for grant in (Grant(Scope.ADMIN, "llama"), Grant(Scope.JOIN, "other"), EVERYTHING):
-        raised = Token(grant, token.secret, token.key)
-        assert gate().check(asked, answer(asked, raised), CERTIFICATE) is None
+        assert not passes(gate, Token(grant, token.secret, token.key))
 
 
-def test_t2_unknown_tokens_do_not_pass_even_with_the_secret_of_nobody() -> None:
-    asked = gate().challenge(HelloAdmin(), BODY)
-    for secret in (b"w" * 32, b"?" * 32):
-        assert gate().check(asked, answer(asked, Token(EVERYTHING, secret)), CERTIFICATE) is None
+def test_t2_unknown_tokens_fail_even_with_the_decoy_secret(gate: Gate) -> None:
+    assert not passes(gate, A)
+    assert not passes(gate, gate._tokens._decoy)
 
 
 # --- delays -----------------------------------------------------------------------------------
 
 
-def test_t19_refusals_are_late_and_later_the_more_there_are() -> None:
+def test_t19_refusals_are_delayed_more_with_each_failure() -> None:
     delays = Delays(random.Random(1))
     seen = [delays.next_s("10.0.0.1", 100.0) for _ in range(200)]
-    assert DELAY_S[0] <= seen[0] <= DELAY_S[1]
+    assert 0.1 <= DELAY_S[0] <= seen[0] <= DELAY_S[1]
     assert sum(seen[:10]) < sum(seen[10:20]) < sum(seen[20:30])
     assert max(seen) == DELAY_S_MAX
-
-
-def test_t19_other_addresses_do_not_wait_longer() -> None:
-    delays = Delays(random.Random(1))
-    for _ in range(200):
-        delays.next_s("10.0.0.1", 100.0)
-    assert delays.next_s("10.0.0.2", 100.0) <= DELAY_S[1]
-
-
-def test_t19_wrong_proofs_are_forgotten_after_a_while() -> None:
-    delays = Delays(random.Random(1))
-    for _ in range(200):
-        delays.next_s("10.0.0.1", 100.0)
-    assert delays.next_s("10.0.0.1", 100.1 + FORGOTTEN_S) <= DELAY_S[1]
+    assert delays.next_s("10.0.0.2", 100.0) <= DELAY_S[1], "other addresses are not affected"
+    assert delays.next_s("10.0.0.1", 100.1 + FORGOTTEN_S) <= DELAY_S[1], "failures are forgotten"
 
 
 def test_addresses_are_counted_within_a_bound() -> None:
@@ -125,10 +80,93 @@ def test_addresses_are_counted_within_a_bound() -> None:
     assert len(delays._failures) == ADDRESSES_MAX
 
 
-def test_only_the_ticket_of_a_token_in_force_makes_a_hello_credible() -> None:
+def test_only_the_ticket_of_a_token_in_force_makes_a_hello_credible(gate: Gate) -> None:
     def stage(token: Token | None) -> Stage:
-        return gate().stage(HelloAdmin(ticket=Prover(token).ticket()))
+        return gate.stage(HelloAdmin(ticket=Prover(token).ticket()))
 
     assert stage(MASTER.derive(Grant(Scope.JOIN, "llama"))) is Stage.CREDIBLE
-    for token in (None, Token(EVERYTHING, b"?" * 32), Token(EVERYTHING, b"w" * 32, MASTER.key)):
+    for token in (None, gate._tokens._decoy, Token(EVERYTHING, b"w" * 32, MASTER.key)):
         assert stage(token) is Stage.SPOKE
+
+
+# --- the token file -----------------------------------------------------------------------------
+
+
+def write(path: Path, *tokens: Token) -> Path:
+    path.write_text("".join(f"{token.text()}\n" for token in tokens))
+    path.chmod(0o600)
+    return path
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "token"
+
+
+def test_a_master_token_stands_for_all_that_is_derived_from_it(path: Path) -> None:
+    book = TokenBook(write(path, A))
+    assert book.secret(A.key, EVERYTHING) == (A.secret, True)
+    assert book.secret(A.key, JOIN) == (A.derive(JOIN).secret, True)
+
+
+def test_a_derived_token_in_the_file_stands_for_itself_only(path: Path) -> None:
+    book = TokenBook(write(path, A.derive(JOIN)))
+    assert book.secret(A.key, JOIN) == (A.derive(JOIN).secret, True)
+    for grant in (EVERYTHING, Grant(Scope.JOIN, "other"), Grant(Scope.READ, "llama")):
+        secret, known = book.secret(A.key, grant)
+        assert not known
+        assert secret not in (A.secret, A.derive(grant).secret, A.derive(JOIN).secret)
+
+
+def test_two_tokens_are_valid_during_a_rotation(path: Path) -> None:
+    book = TokenBook(write(path, A, B))
+    assert book.keys == [A.key, B.key]
+    for token in (A, B):
+        assert book.secret(token.key, JOIN) == (token.derive(JOIN).secret, True)
+
+
+def test_an_unknown_key_gets_a_random_secret(path: Path) -> None:
+    one, other = TokenBook(write(path, A)), TokenBook(path)
+    secret, known = one.secret(B.key, JOIN)
+    assert not known
+    assert secret != B.derive(JOIN).secret
+    assert secret != other.secret(B.key, JOIN)[0]
+
+
+def test_a_removed_token_is_out_of_force_after_a_reload(path: Path) -> None:
+    book = TokenBook(write(path, A, B))
+    write(path, B)
+    assert book.secret(A.key, JOIN)[1]
+    book.reload()
+    assert not book.secret(A.key, JOIN)[1]
+    assert book.secret(B.key, JOIN)[1]
+
+
+def test_a_bad_file_leaves_the_old_tokens_valid(path: Path) -> None:
+    book = TokenBook(write(path, A))
+    path.write_text("rubbish\n")
+    with pytest.raises(ValueError, match="line 1"):
+        book.reload()
+    assert book.secret(A.key, JOIN)[1]
+
+
+def test_t20_a_file_that_is_missing_or_open_to_others_is_refused(path: Path) -> None:
+    with pytest.raises(ValueError, match=f"cannot read token file {path}.*rdzv token new > {path}"):
+        TokenBook(path)
+    write(path, A).chmod(0o644)
+    with pytest.raises(ValueError, match="chmod 600"):
+        TokenBook(path)
+
+
+def test_a_pipe_is_refused_without_blocking(path: Path) -> None:
+    os.mkfifo(path, 0o600)
+    with pytest.raises(ValueError, match="not a regular file"):
+        TokenBook(path)
+
+
+def test_a_secret_mounted_through_links_is_read(path: Path, tmp_path: Path) -> None:
+    """Orchestrators mount a secret as a link into a folder that they replace."""
+    (tmp_path / "..data").mkdir()
+    write(tmp_path / "..data" / "token", A)
+    path.symlink_to("..data/token")
+    assert TokenBook(path).keys == [A.key]

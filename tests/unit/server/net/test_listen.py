@@ -1,10 +1,10 @@
-"""Sockets to listen on."""
+"""Listening sockets and address formats."""
 
 import socket
 
 import pytest
 
-from rdzv_server.net.listen import ListenError, bind, is_loopback, listeners
+from rdzv_server.net.listen import ListenError, bind, host_of, is_loopback, listeners, shown
 
 
 def _has_ipv6() -> bool:
@@ -89,3 +89,19 @@ def test_further_ports_are_opened_without_a_name_lookup(monkeypatch: pytest.Monk
     monkeypatch.delattr(socket, "getaddrinfo")
     for sock in sockets + bind("localhost", 0):
         sock.close()
+
+
+@pytest.mark.parametrize(
+    ("address", "host", "text"),
+    [
+        (("10.0.0.1", 29500), "10.0.0.1", "10.0.0.1:29500"),
+        (("::ffff:10.0.0.1", 29500, 0, 0), "10.0.0.1", "10.0.0.1:29500"),
+        (("fe80::1", 29500, 0, 2), "fe80::1", "[fe80::1]:29500"),
+        (None, "", ":0"),
+        ((), "", ":0"),
+        ("", "", ":0"),
+    ],
+)
+def test_addresses(address: object, host: str, text: str) -> None:
+    assert host_of(address) == host
+    assert shown(address) == text

@@ -1,86 +1,93 @@
+from functools import partial
+
 import pytest
 
 from rdzv_server.net.pacing import (
     ALONE_S,
     BURST,
+    FLUSH_BYTES_PER_TURN,
+    FLUSHES_PER_TURN,
+    FRAME_SWEEPS,
+    LOSSES_S,
     PER_RUN_S_MIN,
     PER_TURN_S,
     RATE_PER_S,
     SERVING_S,
+    SWEEP_S,
+    UNREAD_SWEEPS,
     Budget,
-    Turns,
+    ClosedConnections,
+    Outbox,
+    Pace,
+    SlowPeers,
+    TokenBucket,
 )
+from tests.unit.server.net.turns import Loop
 
 
-def test_one_run_alone_has_more_of_a_turn() -> None:
-    turns = Turns()
-    share = turns.share("a")
-    assert turns.left_s(share) == ALONE_S > PER_TURN_S
+@pytest.fixture
+def pace(loop: Loop) -> Pace:
+    return loop.pace
 
 
-def test_two_runs_have_a_share_each_that_is_full_again_in_the_next_turn() -> None:
-    turns = Turns()
-    a, b = turns.share("a"), turns.share("b")
-    assert turns.left_s(a) == turns.left_s(b) == PER_TURN_S
+def test_one_run_alone_has_more_of_a_turn(pace: Pace) -> None:
+    share = pace.share("a")
+    assert pace.left_s(share) == ALONE_S > PER_TURN_S
+
+
+def test_two_runs_have_a_share_each_that_is_full_again_in_the_next_turn(pace: Pace) -> None:
+    a, b = pace.share("a"), pace.share("b")
+    assert pace.left_s(a) == pace.left_s(b) == PER_TURN_S
     a.left_s -= 0.004
-    assert turns.left_s(a) == PER_TURN_S - 0.004
-    turns.next()
-    assert turns.left_s(a) == PER_TURN_S
+    assert pace.left_s(a) == PER_TURN_S - 0.004
+    pace._end_turn()
+    assert pace.left_s(a) == PER_TURN_S
 
 
-def test_l10_runs_that_want_more_than_a_turn_share_the_next_one() -> None:
-    turns = Turns()
-    shares = [turns.share(str(n)) for n in range(4)]
+def test_l10_runs_that_want_more_than_a_turn_share_the_next_one(pace: Pace) -> None:
+    shares = [pace.share(str(n)) for n in range(4)]
     for share in shares * 2:
-        turns.exhausted(share)
-    turns.next()
-    assert [turns.left_s(share) for share in shares] == [PER_TURN_S / 4] * 4
-    turns.next()
-    assert turns.left_s(shares[0]) == PER_TURN_S
+        pace.exhausted(share)
+    pace._end_turn()
+    assert [pace.left_s(share) for share in shares] == [PER_TURN_S / 4] * 4
+    pace._end_turn()
+    assert pace.left_s(shares[0]) == PER_TURN_S
 
 
-def test_l10_every_run_gets_on_however_many_there_are() -> None:
-    turns = Turns()
-    shares = [turns.share(str(n)) for n in range(1000)]
+def test_l10_every_run_makes_progress_however_many_are_busy(pace: Pace) -> None:
+    shares = [pace.share(str(n)) for n in range(1000)]
     for share in shares:
-        turns.exhausted(share)
-    turns.next()
-    assert {turns.left_s(share) for share in shares} == {PER_RUN_S_MIN}
+        pace.exhausted(share)
+    pace._end_turn()
+    assert {pace.left_s(share) for share in shares} == {PER_RUN_S_MIN}
 
 
-def test_l10_many_busy_runs_take_short_turns_and_each_gets_the_same() -> None:
-    turns = Turns()
+def test_l10_many_busy_runs_take_short_turns_and_each_gets_the_same(loop: Loop, pace: Pace) -> None:
     served: list[int] = []
 
-    class Busy:
-        def __init__(self, number: int) -> None:
-            self.number, self.share = number, turns.share(str(number))
-            turns.wait(self.share, self)
+    def work(number: int) -> None:
+        served.append(number)
+        pace.begin()
+        shares[number].left_s -= 0.6 * SERVING_S
+        pace.defer(shares[number], partial(work, number))
 
-        def go_on(self) -> None:
-            served.append(self.number)
-            self.share.left_s -= 0.6 * SERVING_S
-            turns.wait(self.share, self)
-
-    for number in range(100):
-        Busy(number)
-    for _ in range(100):
-        assert turns.go_on()
-        turns.next()
+    shares = [pace.share(str(number)) for number in range(100)]
+    for number, share in enumerate(shares):
+        pace.defer(share, partial(work, number))
+    loop.turn(100)
     assert served == [*range(100)] * 2
 
 
-def test_a_share_ends_with_its_last_connection() -> None:
-    turns = Turns()
-    a, b = turns.share("a"), turns.share("b")
-    assert turns.share("a") is a
-    assert turns.left_s(a) == PER_TURN_S
+def test_a_share_ends_with_its_last_connection(pace: Pace) -> None:
+    a, b = pace.share("a"), pace.share("b")
+    assert pace.share("a") is a
+    assert pace.left_s(a) == PER_TURN_S
     del b
-    turns.next()
-    assert turns.left_s(a) == ALONE_S
+    pace._end_turn()
+    assert pace.left_s(a) == ALONE_S
 
 
-def test_t14_a_session_is_held_back_for_what_it_is_ahead() -> None:
+def test_t14_a_session_waits_until_its_debt_is_paid() -> None:
     budget = Budget(100.0)
     budget.left -= BURST + RATE_PER_S / 10
     assert budget.refill(100.0) == pytest.approx(0.1)
@@ -100,3 +107,183 @@ def test_t14_a_pause_gives_back_no_more_than_a_burst() -> None:
     budget.left -= BURST + 1
     budget.refill(10_000.0)
     assert budget.left == BURST
+
+
+def test_a_rate_gives_a_burst_and_then_so_many_a_second() -> None:
+    rate = TokenBucket(2.0, 3, 100.0)
+    assert [rate.take(100.0) for _ in range(4)] == [True, True, True, False]
+    assert not rate.take(100.4)
+    assert rate.take(100.6)
+    assert [rate.take(200.0) for _ in range(4)] == [True, True, True, False]
+
+
+# --- output and closed connections --------------------------------------------------------------
+
+
+class FakePeer:
+    def __init__(self, size: int = 100) -> None:
+        self.size = size
+        self.flushed = self.sent_bytes = self.read = 0
+        self.why: list[str] = []
+
+    def flush(self) -> int:
+        self.flushed += 1
+        return self.size
+
+    def made_progress(self) -> None:
+        self.read += 1
+
+    def cut(self, event: str, text: str) -> None:
+        self.why.append(event)
+
+
+def outbox(loop: Loop, peers: list[FakePeer]) -> Outbox:
+    made = Outbox(loop.soon)
+    made.notified.extend(peers)
+    return made
+
+
+def test_a_small_outbox_is_written_at_once() -> None:
+    loop, peers = Loop(), [FakePeer() for _ in range(FLUSHES_PER_TURN)]
+    box = outbox(loop, peers)
+    box.flush()
+    assert not box.notified
+    assert not loop.ready
+    assert {peer.flushed for peer in peers} == {1}
+
+
+def test_l10_thousands_are_written_to_in_turns_in_order() -> None:
+    loop, peers = Loop(), [FakePeer() for _ in range(3 * FLUSHES_PER_TURN)]
+    box = outbox(loop, peers)
+    box.flush()
+    box.flush()  # in the same turn: the rest follows by itself
+    assert sum(peer.flushed for peer in peers) == FLUSHES_PER_TURN
+    assert all(peer.flushed for peer in peers[:FLUSHES_PER_TURN])
+    loop.turn()
+    loop.turn()
+    assert not box.notified
+    assert {peer.flushed for peer in peers} == {1}
+
+
+def test_l10_answers_do_not_wait_for_a_broadcast() -> None:
+    loop, peers = Loop(), [FakePeer() for _ in range(3 * FLUSHES_PER_TURN)]
+    box = outbox(loop, peers)
+    box.flush()
+    asked = [FakePeer() for _ in range(2 * FLUSHES_PER_TURN)]
+    box.answered.extend(asked)
+    box.flush()
+    assert {peer.flushed for peer in asked} == {1}
+    assert not box.answered
+    assert sum(peer.flushed for peer in peers) == FLUSHES_PER_TURN
+
+
+def test_l10_large_answers_are_written_in_turns() -> None:
+    loop, peers = Loop(), [FakePeer(FLUSH_BYTES_PER_TURN) for _ in range(3)]
+    outbox(loop, peers).flush()
+    assert [peer.flushed for peer in peers] == [1, 0, 0]
+    loop.turn()
+    assert [peer.flushed for peer in peers] == [1, 1, 0]
+
+
+def test_l10_closed_connections_are_reported_in_order_over_several_turns() -> None:
+    loop = Loop()
+    told: list[str] = []
+
+    def lose(reason: str) -> None:
+        loop.time += LOSSES_S / 10
+        told.append(reason)
+
+    ends = ClosedConnections(loop.soon, lambda: loop.time)
+    for number in range(25):
+        ends.add(partial(lose, str(number)))
+    assert not told
+    loop.turn()
+    assert len(told) in (10, 11)
+    while loop.ready:
+        loop.turn()
+    assert told == [str(number) for number in range(25)]
+
+
+# --- slow peers ---------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def slow(pace: Pace) -> SlowPeers:
+    return pace.slow_peers
+
+
+@pytest.fixture
+def peer() -> FakePeer:
+    return FakePeer()
+
+
+def test_t11_a_frame_that_is_never_complete_ends_the_connection(
+    loop: Loop, slow: SlowPeers, peer: FakePeer
+) -> None:
+    slow.half_frame(peer, fresh=True)
+    loop.turn(FRAME_SWEEPS, SWEEP_S)
+    assert not peer.why
+    loop.turn(1, SWEEP_S)
+    assert peer.why == ["half_frame"]
+
+
+def test_t11_a_byte_now_and_then_does_not_help(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
+    slow.half_frame(peer, fresh=True)
+    for _ in range(FRAME_SWEEPS + 1):
+        slow.half_frame(peer, fresh=False)
+        loop.turn(1, SWEEP_S)
+    assert peer.why == ["half_frame"]
+
+
+def test_each_frame_gets_its_own_time(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
+    for _ in range(5 * FRAME_SWEEPS):
+        slow.half_frame(peer, fresh=True)
+        loop.turn(1, SWEEP_S)
+    assert not peer.why
+
+
+def test_a_complete_frame_is_no_longer_watched(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
+    slow.half_frame(peer, fresh=True)
+    loop.turn(FRAME_SWEEPS, SWEEP_S)
+    slow.frame_complete(peer)
+    loop.turn(1, SWEEP_S)
+    assert not peer.why
+    assert not loop.timers, "it keeps sweeping without a slow peer"
+
+
+def test_t13_a_peer_that_reads_nothing_is_cut(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
+    peer.sent_bytes = 500
+    slow.unread(peer)
+    loop.turn(UNREAD_SWEEPS - 1, SWEEP_S)
+    assert not peer.why
+    loop.turn(1, SWEEP_S)
+    assert peer.why == ["slow_reader"]
+
+
+def test_t13_a_slow_peer_that_reads_on_stays(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
+    slow.unread(peer)
+    for _ in range(10 * UNREAD_SWEEPS):
+        peer.sent_bytes += 1
+        loop.turn(1, SWEEP_S)
+    assert not peer.why
+    assert peer.read == 10 * UNREAD_SWEEPS, "it is known to be alive"
+
+
+def test_a_peer_that_has_read_everything_or_is_gone_is_forgotten(
+    loop: Loop, slow: SlowPeers, peer: FakePeer
+) -> None:
+    other = FakePeer()
+    slow.unread(peer)
+    slow.unread(other)
+    slow.half_frame(other, fresh=True)
+    slow.drained(peer)
+    slow.gone(other)
+    loop.turn(1, SWEEP_S)
+    assert not loop.timers
+    assert not peer.why + other.why
+
+
+def test_s32_peers_are_not_blamed_for_a_stall(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
+    slow.half_frame(peer, fresh=True)
+    loop.turn(3, 3600)
+    assert not peer.why

@@ -1,32 +1,46 @@
-"""What a connection knows about its unsent bytes is true, with TLS and without."""
+"""Streams count their unsent bytes, with and without TLS, and pace their input."""
 
 import asyncio
 import os
 import socket
-import ssl
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from unittest.mock import Mock
 
 import pytest
-import trustme
 
-from rdzv_server.net.pacing import UNREAD_SWEEPS, SlowPeers
-from rdzv_server.net.stream import Peer
+from rdzv_proto import limits
+from rdzv_proto.framing import FrameTooLargeError
+from rdzv_server.net.pacing import (
+    BURST,
+    OUT_BYTES_MAX,
+    PER_CONNECTION_S,
+    PER_TURN_S,
+    RATE_PER_S,
+    STEP,
+    SWEEP_S,
+    UNREAD_BYTES_MAX,
+    UNREAD_SWEEPS,
+    Budget,
+)
+from rdzv_server.net.stream import FrameStream, Stream
+from tests.unit.server.net.conftest import Contexts
+from tests.unit.server.net.turns import Loop
 
 ANSWER_BYTES = 8 << 20
 BUFFERS_BYTES = 2 << 20
 """More than the sockets and the client's stream hold together."""
 
 
-class Sender(Peer):
+class Sender(Stream):
     write_bytes_max = 2 * ANSWER_BYTES
 
 
 @dataclass
 class Link:
-    server: Mock
-    peer: Peer
+    loop: Loop
+    report: Mock
+    peer: Stream
     reader: asyncio.StreamReader
 
     def write(self, data: bytes) -> None:
@@ -34,34 +48,25 @@ class Link:
         self.peer.flush()
 
     def cut_after_a_while(self) -> bool:
-        for _ in range(UNREAD_SWEEPS + 1):
-            self.server.laggards._sweep()
-        return bool(self.server.refused.called)
+        self.loop.turn(UNREAD_SWEEPS + 1, SWEEP_S)
+        return self.report.called
 
 
 @pytest.fixture(params=["plain", "tls"])
-async def link(request: pytest.FixtureRequest) -> AsyncIterator[Link]:
-    ours = theirs = None
-    if request.param == "tls":
-        ca = trustme.CA()
-        ours, theirs = (
-            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-        )
-        ca.issue_cert("server").configure_cert(ours)
-        ca.configure_trust(theirs)
+async def link(request: pytest.FixtureRequest, certificates: Contexts) -> AsyncIterator[Link]:
+    ours, theirs = certificates if request.param == "tls" else (None, None)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         far = socket.create_connection(listener.getsockname())
         near, _ = listener.accept()
     near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 128 << 10)
     far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 << 10)
-    server = Mock(laggards=SlowPeers(lambda delay_s, action: None))
-    peer = Sender(server, 1)
+    loop, report = Loop(), Mock()
+    peer = Sender(loop.pace, report, 1)
     _, (reader, writer) = await asyncio.gather(
         asyncio.get_running_loop().connect_accepted_socket(lambda: peer, near, ssl=ours),
-        asyncio.open_connection(sock=far, ssl=theirs, server_hostname="server" if theirs else None),
+        asyncio.open_connection(sock=far, ssl=theirs, server_hostname=theirs and "127.0.0.1"),
     )
-    yield Link(server, peer, reader)
+    yield Link(loop, report, peer, reader)
     peer.abort()
     writer.transport.abort()
     await asyncio.gather(writer.wait_closed(), return_exceptions=True)
@@ -90,3 +95,257 @@ async def test_a_client_that_stops_reading_is_counted_and_cut(link: Link, read: 
     await link.reader.readexactly(read)
     assert link.peer.unsent_bytes > ANSWER_BYTES - read - BUFFERS_BYTES
     assert link.cut_after_a_while()
+
+
+# --- input, in virtual time ---------------------------------------------------------------------
+
+
+SLICE = 256
+COST_S = PER_CONNECTION_S / SLICE
+"""One request takes this long."""
+
+
+class FakeTransport:
+    def __init__(self) -> None:
+        self.reading = True
+        self.unsent = 0
+
+    def pause_reading(self) -> None:
+        self.reading = False
+
+    def resume_reading(self) -> None:
+        self.reading = True
+
+    def abort(self) -> None: ...
+
+    def write(self, data: bytes) -> None:
+        self.unsent += len(data)
+
+    def writelines(self, parts: list[bytes]) -> None:
+        self.unsent += sum(map(len, parts))
+
+    def get_write_buffer_size(self) -> int:
+        return self.unsent
+
+
+class Taker(FrameStream):
+    """Takes requests that cost time and have answers."""
+
+    write_bytes_max = 100 << 20
+    cost_s = COST_S
+    answer = b""
+
+    def __init__(self, loop: Loop) -> None:
+        super().__init__(loop.pace, Mock(), 1)
+        self.loop = loop
+        self.taken: list[bytes] = []
+        self.errors: list[FrameTooLargeError] = []
+        self.looked: list[Taker] = []
+        self.transport = FakeTransport()
+        self._transport = self.transport  # type: ignore[assignment]
+
+    def resume(self) -> None:
+        self.looked.append(self)
+        super().resume()
+
+    def take(self, body: bytes) -> None:
+        self.taken.append(body)
+        self.loop.time += self.cost_s
+        if self.answer:
+            self.send(self.answer)
+
+    def too_large(self, error: FrameTooLargeError) -> None:
+        self.errors.append(error)
+        self.abort()
+
+    def is_read(self) -> bool:
+        return self.transport.reading
+
+    def greeted_in(self, run: str) -> "Taker":
+        self._budget = Budget(self._pace.now())
+        self.share = self._pace.share(run)
+        return self
+
+
+@pytest.fixture
+def taker(loop: Loop) -> Taker:
+    return Taker(loop)
+
+
+def frames(count: int, start: int = 0) -> bytes:
+    return b"".join(b"\0\0\0\4" + n.to_bytes(4, "big") for n in range(start, start + count))
+
+
+def numbers(taker: Taker) -> list[int]:
+    return [int.from_bytes(body, "big") for body in taker.taken]
+
+
+def test_answers_are_written_together_at_the_end_of_the_turn_or_when_it_is_long(loop: Loop) -> None:
+    loop.pace.flush_at = loop.time + 0.001
+    first, second, late = (Taker(loop) for _ in range(3))
+    for taker in (first, second, late):
+        taker.answer = b"yes"
+    first.cost_s = second.cost_s = 0.0004
+    first.feed(frames(1))
+    second.feed(frames(1))
+    assert first.transport.unsent == second.transport.unsent == 0
+    late.cost_s = 0.0004
+    late.feed(frames(1))  # beyond the time that answers may wait
+    assert [t.transport.unsent for t in (first, second, late)] == [3, 3, 3]
+
+
+def test_s30_input_is_ignored_once_another_server_leads(loop: Loop) -> None:
+    taker = Taker(loop)
+    loop.pace._set_time = lambda now: taker.abort()  # as a deposed server does
+    taker.feed(frames(1))
+    taker.feed(frames(2))
+    assert not taker.taken
+
+
+def test_requests_that_fit_into_a_turn_are_handled_at_once(loop: Loop, taker: Taker) -> None:
+    taker.feed(frames(SLICE // 2))
+    assert numbers(taker) == list(range(SLICE // 2))
+    assert taker.is_read()
+    assert not loop.pace._queue
+
+
+def test_l10_the_rest_waits_for_the_next_turns_in_order_and_unread(
+    loop: Loop, taker: Taker
+) -> None:
+    count = 3 * SLICE + 7
+    taker.feed(frames(count))
+    assert len(taker.taken) == pytest.approx(SLICE, abs=1)
+    assert not taker.is_read()
+    taker.feed(frames(5, count))  # was read before it was held
+    loop.turn(4)
+    assert numbers(taker) == list(range(count + 5))
+    assert taker.is_read()
+    assert not loop.pace._queue
+
+
+def test_l10_expensive_requests_are_charged_their_time(loop: Loop, taker: Taker) -> None:
+    taker.cost_s = PER_CONNECTION_S * 0.6
+    taker.feed(frames(10))
+    assert len(taker.taken) == 2
+    loop.turn(4)
+    assert len(taker.taken) == 10
+
+
+def test_l10_many_connections_of_a_run_have_no_more_than_its_share(loop: Loop) -> None:
+    other = Taker(loop).greeted_in("other")
+    flood = [Taker(loop).greeted_in("flood") for _ in range(8)]
+    began = loop.time
+    for connection in flood:
+        connection.feed(frames(SLICE))
+    assert loop.time - began == pytest.approx(PER_TURN_S, abs=2 * COST_S)
+    other.feed(frames(3))
+    assert len(other.taken) == 3
+    loop.turn(8)
+    assert all(numbers(connection) == list(range(SLICE)) for connection in flood)
+
+
+def test_l10_a_turn_does_not_visit_connections_that_it_cannot_serve(loop: Loop) -> None:
+    """After a switch fails, thousands wait. Visiting each would take longer than serving them."""
+    other = Taker(loop).greeted_in("other")
+    flood = [Taker(loop).greeted_in("flood") for _ in range(1000)]
+    for connection in flood:
+        connection.feed(frames(SLICE // 8))
+    looks: list[Taker] = []
+    for connection in flood:
+        connection.looked = looks
+    loop.turn()
+    assert 0 < len(looks) < 20
+    assert not other.taken
+    loop.turn(100)
+    assert all(len(connection.taken) == SLICE // 8 for connection in flood)
+
+
+def test_l10_a_session_is_never_ahead_of_its_rate_by_more_than_a_step(
+    loop: Loop, taker: Taker
+) -> None:
+    """A turn has time for a thousand requests, but must not handle them all on credit."""
+    taker.cost_s = 0.0
+    taker.greeted_in("flood")
+    began = loop.time
+    taker.feed(frames(BURST + 2_000))
+    loop.time += 0.001
+    for _ in range(50):
+        loop.turn()
+        loop.time += 0.01
+        assert len(taker.taken) <= BURST + STEP + (loop.time - began) * RATE_PER_S
+    assert len(taker.taken) == BURST + 2_000, "and it gets what is its due"
+
+
+def test_t13_a_turn_ends_when_its_answers_are_large(loop: Loop, taker: Taker) -> None:
+    taker.cost_s, taker.answer = 0.0, b"x" * (OUT_BYTES_MAX // 4)
+    taker.feed(frames(20))
+    assert len(taker.taken) == 5
+    assert taker.transport.unsent == 5 * len(taker.answer)
+
+
+def test_t13_a_peer_that_does_not_read_its_answers_is_not_read_either(
+    loop: Loop, taker: Taker
+) -> None:
+    taker.cost_s, taker.answer = 0.0, b"x" * (OUT_BYTES_MAX // 4)
+    taker.pause_writing()
+    taker.feed(frames(1000))
+    loop.turn(50)
+    assert UNREAD_BYTES_MAX < taker.transport.unsent <= UNREAD_BYTES_MAX + 2 * OUT_BYTES_MAX
+    assert not taker.is_read()
+    assert not loop.pace._queue
+    before = len(taker.taken)
+    taker.transport.unsent = 0
+    taker.resume_writing()
+    loop.turn()
+    assert len(taker.taken) > before
+
+
+def test_t14_a_session_that_asks_too_fast_is_read_more_slowly_and_loses_nothing(
+    loop: Loop, taker: Taker
+) -> None:
+    taker.greeted_in("a")
+    count, taker.cost_s = BURST + RATE_PER_S, COST_S
+    began = loop.time
+    taker.feed(frames(count))
+    while len(taker.taken) < count:
+        loop.turn()
+        assert loop.time < began + 5
+    assert loop.time - began == pytest.approx(1.0, abs=0.1)
+    while loop.pace._queue or loop.timers:
+        loop.turn()
+    assert numbers(taker) == list(range(count))
+    assert taker.is_read()
+
+
+def test_a_connection_that_is_closed_while_it_waits_does_nothing_more(
+    loop: Loop, taker: Taker
+) -> None:
+    taker.feed(frames(3 * SLICE))
+    taker.abort()
+    before = len(taker.taken)
+    loop.turn()
+    assert len(taker.taken) == before
+
+
+def test_t8_frames_before_an_oversized_one_are_handled(taker: Taker) -> None:
+    taker.feed(frames(2) + (limits.FRAME_BYTES_MAX_HELLO + 1).to_bytes(4, "big") + frames(1))
+    assert numbers(taker) == [0, 1]
+    assert len(taker.errors) == 1
+
+
+def test_t11_a_frame_that_is_not_complete_is_watched_until_it_is(loop: Loop, taker: Taker) -> None:
+    taker.feed(frames(1)[:5])
+    loop.turn(1, SWEEP_S)
+    taker.feed(frames(1)[5:6])
+    assert loop.pace.slow_peers._half == {taker: 1}
+    taker.feed(frames(1)[6:] + frames(1)[:3])
+    assert loop.pace.slow_peers._half == {taker: 0}
+    taker.feed(frames(1)[3:])
+    assert not loop.pace.slow_peers._half
+
+
+def test_t11_the_wait_for_a_turn_is_not_charged_as_a_half_frame(loop: Loop, taker: Taker) -> None:
+    taker.feed(frames(2 * SLICE) + b"\0")
+    assert not loop.pace.slow_peers._half
+    loop.turn(3)
+    assert taker in loop.pace.slow_peers._half

@@ -1,22 +1,35 @@
-"""Ports for stores: from a range or any, taken at once, given back at once."""
+"""Store ports and TCPStore connections, on real sockets."""
 
 import asyncio
 import errno
 import socket
-from collections.abc import AsyncIterator, Mapping
-from typing import cast
+import struct
+from collections.abc import AsyncIterator
+from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
+from rdzv_proto.messages import Leave
+from rdzv_server.core.rules.tcpstore import LINGER_S
 from rdzv_server.net import tcpstore
-from rdzv_server.net.accept import Acceptor, Reporter
+from rdzv_server.net.accept import Abortable, Acceptor
 from rdzv_server.net.admission import Admission
-from rdzv_server.net.tcpstore import NoPortError, StoreConnection, StoreListeners, StorePorts
+from rdzv_server.net.tcpstore import (
+    SLICE_BYTES,
+    NoPortError,
+    StoreConnection,
+    StoreListeners,
+    StorePorts,
+)
 from tests.ports import free_ports
+from tests.unit.proto.tcpstore_bytes import HELLO, YES, blob, get, multi_get, ping, set_, wait
+from tests.unit.server.net.conftest import Logged, Serve
+from tests.unit.server.net.peers import Peer, Shell
 from tests.unit.server.net.waiting import PATIENCE_S, pause, until
 
 
-class Accepted(asyncio.Protocol):
+class Accepted(Abortable):
     """Stands for a store's connection; its transport is closed at once."""
 
     def __init__(self, listener: int, seen: list[int]) -> None:
@@ -26,32 +39,18 @@ class Accepted(asyncio.Protocol):
         self._seen.append(self.listener)
         transport.close()
 
-    def abort(self) -> None:
-        """Nothing is left to cut."""
-
 
 @pytest.fixture
 def seen() -> list[int]:
-    """Listeners that somebody connected to."""
+    """The listeners that have accepted a connection."""
     return []
 
 
 def listeners(
-    seen: list[int],
-    low: int = 0,
-    high: int = 0,
-    admission: Admission | None = None,
-    report: Reporter | None = None,
+    seen: list[int], low: int = 0, high: int = 0, host: str = "127.0.0.1", **options: Any
 ) -> StoreListeners:
-    def protocol(listener: int) -> StoreConnection:
-        return cast("StoreConnection", Accepted(listener, seen))
-
-    ports = StorePorts("127.0.0.1", low, high)
-    return StoreListeners(ports, protocol, admission or Admission(1000), report or silent)
-
-
-def silent(event: str, level: str, fields: Mapping[str, object]) -> None:
-    """No log."""
+    options = {"admission": Admission(1000), "report": Mock(), **options}
+    return StoreListeners(StorePorts(host, low, high), lambda n: Accepted(n, seen), **options)
 
 
 @pytest.fixture
@@ -62,7 +61,6 @@ async def any_port(seen: list[int]) -> AsyncIterator[StoreListeners]:
 
 
 def refused(port: int) -> bool:
-    """Nobody listens there."""
     with socket.socket() as sock:
         return sock.connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED
 
@@ -73,7 +71,7 @@ async def test_a_port_can_be_connected_to_before_the_loop_accepts(
     port = any_port.open(7)
     with socket.create_connection(("127.0.0.1", port), 5):
         assert not seen, "the loop had no chance yet"
-        await until(lambda: bool(seen))
+        await until(lambda: seen)
     assert seen == [7]
 
 
@@ -82,7 +80,7 @@ async def test_every_listener_has_a_port_of_its_own(any_port: StoreListeners) ->
 
 
 @pytest.mark.parametrize("accepting", [False, True])
-async def test_a_closed_one_takes_nobody(any_port: StoreListeners, accepting: bool) -> None:
+async def test_a_closed_port_refuses_connections(any_port: StoreListeners, accepting: bool) -> None:
     port, other = any_port.open(1), any_port.open(2)
     if accepting:
         await pause(0.05)
@@ -109,7 +107,7 @@ async def test_ports_come_from_the_range_and_the_one_used_longest_ago_is_next(
     made.close_all()
 
 
-async def test_a_port_of_somebody_else_is_left_out(seen: list[int]) -> None:
+async def test_a_port_in_use_is_skipped(seen: list[int]) -> None:
     low, high = free_ports(2)
     made = listeners(seen, low, high)
     with socket.socket() as taken:
@@ -122,24 +120,17 @@ async def test_a_port_of_somebody_else_is_left_out(seen: list[int]) -> None:
     made.close_all()
 
 
-async def test_too_many_open_files_is_said_in_words(
+async def test_too_many_open_files_comes_with_advice(
     any_port: StoreListeners, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def no_socket(host: str, port: int) -> list[socket.socket]:
-        raise OSError(errno.EMFILE, "Too many open files")
-
-    monkeypatch.setattr(tcpstore, "bind", no_socket)
+    error = OSError(errno.EMFILE, "Too many open files")
+    monkeypatch.setattr(tcpstore, "bind", Mock(side_effect=error))
     with pytest.raises(NoPortError, match=r"Too many open files \(raise the limit of open files"):
         any_port.open(1)
 
 
 async def test_all_addresses_of_a_name_have_the_same_port(seen: list[int]) -> None:
-    made = StoreListeners(
-        StorePorts("localhost"),
-        lambda n: cast("StoreConnection", Accepted(n, seen)),
-        Admission(1000),
-        silent,
-    )
+    made = listeners(seen, host="localhost")
     port = made.open(1)
     found = {a[4][0] for a in socket.getaddrinfo("localhost", port, type=socket.SOCK_STREAM)}
     for host in found:
@@ -174,19 +165,146 @@ async def test_above_the_limit_clients_are_closed_without_a_word(seen: list[int]
     assert (seen, lines) == ([], [("connections_full", "error")])
     admission.closed(member)
     with socket.create_connection(("127.0.0.1", port), 5):
-        await until(lambda: bool(seen))
+        await until(lambda: seen)
     writer.close()
     made.close_all()
 
 
-async def test_a_port_that_the_loop_cannot_watch_is_no_port(
+async def test_a_port_that_the_loop_cannot_watch_is_given_up(
     seen: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def start(acceptor: Acceptor) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(Acceptor, "start", start)
+    error = OSError(errno.ENOSPC, "No space left on device")
+    monkeypatch.setattr(Acceptor, "start", Mock(side_effect=error))
     admission = Admission(2)
     with pytest.raises(NoPortError, match="No space left on device"):
         listeners(seen, admission=admission).open(1)
     assert admission.connections == 0
+
+
+# --- connections --------------------------------------------------------------------------------
+
+
+@pytest.fixture
+async def shell(serve: Serve) -> Shell:
+    return await serve(tcpstore=True)
+
+
+@pytest.fixture
+async def node(shell: Shell) -> Peer:
+    return await shell.node("a", 60)
+
+
+@pytest.fixture
+async def port(node: Peer) -> int:
+    """The port of the node's store."""
+    return (await node.join_alone(worker_store="server")).store_port
+
+
+@pytest.fixture
+async def client(shell: Shell, port: int) -> Peer:
+    return await shell.connect(HELLO, port)
+
+
+def pong(number: int) -> bytes:
+    return struct.pack("<I", number)
+
+
+async def test_a_store_of_a_run_answers_at_its_own_port(shell: Shell, port: int) -> None:
+    assert port not in (0, shell.port)
+    a, b = await shell.connect(HELLO, port), await shell.connect(HELLO, port)
+    await a.exchange(ping(7), pong(7))
+    a.writer.write(wait(b"/k"))
+    await b.exchange(set_(b"/k", b"v") + get(b"/k"), blob(b"v"))
+    await a.exchange(b"", YES)
+
+
+@pytest.mark.parametrize("main_port", [False, True])
+async def test_bytes_may_come_one_at_a_time(shell: Shell, port: int, main_port: bool) -> None:
+    client = await shell.connect(port=shell.port if main_port else port)
+    await client.trickle(HELLO + ping(7) + set_(b"/k", b"v") + get(b"/k"))
+    await client.exchange(b"", pong(7) + blob(b"v"))
+
+
+async def test_a_large_value_comes_back_whole(client: Peer) -> None:
+    value = bytes(range(256)) * (8 << 12)
+    await client.exchange(set_(b"/k", value) + get(b"/k"), blob(value))
+
+
+async def test_a_bad_request_is_closed_after_the_answers_before_it(client: Peer) -> None:
+    client.writer.write(ping(7) + b"\x4d")
+    assert await client.rest() == pong(7)
+
+
+async def test_answers_before_a_half_close_are_sent(client: Peer) -> None:
+    client.writer.write(ping(7))
+    client.writer.write_eof()
+    assert await client.rest() == pong(7)
+
+
+async def test_the_port_closes_with_its_generation_and_its_clients_later(
+    shell: Shell, node: Peer, port: int, client: Peer
+) -> None:
+    await client.exchange(set_(b"/k", b"v") + get(b"/k"), blob(b"v"))
+    tables = shell.server.tables
+    began = tables.t
+    node.send(Leave(kind="drained"))
+    await until(lambda: refused(port))
+    await client.exchange(get(b"/k"), blob(b"v"))
+    shell.skip(LINGER_S - 0.3)
+    await client.dropped()
+    assert tables.t - began > LINGER_S - 0.01
+
+
+async def test_the_main_port_serves_tcpstore_clients_in_one_store(shell: Shell, port: int) -> None:
+    a, b = await shell.connect(HELLO), await shell.connect(HELLO)
+    await a.exchange(ping(1) + set_(b"/k", b"v"), pong(1))
+    await b.exchange(get(b"/k"), blob(b"v"))
+    await (await shell.connect(HELLO, port)).exchange(get(b"/k"), blob(b""))
+
+
+async def test_the_preamble_timeout_spares_a_store_client_on_the_main_port(serve: Serve) -> None:
+    shell = await serve(hello_timeout_s=0.5, tcpstore=True)
+    client = await shell.connect(HELLO)
+    await client.exchange(ping(7), pong(7))
+    await (await shell.connect()).dropped()
+    await client.exchange(ping(8), pong(8))
+
+
+async def test_a_client_without_a_hello_is_closed(shell: Shell, port: int, logged: Logged) -> None:
+    client = await shell.connect(port=port)
+    await until(lambda: shell.server.tables.store_clients)
+    shell.skip(5)
+    await client.dropped()
+    assert "no hello" in str(logged)
+
+
+async def test_a_reader_that_falls_behind_is_cut(
+    client: Peer, monkeypatch: pytest.MonkeyPatch, logged: Logged
+) -> None:
+    monkeypatch.setattr(StoreConnection, "write_bytes_max", 1 << 20)
+    value = b"v" * (1 << 20)
+    await client.exchange(set_(b"/k", value) + ping(1), pong(1))
+    client.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    client.writer.write(multi_get(*[b"/k"] * 40))  # far more than the kernel's buffers of both ends
+    await until(lambda: logged["slow_reader"])
+
+
+async def test_a_stopping_server_closes_its_stores(shell: Shell, client: Peer) -> None:
+    shared = await shell.connect(HELLO)
+    await client.exchange(ping(1), pong(1))
+    await shared.exchange(ping(1), pong(1))
+    began = asyncio.get_running_loop().time()
+    await shell.server.shut_down()
+    await client.dropped()
+    await shared.dropped()
+    assert asyncio.get_running_loop().time() - began < 1.5
+
+
+async def test_l10_a_flood_of_requests_is_handled_in_slices_and_in_order(
+    shell: Shell, client: Peer
+) -> None:
+    numbers = range(20_000)
+    with patch.object(shell.server, "handle", wraps=shell.server.handle) as handle:
+        await client.exchange(b"".join(map(ping, numbers)), b"".join(map(pong, numbers)))
+    sizes = [len(getattr(call.args[0], "data", b"")) for call in handle.call_args_list]
+    assert 0 < max(sizes) <= SLICE_BYTES
