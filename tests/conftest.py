@@ -2,17 +2,23 @@
 
 import asyncio
 import contextlib
+import functools
+import importlib.util
 import os
 import shutil
 import signal
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 
 import pytest
 import uvloop
 
 from rdzv.torch.schedulers import SCHEDULERS
 from tests import leftovers
+from tests.kit import leaks, netns
+from tests.kit.cluster import Cluster
+from tests.kit.processes import ForkServer, marked
 
 SETTINGS = (
     "RDZV_", "PET_", "TORCHELASTIC_", "MASTER_", "RANK", "LOCAL_RANK", "WORLD_SIZE",
@@ -78,3 +84,45 @@ def nothing_is_left() -> Iterator[None]:
     yield
     left = leftovers.left_since(before)
     assert not left, f"this test left behind: {left}"
+
+
+@pytest.fixture(scope="session")
+def torchrun(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[], ForkServer]]:
+    """Provide the fork server for agents. It starts when the first test needs it."""
+
+    @functools.cache
+    def start() -> ForkServer:
+        if importlib.util.find_spec("torch") is None:
+            pytest.skip("needs torch")
+        with leftovers.shared():
+            server = ForkServer(tmp_path_factory.mktemp("torchrun"), "torchrun")
+        stack.callback(server.kill)
+        return server
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+@pytest.fixture
+def cluster(
+    tmp_path: Path, torchrun: Callable[[], ForkServer], request: pytest.FixtureRequest
+) -> Iterator[Cluster]:
+    """Start processes on a private network. Afterwards, look for internal errors and leaks."""
+    with netns.private_network(), leaks.noting() as search:
+        with Cluster(tmp_path, torchrun, request.config.getoption("--full")) as made:
+            yield made
+            assert not list(search().processes(marked(made.marker))), "a process shows a secret"
+        made.check_logs()
+        assert not list(search().files(tmp_path)), "a file contains a secret"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Show all logs of a failed test. The process that it waited for is seldom the cause."""
+    report = yield
+    made = getattr(item, "funcargs", {}).get("cluster")
+    if report.failed and isinstance(made, Cluster):
+        report.sections.extend(made.logs())
+    return report

@@ -18,6 +18,8 @@ from collections.abc import Callable
 from multiprocessing.synchronize import Event, Semaphore
 from typing import Any, NamedTuple
 
+from tests.kit.gauges import cpu_s
+
 THREAD_STACK_BYTES = 512 * 1024
 """Hundreds of threads on one machine."""
 
@@ -177,10 +179,3 @@ def measure(make: Make, nodes: int, server_pid: int, *, processes: int, cap_s: f
     if seconds is not None and seconds > cap_s:
         seconds = None
     return Outcome(seconds, after - before, client_cpu, len(good))
-
-
-def cpu_s(pid: int) -> float:
-    """CPU seconds of a process so far, user and system."""
-    with open(f"/proc/{pid}/stat") as file:
-        fields = file.read().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

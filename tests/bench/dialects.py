@@ -87,18 +87,11 @@ class Rdzv(Dialect):
 
     def _hellos(self, n: int) -> list[list[bytes]]:
         run = f"bench{next(self._serial)}"
-        return [
-            [
-                codec.encode(
-                    1,
-                    msg.HelloNode(
-                        run=run, node_id=f"node{i:05d}", name=f"node{i:05d}",
-                        incarnation=i.to_bytes(16, "big"),
-                    ),
-                )
-            ]
-            for i in range(n)
-        ]  # fmt: skip
+        hellos = (
+            msg.HelloNode(run=run, node_id=name, name=name, incarnation=i.to_bytes(16, "big"))
+            for i, name in enumerate(f"node{i:05d}" for i in range(n))
+        )
+        return [[codec.encode(1, hello)] for hello in hellos]
 
     def _members(self, n: int) -> list[list[bytes]]:
         setup = self._hellos(n)
@@ -211,6 +204,3 @@ class Reference(Dialect):
         body = head + b"\xce" + ID.to_bytes(4, "big") + what + b"\xce" + n.to_bytes(4, "big")
         frame = len(body).to_bytes(LENGTH_BYTES, "big") + body
         return Load([Client(frame, ((self._NOTHING, 1),))] * n, id_at=LENGTH_BYTES + 2)
-
-
-DIALECTS = {"rdzv": Rdzv, "TCPStore": Store, "C": Reference}

@@ -1,19 +1,16 @@
-"""Many clients in one process, for the herd: the production session and back-off on asyncio.
+"""Many clients in one process, each with the production session and backoff on asyncio.
 
-    python -m tests.bench.herd_clients '{"port": …, "first": 0, "count": 750, "world": 3000, …}'
-
-Says what happens as JSON lines: `joined`, `dropped`, `back`. Told `drop` on stdin, it aborts all its connections at
-once, and each client comes back as any client would.
+The command `drop` aborts all connections at once. The process fails if any node is lost.
 """
 
 import asyncio
 import hashlib
-import json
 import random
-import ssl
-import sys
 import time
+from pathlib import Path
 from typing import Any
+
+import uvloop
 
 from rdzv.credentials import Credentials
 from rdzv.engine.tls import context
@@ -23,13 +20,10 @@ from rdzv.session.events import Answered, SessionState, StateChanged
 from rdzv.session.session import ClientSession
 from rdzv_proto import auth
 from rdzv_proto.auth import Grant, Scope, Token
-from rdzv_proto.messages import HelloNode, Join, Joined, Policy, View
+from rdzv_proto.messages import Ended, HelloNode, Join, Joined, Policy, View
+from tests.kit.roles import async_commands, report
 
 RUN = "herd"
-
-
-def say(event: str, **more: object) -> None:
-    print(json.dumps({"event": event, **more}), flush=True)
 
 
 class Client(asyncio.Protocol):
@@ -47,8 +41,6 @@ class Client(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._attempt: asyncio.Task[None] | None = None
-        self.joined = self.lost = False
-        self.connects = 0
         self.session.request(
             Join(policy=Policy(min_nodes=crowd.world, max_nodes=crowd.world,
                                join_timeout_ms=300_000))
@@ -92,16 +84,14 @@ class Client(asyncio.Protocol):
             self._transport.write(data)
         for event in session.events():
             match event:
-                case Answered(reply=reply):
-                    self.joined = isinstance(reply, Joined)
-                    self._crowd.joined(self, reply)
+                case Answered(reply=Joined()):
+                    self._crowd.joined()
                 case StateChanged(state=SessionState.CONNECTED, away_s=away_s) if away_s:
-                    self._crowd.back(self, away_s)
-                case StateChanged(state=SessionState.OVER, reason=reason):
-                    self._crowd.over(reason)
-                case View(ended=ended) if ended is not None and not self.lost:
-                    self.lost = True
-                    self._crowd.ended(ended.reason)
+                    self._crowd.back(away_s)
+                case Answered() | StateChanged(state=SessionState.OVER) | View(ended=Ended()):
+                    raise SystemExit(f"a node was refused or lost: {event}")
+                case _:
+                    pass
         if self._timer is not None:
             self._timer.cancel()
         due = session.next_deadline()
@@ -122,7 +112,7 @@ class Client(asyncio.Protocol):
         crowd = self._crowd
         name = None if crowd.tls is None else "server"
         patience_s += 0.0 if crowd.tls is None else reconnect.HANDSHAKE_S
-        self.connects += 1
+        crowd.connects += 1
         try:
             connecting = asyncio.get_running_loop().create_connection(
                 lambda: self, "127.0.0.1", crowd.port, ssl=crowd.tls, server_hostname=name
@@ -137,64 +127,38 @@ class Client(asyncio.Protocol):
 class Crowd:
     """All clients of this process."""
 
-    def __init__(self, told: dict[str, Any]) -> None:
-        self.port, self.world, self.lease_ms = told["port"], told["world"], told["lease_ms"]
-        self.token: Token | None = auth.parse(told["token"]).derive(Grant(Scope.JOIN, RUN)) \
-            if told["token"] else None  # fmt: skip
-        self.tls: ssl.SSLContext | None = None
-        if told["tls_ca"]:
-            files = {name: told[name] for name in ("tls_ca", "tls_cert", "tls_key")}
-            self.tls = context(Credentials(**files))
+    def __init__(self, size: int, port: int, world: int, lease_s: float, **access: str) -> None:
+        self.port, self.world, self.lease_ms = port, world, round(lease_s * 1000)
+        self.token: Token | None = None
+        if "token_file" in access:
+            master = auth.parse(Path(access["token_file"]).read_text().strip())
+            self.token = master.derive(Grant(Scope.JOIN, RUN))
+        self.tls = context(Credentials(**access)) if "tls_ca" in access else None
         self.rng = random.SystemRandom()
-        self._in = self._back = 0
+        self.connects = self._joined = 0
+        self._size = size
         self._away_s: list[float] = []
-        self._over: dict[str, int] = {}
-        self.clients: list[Client] = []
 
-    def joined(self, client: Client, reply: object) -> None:
-        if not client.joined:
-            say("refused", reply=repr(reply))
-        self._in += client.joined
-        if self._in == len(self.clients):
-            self._in = 0
-            say("joined", connects=sum(c.connects for c in self.clients))
+    def joined(self) -> None:
+        self._joined += 1
+        if self._joined == self._size:
+            report("joined")
 
-    def back(self, client: Client, away_s: float) -> None:
+    def back(self, away_s: float) -> None:
         self._away_s.append(away_s)
-        if len(self._away_s) == len(self.clients):
-            self._away_s.sort()
-            say("back", away_s=self._away_s, connects=sum(c.connects for c in self.clients))
+        if len(self._away_s) == self._size:
+            report("back", away_s=self._away_s, connects=self.connects)
             self._away_s = []
 
-    def over(self, reason: str) -> None:
-        say("over", reason=reason)
-
-    def ended(self, reason: str) -> None:
-        if not self._over:
-            say("ended", reason=reason)
-        self._over[reason] = self._over.get(reason, 0) + 1
-
-    async def run(self, first: int, count: int) -> None:
-        self.clients = [Client(self, number) for number in range(first, first + count)]
-        for client in self.clients:
+    async def run(self, first: int) -> None:
+        clients = [Client(self, first + number) for number in range(self._size)]
+        for client in clients:
             client.step()
-        lines = asyncio.StreamReader()
-        loop = asyncio.get_running_loop()
-        await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
-        while (line := (await lines.readline()).strip()) == b"drop":
-            for client in self.clients:
-                client.connects = 0
+        async for _ in async_commands():
+            self.connects = 0
+            for client in clients:
                 client.drop()
-            say("dropped")
-        assert line in (b"", b"end"), line
 
 
-def main() -> None:
-    import uvloop
-
-    told = json.loads(sys.argv[1])
-    uvloop.run(Crowd(told).run(told["first"], told["count"]))
-
-
-if __name__ == "__main__":
-    main()
+def main(first: int, end: int, **options: Any) -> None:
+    uvloop.run(Crowd(end - first, **options).run(first))

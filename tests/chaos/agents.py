@@ -5,12 +5,12 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from tests.chaos.meter import POLL_S, Meter
 from tests.chaos.rig import PORT
-from tests.kit.agents import Agent, Launcher
+from tests.kit.agents import Agent
+from tests.kit.cluster import Cluster
 
 RUN = "torchrun"
 AGENTS = 3
@@ -18,29 +18,17 @@ MIN = 2
 AGAIN_S = 60.0
 """torch stops workers and starts new ones in its own time."""
 
-CONF: dict[str, str | None] = {"last_call_timeout": "2", "join_timeout": "600"}
-
 
 class Agents:
-    """The run.
+    """Three agents, which are killed and stopped in turn."""
 
-    Args:
-        folder: for its logs.
-        marker: of all its processes.
-        launcher: has imported torch.
-        lease_s: of each agent.
-    """
-
-    def __init__(
-        self, folder: Path, marker: str, launcher: Launcher, lease_s: float, rng: random.Random
-    ) -> None:
-        self._folder, self._marker, self._launcher = folder, marker, launcher
-        self._rng = rng
-        beats: dict[str, str | None] = {
+    def __init__(self, cluster: Cluster, lease_s: float, rng: random.Random) -> None:
+        self._cluster, self._rng = cluster, rng
+        self._conf = {
+            "join_timeout": "600",
             "keep_alive_interval": f"{lease_s / 4:g}",
             "keep_alive_max_attempt": "4",
         }
-        self._conf = CONF | beats
         self._lease_s = lease_s
         self.times: list[float] = []
         self.stuck: list[str] = []
@@ -49,12 +37,10 @@ class Agents:
         self._living = [self._start() for _ in range(AGENTS)]
 
     def _start(self) -> Agent:
-        number = len(self._all) + 1
-        agent = Agent(
-            self._folder, self._marker, f"127.1.200.{number % 250 + 1}:{PORT}", RUN,
-            f"{MIN}:{AGENTS}", "sleep=100000", launcher=self._launcher, name=f"t{number}",
-            restarts=100000, conf=self._conf,
-        )  # fmt: skip
+        endpoint = f"127.1.200.{len(self._all) % 250 + 1}:{PORT}"
+        agent = self._cluster.agent(
+            endpoint, RUN, f"{MIN}:{AGENTS}", "sleep=100000", restarts=100000, conf=self._conf
+        )
         self._all.append(agent)
         return agent
 
@@ -67,7 +53,7 @@ class Agents:
             rest = [agent for agent in self._living if agent is not victim]
             if self._rng.random() < 0.5:
                 since = meter.fault("agent SIGKILL")
-                victim.kill_group()
+                victim.kill()
                 self._measure(rest, since, meter, "SIGKILL of an agent")
                 self._living = [*rest, self._start()]
             else:
@@ -92,7 +78,7 @@ class Agents:
         deadline, began = time.monotonic() + AGAIN_S, time.monotonic()
         before = meter.disturbances
         while not meter.stopping.is_set():
-            rows = [agent.lines()[-1:] for agent in agents]
+            rows = [agent.events("start")[-1:] for agent in agents]
             if all(rows):
                 last = [row[0] for row in rows]
                 worlds = {(row["RDZV_FENCE"], row["WORLD_SIZE"]) for row in last}
@@ -109,18 +95,11 @@ class Agents:
     def history(self) -> Iterator[dict[str, Any]]:
         """What their workers were told, as joins of the agents."""
         for agent in self._all:
-            for row in agent.lines():
+            for row in agent.events("start"):
                 epoch, _, generation = str(row["RDZV_FENCE"]).partition(".")
                 yield {
-                    "client": f"{agent.name}-{agent.identity}", "run": RUN, "op": "join",
+                    "client": agent.name, "run": RUN, "op": "join",
                     "key": None, "args": {}, "start_s": 0.0, "end_s": row["at"], "ok": True,
                     "result": {}, "epoch": int(epoch), "generation": int(generation),
                     "rank": int(row["GROUP_RANK"]), "world": int(row["WORLD_SIZE"]), "round": None,
                 }  # fmt: skip
-
-    def end(self) -> None:
-        """End all of them."""
-        for agent in self._all:
-            if agent.code is None:
-                agent.signal(signal.SIGCONT)
-            agent.end()

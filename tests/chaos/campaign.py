@@ -14,8 +14,9 @@ from pathlib import Path
 
 from tests.chaos.crew import LAST_CALL_S
 from tests.chaos.episode import Episode, Outcome
-from tests.chaos.meter import Kind, Meter, percentile
-from tests.kit.agents import Launcher
+from tests.chaos.meter import Kind, Meter
+from tests.kit.gauges import percentile
+from tests.kit.processes import ForkServer
 
 EPISODE_S = 240.0
 """Long enough for many generations of one server, short enough for histories that fit into memory."""
@@ -68,13 +69,13 @@ class Campaign:
         print(f"chaos: seed {options.seed}, {options.clients} clients, lease {options.lease_s:g} s")
         interrupted = False
         with contextlib.ExitStack() as closing:
-            launcher = None
+            torchrun = None
             if options.agents:
                 folder.mkdir(parents=True, exist_ok=True)
-                launcher = Launcher(folder)
-                closing.callback(launcher.close)
+                torchrun = ForkServer(folder, "torchrun")
+                closing.callback(torchrun.kill)
             try:
-                self._episodes(folder, launcher)
+                self._episodes(folder, torchrun)
             except KeyboardInterrupt:
                 interrupted = True
                 self.stop.set()
@@ -87,7 +88,7 @@ class Campaign:
             )
         return 130 if interrupted else 0 if good else 1
 
-    def _episodes(self, folder: Path, launcher: Launcher | None) -> None:
+    def _episodes(self, folder: Path, torchrun: ForkServer | None) -> None:
         options, left_s = self.options, self.options.minutes * 60
         count = max(len(options.states), math.ceil(left_s / EPISODE_S))
         for number in range(count):
@@ -95,7 +96,7 @@ class Campaign:
             if self.stop.is_set() or self._enough(number, count):
                 return
             episode = Episode(
-                folder / f"{number}-{state}", state, options.clients, options.lease_s, launcher,
+                folder / f"{number}-{state}", state, options.clients, options.lease_s, torchrun,
                 f"{options.seed} {number}", self.meter,
             )  # fmt: skip
             began = time.monotonic()

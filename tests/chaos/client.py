@@ -8,6 +8,7 @@ import dataclasses
 import hashlib
 import os
 import random
+import signal
 import threading
 import time
 from pathlib import Path
@@ -54,7 +55,7 @@ class Orders:
     board: str
 
 
-class Life:
+class Workload:
     """One client process."""
 
     def __init__(self, orders: Orders) -> None:
@@ -73,7 +74,7 @@ class Life:
             last_call_timeout_s=orders.last_call_s, join_timeout_s=600.0,
         )  # fmt: skip
 
-    def live(self) -> int:
+    def run(self) -> int:
         """Until it is over; returns an exit code."""
         while True:
             try:
@@ -98,10 +99,7 @@ class Life:
         except RdzvError as error:
             self._failed(number, error)
             raise
-        place = {
-            "epoch": g.fence.epoch, "generation": g.number, "rank": g.rank, "world": g.world_size,
-        }  # fmt: skip
-        self._recorder.end(number, True, {"digest": g.digest.hex()}, **place)
+        self._recorder.end(number, True, {"digest": g.digest.hex()}, **_place(g))
         return g
 
     def _work(self, g: Generation) -> None:
@@ -126,16 +124,12 @@ class Life:
         payload = self._token()
         number = self._recorder.begin("barrier", "b", {"payload": payload}, **_place(g))
         came_s = time.monotonic()
-        ask = operations.barrier(
-            g.fence, "b", "nodes", members=None, payload=payload, vote=None, count=0, round=None,
-            timeout_s=PATIENCE_S / 2,
-        )  # fmt: skip
+        timeout_ms = round(PATIENCE_S * 1000 / 2)
+        ask = msg.Barrier(fence=g.fence, name="b", payload=payload.encode(), timeout_ms=timeout_ms)
         try:
             released, _ = self._ask(ask, msg.Released)
         except RdzvError as error:
             self._failed(number, error)
-            if isinstance(error, GenerationEnded | RequestTimeout | Final | Unreachable):
-                raise
             return None
         payloads = [None if p is None else p.decode() for p in released.payloads]
         self._recorder.end(number, True, {"payloads": payloads}, round=released.round)
@@ -162,8 +156,6 @@ class Life:
             ids.ready()
         except RdzvError as error:
             self._failed(number, error)
-            if isinstance(error, GenerationEnded | RequestTimeout | Final | Unreachable):
-                raise
 
     def _use_key(self, g: Generation) -> None:
         """One operation on a key of the generation or of the run."""
@@ -189,8 +181,6 @@ class Life:
                 self._seen[fence, key] = None
                 return
             self._failed(number, error)
-            if isinstance(error, GenerationEnded | RequestTimeout | Final | Unreachable):
-                raise
             return
         result = _result(op, reply)
         if op in ("get", "cas"):
@@ -249,6 +239,8 @@ class Life:
         """It did not happen; or it is not known whether it did, and then it has no end."""
         if error.info.definite:
             self._recorder.end(number, False, {"error": error.code.name})
+        if isinstance(error, GenerationEnded | RequestTimeout | Final | Unreachable):
+            raise error
 
     def _token(self) -> str:
         self._tokens += 1
@@ -256,9 +248,7 @@ class Life:
 
 
 def _place(g: Generation) -> dict[str, int]:
-    return {
-        "epoch": g.fence.epoch, "generation": g.number, "rank": g.rank, "world": g.world_size,
-    }  # fmt: skip
+    return {"epoch": g.fence.epoch, "generation": g.number, "rank": g.rank, "world": g.world_size}
 
 
 def _fingerprint(raw: bytes) -> str:
@@ -266,17 +256,15 @@ def _fingerprint(raw: bytes) -> str:
 
 
 def _result(op: str, reply: Any) -> dict[str, Any]:
-    match op:
-        case "get":
-            return {"value": reply.value.decode(), "revision": reply.revision}
-        case "add":
-            return {"value": reply.value, "revision": reply.revision}
-        case "append":
-            return {"length": reply.value, "revision": reply.revision}
-        case "delete":
-            return {"deleted": reply.value, "revision": reply.revision}
-        case "cas":
-            value = None if reply.value is None else reply.value.decode()
-            return {"swapped": reply.swapped, "value": value, "revision": reply.revision}
-        case _:
-            return {"revision": reply.revision}
+    result = {"revision": reply.revision}
+    if op != "put":
+        value = reply.value.decode() if isinstance(reply.value, bytes) else reply.value
+        result[{"append": "length", "delete": "deleted"}.get(op, "value")] = value
+    if op == "cas":
+        result["swapped"] = reply.swapped
+    return result
+
+
+def main(**orders: Any) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # On Ctrl-C the harness kills all clients.
+    os._exit(Workload(Orders(**orders)).run())

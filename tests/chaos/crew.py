@@ -1,8 +1,6 @@
 """The client processes of one run, what is done to them, and where they stand."""
 
-import contextlib
 import itertools
-import os
 import random
 import signal
 import time
@@ -12,9 +10,9 @@ from pathlib import Path
 
 from tests.chaos.board import NOWHERE, Board
 from tests.chaos.client import Orders
-from tests.chaos.nursery import Nursery
 from tests.chaos.rig import PORT, SLOW_PORT
-from tests.kit.processes import kill
+from tests.kit.gauges import waited_s
+from tests.kit.processes import Process, kill
 
 SLOW_EVERY = 4
 """One client of so many is behind the slow link."""
@@ -71,12 +69,13 @@ class Crew:
     folder: Path
     board: Board
     board_path: Path
-    nursery: Nursery
+    spawn: Callable[[Orders], Process]
     server_pid: Callable[[], int]
     remembers: bool
     members: list[Member] = field(default_factory=list)
     odd_ends: list[str] = field(default_factory=list)
     """Processes that ended by themselves."""
+    _processes: dict[str, Process] = field(default_factory=dict)
     _count: "itertools.count[int]" = field(default_factory=lambda: itertools.count(1))
 
     def start_all(self) -> None:
@@ -90,13 +89,13 @@ class Crew:
         name = f"{self.run}-{place}-{number}"
         host = f"{self.number}.{place + 1}"
         slow = place % SLOW_EVERY == SLOW_EVERY - 1
-        endpoint = f"127.2.{host}:{SLOW_PORT}" if slow else f"127.1.{host}:{PORT}"
+        endpoint = f"127.1.{host}:{SLOW_PORT if slow else PORT}"
         slot = self.first_slot + 2 * place
         if slot in {m.slot for m in self.members}:  # a twin
             slot += 1
         member = Member(name, place, slot, f"127.1.{host}", node_id or name)
         self.board.post(slot, NOWHERE)
-        member.pid = self.nursery.start(
+        self._processes[name] = self.spawn(
             Orders(
                 name=name, slot=slot, endpoint=endpoint, run=self.run, node_id=member.node_id,
                 min_nodes=self.min_nodes, max_nodes=self.size, lease_s=self.lease_s,
@@ -104,6 +103,7 @@ class Crew:
                 folder=str(self.folder), board=str(self.board_path),
             )
         )  # fmt: skip
+        member.pid = self._processes[name].pid
         return member
 
     # --- what is done -------------------------------------------------------------------------
@@ -141,7 +141,7 @@ class Crew:
 
     def ended(self, member: Member) -> int | None:
         """Exit code, or None while it runs."""
-        return self.nursery.codes.get(member.name)
+        return self._processes[member.name].code
 
     def tend(self) -> None:
         """Replace processes that ended by themselves, and remember them: none should."""
@@ -151,11 +151,6 @@ class Crew:
                 self.members.remove(member)
                 self.odd_ends.append(f"{member.name} ended with {code}")
                 self.replace([member])
-
-    def end(self) -> None:
-        """SIGKILL to all."""
-        for member in self.members:
-            kill(member.pid)
 
     # --- where they stand ---------------------------------------------------------------------
 
@@ -194,13 +189,3 @@ class Crew:
                 f"{p.rank}/{p.world} {now - p.passed_s:.1f} s ago"
             )
         return f"{self.run}: " + "; ".join(rows)
-
-
-def waited_s(pid: int) -> float:
-    """Seconds that all threads of a process were ready to run and had no processor."""
-    seconds = 0.0
-    with contextlib.suppress(OSError):  # it, or one of them, has ended
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            with open(f"/proc/{pid}/task/{thread}/schedstat") as file:
-                seconds += int(file.read().split()[1]) / 1e9
-    return seconds

@@ -1,30 +1,26 @@
 """One server with its runs, from their start to the judgement of what they recorded."""
 
-import contextlib
 import json
 import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from tests.chaos import faults, server_faults
 from tests.chaos.agents import Agents
 from tests.chaos.board import Board
+from tests.chaos.client import Orders
 from tests.chaos.crew import Crew
 from tests.chaos.gate import Gate
 from tests.chaos.meter import STUCK_S, Meter
-from tests.chaos.nursery import Nursery
 from tests.chaos.recorder import merged
 from tests.chaos.rig import PORT, SLOW_PORT, SmallDisk
 from tests.chaos.server_faults import Centre
-from tests.chaos.slowlink import SlowLink
-from tests.kit import hangingserver
-from tests.kit.agents import Launcher
-from tests.kit.etcd import Etcd
-from tests.kit.processes import kill_marked
-from tests.kit.server import Server
+from tests.kit import roles
+from tests.kit.cluster import Cluster
+from tests.kit.processes import ForkServer, Process
 from tests.kit.shipper import Shipper
 from tests.kit.wait import until
 from tests.sim.check.entries import read
@@ -33,7 +29,7 @@ from tests.sim.check.verdict import Verdict
 
 CREW_SIZE = 8
 CREW_MIN = 4
-MARKER = "chaos"
+CLIENT = "tests.chaos.client"
 SERVER_EVERY_S = (0.5, 3.0)
 ON_TOP = 0.5
 """Share of the server's faults that come while members have theirs."""
@@ -62,20 +58,20 @@ class Episode:
         state: `sqlite`, `memory` or `etcd`.
         clients: processes, in crews of `CREW_SIZE`.
         lease_s: of all.
-        launcher: for torchrun agents; None leaves them out.
+        torchrun: for torchrun agents; None leaves them out.
         seed: of all choices.
     """
 
     def __init__(
-        self, folder: Path, state: str, clients: int, lease_s: float, launcher: Launcher | None,
+        self, folder: Path, state: str, clients: int, lease_s: float, torchrun: ForkServer | None,
         seed: str, meter: Meter,
     ) -> None:  # fmt: skip
         folder.mkdir(parents=True)
         self._folder, self._meter, self._lease_s = folder, meter, lease_s
         self._outcome = Outcome(state)
         self._rng = random.Random(seed)
-        self._launcher, self._seed = launcher, seed
-        self._closing = contextlib.ExitStack()
+        self._torchrun, self._seed = torchrun, seed
+        self._cluster = Cluster(folder, (lambda: torchrun) if torchrun else None)
         self._done = threading.Event()
         self._gate = Gate(self._done)
         self._clients = clients
@@ -83,7 +79,7 @@ class Episode:
     def play(self, seconds: float) -> Outcome:
         """Everything, for so many seconds of faults."""
         began = time.monotonic()
-        with self._closing:
+        with self._cluster:
             self._set_up()
             self._together("the start")
             self._harm(seconds)
@@ -99,37 +95,36 @@ class Episode:
     def _set_up(self) -> None:
         folder, state = self._folder, self._outcome.state
         self._disk = SmallDisk(folder / "disk")
-        self._closing.callback(self._disk.close)
+        self._cluster.callback(self._disk.close)
         where = ["--data-dir", str(self._disk.path)] if state == "sqlite" else ["--state", "memory"]
         member = None
         if state == "etcd":
-            etcd = Etcd(folder, f"{MARKER}-etcd")
-            self._closing.callback(etcd.close)
+            etcd = self._cluster.etcd()
             (member,) = etcd.members
             where = ["--state", etcd.state(), "--advertise", "127.0.0.1", "--leader-lease", "3s"]
         # Members come and go here all the time, and each return is timed: none may be held back.
         no_hold = ("--flap-window", "0s")
-        hang, shipper = folder / "hang", Shipper(folder / "server.log", MARKER)
-        self._closing.callback(shipper.close)
-        self._server = Server(
-            folder, MARKER, "--insecure-no-auth", *where, *no_hold, host="0.0.0.0", port=PORT,
-            command=hangingserver.command(hang), prefix=shipper.prefix,
-        )  # fmt: skip
-        self._closing.callback(self._server.kill)
-        self._link = SlowLink(SLOW_PORT, PORT)
-        self._closing.callback(self._link.close)
-        self._nursery = Nursery(folder)
-        self._closing.callback(self._nursery.close)
+        hang, shipper = folder / "hang", Shipper(folder / "server0.log", self._cluster.marker)
+        self._cluster.callback(shipper.close)
+        self._server = self._cluster.server(
+            "--insecure-no-auth",
+            *where,
+            *no_hold,
+            host="0.0.0.0",
+            port=PORT,
+            command=roles.command("hanging_server", switch=str(hang)),
+            prefix=shipper.prefix,
+        )
+        self._link = self._cluster.proxy(PORT, host="0.0.0.0", port=SLOW_PORT, jitter=0.5)
+        self._fork_server = ForkServer(folder, CLIENT)
+        self._cluster.callback(self._fork_server.finish)  # It kills its children.
         self._crews = list(self._crews_of(self._clients))
         for crew in self._crews:
-            self._closing.callback(crew.end)
             crew.start_all()
         self._agents: Agents | None = None
-        if self._launcher is not None:
+        if self._torchrun is not None:
             rng = random.Random(f"{self._seed} agents")
-            self._closing.callback(kill_marked, MARKER)
-            self._agents = Agents(folder, MARKER, self._launcher, self._lease_s, rng)
-            self._closing.callback(self._agents.end)
+            self._agents = Agents(self._cluster, self._lease_s, rng)
         self._centre = Centre(
             self._server, self._link, self._disk, state, self._crews, self._lease_s, self._rng,
             hang, shipper, member,
@@ -146,9 +141,13 @@ class Episode:
                 run=f"crew{index}", number=index + 1, size=size, min_nodes=max(1, size // 2),
                 lease_s=self._lease_s, first_slot=2 * sum(sizes[:index]),
                 rng=random.Random(f"{self._seed} crew {index}"), folder=self._folder, board=board,
-                board_path=path, nursery=self._nursery,
+                board_path=path, spawn=self._spawn,
                 server_pid=self._server_pid, remembers=self._outcome.state != "memory",
             )  # fmt: skip
+
+    def _spawn(self, orders: Orders) -> Process:
+        command, marker = roles.command(CLIENT, **asdict(orders)), self._cluster.marker
+        return Process(self._folder, marker, orders.name, command, fork_server=self._fork_server)
 
     def _server_pid(self) -> int:
         process = self._server.process  # another thread may be about to start a new one
@@ -231,10 +230,8 @@ class Episode:
             troubles += [*self._agents.stuck, *self._agents.odd_ends]
             self._outcome.agent_times = self._agents.times
         for words in ("Traceback", "internal error"):
-            if words in self._server.log:
-                troubles.append(f"{words} in {self._server.log_path}")
             for path in self._folder.glob("*.log"):
-                if path != self._server.log_path and words in path.read_text(errors="replace"):
+                if words in path.read_text(errors="replace"):
                     troubles.append(f"{words} in {path}")
 
     def _judge(self) -> None:

@@ -1,7 +1,6 @@
 """How long runs take to be together again, and how many faults there were."""
 
 import contextlib
-import math
 import threading
 import time
 from collections import Counter, defaultdict
@@ -116,10 +115,3 @@ class Meter:
             what = f"{what} ({held_up_s:.2f} s held up)"
             slowest = sorted([*self.slowest[kind], (seconds, what)], reverse=True)
             self.slowest[kind] = slowest[:SLOWEST_SHOWN]
-
-
-def percentile(times: list[float], percent: float) -> float:
-    """Seconds; 0 if there are none."""
-    if not times:
-        return 0.0
-    return sorted(times)[max(0, math.ceil(len(times) * percent / 100) - 1)]

@@ -11,9 +11,9 @@ from tests.chaos import rig
 from tests.chaos.crew import Crew
 from tests.chaos.meter import Kind, Meter
 from tests.chaos.rig import SmallDisk
-from tests.chaos.slowlink import SlowLink
 from tests.kit import checkup
 from tests.kit.etcd import Member
+from tests.kit.proxy import Proxy
 from tests.kit.server import Server
 from tests.kit.shipper import Shipper
 
@@ -33,7 +33,7 @@ class Centre:
     """
 
     server: Server
-    link: SlowLink
+    link: Proxy
     disk: SmallDisk
     state: str
     crews: Sequence[Crew]
@@ -124,9 +124,9 @@ def log_fails(centre: Centre, meter: Meter) -> None:
 def slow(centre: Centre, meter: Meter) -> None:
     """What some clients send and hear takes a part of a lease."""
     meter.fault("slow link")
-    centre.link.delay(centre.rng.uniform(0.02, 0.15) * centre.lease_s)
+    centre.link.delay_s = centre.rng.uniform(0.02, 0.15) * centre.lease_s
     meter.pause(centre.rng.uniform(0.5, 1.0) * centre.lease_s)
-    centre.link.delay(0)
+    centre.link.delay_s = 0
     meter.measure(centre.crews, time.monotonic(), "loss", "slow link")
 
 
@@ -139,17 +139,8 @@ def link_reset(centre: Centre, meter: Meter) -> None:
 
 def any_fault(centre: Centre, *, on_top: bool) -> Fault:
     """One of them, drawn. On top of other faults none that keeps the server from starting."""
-    kinds: list[Fault] = [
-        killed,
-        killed,
-        ended,
-        stopped,
-        stopped,
-        slow,
-        link_reset,
-        log_hangs,
-        log_fails,
-    ]
+    kinds: list[Fault] = [killed, killed, ended, stopped, stopped]
+    kinds += [slow, link_reset, log_hangs, log_fails]
     if centre.state == "sqlite" and not on_top:
         kinds += [disk_full, disk_full, started_on_full_disk]
     if centre.state == "sqlite":
@@ -175,9 +166,8 @@ def _outage(centre: Centre, meter: Meter, what: str, begin: Action, end: Action)
     finally:
         end()
     _leads(centre)
-    kind: Kind = (
-        "loss" if centre.etcd is None else "return"
-    )  # after an election all members reconnect
+    # After an election, all members reconnect.
+    kind: Kind = "loss" if centre.etcd is None else "return"
     meter.measure(centre.crews, time.monotonic(), kind, what)
 
 

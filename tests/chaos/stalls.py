@@ -11,9 +11,9 @@ import threading
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
-from tests.chaos.beats import Beats
-from tests.kit.server import Server
+from tests.kit.cluster import Cluster
 
 LEASE_S = 0.2
 """The shortest that the server allows: two ticks."""
@@ -119,14 +119,14 @@ def _life(cell: Cell, stalls: int, rng: random.Random, folder: Path, stop: threa
     """A server and its nodes, until there are enough stalls or somebody was given up. False: no stall
     was good."""
     name = f"{cell.loop}-{cell.connections}"
-    server = Server(folder, name, "--loop", cell.loop, "--http-port", "off", name=name)
-    beats = None
     before = cell.stalls
-    try:
-        beats = Beats(
-            name, host=server.host, port=server.port, run=name, nodes=cell.connections,
-            lease_s=LEASE_S,
-        )  # fmt: skip
+    with Cluster(folder) as cluster:
+        server = cluster.server("--loop", cell.loop, "--http-port", "off", name=name)
+        timing: dict[str, Any] = {"lease_s": LEASE_S, "interval_s": LEASE_S / 3}
+        beats = cluster.start(
+            "heartbeats", port=server.port, run=name, nodes=cell.connections, apart=True, **timing
+        )
+        beats.wait_for("formed")
         while cell.stalls < stalls and not stop.is_set():
             seconds = LEASE_S * SHORTEST * (LONGEST / SHORTEST) ** rng.random()
             stop.wait(rng.uniform(0.0, 2 * LEASE_S))
@@ -135,22 +135,18 @@ def _life(cell: Cell, stalls: int, rng: random.Random, folder: Path, stop: threa
             stop.wait(seconds)
             server.signal(signal.SIGCONT)
             stop.wait(SETTLE_S)
-            lost, gap_s = beats.tell()
+            checked = beats.ask("check")
+            lost, gap_s = checked["lost"], checked["silence_s"]
             if lost and gap_s > SILENT_S:
                 cell.repeated += 1
                 break
             cell.stalls += 1
             cell.stalled_s += time.monotonic() - began - SETTLE_S
             if lost:
-                who, why = next(iter(lost.items()))
                 cell.false.append(
                     f"{cell.loop}, {cell.connections} connections, stopped for {seconds:.2f} s: "
-                    f"{len(lost)} given up, {who}: {why} (silent at most {gap_s:.2f} s): "
+                    f"{len(lost)} expired, {lost[0]} (silent at most {gap_s:.2f} s): "
                     f"{server.log.splitlines()[-3:]}"
                 )
                 break
-    finally:
-        if beats is not None:
-            beats.close()
-        server.kill()
     return cell.stalls > before

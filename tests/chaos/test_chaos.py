@@ -3,7 +3,6 @@
 import json
 import random
 import re
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator
@@ -15,10 +14,10 @@ from tests.chaos import rig
 from tests.chaos.board import NOWHERE, Board, Place
 from tests.chaos.crew import Crew, Member
 from tests.chaos.gate import Gate
-from tests.chaos.meter import Meter, percentile
+from tests.chaos.meter import Meter
 from tests.chaos.recorder import Recorder, merged
-
-ROOT = Path(__file__).parents[2]
+from tests.kit.gauges import percentile
+from tests.kit.processes import execute
 
 RUN_S = 110.0
 """For about 45 s of faults and what is before and after them."""
@@ -26,10 +25,7 @@ RUN_S = 110.0
 
 def _run(*arguments: str) -> str:
     """The campaign's output; it must be good."""
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.chaos", *arguments], cwd=ROOT, capture_output=True, text=True,
-        timeout=RUN_S, check=False,
-    )  # fmt: skip
+    done = execute(sys.executable, "-m", "tests.chaos", *arguments, timeout_s=RUN_S)
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-3000:]
     return done.stdout
 
@@ -113,7 +109,7 @@ def crew(tmp_path: Path) -> Iterator[Crew]:
     path = tmp_path / "board"
     made = Crew(
         run="r", number=1, size=4, min_nodes=2, lease_s=2.0, first_slot=0, rng=random.Random(1),
-        folder=tmp_path, board=Board(path, 8), board_path=path, nursery=None,  # type: ignore[arg-type]
+        folder=tmp_path, board=Board(path, 8), board_path=path, spawn=None,  # type: ignore[arg-type]
         server_pid=lambda: 0, remembers=True,
     )  # fmt: skip
     made.members = [Member(f"m{n}", n, n, f"127.1.1.{n + 1}", f"m{n}") for n in range(4)]

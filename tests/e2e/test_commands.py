@@ -1,60 +1,37 @@
 """`rdzv barrier` and `rdzv kv` against a real server, as shell scripts use them."""
 
 import json
-import os
 import signal
 import subprocess
-import sys
-from typing import Any
 
-from rdzv_proto.messages import GenerationStatus
 from tests.kit.cluster import Cluster
-from tests.kit.processes import MARKER
-from tests.kit.server import Server
-from tests.kit.wait import until
-
-LIMIT_S = 60.0
+from tests.kit.server import RDZV, Server
+from tests.kit.wait import TIMEOUT_S, until
 
 
 def command(server: Server, *arguments: str) -> list[str]:
-    return [sys.executable, "-m", "rdzv", "--server", server.endpoint, *arguments]
+    return [*RDZV, "--server", server.endpoint, *arguments]
 
 
 def rdzv(server: Server, *arguments: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(
-        command(server, *arguments), input=data, capture_output=True, timeout=LIMIT_S, check=False
+        command(server, *arguments), input=data, capture_output=True, timeout=TIMEOUT_S, check=False
     )
-
-
-def started(cluster: Cluster, server: Server, *arguments: str) -> "subprocess.Popen[bytes]":
-    return subprocess.Popen(
-        command(server, *arguments), stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-        env=os.environ | {MARKER: cluster.marker},
-    )  # fmt: skip
-
-
-def arrived(server: Server, run: str) -> int:
-    """How many wait at the one barrier of a run."""
-    inside: Any = None
-    if server.run(run) is not None:
-        inside = server._ask(lambda admin: admin.generation(run))
-    assert inside is None or isinstance(inside, GenerationStatus)
-    return inside.barriers[0].arrived if inside is not None and inside.barriers else 0
 
 
 def test_scripts_meet_at_a_barrier_again_and_again(cluster: Cluster) -> None:
     server = cluster.server()
     for number in (1, 2):
         waiting = [
-            started(cluster, server, "barrier", "job", "start", "--count", "3") for _ in range(2)
+            cluster.spawn(*command(server, "barrier", "job", "start", "--count", "3"))
+            for _ in range(2)
         ]
-        until(lambda: arrived(server, "job") == 2, LIMIT_S, "two wait")
+        server.wait_for_arrivals("job", "start", 2)
         last = rdzv(server, "barrier", "job", "start", "--count", "3")
         assert last.returncode == 0
         assert last.stdout.decode() == f"start: all 3 have arrived (round {number})\n"
         for process in waiting:
-            out, error = process.communicate(timeout=LIMIT_S)
-            assert (process.returncode, out, error) == (0, last.stdout, b"")
+            assert (process.wait(), process.log) == (0, last.stdout.decode())
 
 
 def test_a_barrier_that_times_out_says_who_was_there(cluster: Cluster) -> None:
@@ -69,13 +46,12 @@ def test_a_barrier_that_times_out_says_who_was_there(cluster: Cluster) -> None:
 
 def test_ctrl_c_at_a_barrier_takes_the_arrival_back(cluster: Cluster) -> None:
     server = cluster.server()
-    process = started(cluster, server, "barrier", "job", "b", "--count", "2")
-    until(lambda: arrived(server, "job") == 1, LIMIT_S, "it waits")
-    process.send_signal(signal.SIGINT)
-    _, error = process.communicate(timeout=LIMIT_S)
-    assert process.returncode == 1
-    assert b"Traceback" not in error
-    until(lambda: arrived(server, "job") == 0, LIMIT_S, "the arrival is withdrawn")
+    process = cluster.spawn(*command(server, "barrier", "job", "b", "--count", "2"))
+    server.wait_for_arrivals("job", "b", 1)
+    process.signal(signal.SIGINT)
+    assert process.wait() == 1
+    assert "Traceback" not in process.log
+    server.wait_for_arrivals("job", "b", 0)
 
 
 def test_keys_of_a_run_from_the_shell(cluster: Cluster) -> None:
@@ -94,17 +70,17 @@ def test_keys_of_a_run_from_the_shell(cluster: Cluster) -> None:
     assert rows == [{"key": "lr", "revision": 5, "value_bytes": 3, "value": "0.3"}]
     assert rdzv(server, "kv", "delete", "job", "lr", "n", "none").stdout == b"2\n"
     assert [line.split()[0] for line in rdzv(server, "kv", "list", "job").stdout.splitlines()] == [
-        b"KEY", b"raw",
-    ]  # fmt: skip
+        b"KEY",
+        b"raw",
+    ]
 
 
 def test_a_key_is_waited_for(cluster: Cluster) -> None:
     server = cluster.server()
-    waiting = started(cluster, server, "kv", "get", "job", "address", "--wait", "50")
-    until(lambda: server.run("job") is not None, LIMIT_S, "it waits")
+    waiting = cluster.spawn(*command(server, "kv", "get", "job", "address", "--wait", "50"))
+    until(lambda: server.run("job") is not None, TIMEOUT_S, "it waits")
     rdzv(server, "kv", "set", "job", "address", "10.0.0.4:7000")
-    out, error = waiting.communicate(timeout=LIMIT_S)
-    assert (out, error) == (b"10.0.0.4:7000", b"")
+    assert (waiting.wait(), waiting.log) == (0, "10.0.0.4:7000")
 
 
 def test_a_missing_key_and_a_missing_run_are_one_line_each(cluster: Cluster) -> None:

@@ -1,87 +1,44 @@
 """`make demo` from end to end: it must work at the first try, and leave nothing behind."""
 
 import importlib.util
-import os
 import re
 import signal
-import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.kit.processes import kill_marked, marked
+from tests.kit.cluster import Cluster
+from tests.kit.processes import ROOT, Process, kill_marked, marked
 from tests.kit.wait import until
 
-RUN = Path(__file__).resolve().parents[2] / "deploy" / "demo" / "run.py"
-INHERITED = "DEMO_TEST_MARKER"
-"""In the environment of the demo and so of all that it starts; its own marker is `RDZV_DEMO`."""
-
-pytestmark = pytest.mark.torch
-
-
-class Demo:
-    """A run of the demo."""
-
-    def __init__(self, folder: Path, **variables: str) -> None:
-        self.marker = os.urandom(6).hex()
-        self._output = folder / "output"
-        self.temporary = folder / "tmp"
-        self.temporary.mkdir()
-        with open(self._output, "w") as output:
-            self.process = subprocess.Popen(
-                [sys.executable, str(RUN)],
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                env=os.environ
-                | {INHERITED: self.marker, "TMPDIR": str(self.temporary)}
-                | variables,
-            )  # fmt: skip
-
-    @property
-    def output(self) -> str:
-        return self._output.read_text()
-
-    def wait(self, timeout_s: float) -> int:
-        """Its exit code; by then nothing that it started may be there."""
-        try:
-            code = self.process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            pytest.fail(f"the demo did not end within {timeout_s:g} s:\n{self.output}")
-        assert marked(self.marker, INHERITED) == [], self.output
-        assert list(self.temporary.iterdir()) == [], self.output
-        assert "Traceback" not in self.output, self.output
-        return code
-
-    def end(self) -> None:
-        """For the fixture."""
-        kill_marked(self.marker, INHERITED)
-        self.process.wait(10)
+pytestmark = [
+    pytest.mark.torch,
+    pytest.mark.skipif(not importlib.util.find_spec("sklearn"), reason="needs scikit-learn"),
+]
 
 
-@pytest.fixture
-def start(tmp_path: Path) -> Iterator[Callable[..., Demo]]:
-    """Starts the demo; it is ended after the test."""
-    for package, shown in (("torch", "torch"), ("sklearn", "scikit-learn")):
-        if importlib.util.find_spec(package) is None:
-            pytest.skip(f"needs {shown}, which is not installed")
-    started: list[Demo] = []
+def start(cluster: Cluster, *flags: str, **variables: str) -> Process:
+    (cluster.folder / "tmp").mkdir()
+    variables["TMPDIR"] = str(cluster.folder / "tmp")
+    variables["DEMO_TEST_MARKER"] = cluster.marker  # The demo may drop variables of rdzv.
+    cluster.callback(kill_marked, cluster.marker, "DEMO_TEST_MARKER")
+    script = str(ROOT / "deploy" / "demo" / "run.py")
+    return cluster.spawn(sys.executable, script, *flags, environment=variables)
 
-    def start_it(**variables: str) -> Demo:
-        started.append(Demo(tmp_path, **variables))
-        return started[-1]
 
-    yield start_it
-    for demo in started:
-        demo.end()
+def finish(cluster: Cluster, demo: Process, code: int, timeout_s: float) -> str:
+    """Check that the demo exits with a code and leaves nothing behind. Return its output."""
+    assert demo.wait(timeout_s) == code
+    assert not marked(cluster.marker, "DEMO_TEST_MARKER")
+    assert not list((cluster.folder / "tmp").iterdir())
+    assert "Traceback" not in demo.log
+    return demo.log
 
 
 @pytest.mark.timeout(240)
-def test_the_demo_loses_a_node_goes_on_and_finishes(start: Callable[..., Demo]) -> None:
-    demo = start()
-    code = demo.wait(180)
-    output = demo.output
-    assert code == 0, output
+def test_the_demo_loses_a_node_goes_on_and_finishes(cluster: Cluster) -> None:
+    output = finish(cluster, start(cluster), 0, 180)
     words = " ".join(output.split())  # long sentences are broken into lines
 
     # two nodes, then the survivor alone, then it and the replacement
@@ -117,27 +74,30 @@ def test_the_demo_loses_a_node_goes_on_and_finishes(start: Callable[..., Demo]) 
     assert "\x1b" not in output, "colours are for terminals"
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     "moment", ["node-2 +started", "step +1 +loss"], ids=["agents start", "workers train"]
 )
-def test_ctrl_c_ends_everything(start: Callable[..., Demo], moment: str) -> None:
-    demo = start()
-    until(lambda: re.search(moment, demo.output), 90, f"{moment!r} in the output")
-    demo.process.send_signal(signal.SIGINT)
-    code = demo.wait(20)
-    assert code == 128 + signal.SIGINT, demo.output
-    assert "interrupted (SIGINT)" in demo.output
+def test_ctrl_c_ends_everything(cluster: Cluster, moment: str) -> None:
+    demo = start(cluster)
+    until(lambda: re.search(moment, demo.log), 90, f"{moment!r} in the output")
+    demo.signal(signal.SIGINT)
+    finish(cluster, demo, 128 + signal.SIGINT, 20)
+    assert "interrupted (SIGINT)" in demo.log
 
 
-def test_a_failure_says_what_failed_and_shows_the_tail(
-    start: Callable[..., Demo], tmp_path: Path
-) -> None:
+def test_a_failure_says_what_failed_and_shows_the_tail(cluster: Cluster, tmp_path: Path) -> None:
     broken = tmp_path / "path" / "rdzv_server"
     broken.mkdir(parents=True)
     (broken / "__init__.py").write_text('raise SystemExit("this server does not start")\n')
-    demo = start(PYTHONPATH=str(broken.parent))
-    code = demo.wait(60)
-    assert code == 1, demo.output
-    assert re.search("FAILED +server ended with exit code 1", demo.output)
-    assert "this server does not start" in demo.output
+    demo = start(cluster, PYTHONPATH=str(broken.parent))
+    finish(cluster, demo, 1, 60)
+    assert re.search("FAILED +server ended with exit code 1", demo.log)
+    assert "this server does not start" in demo.log
+
+
+@pytest.mark.full
+@pytest.mark.timeout(180)
+def test_the_demo_trains_through_a_kill_and_an_upgrade_of_the_server(cluster: Cluster) -> None:
+    words = " ".join(finish(cluster, start(cluster, "--restart"), 0, 150).split())
+    assert "SIGKILL to the server" in words
+    assert "no process and no file is left behind" in words

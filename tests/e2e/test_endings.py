@@ -5,8 +5,9 @@ import time
 
 import pytest
 
-from tests.kit.agents import QUIET_S, SHORT_LEASE, Agent
+from tests.kit.agents import SHORT_LEASE, SHORT_LEASE_S, in_world
 from tests.kit.cluster import Cluster
+from tests.kit.processes import succeed
 from tests.kit.wait import stays, until
 
 pytestmark = pytest.mark.torch
@@ -24,10 +25,9 @@ def test_b38a_nodes_that_finish_at_different_times_all_succeed(
         cluster.agent(server, "b38a", "2:4", f"sleep={s}", conf={"rank": str(i)})
         for i, s in enumerate(times)
     ]
-    for agent in agents:
-        agent.in_world(4, 30)
-    until(lambda: all(agent.lines("exit") for agent in agents), 30, "the last worker has finished")
-    last = max(agent.lines("exit")[-1]["at"] for agent in agents)
+    in_world(agents, 4)
+    until(lambda: all(agent.events("exit") for agent in agents), 30, "the last worker has finished")
+    last = max(agent.last("exit")["at"] for agent in agents)
     for agent in agents:
         assert agent.wait(10) == 0
     assert time.monotonic() - last < 3
@@ -38,14 +38,17 @@ def test_b38a_nodes_that_finish_at_different_times_all_succeed(
 
 def test_b38b_a_finished_node_that_is_gone_is_no_scale_down(cluster: Cluster) -> None:
     server = cluster.server()
-    early = cluster.agent(server, "b38b", "2:4", "sleep=1", conf=SHORT_LEASE)
-    rest = [cluster.agent(server, "b38b", "2:4", "sleep=20", conf=SHORT_LEASE) for _ in range(3)]
-    for agent in (early, *rest):
-        agent.in_world(4, 30)
-    until(lambda: server.log_lines("node_finished"), 10, "it waits in the exit barrier")
+    early = cluster.agent(server, "b38b", "2:4", conf=SHORT_LEASE)
+    rest = cluster.agents(3, server, "b38b", "2:4", "hold", conf=SHORT_LEASE)
+    in_world((early, *rest), 4)
+    server.logged("node_finished")
     early.signal(signal.SIGTERM)
     early.wait(10)
-    stays(lambda: server.generation("b38b") == 1, cluster.quiet_s(18, QUIET_S), "0 bumps")
+    stays(
+        lambda: server.generation("b38b") == 1,
+        cluster.quiet_s(18, 3 * SHORT_LEASE_S),
+        "the generation goes on",
+    )
     assert [agent.starts for agent in rest] == [1, 1, 1]
     assert all(agent.code is None for agent in rest)
 
@@ -53,29 +56,28 @@ def test_b38b_a_finished_node_that_is_gone_is_no_scale_down(cluster: Cluster) ->
 def test_b39a_a_terminated_agent_saves_and_leaves_and_the_others_go_on(cluster: Cluster) -> None:
     server = cluster.server()
     save_s = 8 if cluster.full else 2
-    agents = [cluster.agent(server, "b39a", "2:3", "sleep=300") for _ in range(2)]
-    leaving = cluster.agent(server, "b39a", "2:3", "sleep=300", f"save={save_s}")
-    for agent in (*agents, leaving):
-        agent.in_world(3, 30)
+    agents = cluster.agents(2, server, "b39a", "2:3", "hold")
+    leaving = cluster.agent(server, "b39a", "2:3", f"save={save_s}", "hold")
+    in_world((*agents, leaving), 3)
+    leaving.wait_for("save")
     leaving.signal(signal.SIGTERM)
     leaving.wait(save_s + 10)
     gone = time.monotonic()
-    assert leaving.lines("saved")
+    assert leaving.events("saved")
     for agent in agents:
         assert agent.in_world(2, 5)["at"] - gone < 3
-    status = server.run("b39a")
-    assert status is not None
+    status = server.status("b39a")
     assert status.ended is not None
     assert status.ended.kind == "drained"
-    back = cluster.agent(server, "b39a", "2:3", "sleep=300")
-    back.in_world(3, 15)
+    back = cluster.agent(server, "b39a", "2:3", "hold")
+    back.in_world(3)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
 def test_b39b_an_agent_that_waits_is_gone_at_once(cluster: Cluster, number: signal.Signals) -> None:
     server = cluster.server()
     agent = cluster.agent(server, "b39b", "4")
-    until(lambda: len(server.members("b39b")) == 1, 20, "it waits")
+    server.wait_for_members("b39b", 1)
     agent.signal(number)
     code = agent.wait(2)
     assert code == -signal.SIGTERM if number == signal.SIGTERM else code != 0
@@ -86,16 +88,15 @@ def test_b39b_an_agent_that_waits_is_gone_at_once(cluster: Cluster, number: sign
 def test_b39c_all_terminated_at_once_end_without_restarts(cluster: Cluster) -> None:
     server = cluster.server()
     save_s = 8 if cluster.full else 2
-    agents = [cluster.agent(server, "b39c", "2:3", "sleep=300", f"save={save_s}") for _ in range(3)]
-    for agent in agents:
-        agent.in_world(3, 30)
+    agents = cluster.agents(3, server, "b39c", "2:3", f"save={save_s}", "hold")
+    in_world(agents, 3, event="save")
     for agent in agents:
         agent.signal(signal.SIGTERM)
     for agent in agents:
         agent.wait(save_s + 3)
     for agent in agents:
         assert agent.starts == 1
-        assert len(agent.lines("saved")) == 1
+        assert len(agent.events("saved")) == 1
         assert "rdzv/torch/handler.py" not in agent.log
     until(lambda: not server.members("b39c"), 3, "nobody is left")
 
@@ -106,11 +107,12 @@ def test_the_dead_end_of_the_exit_barrier_ends_on_both_nodes_within_seconds(
     """One node has finished and waits for the other, whose worker then fails with a restart left.
     Stock torch: the first waits 300 s, the second its join timeout (TORCH.md 3.7)."""
     server = cluster.server()
-    done = cluster.agent(server, "dead", "2", "sleep=1", restarts=3)
-    late = cluster.agent(server, "dead", "2", "sleep=3", "exit=5", restarts=3)
-    for agent in (done, late):
-        agent.in_world(2, 30)
-    until(lambda: late.lines("exit"), 20, "the late worker fails")
+    done = cluster.agent(server, "dead", "2", restarts=3)
+    late = cluster.agent(server, "dead", "2", "hold", "fail=5", restarts=3)
+    in_world((done, late), 2)
+    server.logged("node_finished")
+    late.release()
+    late.wait_for("exit")
     began = time.monotonic()
     assert done.wait(10) == 0
     assert late.wait(10) != 0
@@ -120,24 +122,23 @@ def test_the_dead_end_of_the_exit_barrier_ends_on_both_nodes_within_seconds(
 
 def test_the_death_of_a_peer_releases_a_node_that_has_finished(cluster: Cluster) -> None:
     server = cluster.server()
-    done = cluster.agent(server, "dead2", "2", "sleep=1", restarts=3)
-    late = cluster.agent(server, "dead2", "2", "sleep=300", restarts=3)
-    for agent in (done, late):
-        agent.in_world(2, 30)
-    until(lambda: server.log_lines("node_finished"), 10, "it waits in the exit barrier")
-    late.kill_group()
+    done = cluster.agent(server, "dead2", "2", restarts=3)
+    late = cluster.agent(server, "dead2", "2", "hold", restarts=3)
+    in_world((done, late), 2)
+    server.logged("node_finished")
+    late.kill()
     assert done.wait(10) == 0
 
 
 def test_standbys_end_with_their_run_and_exit_0_if_it_succeeded(cluster: Cluster) -> None:
     server = cluster.server()
-    agents = [cluster.agent(server, "spare", "2", "sleep=2") for _ in range(2)]
+    agents = cluster.agents(2, server, "spare", "2", "hold")
+    in_world(agents, 2)
+    spare = cluster.agent(server, "spare", "2", "hold", conf={"spare": "yes"})
+    server.wait_for_members("spare", 3)
     for agent in agents:
-        agent.in_world(2, 30)
-    spare = cluster.agent(server, "spare", "2", "sleep=2", conf={"spare": "yes"})
-    until(lambda: len(server.members("spare")) == 3, 20, "the standby is there")
-    for agent in (*agents, spare):
-        assert agent.wait(20) == 0
+        agent.release()
+    succeed((*agents, spare))
     assert "all 2 nodes finished" in spare.log
     assert spare.starts == 0
 
@@ -145,9 +146,8 @@ def test_standbys_end_with_their_run_and_exit_0_if_it_succeeded(cluster: Cluster
 def test_a_killed_agent_s_orphans_do_not_keep_its_place(cluster: Cluster) -> None:
     """SIGKILL of the agent alone: its workers live on (F8), the node is lost all the same."""
     server = cluster.server()
-    agents: list[Agent] = [cluster.agent(server, "orphan", "1:2", "sleep=300") for _ in range(2)]
-    for agent in agents:
-        agent.in_world(2, 30)
+    agents = cluster.agents(2, server, "orphan", "1:2", "hold")
+    in_world(agents, 2)
     agents[1].signal(signal.SIGKILL)
     agents[0].in_world(1, 8)
     assert agents[1].worker_pids(), "the orphan lives"

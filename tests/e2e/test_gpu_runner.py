@@ -1,21 +1,13 @@
 """The runner of the GPU checks, on a machine without GPUs."""
 
-import os
-import subprocess
 import sys
 
 from tests.gpu.checks import CHECKS
+from tests.kit.processes import execute
 
 
 def test_without_gpus_every_check_is_skipped_with_the_reason_and_exit_code_0() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.gpu"],
-        env=os.environ | {"CUDA_VISIBLE_DEVICES": ""},
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
+    done = execute(sys.executable, "-m", "tests.gpu", CUDA_VISIBLE_DEVICES="")
     assert done.returncode == 0, done.stderr
     *lines, summary = done.stdout.splitlines()
     assert [line.split()[:2] for line in lines] == [["SKIP", check.name] for check in CHECKS]
@@ -24,12 +16,6 @@ def test_without_gpus_every_check_is_skipped_with_the_reason_and_exit_code_0() -
 
 
 def test_a_check_that_does_not_exist_is_refused() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.gpu", "comm_none"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    done = execute(sys.executable, "-m", "tests.gpu", "comm_none")
     assert done.returncode == 2
     assert "comm_none" in done.stderr

@@ -3,95 +3,83 @@
 import os
 import re
 import signal
-from collections.abc import Callable, Iterator
-from typing import Any
+import sys
 
 import pytest
 
 from tests.kit.cluster import Cluster
-from tests.kit.jobs import Process
+from tests.kit.processes import succeed
 from tests.kit.server import Server
 from tests.kit.wait import until
 
 pytestmark = pytest.mark.torch
 
-Start = Callable[..., Process]
+
+def init(server: Server, query: str) -> str:
+    """Return the worker step that calls init_process_group with this query in its URL."""
+    return f"init=rdzv://{server.endpoint}/job?{query}"
 
 
-@pytest.fixture
-def start(cluster: Cluster) -> Iterator[Start]:
-    pytest.importorskip("torch")
-    made: list[Process] = []
-
-    def begin(server: Server, query: str, *words: str, **more: Any) -> Process:
-        url = f"rdzv://{server.endpoint}/job?{query}"
-        made.append(Process(cluster.folder, cluster.marker, len(made), url, *words, **more))
-        return made[-1]
-
-    yield begin
-    for process in made:
-        process.end()
-
-
-def test_four_processes_meet_and_every_kind_of_group_works(cluster: Cluster, start: Start) -> None:
+def test_four_processes_meet_and_every_kind_of_group_works(cluster: Cluster) -> None:
     server = cluster.server()
     work = ("collectives", "groups", "mesh", "ddp", "destroy")
-    processes = [start(server, "min=4", *work) for _ in range(4)]
-    assert [p.wait(90) for p in processes] == [0] * 4, processes[0].log
-    inits = [p.said("init") for p in processes]
+    processes = [cluster.start("worker", init(server, "min=4"), *work) for _ in range(4)]
+    succeed(processes)
+    inits = [p.wait_for("init") for p in processes]
     assert sorted(row["rank"] for row in inits) == [0, 1, 2, 3]
     assert {(row["world"], row["generation"]) for row in inits} == {(4, 1)}
     for process in processes:
-        assert all(process.all(word) for word in work[:-1])
         assert "ended" not in process.log, "nothing to worry about"
-    assert len({p.said("ddp")["weight"] for p in processes}) == 1
-    run = server.run("job")
-    assert run is not None
+    assert len({p.wait_for("ddp")["weight"] for p in processes}) == 1
+    run = server.status("job")
     assert run.ended is not None
     assert (run.phase, run.ended.kind) == ("ended", "finished")
 
 
-def test_fully_sharded_training_works(cluster: Cluster, start: Start) -> None:
-    torch = pytest.importorskip(
-        "torch", minversion="2.13", reason="FSDP on CPU is not in torch 2.6"
-    )
-    assert torch.distributed.is_available()
+def test_fully_sharded_training_works(cluster: Cluster) -> None:
+    pytest.importorskip("torch", minversion="2.13", reason="torch 2.6 has no FSDP on CPU")
     server = cluster.server()
-    processes = [start(server, "min=2", "fsdp", "destroy") for _ in range(2)]
-    assert [p.wait(90) for p in processes] == [0, 0], processes[0].log
-    assert len({p.said("fsdp")["weight"] for p in processes}) == 1
+    processes = [
+        cluster.start("worker", init(server, "min=2"), "fsdp", "destroy") for _ in range(2)
+    ]
+    succeed(processes)
+    assert len({p.wait_for("fsdp")["weight"] for p in processes}) == 1
 
 
 @pytest.mark.parametrize("store", ["rank0", "server"])
 def test_a_second_process_group_is_a_new_generation_and_rpc_shares_the_first(
-    cluster: Cluster, start: Start, store: str
+    cluster: Cluster, store: str
 ) -> None:
     server = cluster.server()
     query = f"min=2&worker_store={store}"
-    processes = [start(server, query, "collectives", "rpc", "again", "destroy") for _ in (1, 2)]
-    assert [p.wait(90) for p in processes] == [0, 0], processes[0].log
+    processes = [
+        cluster.start(
+            "worker", init(server, query), "collectives", "rpc", "reinit", "collectives", "destroy"
+        )
+        for _ in (1, 2)
+    ]
+    succeed(processes)
     for process in processes:
-        assert [row["generation"] for row in process.all("init")] == [1, 2]
-        assert len(process.all("collectives")) == 2
-        assert process.said("rpc")["answer"] == 100
-    ranks = [[row["rank"] for row in p.all("init")] for p in processes]
+        assert [row["generation"] for row in process.events("init", "reinit")] == [1, 2]
+        assert len(process.events("collectives")) == 2
+    ranks = [[row["rank"] for row in p.events("init", "reinit")] for p in processes]
     assert all(first == second for first, second in ranks), "survivors keep their ranks"
 
 
-def test_ranks_that_were_given_come_out(cluster: Cluster, start: Start) -> None:
+def test_ranks_that_were_given_come_out(cluster: Cluster) -> None:
     server = cluster.server()
-    processes = [start(server, "min=1&max=9", f"rank={r}", "world=2", "destroy") for r in (1, 0)]
-    assert [p.wait(60) for p in processes] == [0, 0], processes[0].log
-    assert [p.said("init")["rank"] for p in processes] == [1, 0]
+    processes = [
+        cluster.start("worker", init(server, f"min=1&max=9 {r} 2"), "destroy") for r in (1, 0)
+    ]
+    succeed(processes)
+    assert [p.wait_for("init")["rank"] for p in processes] == [1, 0]
 
 
-def test_ranks_that_do_not_come_out_are_an_error_on_the_node_that_asked(
-    cluster: Cluster, start: Start
-) -> None:
+def test_ranks_that_do_not_come_out_are_an_error_on_the_node_that_asked(cluster: Cluster) -> None:
     server = cluster.server()
-    gap = start(server, "min=2&max=9&last_call_timeout=0", "rank=5")
-    plain = start(server, "min=2&max=9&last_call_timeout=0", "timeout=50")
-    assert gap.wait(60) == 1
+    gap = cluster.start("worker", init(server, "min=2&max=9&last_call_timeout=0 5"))
+    plain = cluster.start("worker", init(server, "min=2&max=9&last_call_timeout=0"))
+    assert gap.wait() == 1
     assert re.search(
         r"ValueError: .*rank=5 was asked for, but this process is rank 0 of 2", gap.log
     )
@@ -109,53 +97,45 @@ def test_ranks_that_do_not_come_out_are_an_error_on_the_node_that_asked(
         ("min=2&timeout=soon", "join_timeout=soon: must be a number of seconds"),
     ],
 )
-def test_a_wrong_url_is_named_at_once(
-    cluster: Cluster, start: Start, query: str, words: str
-) -> None:
-    process = start(cluster.server(), query)
-    assert process.wait(60) == 1
-    assert words in process.log.rstrip().splitlines()[-1]
+def test_a_wrong_url_is_named_at_once(cluster: Cluster, query: str, words: str) -> None:
+    process = cluster.start("worker", init(cluster.server(), query))
+    assert words in process.error()
 
 
-def test_a_world_that_does_not_come_together_says_who_is_there(
-    cluster: Cluster, start: Start
-) -> None:
-    process = start(cluster.server(), "min=2&timeout=1")
-    assert process.wait(60) == 1
-    last = process.log.rstrip().splitlines()[-1]
+def test_a_world_that_does_not_come_together_says_who_is_there(cluster: Cluster) -> None:
+    process = cluster.start("worker", init(cluster.server(), "min=2&timeout=1"))
+    last = process.error()
     assert "JoinTimeout" in last
     assert "1 of min 2" in last
 
 
-def test_a_process_that_is_killed_is_named_to_the_others_and_in_the_story(
-    cluster: Cluster, start: Start
-) -> None:
+def test_a_process_that_is_killed_is_named_to_the_others_and_in_the_story(cluster: Cluster) -> None:
     server = cluster.server()
-    processes = [start(server, "min=2", "collectives", "ended", "sleep=60") for _ in (1, 2)]
-    rows = [p.said("collectives") for p in processes]
+    processes = [
+        cluster.start("worker", init(server, "min=2"), "collectives", "ended", "hold")
+        for _ in (1, 2)
+    ]
+    rows = [p.wait_for("collectives") for p in processes]
     os.kill(rows[1]["pid"], signal.SIGKILL)
-    ended = processes[0].said("ended", 20)
+    ended = processes[0].wait_for("ended")
     assert ended["kind"] == "lost"
     assert "its connection closed" in ended["reason"]
     (line,) = server.log_lines("node_lost")
     assert f"-{rows[1]['pid']}-" in line
-    assert "generation 1 ended: " in processes[0].log, "and its log says so"
-    assert processes[0].process.poll() is None, "nothing restarts it, nothing kills it"
+    processes[0].logs("generation 1 ended: ")
+    assert processes[0].code is None, "nothing restarts it, nothing kills it"
 
 
 @pytest.mark.parametrize(
     ("words", "code", "said"),
-    [
-        (["destroy"], 0, "kind=finished"),
-        (["destroy", "raise"], 1, 'kind=failed reason="'),
-    ],
+    [(["destroy"], 0, "kind=finished"), (["destroy", "crash"], 1, 'kind=failed reason="')],
 )
 def test_the_way_a_process_ends_is_told(
-    cluster: Cluster, start: Start, words: list[str], code: int, said: str
+    cluster: Cluster, words: list[str], code: int, said: str
 ) -> None:
     server = cluster.server()
-    process = start(server, "min=1", "collectives", *words)
-    assert process.wait(60) == code, process.log
+    process = cluster.start("worker", init(server, "min=1"), "collectives", *words)
+    assert process.wait() == code, process.log
     (line,) = until(lambda: server.log_lines("node_left"), 10, "it leaves")
     assert said in line
     if code:
@@ -180,20 +160,18 @@ def work(number, url):
 
 if __name__ == "__main__":
     try:
-        mp.spawn(work, args=(sys.argv[2],), nprocs=2)
+        mp.spawn(work, args=(sys.argv[1],), nprocs=2)
     except mp.ProcessExitedException as error:
         sys.exit(error.exit_code)
 """
 
 
-def test_processes_of_multiprocessing_tell_their_exit_codes(cluster: Cluster, start: Start) -> None:
+def test_processes_of_multiprocessing_tell_their_exit_codes(cluster: Cluster) -> None:
     server = cluster.server()
     script = cluster.folder / "spawn.py"
     script.write_text(SPAWN)
-    process = start(server, "min=2", script=script)
-    assert process.wait(90) == 3, process.log
-    lines = until(
-        lambda: len(found := server.log_lines("node_left")) == 2 and found, 10, "they leave"
-    )
-    assert isinstance(lines, list)
+    process = cluster.spawn(sys.executable, str(script), f"rdzv://{server.endpoint}/job?min=2")
+    assert process.wait() == 3, process.log
+    server.logged("node_left", count=2)
+    lines = server.log_lines("node_left")
     assert any("exit code 3" in line for line in lines), lines

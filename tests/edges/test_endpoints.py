@@ -8,7 +8,6 @@ from rdzv import Client
 from rdzv.errors import RdzvError
 from tests.kit.cluster import Cluster
 from tests.kit.keys import Keys
-from tests.kit.proxy import Proxy
 from tests.kit.wait import until
 from tests.ports import free_port
 
@@ -64,10 +63,8 @@ def test_the_http_port_is_named_as_such(cluster: Cluster) -> None:
 def test_a_distant_node_survives_a_broken_connection(cluster: Cluster) -> None:
     token = str(Keys(cluster.folder).master()[1])
     server = cluster.server("--token-file", token)
-    with (
-        contextlib.closing(Proxy(server.host, server.port, delay_s=0.4)) as link,
-        Client(link.endpoint, run="job", token_file=token) as client,
-    ):
+    link = cluster.proxy(server.port, delay_s=0.4)
+    with Client(link.endpoint, run="job", token_file=token) as client:
         generation = client.join()
         for _ in range(2):  # by then the server has been told the round trip
             generation.kv.add("calls", 1)

@@ -1,17 +1,16 @@
 """Jobs when etcd is full, rebuilt or wants another certificate."""
 
+import re
 import shutil
 import signal
 import subprocess
-import urllib.error
-import urllib.request
-from contextlib import closing
 
 import pytest
 import trustme
 
 from rdzv import Client
 from tests.kit import etcd
+from tests.kit.checkup import page
 from tests.kit.cluster import Cluster
 from tests.kit.etcd import Etcd
 from tests.kit.keys import Keys
@@ -20,7 +19,6 @@ from tests.kit.wait import until
 from tests.ports import free_port
 
 PATIENCE_S = 30.0
-QUICK = ("--heartbeat-interval=10", "--election-timeout=100")
 
 pytestmark = pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
 
@@ -30,75 +28,63 @@ def server(cluster: Cluster, store: Etcd, *flags: str) -> Server:
 
 
 def test_a_job_outlasts_a_full_etcd_and_everybody_is_told_why(cluster: Cluster) -> None:
-    with closing(
-        Etcd(cluster.folder, cluster.marker, 1, *QUICK, "--quota-backend-bytes=1000000")
-    ) as store:
-        ctl = ["etcdctl", "--endpoints", f"127.0.0.1:{store.members[0].client_port}"]
-        first, second = (server(cluster, store, "--http-port", "0") for _ in range(2))
-        with Client(f"{first.endpoint},{second.endpoint}", run="r", min_nodes=1) as client:
-            world = client.join(timeout=PATIENCE_S)
-            again = client._engine.session.reconnect
-            usual_s = again.timeout_s
-            put = subprocess.run(
-                [*ctl, "put", "x"],
-                input=b"x" * 1_100_000,
-                capture_output=True,
-                check=False,
-                timeout=PATIENCE_S,
-            )
-            assert b"space exceeded" in put.stderr
-            first.stop()
-            until(lambda: again.timeout_s > usual_s, PATIENCE_S, "the client waits longer")
-            assert "space exceeded" in again.remark
-            with pytest.raises(urllib.error.HTTPError) as caught:
-                urllib.request.urlopen(
-                    f"http://127.0.0.1:{second.ready['http_port']}/readyz", timeout=PATIENCE_S
-                )
-            with caught.value as answer:
-                assert b"space exceeded" in answer.read()
-            subprocess.run(
-                [*ctl, "alarm", "disarm"], capture_output=True, check=True, timeout=PATIENCE_S
-            )
-            assert world.kv.add("n", 1) == 1
-            assert len(second.log_lines("etcd_unreachable")) == 1
+    store = cluster.etcd("--quota-backend-bytes=1000000")
+    ctl = ["etcdctl", "--endpoints", f"127.0.0.1:{store.members[0].client_port}"]
+    first, second = (server(cluster, store, "--http-port", "0") for _ in range(2))
+    with Client(f"{first.endpoint},{second.endpoint}", run="r", min_nodes=1) as client:
+        world = client.join(timeout=PATIENCE_S)
+        again = client._engine.session.reconnect
+        usual_s = again.timeout_s
+        put = subprocess.run(
+            [*ctl, "put", "x"],
+            input=b"x" * 1_100_000,
+            capture_output=True,
+            check=False,
+            timeout=PATIENCE_S,
+        )
+        assert b"space exceeded" in put.stderr
+        first.stop()
+        until(lambda: again.timeout_s > usual_s, PATIENCE_S, "the client waits longer")
+        assert "space exceeded" in again.remark
+        assert re.match("503 .*space exceeded", page(second, "/readyz"), re.DOTALL)
+        store.ctl("alarm", "disarm")
+        assert world.kv.add("n", 1) == 1
+        assert len(second.log_lines("etcd_unreachable")) == 1
 
 
 def test_a_node_accepts_its_former_standby_after_etcd_was_emptied(cluster: Cluster) -> None:
-    with closing(Etcd(cluster.folder, cluster.marker, 1, *QUICK)) as store:
-        first, second = server(cluster, store), server(cluster, store)
-        with Client(f"{first.endpoint},{second.endpoint}", run="r", min_nodes=1) as client:
-            world = client.join(timeout=PATIENCE_S)
-            (member,) = store.members
-            member.kill()
-            second.kill()  # From now on it cannot tell the client that it knows the old leader.
-            first.kill()
-            shutil.rmtree(cluster.folder / member.name)
-            store.start(member)
-            second.start()
-            assert client.join(timeout=PATIENCE_S).fence.epoch != world.fence.epoch
+    store = cluster.etcd()
+    first, second = server(cluster, store), server(cluster, store)
+    with Client(f"{first.endpoint},{second.endpoint}", run="r", min_nodes=1) as client:
+        world = client.join(timeout=PATIENCE_S)
+        (member,) = store.members
+        member.kill()
+        second.kill()  # From now on it cannot tell the client that it knows the old leader.
+        first.kill()
+        shutil.rmtree(cluster.folder / member.name)
+        store.start(member)
+        second.start()
+        assert client.join(timeout=PATIENCE_S).fence.epoch != world.fence.epoch
 
 
 def test_the_certificates_for_etcd_are_reloaded(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     cert, mine, ca = str(keys.cert("127.0.0.1")), keys.cert("rdzv"), str(keys.ca_file)
     flags = ("--cert-file", cert, "--key-file", cert, "--trusted-ca-file", ca, "--client-cert-auth")
-    with closing(Etcd(cluster.folder, cluster.marker, 1, *QUICK, *flags, scheme="https")) as store:
-        one = server(
-            cluster, store, "--etcd-ca", ca, "--etcd-cert", str(mine), "--leader-lease=60s"
-        )
-        with Client(one.endpoint, run="r", min_nodes=1) as client:
-            world = client.join(timeout=PATIENCE_S)
-            mine.write_text("half written")
-            one.signal(signal.SIGHUP)
-            until(lambda: one.log_lines("reload_failed"), PATIENCE_S, lambda: one.log)
-            assert world.kv.add("n", 1) == 1
+    store = cluster.etcd(*flags, scheme="https")
+    one = server(cluster, store, "--etcd-ca", ca, "--etcd-cert", str(mine), "--leader-lease=60s")
+    with Client(one.endpoint, run="r", min_nodes=1) as client:
+        world = client.join(timeout=PATIENCE_S)
+        mine.write_text("half written")
+        one.reload("reload_failed")
+        assert world.kv.add("n", 1) == 1
 
-            authority = trustme.CA()
-            authority.cert_pem.write_to_path(ca)
-            for path in (cert, str(mine)):
-                authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(path)
-            store.members[0].kill()
-            store.start(store.members[0])
-            one.signal(signal.SIGHUP)
-            assert world.kv.add("n", 1) == 2
-            assert not one.log_lines("deposed")
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(ca)
+        for path in (cert, str(mine)):
+            authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(path)
+        store.members[0].kill()
+        store.start(store.members[0])
+        one.signal(signal.SIGHUP)
+        assert world.kv.add("n", 1) == 2
+        assert not one.log_lines("deposed")

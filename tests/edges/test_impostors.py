@@ -1,6 +1,5 @@
 """Somebody poses as the server, or as another node."""
 
-import contextlib
 import socket
 
 import pytest
@@ -21,10 +20,7 @@ PATIENCE_S = 30.0
 
 def test_a_stranger_on_the_port_of_a_restarting_server_ends_no_job(cluster: Cluster) -> None:
     token = str(Keys(cluster.folder).master()[1])
-    state = str(cluster.folder / "state")
-    server = cluster.server(
-        "--token-file", token, "--data-dir", state, "--http-port", "off", port=free_port()
-    )
+    server = cluster.durable_server("--token-file", token, port=free_port())
     with Client(server.endpoint, run="job", token_file=token) as client:
         generation = client.join()
         server.kill()
@@ -42,11 +38,10 @@ def test_a_stranger_on_the_port_of_a_restarting_server_ends_no_job(cluster: Clus
 
 def test_the_real_server_is_believed_that_it_lost_its_memory(cluster: Cluster) -> None:
     token = str(Keys(cluster.folder).master()[1])
-    server = cluster.server("--token-file", token, "--http-port", "off", port=free_port())
+    server = cluster.server("--token-file", token, port=free_port())
     with Client(server.endpoint, run="job", token_file=token) as client:
         first = client.join()
-        server.kill()
-        server.start()
+        server.restart()
         until(lambda: first.ended.kind == "server_restarted", PATIENCE_S, "the generation ends")
         assert client.join().fence > first.fence
 
@@ -55,19 +50,19 @@ def test_the_real_server_is_believed_that_it_lost_its_memory(cluster: Cluster) -
 def test_a_standby_server_proves_its_redirect_and_refuses_a_wrong_token(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     token, wrong = (str(keys.master()[1]) for _ in range(2))
-    with contextlib.closing(etcd.Etcd(cluster.folder, cluster.marker)) as store:
-        flags = ("--token-file", token, "--state", store.state(), "--http-port", "off")
-        leader, standby = (cluster.server(*flags, port=free_port()) for _ in range(2))
-        with (
-            pytest.raises(RdzvError, match="is not in force"),
-            Client(standby.endpoint, run="job", token_file=wrong) as stranger,
-        ):
-            stranger.join()
-        with Client(standby.endpoint, run="job", token_file=token) as client:
-            generation = client.join()
-            leader.stop()
-            generation.kv.set("still", b"here")
-            assert not generation.ended
+    store = cluster.etcd()
+    flags = ("--token-file", token, "--state", store.state())
+    leader, standby = (cluster.server(*flags, port=free_port()) for _ in range(2))
+    with (
+        pytest.raises(RdzvError, match="is not in force"),
+        Client(standby.endpoint, run="job", token_file=wrong) as stranger,
+    ):
+        stranger.join()
+    with Client(standby.endpoint, run="job", token_file=token) as client:
+        generation = client.join()
+        leader.stop()
+        generation.kv.set("still", b"here")
+        assert not generation.ended
 
 
 def test_a_holder_of_the_runs_token_cannot_take_a_made_up_node_id(cluster: Cluster) -> None:

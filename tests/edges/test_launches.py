@@ -2,24 +2,18 @@
 
 import os
 import shutil
-import subprocess
 import sys
 
 import pytest
 
-from rdzv.torch.schedulers import SCHEDULERS
 from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
-from tests.kit.keys import rdzv
-from tests.kit.wait import until
+from tests.kit.processes import execute
+from tests.kit.server import RDZV
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
 PATIENCE_S = 60
-
-NO_SCHEDULER = {
-    name: "" for one in SCHEDULERS for name in (one.variable, *one.qualifiers, *one.steps)
-}
 
 TRAIN = """
 import os, time
@@ -45,13 +39,13 @@ class Jobs:
             script.write_text(TRAIN)
         conf = {"endpoint": self.server.endpoint} if "PET_RDZV_ENDPOINT" in env else {}
         return self.cluster.agent(
-            None if conf else self.server, run, nnodes, command=[str(script), *arguments],
+            None if conf else self.server,
+            run,
+            nnodes,
+            command=[str(script), *arguments],
             conf=conf | {"keep_alive_max_attempt": "60"},
-            environment=NO_SCHEDULER | {"GO": str(self.cluster.folder / "go")} | env,
-        )  # fmt: skip
-
-    def wait_for_members(self, run: str, count: int) -> None:
-        until(lambda: len(self.server.members(run)) == count, PATIENCE_S, f"{count} members")
+            environment={"GO": str(self.cluster.folder / "go")} | env,
+        )
 
     def finish(self) -> None:
         (self.cluster.folder / "go").touch()
@@ -63,7 +57,7 @@ def jobs(cluster: Cluster) -> Jobs:
 
 
 def training(agent: Agent, world: int = 1) -> Agent:
-    until(lambda: f"training in a world of {world}" in agent.log, PATIENCE_S, lambda: agent.log)
+    agent.logs(f"training in a world of {world}")
     return agent
 
 
@@ -90,7 +84,7 @@ def test_only_a_certain_spare_exits_with_0_when_the_run_finishes(jobs: Jobs) -> 
     doubtful = jobs.start("nightly")
     scheduled = jobs.start("nightly", SLURM_JOB_ID="7")
     declared = jobs.start("nightly", folder="second", RDZV_SPARE="yes")
-    jobs.wait_for_members("nightly", 4)
+    jobs.server.wait_for_members("nightly", 4)
     jobs.finish()
     assert "your script never ran" in last_line(doubtful, 1)
     assert "your script never ran" in last_line(scheduled, 1)
@@ -100,8 +94,8 @@ def test_only_a_certain_spare_exits_with_0_when_the_run_finishes(jobs: Jobs) -> 
 def test_even_a_spare_fails_when_the_run_is_closed(jobs: Jobs) -> None:
     training(jobs.start("nightly"))
     spare = jobs.start("nightly", RDZV_SPARE="yes")
-    jobs.wait_for_members("nightly", 2)
-    assert rdzv(jobs.server.endpoint, "close", "nightly", "--yes").returncode == 0
+    jobs.server.wait_for_members("nightly", 2)
+    assert jobs.server.rdzv("close", "nightly", "--yes").returncode == 0
     assert "your script never ran" in last_line(spare, 1)
 
 
@@ -112,7 +106,7 @@ def test_jobs_of_one_node_without_an_id_run_side_by_side(jobs: Jobs) -> None:
 
 def test_two_jobs_of_one_allocation_and_pod_never_meet(jobs: Jobs) -> None:
     first = jobs.start(None, "2", SLURM_JOB_ID="7", RDZV_NODE_ID="pod-0")
-    jobs.wait_for_members("slurm-7", 1)
+    jobs.server.wait_for_members("slurm-7", 1)
     second = jobs.start(None, "2", folder="second", SLURM_JOB_ID="7", RDZV_NODE_ID="pod-0")
     assert "another launch" in last_line(second, 1)
     jobs.start(None, "2", SLURM_JOB_ID="7", RDZV_NODE_ID="pod-1")
@@ -128,13 +122,9 @@ def test_the_script_is_recognised_behind_another_launcher(jobs: Jobs) -> None:
     training(jobs.start("nightly"))
     flags = ["--rdzv-backend=rdzv", f"--rdzv-endpoint={jobs.server.endpoint}", "other.py"]
     code = f"from torch.distributed.run import parse_args, run; run(parse_args({flags}))"
-    done = subprocess.run(
-        [sys.executable, "-c", code, "launch", "--multi_gpu", "other.py"],
-        env=os.environ | {"PET_RDZV_ID": "nightly", "TMPDIR": str(jobs.cluster.folder)},
-        capture_output=True, text=True, timeout=PATIENCE_S, check=False,
-    )  # fmt: skip
-    assert done.returncode == 1
-    assert "/other.py" in done.stderr.splitlines()[-1]
+    environment = {"PET_RDZV_ID": "nightly", "TMPDIR": str(jobs.cluster.folder)}
+    words = (sys.executable, "-c", code, "launch", "--multi_gpu", "other.py")
+    assert "/other.py" in jobs.cluster.spawn(*words, environment=environment).error()
 
 
 def test_nothing_else_in_its_pod_fences_the_agent(jobs: Jobs) -> None:
@@ -144,10 +134,8 @@ def test_nothing_else_in_its_pod_fences_the_agent(jobs: Jobs) -> None:
     other = jobs.start("llama", folder="second", RDZV_NODE_ID="pod-0")
     assert "in use by another launch" in last_line(other, 1)
     for words in ("kv set llama color blue", "barrier llama hello --count 1"):
-        subprocess.run(
-            [sys.executable, "-m", "rdzv", "--server", jobs.server.endpoint, *words.split()],
-            env=os.environ | {"RDZV_NODE_ID": "pod-0"}, timeout=PATIENCE_S, check=True,
-        )  # fmt: skip
+        command = (*RDZV, "--server", jobs.server.endpoint, *words.split())
+        assert execute(*command, RDZV_NODE_ID="pod-0").returncode == 0
     jobs.finish()
     assert agent.wait(PATIENCE_S) == 0, agent.log
     assert not jobs.server.log_lines("node_superseded")

@@ -12,22 +12,21 @@ from click.testing import CliRunner
 from rdzv import AsyncClient, Client
 from rdzv.cli.commands import command
 from rdzv.errors import GenerationEnded
-from tests.edges.programs import PATIENCE_S
 from tests.kit.cluster import Cluster
-from tests.kit.wait import until
+from tests.kit.wait import TIMEOUT_S, until
 
 
 def test_a_node_that_exits_with_0_has_finished_and_stays_in_the_members(cluster: Cluster) -> None:
     endpoint = cluster.server().endpoint
     a, b = (Client(endpoint, run="r", max_nodes=2, name=name, lease_s=120) for name in "ab")
     with a, b, ThreadPoolExecutor() as pool:
-        g, _ = pool.map(lambda client: client.join(PATIENCE_S), (a, b))
+        g, _ = pool.map(lambda client: client.join(TIMEOUT_S), (a, b))
         with pytest.raises(SystemExit), b:
             sys.exit(0)
         g.kv.set("still", "alive")
         assert sorted(m.name for m in g.members) == ["a", "b"]
-        unused = a.join(PATIENCE_S)
-        assert len(a.join(PATIENCE_S).members) == 1
+        unused = a.join(TIMEOUT_S)
+        assert len(a.join(TIMEOUT_S).members) == 1
         assert len(g.members) == 2
         with pytest.raises(GenerationEnded):
             len(unused.members)
@@ -57,7 +56,7 @@ def test_an_exit_with_0_from_a_signal_handler_is_no_finish(cluster: Cluster) -> 
     before = signal.signal(signal.SIGUSR1, lambda number, frame: sys.exit(0))
     try:
         with a, b, ThreadPoolExecutor() as pool:
-            g, _ = pool.map(lambda client: client.join(PATIENCE_S), (a, b))
+            g, _ = pool.map(lambda client: client.join(TIMEOUT_S), (a, b))
             with pytest.raises(SystemExit), b:
                 signal.raise_signal(signal.SIGUSR1)
             with pytest.raises(GenerationEnded, match="drained"):
@@ -90,7 +89,7 @@ def test_a_main_process_tells_how_it_exits(cluster: Cluster) -> None:
     }
     server = cluster.server()
     words = [sys.executable, "-c", ENDINGS, server.endpoint, *endings]
-    subprocess.run(words, check=True, timeout=3 * PATIENCE_S)
-    until(lambda: len(server.log_lines("node_left")) == len(endings), PATIENCE_S, "all leave")
+    subprocess.run(words, check=True, timeout=3 * TIMEOUT_S)
+    until(lambda: len(server.log_lines("node_left")) == len(endings), TIMEOUT_S, "all leave")
     for line, kind in zip(server.log_lines("node_left"), endings.values(), strict=True):
         assert f"kind={kind}" in line

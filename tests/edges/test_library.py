@@ -2,46 +2,20 @@
 
 import asyncio
 import contextlib
-import os
 import queue
 import signal
 import socket
-import subprocess
-import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
 from rdzv import AsyncClient, Client
 from rdzv.errors import JoinTimeout, RequestTimeout
-from tests.edges.programs import PATIENCE_S
 from tests.kit.cluster import Cluster
-from tests.kit.processes import MARKER
-from tests.kit.server import Server
-from tests.kit.wait import until
-
-
-@contextlib.contextmanager
-def program(cluster: Cluster, server: Server, name: str) -> Iterator["subprocess.Popen[bytes]"]:
-    """Runs one of `programs`, which must succeed. It ends by itself if it hangs."""
-    with (
-        open(cluster.folder / "program.log", "w") as log,
-        subprocess.Popen(
-            [sys.executable, "-m", "tests.edges.programs", name, server.endpoint],
-            cwd=Path(__file__).parents[2], env=os.environ | {MARKER: cluster.marker},
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
-        ) as process,
-    ):  # fmt: skip
-        yield process
-    assert process.returncode == 0
-
-
-def run(cluster: Cluster, name: str) -> None:
-    with program(cluster, cluster.server(), name):
-        pass
+from tests.kit.processes import succeed
+from tests.kit.wait import TIMEOUT_S
 
 
 @contextlib.asynccontextmanager
@@ -53,38 +27,29 @@ async def async_client(endpoint: str) -> AsyncIterator[AsyncClient]:
         await client.close()
 
 
-def test_a_signal_handler_may_use_the_client_at_any_line(cluster: Cluster) -> None:
-    run(cluster, "handler_uses_the_client")
-
-
-def test_an_interrupt_at_any_line_leaves_the_client_working(cluster: Cluster) -> None:
-    run(cluster, "handler_raises")
-
-
-def test_a_finalizer_that_would_block_the_clients_thread_is_refused(cluster: Cluster) -> None:
-    run(cluster, "finalizer_on_the_clients_thread")
-
-
-def test_a_blocked_log_does_not_hold_the_client(cluster: Cluster) -> None:
-    run(cluster, "blocked_log")
-
-
-def test_a_dropped_client_gives_back_its_thread_and_descriptors(cluster: Cluster) -> None:
-    run(cluster, "dropped_clients")
-
-
-@pytest.mark.parametrize("name", ["fork_while_connecting", "fork_in_a_generation"])
-def test_a_forked_child_is_refused_and_never_hangs(cluster: Cluster, name: str) -> None:
-    run(cluster, name)
+@pytest.mark.parametrize(
+    "name",
+    [
+        "handler_uses_the_client",
+        "handler_raises",
+        "finalizer_on_the_clients_thread",
+        "blocked_log",
+        "dropped_clients",
+        "fork_while_connecting",
+        "fork_in_a_generation",
+    ],
+)
+def test_the_client_survives(cluster: Cluster, name: str) -> None:
+    succeed([cluster.start("library_edges", name, cluster.server().endpoint)])
 
 
 def test_a_process_that_held_the_gil_learns_what_to_set(cluster: Cluster) -> None:
     server = cluster.server()
-    with program(cluster, server, "gil") as process:
-        assert process.stdout is not None
-        process.stdout.readline()
-        until(lambda: server.log_lines("node_lost"), PATIENCE_S, "the lease ends")
-    assert "could not send heartbeats for" in (cluster.folder / "program.log").read_text()
+    process = cluster.start("library_edges", "gil", server.endpoint)
+    process.wait_for("joined")
+    server.logged("node_lost")
+    process.finish()
+    assert "could not send heartbeats for" in process.log
 
 
 def test_a_listener_may_use_the_client(cluster: Cluster) -> None:
@@ -92,7 +57,7 @@ def test_a_listener_may_use_the_client(cluster: Cluster) -> None:
     with closing(Client(cluster.server().endpoint, run="r")) as client:
         client.join().ended.when_set(lambda: sums.put(client.kv.add("n")))
         client.join()
-        assert sums.get(timeout=PATIENCE_S) == 1
+        assert sums.get(timeout=TIMEOUT_S) == 1
 
 
 def test_the_loop_of_the_readme_lets_a_newcomer_in(cluster: Cluster) -> None:
@@ -101,10 +66,10 @@ def test_the_loop_of_the_readme_lets_a_newcomer_in(cluster: Cluster) -> None:
     with ThreadPoolExecutor() as pool, closing(a), closing(b):
         g = a.join()
         newcomer = pool.submit(b.join)
-        assert g.ended.wait(PATIENCE_S)
+        assert g.ended.wait(TIMEOUT_S)
         assert g.ended.kind == "scale_up"
         g.kv.set("checkpoint", "there is still time for it")
-        assert a.join().world_size == newcomer.result(PATIENCE_S).world_size == 2
+        assert a.join().world_size == newcomer.result(TIMEOUT_S).world_size == 2
 
 
 def test_thousands_of_calls_beside_long_waits_are_each_done_once(cluster: Cluster) -> None:
@@ -117,8 +82,7 @@ def test_thousands_of_calls_beside_long_waits_are_each_done_once(cluster: Cluste
             waits = asyncio.gather(*(g.kv.get("stop") for _ in range(2000)))
             adds = [asyncio.ensure_future(g.kv.add("n")) for _ in range(5000)]
             await adds[1500]
-            server.kill()
-            server.start()
+            server.restart()
             assert await asyncio.gather(*adds) == list(range(1, 5001))
             await g.kv.set("stop", "now")
             assert set(await waits) == {b"now"}
@@ -143,11 +107,13 @@ def test_timeouts_hold_without_a_server() -> None:
         with closing(Client(endpoint, run="r")) as blocking:
             async with async_client(endpoint) as client:
                 calls = asyncio.gather(
-                    client.join(0.1), asyncio.to_thread(blocking.join, 0.1),
-                    client.barrier("b", 2, timeout=0.1), asyncio.to_thread(blocking.kv.get, "k", 0.1),
+                    client.join(0.1),
+                    asyncio.to_thread(blocking.join, 0.1),
+                    client.barrier("b", 2, timeout=0.1),
+                    asyncio.to_thread(blocking.kv.get, "k", 0.1),
                     return_exceptions=True,
-                )  # fmt: skip
-                errors = await asyncio.wait_for(calls, PATIENCE_S)
+                )
+                errors = await asyncio.wait_for(calls, TIMEOUT_S)
         assert [type(error) for error in errors] == [JoinTimeout] * 2 + [RequestTimeout] * 2
         assert all("there is no connection" in str(error) for error in errors)
 
@@ -162,14 +128,14 @@ def test_a_join_that_timed_out_is_in_no_later_world(cluster: Cluster, stopped: b
     a, ghost, b, c = (Client(server.endpoint, run="r", min_nodes=3, name=name) for name in "agbc")
     with ThreadPoolExecutor(4) as pool, closing(a), closing(ghost), closing(b), closing(c):
         joins = [pool.submit(a.join, 600)]
-        until(lambda: server.log_lines("node_joined"), PATIENCE_S, "the first node waits")
+        server.logged("node_joined")
         ghost.connect()
         if stopped:
             server.signal(signal.SIGSTOP)
         with pytest.raises(JoinTimeout):
-            pool.submit(ghost.join, 0.1).result(PATIENCE_S)
+            pool.submit(ghost.join, 0.1).result(TIMEOUT_S)
         server.signal(signal.SIGCONT)
         ghost.kv.add("still alive")
         joins += [pool.submit(node.join) for node in (b, c)]
         for join in joins:
-            assert [member.name for member in join.result(PATIENCE_S).members] == ["a", "b", "c"]
+            assert [member.name for member in join.result(TIMEOUT_S).members] == ["a", "b", "c"]

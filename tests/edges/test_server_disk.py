@@ -1,6 +1,5 @@
 """The server on storage that hangs, is full, or was put back from a copy."""
 
-import contextlib
 import shutil
 import signal
 import subprocess
@@ -13,7 +12,7 @@ import pytest
 
 from rdzv import Client
 from tests.disk import full
-from tests.kit import etcd, hangingserver
+from tests.kit import etcd, roles
 from tests.kit.checkup import PATIENCE_S, job, page, status
 from tests.kit.cluster import Cluster
 from tests.kit.server import Server
@@ -43,26 +42,28 @@ def told_everywhere_until_healed(server: Server, words: str, heal: Callable[[], 
 def test_a_hanging_disk_is_told_like_a_failing_one(cluster: Cluster) -> None:
     switch = cluster.folder / "hang"
     flags = ("--data-dir", str(cluster.folder / "data"), "--http-port", "0")
-    server = cluster.server(*flags, command=hangingserver.command(switch))
+    server = cluster.server(*flags, command=roles.command("hanging_server", switch=str(switch)))
     switch.touch()
     told_everywhere_until_healed(server, "a commit to sqlite has been hanging", switch.unlink)
 
 
 @pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
 def test_a_hanging_etcd_is_told_like_a_failing_one(cluster: Cluster) -> None:
-    with contextlib.closing(etcd.Etcd(cluster.folder, cluster.marker)) as store:
-        flags = ("--state", store.state(), "--leader-lease", "60s", "--http-port", "0")
-        server = cluster.server(*flags, port=free_port())
-        (member,) = store.members
-        member.signal(signal.SIGSTOP)
-        told_everywhere_until_healed(server, "etcd", lambda: member.signal(signal.SIGCONT))
-        assert "has been hanging" in server.log_lines("storage_failed")[0]
+    store = cluster.etcd()
+    flags = ("--state", store.state(), "--leader-lease", "60s", "--http-port", "0")
+    server = cluster.server(*flags, port=free_port())
+    (member,) = store.members
+    member.signal(signal.SIGSTOP)
+    told_everywhere_until_healed(server, "etcd", lambda: member.signal(signal.SIGCONT))
+    assert "has been hanging" in server.log_lines("storage_failed")[0]
 
 
 def test_the_server_answers_and_stops_while_a_commit_and_a_reload_hang(cluster: Cluster) -> None:
     folder = cluster.folder
     flags = ("--data-dir", str(folder / "data"), "--log-level-file", str(folder / "level"))
-    server = cluster.server(*flags, command=hangingserver.command(folder / "hang"))
+    server = cluster.server(
+        *flags, command=roles.command("hanging_server", switch=str(folder / "hang"))
+    )
     (folder / "hang").touch()
     server.signal(signal.SIGHUP)
     cluster.node(server, "r", min_nodes=1)
@@ -129,14 +130,6 @@ def test_a_copy_that_is_put_back_gives_out_no_fence_twice(cluster: Cluster) -> N
 
 
 def test_sighup_does_not_end_a_server_that_is_opening_its_state(cluster: Cluster) -> None:
-    program = (
-        "from signal import SIG_DFL, SIGHUP, raise_signal, signal\n"
-        "from rdzv_server.cli import main\n"
-        "from rdzv_server.storage.sqlite.store import SqliteStore\n"
-        "signal(SIGHUP, SIG_DFL)\n"
-        "load = SqliteStore.load\n"
-        "SqliteStore.load = lambda store: raise_signal(SIGHUP) or load(store)\n"
-        "main()"
-    )
+    program = "from signal import SIG_DFL, SIGHUP, raise_signal, signal\nfrom rdzv_server.cli import main\nfrom rdzv_server.storage.sqlite.store import SqliteStore\nsignal(SIGHUP, SIG_DFL)\nload = SqliteStore.load\nSqliteStore.load = lambda store: raise_signal(SIGHUP) or load(store)\nmain()"
     flags = ("--data-dir", str(cluster.folder / "data"))
     job(cluster.server(*flags, command=[sys.executable, "-c", program]).endpoint)

@@ -13,6 +13,7 @@ import pytest
 
 from tests.kit.checkup import PATIENCE_S, job, page, status
 from tests.kit.cluster import Cluster
+from tests.kit.server import SERVER
 from tests.kit.shipper import Shipper
 from tests.kit.wait import until
 from tests.ports import free_port
@@ -57,7 +58,7 @@ def test_lines_for_a_dead_pipe_are_counted_and_the_next_reader_is_told(
     assert page(server, "/readyz").startswith("200")
     shipper.start()
     job(server.endpoint, "next")
-    until(lambda: server.log_lines("log_lines_lost"), PATIENCE_S, lambda: server.log)
+    server.logged("log_lines_lost")
     shown(server.endpoint, "works again")
 
 
@@ -81,9 +82,9 @@ def test_the_server_starts_though_not_even_ready_can_be_written(
     tmp_path: Path, streams: str, reason: str
 ) -> None:
     port = free_port()
-    flags = ["--port", str(port), "--http-port", "off", "--data-dir", str(tmp_path)]
+    flags = ["--port", str(port), "--data-dir", str(tmp_path)]
     shell = ["sh", "-c", f'exec "$@" {streams}', "sh"]
-    with subprocess.Popen([*shell, sys.executable, "-m", "rdzv_server", *flags]) as server:
+    with subprocess.Popen([*shell, *SERVER, *flags]) as server:
         try:
             job(f"127.0.0.1:{port}")
             shown(f"127.0.0.1:{port}", reason)
@@ -94,10 +95,7 @@ def test_the_server_starts_though_not_even_ready_can_be_written(
 
 
 def test_what_python_itself_prints_does_not_block_either() -> None:
-    script = (
-        "import logging, warnings; from rdzv_server.net import output; output.install(); text = 'x' * 2**20\n"
-        "warnings.warn(text); logging.getLogger('asyncio').error(text); raise ValueError(text)"
-    )
+    script = "import logging, warnings; from rdzv_server.net import output; output.install(); text = 'x' * 2**20\nwarnings.warn(text); logging.getLogger('asyncio').error(text); raise ValueError(text)"
     with subprocess.Popen([sys.executable, "-c", script], stderr=subprocess.PIPE) as process:
         try:
             assert process.wait(PATIENCE_S) == 1

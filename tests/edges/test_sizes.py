@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import shutil
-import subprocess
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -29,7 +27,8 @@ from rdzv_server.storage.sqlite.store import SqliteStore
 from tests.extremes import CHARACTERS, RECORDS, Extreme
 from tests.kit import etcd
 from tests.kit.cluster import Cluster
-from tests.kit.server import Server
+from tests.kit.processes import execute
+from tests.kit.server import SERVER, Server
 from tests.kit.wait import until
 from tests.lab import EPOCH, RUN, Lab, policy
 from tests.ports import free_port
@@ -86,7 +85,7 @@ LONG_RUN = full("run")
 
 def serve(cluster: Cluster, state: str) -> Server:
     lease = ("--leader-lease", "20s") if state.startswith("etcd") else ()
-    flags = ("--state", state, "--http-port", "off", *lease)
+    flags = ("--state", state, *lease)
     return cluster.server(*flags, port=free_port())
 
 
@@ -98,10 +97,9 @@ def status(server: Server, *words: str) -> str:
 
 
 def repair(state: str) -> str:
-    command = [sys.executable, "-m", "rdzv_server", "--repair", "--state", state]
-    done = subprocess.run(command, capture_output=True, timeout=60, check=False)
+    done = execute(*SERVER, "--repair", "--state", state)
     assert done.returncode == 0, done.stderr
-    return done.stdout.decode()
+    return done.stdout
 
 
 def exchange(state: str, records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
@@ -141,7 +139,7 @@ def test_a_job_with_everything_at_its_limit_is_served_shown_and_restored(
     clients[0].kv.set(key, value)
 
     early = [pool.submit(world.barrier, full("b"), payload=value) for world in worlds[1:]]
-    until(lambda: server.arrived(LONG_RUN, full("b")) == 3, PATIENCE_S, "three at the barrier")
+    server.wait_for_arrivals(LONG_RUN, full("b"), 3)
     assert "(group rank 0)" in status(server, LONG_RUN)
     assert worlds[0].barrier(full("b"), payload=value).payloads == [value] * 4
     assert all(met.result(PATIENCE_S).round == 1 for met in early)
@@ -235,7 +233,7 @@ def test_a_record_that_cannot_be_read_is_set_aside_once(cluster: Cluster, state:
     epoch = int(server.ready["epoch"])
     server.stop(PATIENCE_S)
     server.start()
-    assert server.inside("other").run_keys == 1
+    assert server.details("other").run_keys == 1
     assert int(server.ready["epoch"]) == epoch > EPOCH
     (line,) = server.log_lines("state_set_aside")
     assert RUN in line

@@ -1,20 +1,15 @@
 """Sends generated frames to a real server while it serves a healthy run."""
 
-import json
 import os
-import subprocess
 import sys
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.kit import leaks
-from tests.kit.agents import Launcher
 from tests.kit.cluster import Cluster
 from tests.kit.gauges import rss_mib
 from tests.kit.live_run import live_run
-from tests.kit.processes import MARKER
 from tests.kit.server import Server
 
 ERRORS_SHOWN = 5
@@ -49,39 +44,23 @@ def faults(server: Server) -> list[str]:
 def fuzz(cluster: Cluster, *, seconds: float, inputs: int, seed: int) -> Live:
     """Send up to either limit, and fail if the healthy run is harmed."""
     server = cluster.server("--tcpstore")
-    options = {
-        "host": server.host,
-        "port": server.port,
-        "seconds": seconds,
-        "inputs": inputs,
-        "seed": seed,
-    }
     with live_run(cluster, server):
         before_mib = rss_mib(server)
-        done = subprocess.run(
-            [sys.executable, "-m", "tests.fuzz.sender", json.dumps(options)],
-            stdout=subprocess.PIPE, text=True, timeout=seconds + 120, check=True,
-            env=os.environ | {MARKER: cluster.marker},
-        )  # fmt: skip
+        sender = cluster.start(
+            "tests.fuzz.sender", port=server.port, seconds=seconds, inputs=inputs, seed=seed
+        )
+        done = sender.wait_for("done", seconds + 120)
         after_mib = rss_mib(server)
-    return Live(json.loads(done.stdout), before_mib, after_mib, faults(server))
+    return Live(done, before_mib, after_mib, faults(server))
 
 
 def main(seconds: float, seed: int) -> int:
     os.environ.setdefault("RDZV_HTTP_PORT", "off")
-
-    def no_torch() -> Launcher:
-        raise AssertionError("no agent is started here")
-
-    with tempfile.TemporaryDirectory(prefix="rdzv-fuzz-") as folder:
-        noted = Path(folder) / "noted"
-        noted.touch()
-        os.environ[leaks.VARIABLE] = str(noted)
-        cluster = Cluster(Path(folder), no_torch, full=True)
-        try:
-            seen = fuzz(cluster, seconds=seconds, inputs=10**9, seed=seed)
-        finally:
-            cluster.end()
+    with (
+        tempfile.TemporaryDirectory(prefix="rdzv-fuzz-") as folder,
+        Cluster(Path(folder)) as cluster,
+    ):
+        seen = fuzz(cluster, seconds=seconds, inputs=10**9, seed=seed)
     print(f"{seen.line}\nseed {seed}")
     for line in seen.errors[:ERRORS_SHOWN]:
         print(line, file=sys.stderr)

@@ -1,16 +1,13 @@
-"""Sends generated frames to a server: `python -m tests.fuzz.sender OPTIONS`.
+"""A role that sends generated frames to a server, and reports what came back.
 
-Each connection has a role and reconnects when it is closed. The counts are printed as JSON.
+Each connection plays one of `ROLES` and reconnects when it is closed.
 """
 
 import contextlib
-import json
 import os
 import random
-import sys
 import time
 from collections import Counter
-from typing import Any
 
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
@@ -19,6 +16,7 @@ from rdzv_proto.messages import Error, Goodbye, HelloWorker, Joined, Welcome
 from tests.fuzz.grammar import Grammar, Known
 from tests.fuzz.targets import some_store_bytes
 from tests.kit.peer import Peer, join
+from tests.kit.roles import report
 
 ROLES = ("nobody", "node", "node", "worker", "worker", "admin", "bytes", "store")
 """`nobody` sends only generated hellos, `bytes` damages its stream, `store` speaks TCPStore."""
@@ -165,17 +163,16 @@ class Sender:
             self.codes["welcome"] += 1
 
 
-def main() -> None:
-    options: dict[str, Any] = json.loads(sys.argv[1])
+def main(port: int, seconds: float, inputs: int, seed: int) -> None:
     os.nice(10)
-    rng = random.Random(options["seed"])
-    server = (options["host"], options["port"])
+    rng = random.Random(seed)
+    server = ("127.0.0.1", port)
     senders = [Sender(role, server, random.Random(rng.random()), n) for n, role in enumerate(ROLES)]
     began = time.monotonic()
-    while time.monotonic() - began < options["seconds"]:
+    while time.monotonic() - began < seconds:
         for sender in senders:
             sender.step()
-        if sum(sender.sent for sender in senders) >= options["inputs"]:
+        if sum(sender.sent for sender in senders) >= inputs:
             break
     for sender in senders:
         sender.end()
@@ -185,8 +182,4 @@ def main() -> None:
         "opened": sum(s.opened for s in senders), "seconds": time.monotonic() - began,
         "codes": dict(codes),
     }  # fmt: skip
-    sys.stdout.write(json.dumps(told) + "\n")
-
-
-if __name__ == "__main__":
-    main()
+    report("done", **told)

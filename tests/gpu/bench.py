@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from tests.kit import roles
 from tests.kit.nodes import Node
 from tests.kit.processes import MARKER, kill, kill_marked
 from tests.kit.server import Server
@@ -23,12 +24,6 @@ SAFE = {
 CONF = "join_timeout=60,last_call_timeout=2,keep_alive_interval=1,keep_alive_max_attempt=5"
 
 TRAIN = Path(__file__).parent / "train.py"
-
-
-class GpuNode(Node):
-    """A process with a rank on a GPU."""
-
-    module = "tests.gpu.rank"
 
 
 class Agent:
@@ -106,7 +101,8 @@ class Bench:
             "lease_s": 5, "last_call_timeout_s": 2, "join_timeout_s": 60, "min_nodes": world,
             "max_nodes": world, "device": gpu, "name": f"gpu{gpu}", **options,
         }  # fmt: skip
-        node = GpuNode(self.folder, self.marker, self.server.endpoint, run, **options)
+        command = roles.command("tests.gpu.rank", self.server.endpoint, run=run, **options)
+        node = Node(self.folder, self.marker, options["name"], command)
         self._nodes.append(node)
         return node
 
@@ -126,7 +122,7 @@ class Bench:
             agent.process.wait(10)
         for node in self._nodes:
             with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-                node.end()
+                node.kill()
         if self._server is not None:
             self._server.kill()
 

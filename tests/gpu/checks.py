@@ -5,7 +5,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tests.gpu.bench import Bench
-from tests.kit.nodes import Line, Node
+from tests.kit.nodes import Node
+from tests.kit.processes import Event
 from tests.kit.processes import kill as kill_process
 from tests.kit.wait import until
 
@@ -34,12 +35,12 @@ def _world(bench: Bench, size: int = 2, **options: object) -> list[Node]:
     return nodes
 
 
-def _reduced(nodes: list[Node], count: int = 1) -> list[Line]:
+def _reduced(nodes: list[Node], count: int = 1) -> list[Event]:
     for node in nodes:
         line = until(
             lambda node=node: node.last("reduced") or node.last("failed"),  # type: ignore[misc]
             START_S,
-            f"{node.name} has reduced: {node.lines[-3:]}",
+            f"{node.name} has reduced: {node.events()[-3:]}",
         )
         assert line["event"] == "reduced", line
     lines = [node.wait_for("reduced", STEP_S, count) for node in nodes]
@@ -49,7 +50,7 @@ def _reduced(nodes: list[Node], count: int = 1) -> list[Line]:
 
 def _comm(nodes: list[Node], **options: object) -> None:
     for node in nodes:
-        node.do("comm", nranks=len(nodes), **options)
+        node.start("comm", nranks=len(nodes), **options)
 
 
 def _times(nodes: list[Node], count: int = 1) -> str:
@@ -69,9 +70,9 @@ def _communicators(via: str, n_ids: int) -> Callable[[Bench], str]:
         cold = _times(nodes)
         _comm(nodes, via=via, n_ids=n_ids)
         _reduced(nodes, 2)
-        attempts = [line["attempt"] for line in nodes[0].all("ids")]
+        attempts = [line["attempt"] for line in nodes[0].events("ids")]
         assert attempts == [0, 1], attempts
-        nodes[0].do("comm", nranks=2, n_ids=n_ids, attempt=0)
+        nodes[0].start("comm", nranks=2, n_ids=n_ids, attempt=0)
         refused = nodes[0].wait_for("failed", STEP_S)
         assert refused["error"] == "AlreadyUsed", refused
         return f"{cold}; warm: {_times(nodes, 2)}"
@@ -92,7 +93,7 @@ def _kill_one(bench: Bench) -> str:
     again = bench.rank("comm", 1, 2, rank=1)
     for node in (nodes[0], again):
         node.joined(2, START_S, above=1 if node is nodes[0] else 0)
-    recovered, before = time.monotonic(), len(nodes[0].all("reduced"))
+    recovered, before = time.monotonic(), len(nodes[0].events("reduced"))
     _comm([nodes[0], again])
     _reduced([again])
     line = nodes[0].wait_for("reduced", STEP_S, before + 1)
@@ -107,8 +108,8 @@ def _kill_one(bench: Bench) -> str:
 def _lost_in_init(bench: Bench) -> str:
     """A rank has the id and dies before it joins: NCCL would wait for ever, the server takes it back."""
     nodes = _world(bench)
-    nodes[0].do("comm", nranks=2, blocking=False)
-    nodes[1].do("comm", nranks=2, join=False)
+    nodes[0].start("comm", nranks=2, blocking=False)
+    nodes[1].start("comm", nranks=2, join=False)
     nodes[0].wait_for("in_init", START_S)
     nodes[1].wait_for("ids", START_S)
     nodes[1].kill()

@@ -1,15 +1,12 @@
-"""A rank on a GPU, as a process: a raw node (`tests.kit.rawnode`) with one command more.
+"""A rank on a GPU, as a process: a node (`tests.kit.roles.node`) with one command more.
 
-`{"do": "comm", "nranks": 2, "n_ids": 1, "via": "ctypes"}` makes a communicator with an id from the server and
+The command `comm` makes a communicator with an id from the server and
 checks an all-reduce; `loop` goes on reducing until somebody is lost, `blocking: false` makes an init that
 can be aborted, `join: false` fetches the id and stays away. It aborts when its ids are revoked or its
 generation ends, and rejoins as every raw node does.
 """
 
 import importlib
-import json
-import logging
-import sys
 import threading
 import time
 from typing import Any
@@ -18,25 +15,19 @@ from rdzv import RdzvError
 from rdzv.nccl import library
 from rdzv.nccl.communicator import NcclComm
 from tests.gpu.binding import Comm, Nccl, NcclError
-from tests.kit.rawnode import RawNode, say
+from tests.kit.roles import report
+from tests.kit.roles.node import NodeRole
 
 COUNT = 1 << 20
 """Numbers in an all-reduce: 4 MiB, so that more than one channel works."""
 
 
-class GpuRank(RawNode):
-    def __init__(self, options: dict[str, Any]) -> None:
-        self._device = options.pop("device")
-        super().__init__(options)
+class GpuRank(NodeRole):
+    def __init__(self, endpoint: str, device: int, **options: Any) -> None:
+        self._device = device
+        super().__init__(endpoint, **options)
 
-    def obey(self, command: dict[str, Any]) -> None:
-        if command["do"] == "comm":
-            del command["do"]
-            threading.Thread(target=self._comm, args=(command,), daemon=True).start()
-        else:
-            super().obey(command)
-
-    def _comm(self, command: dict[str, Any]) -> None:
+    def do_comm(self, **command: Any) -> None:
         g = self._generation
         via, loop = command.pop("via", "ctypes"), command.pop("loop", False)
         blocking, join = command.pop("blocking", True), command.pop("join", True)
@@ -53,18 +44,18 @@ class GpuRank(RawNode):
             began = time.monotonic()
             h = g.nccl_comm("dp", **command)
             h.__enter__()
-            say("ids", attempt=h.unique_ids.attempt, took_s=time.monotonic() - began)
+            report("ids", attempt=h.unique_ids.attempt, took_s=time.monotonic() - began)
             if not join:
                 return
             comm = self._init(nccl, h, command, blocking)
             h.__exit__(None, None, None)
-            say("comm", took_s=time.monotonic() - began, version=nccl.version)
+            report("comm", took_s=time.monotonic() - began, version=nccl.version)
             g.over.when_set(lambda: self._abort(comm, g.over.reason))
             self._reduce(torch, comm, loop)
             if not loop:
                 comm.destroy()
         except (RdzvError, NcclError) as error:
-            say(
+            report(
                 "failed", do="comm", error=type(error).__name__, message=str(error),
                 took_s=time.monotonic() - began,
             )  # fmt: skip
@@ -75,7 +66,7 @@ class GpuRank(RawNode):
                 return nccl.init(command["nranks"], h.ids, command["rank"])
             comm = nccl.begin(command["nranks"], h.id, command["rank"])
             h.on_revoked(lambda why: self._abort(comm, why))
-            say("in_init")
+            report("in_init")
             comm.wait()
         except NcclError as error:
             h.__exit__(NcclError, error, None)
@@ -88,7 +79,7 @@ class GpuRank(RawNode):
         def abort() -> None:
             began = time.monotonic()
             if comm.abort():
-                say("aborted", why=why, took_s=time.monotonic() - began)
+                report("aborted", why=why, took_s=time.monotonic() - began)
 
         threading.Thread(target=abort, daemon=True).start()
 
@@ -113,7 +104,7 @@ class GpuRank(RawNode):
             right = bool((target == expected).all())
             rounds += 1
             if rounds in (1, 100) or not right:
-                say(
+                report(
                     "reduced", right=right, value=float(target[0]), expected=expected, rounds=rounds
                 )
             if not loop:
@@ -126,9 +117,9 @@ class GpuRank(RawNode):
         n, rank = command["nranks"], command["rank"]
         began = time.monotonic()
         with g.nccl_comm("dp", mint=nccl.get_unique_id, **command) as h:
-            say("ids", attempt=h.unique_ids.attempt, took_s=time.monotonic() - began)
+            report("ids", attempt=h.unique_ids.attempt, took_s=time.monotonic() - began)
             comm = nccl.NcclCommunicator(n, h.unique_ids.for_cupy(), rank)
-        say("comm", took_s=time.monotonic() - began, version=nccl.get_version())
+        report("comm", took_s=time.monotonic() - began, version=nccl.get_version())
         source = cupy.full(COUNT, float(rank + 1), dtype=cupy.float32)
         target = cupy.zeros_like(source)
         stream = cupy.cuda.Stream(non_blocking=True)
@@ -139,16 +130,8 @@ class GpuRank(RawNode):
         stream.synchronize()
         expected = n * (n + 1) / 2
         right = bool((target == expected).all())
-        say("reduced", right=right, value=float(target[0]), expected=expected, rounds=1)
+        report("reduced", right=right, value=float(target[0]), expected=expected, rounds=1)
 
 
-def main() -> None:
-    logging.basicConfig(level=logging.INFO)
-    node = GpuRank(json.loads(sys.argv[1]))
-    threading.Thread(target=node.join, daemon=True).start()
-    for line in sys.stdin:
-        node.obey({k: v for k, v in json.loads(line).items() if k != "wait"})
-
-
-if __name__ == "__main__":
-    main()
+def main(endpoint: str, **options: Any) -> None:
+    GpuRank(endpoint, **options).serve()

@@ -12,16 +12,16 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 from tests.ha.load import Load
 from tests.ha.witness import Witness
 from tests.kit import etcd
-from tests.kit.agents import Launcher
+from tests.kit.agents import in_world
 from tests.kit.cluster import Cluster
 from tests.kit.etcd import Etcd, Member
+from tests.kit.gauges import percentile
 from tests.kit.proxy import Proxy
 from tests.kit.server import Server
 from tests.kit.wait import until
@@ -38,7 +38,7 @@ class Pair:
     def __init__(self, cluster: Cluster, store: Etcd) -> None:
         self.ways: dict[Server, list[Proxy]] = {}
         for _ in range(2):
-            proxies = [Proxy("127.0.0.1", member.client_port) for member in store.members]
+            proxies = [cluster.proxy(member.client_port) for member in store.members]
             state = f"etcd://{','.join(proxy.endpoint for proxy in proxies)}/{PREFIX}"
             server = cluster.server(
                 "--state", state, "--leader-lease", f"{LEASE_S}s", port=free_port()
@@ -72,11 +72,6 @@ class Pair:
             lambda: sorted(_role(one) for one in self.ways) == ["leading", "standby"],
             PATIENCE_S, lambda: f"one leads, one stands by: {[_role(one) for one in self.ways]}",
         )  # fmt: skip
-
-    def close(self) -> None:
-        for proxies in self.ways.values():
-            for proxy in proxies:
-                proxy.close()
 
 
 def _role(server: Server) -> str:
@@ -129,33 +124,6 @@ OF_ETCD = {"etcd": kill_etcd, "etcd_pause": pause_etcd}
 FAULTS = {"kill": kill, "pause": pause, "cut": cut, **OF_ETCD}
 
 
-@contextmanager
-def started(folder: Path, agents: bool) -> Iterator[tuple[Cluster, Etcd, Pair]]:
-    launchers: list[Launcher] = []
-
-    def launcher() -> Launcher:
-        if not launchers:
-            launchers.append(Launcher(folder))
-        return launchers[0]
-
-    cluster = Cluster(folder, launcher, False)
-    store = Etcd(folder, cluster.marker, 3)
-    pair = Pair(cluster, store)
-    try:
-        yield cluster, store, pair
-    finally:
-        for agent in cluster.agents:
-            agent.end()
-        for server in cluster.servers:
-            if server.process is not None:
-                server.signal(signal.SIGCONT)
-                server.kill()
-        pair.close()
-        store.close()
-        for one in launchers:
-            one.close()
-
-
 def play(pair: Pair, load: Load, kind: str, gaps: dict[str, list[tuple[float, float]]]) -> None:
     """One fault, until all clients are served again and the other server stands by."""
     leader, led = pair.leader(), pair.led()
@@ -189,17 +157,16 @@ def main() -> int:
     gaps: dict[str, list[tuple[float, float]]] = defaultdict(list)
     with (
         tempfile.TemporaryDirectory(prefix="rdzv-ha-") as folder,
-        started(Path(folder), not options.no_agents) as (cluster, store, pair),
+        Cluster(Path(folder)) as cluster,
     ):
+        store = cluster.etcd(members=3)
+        pair = Pair(cluster, store)
         witness = Witness(",".join(f"127.0.0.1:{m.client_port}" for m in store.members), PREFIX)
         load = Load(pair.endpoints)
-        agents = []
-        if not options.no_agents:
-            agents = [
-                cluster.agent(pair.endpoints, "train", "2", "gloo", "sleep=3600") for _ in range(2)
-            ]
-            for agent in agents:
-                agent.in_world(2, 60, event="all_reduce")
+        agents = cluster.agents(
+            0 if options.no_agents else 2, pair.endpoints, "train", "2", "gloo", "hold"
+        )
+        in_world(agents, 2, event="gloo")
         pids = [agent.worker_pids() for agent in agents]
         until(lambda: load.started, PATIENCE_S, "all clients are served")
         for number in range(options.rounds):
@@ -228,7 +195,7 @@ def main() -> int:
         firsts, lasts = zip(*pairs, strict=True)
         print(
             f"{kind:10} {len(pairs):3} rounds: first served p50 {statistics.median(firsts):.2f} s, "
-            f"p99 {_p99(firsts):.2f} s; all p50 {statistics.median(lasts):.2f} s, p99 {_p99(lasts):.2f} s"
+            f"p99 {percentile(firsts, 99):.2f} s; all p50 {statistics.median(lasts):.2f} s, p99 {percentile(lasts, 99):.2f} s"
         )
     print(
         f"lease {LEASE_S} s; {terms} terms, {writes} writes, {late} by a deposed leader; "
@@ -236,11 +203,6 @@ def main() -> int:
         f"{sum(map(len, pids))} workers; faults: {faults or 'none'}"
     )
     return 1 if faults or late else 0
-
-
-def _p99(values: tuple[float, ...]) -> float:
-    ordered = sorted(values)
-    return ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))]
 
 
 if __name__ == "__main__":

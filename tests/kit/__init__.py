@@ -1,6 +1,8 @@
-"""Real processes for the end-to-end tests: servers, raw nodes, torchrun agents, and waiting for them.
+"""Tools for tests that use real processes and sockets.
 
-Nothing sleeps for correctness: `until` waits for a condition up to a deadline, `stays` watches that a
-condition holds for a while. Every process carries a marker in its environment, by which the fixture
-finds and ends whatever a test left behind.
+A test starts servers, nodes and torchrun agents through a `cluster.Cluster`, which kills them
+afterwards. `peer` speaks the protocol without the client library, and `proxy` and `netns` break
+the network. The programs that run in other processes are in `roles`.
+
+Tests never sleep for correctness. They use `wait.until` and `wait.stays`.
 """

@@ -1,109 +1,160 @@
-"""Everything that one test starts."""
+"""Starts everything that one test needs, and cleans up after it."""
 
+import contextlib
 import os
-from collections.abc import Callable, Iterator
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from rdzv import Client
 from rdzv.engine.engine import INTERNAL
 from rdzv_proto import auth
-from tests.kit import leaks
-from tests.kit.agents import Agent, Launcher
-from tests.kit.leaks import Search
-from tests.kit.nodes import NcclNode, NextNode, Node
-from tests.kit.processes import kill_marked, marked
+from tests.kit import leaks, roles
+from tests.kit.agents import LEASE_S, Agent
+from tests.kit.etcd import Etcd
+from tests.kit.netns import Net
+from tests.kit.nodes import Node, joined
+from tests.kit.processes import ForkServer, Process, kill_marked
+from tests.kit.proxy import Proxy
 from tests.kit.server import Server
 
+P = TypeVar("P", bound=Process)
+
 LINES_SHOWN = 120
-"""Of each log, when a test fails: a few tracebacks."""
+"""A failed test shows this much of each log, which is enough for a few tracebacks."""
 
 
-class Cluster:
-    """What one test has started."""
+def need_root(*tools: str) -> None:
+    """Skip the test unless it runs as root and the tools are installed."""
+    import pytest  # The campaigns and benchmarks use this module without pytest.
 
-    def __init__(self, folder: Path, launcher: Callable[[], Launcher], full: bool) -> None:
-        self.folder = folder
+    if os.geteuid() != 0:
+        pytest.skip("needs root (namespaces)")
+    for tool in tools:
+        if shutil.which(tool) is None:
+            pytest.skip(f"needs root and {tool}, which is not installed")
+
+
+def _endpoint(server: Server | Proxy | str) -> str:
+    return server if isinstance(server, str) else server.endpoint
+
+
+class Cluster(contextlib.ExitStack):
+    """Owns processes, proxies and networks, and ends them in reverse order when it is closed.
+
+    Args:
+        folder: Takes the logs and all other files.
+        torchrun: Returns the fork server for agents. Without it, each agent imports torch.
+        full: Tests run at their full length.
+    """
+
+    def __init__(
+        self, folder: Path, torchrun: Callable[[], ForkServer] | None = None, full: bool = False
+    ) -> None:
+        super().__init__()
+        self.folder, self.full, self._torchrun = folder, full, torchrun
         self.marker = os.urandom(6).hex()
-        self._launcher = launcher
-        self.full = full
         self.servers: list[Server] = []
-        self.nodes: list[Node] = []
-        self.agents: list[Agent] = []
-        self.shown: list[str] = []
+        self.processes: list[Process] = []
+        self.callback(kill_marked, self.marker)
 
     def quiet_s(self, full_s: float, short_s: float) -> float:
-        """How long to watch that nothing happens: in full with --full, three leases otherwise."""
-        return full_s if self.full else min(full_s, short_s)
+        """Choose how long to check that nothing happens."""
+        return full_s if self.full else short_s
 
-    def server(self, *arguments: str, **options: Any) -> Server:
-        """Start a server; flags as for rdzv-server, options as for `kit.server.Server`."""
+    def server(self, *flags: str, **options: Any) -> Server:
+        """Start a server with the flags of rdzv-server and the options of `Server`."""
         options.setdefault("name", f"server{len(self.servers)}")
-        if "--token-file" in arguments:
-            path = Path(arguments[arguments.index("--token-file") + 1])
+        if "--token-file" in flags:
+            path = Path(flags[flags.index("--token-file") + 1])
             tokens = auth.read(path.read_bytes(), path.stat().st_mode, str(path))
             leaks.note(*(token.secret for token in tokens))
-        server = Server(self.folder, self.marker, *arguments, **options)
+        server = Server(self.folder, self.marker, *flags, **options)
         self.servers.append(server)
+        self.callback(server.kill)
         return server
 
-    def node(self, server: Server | str, run: str, **options: Any) -> Node:
-        """Start a raw node; options as for `rdzv.Client`, with a short lease."""
-        return self._node(Node, server, run, options)
+    def durable_server(self, *flags: str, **options: Any) -> Server:
+        return self.server("--data-dir", str(self.folder / "state"), *flags, **options)
 
-    def nccl_node(self, server: Server | str, run: str, **options: Any) -> Node:
-        """Start a raw node that takes part in NCCL communicators."""
-        return self._node(NcclNode, server, run, options)
+    def _own(self, process: P) -> P:
+        self.processes.append(process)
+        self.callback(process.kill)
+        return process
 
-    def next_node(self, server: Server | str, run: str, **options: Any) -> Node:
-        """Start a raw node that speaks the next protocol version as well."""
-        return self._node(NextNode, server, run, options)
+    def spawn(self, *command: str, environment: Mapping[str, str] | None = None) -> Process:
+        """Start any command."""
+        return self._own(Process(self.folder, self.marker, "process", command, environment))
 
-    def _node(
-        self, kind: type[Node], server: Server | str, run: str, options: dict[str, Any]
+    def start(self, role: str, *args: str, prefix: Sequence[str] = (), **options: Any) -> Process:
+        """Start a role."""
+        command = [*prefix, *roles.command(role, *args, **options)]
+        return self._own(Process(self.folder, self.marker, role, command))
+
+    def node(
+        self, server: Server | Proxy | str, run: str, role: str = "node", **options: Any
     ) -> Node:
-        endpoint = server if isinstance(server, str) else server.endpoint
-        options = {"lease_s": 5, "last_call_timeout_s": 2, "join_timeout_s": 30} | options
-        node = kind(self.folder, self.marker, endpoint, run, **options)
-        self.nodes.append(node)
-        return node
+        """Start a node with the options of `rdzv.Client`. Its timeouts are short by default."""
+        options = {"lease_s": LEASE_S, "last_call_timeout_s": 2, "join_timeout_s": 30} | options
+        command = roles.command(role, _endpoint(server), run=run, **options)
+        return self._own(Node(self.folder, self.marker, options.get("name", "node"), command))
+
+    def world(
+        self, server: Server | Proxy, run: str, size: int, name: str = "n", **options: Any
+    ) -> list[Node]:
+        """Start the nodes n0, n1 and so on, and wait until they are all in one world."""
+        options.setdefault("min_nodes", size)
+        nodes = [self.node(server, run, name=f"{name}{i}", **options) for i in range(size)]
+        joined(nodes, size)
+        return nodes
 
     def agent(
-        self, server: Server | str | None, run: str | None, nnodes: str, *work: str,
-        real: bool = False, **options: Any,
-    ) -> Agent:  # fmt: skip
-        """Start a torchrun agent: forked from a process that has torch, or the real script."""
-        endpoint = server.endpoint if isinstance(server, Server) else server
-        options.setdefault("name", f"a{len(self.agents) + 1}")
-        launcher = None if real else self._launcher()
-        agent = Agent(
-            self.folder, self.marker, endpoint, run, nnodes, *work, launcher=launcher, **options
-        )
-        self.agents.append(agent)
-        return agent
+        self,
+        server: Server | Proxy | str | None,
+        run: str | None,
+        nnodes: str,
+        *steps: str,
+        real: bool = False,
+        **options: Any,
+    ) -> Agent:
+        """Start an agent. With `real` or a `prefix`, it runs the installed torchrun script."""
+        options.setdefault("name", f"agent{len(self.processes)}")
+        torchrun = None if real or "prefix" in options else self._torchrun
+        options["fork_server"] = torchrun() if torchrun else None
+        endpoint = None if server is None else _endpoint(server)
+        return self._own(Agent(self.folder, self.marker, endpoint, run, nnodes, *steps, **options))
 
-    def end(self) -> None:
-        """End everything."""
-        shown = Search(leaks.noted(os.environ[leaks.VARIABLE])).processes(marked(self.marker))
-        self.shown = list(shown)
-        for agent in self.agents:
-            agent.end()
-        for node in self.nodes:
-            node.end()
-        for server in self.servers:
-            server.kill()
-        kill_marked(self.marker)
+    def agents(self, count: int, *arguments: Any, **options: Any) -> list[Agent]:
+        """Start several identical agents."""
+        return [self.agent(*arguments, **options) for _ in range(count)]
+
+    def client(self, server: Server | Proxy | str, run: str, **options: Any) -> Client:
+        """Create a client in this process."""
+        return self.enter_context(contextlib.closing(Client(_endpoint(server), run=run, **options)))
+
+    def proxy(self, target: int, **faults: Any) -> Proxy:
+        return self.enter_context(contextlib.closing(Proxy(target, **faults)))
+
+    def etcd(self, *flags: str, members: int = 1, scheme: str = "http") -> Etcd:
+        etcd = Etcd(self.folder, self.marker, members, *flags, scheme=scheme)
+        return self.enter_context(contextlib.closing(etcd))
+
+    def net(self, subnet: str = "10.77.1") -> Net:
+        """Create a network of simulated hosts, or skip the test if that is not possible."""
+        need_root("ip", "unshare")
+        return self.enter_context(contextlib.closing(Net(subnet)))
 
     def logs(self) -> Iterator[tuple[str, str]]:
-        """Name and last lines of what each process wrote."""
+        """Yield the name and the last lines of each log."""
         for path in sorted(self.folder.glob("*.log")):
             lines = path.read_text(errors="replace").splitlines()
             yield path.name, "\n".join(lines[-LINES_SHOWN:])
 
     def check_logs(self) -> None:
-        """No server may have had a fault, and no agent or node one of ours; and no process shows a secret."""
-        assert not self.shown, "a secret can be seen from outside"
+        """Check that no server or client has logged an internal error."""
         for server in self.servers:
             assert "Traceback" not in server.log, server.log
             assert "internal error" not in server.log, server.log
-        for log in [one.log for one in self.agents] + [one.log for one in self.nodes]:
-            assert INTERNAL not in log, log
+        for process in self.processes:
+            assert INTERNAL not in process.log, process.log

@@ -9,7 +9,7 @@ import urllib.request
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.kit.processes import MARKER
+from tests.kit.processes import MARKER, execute
 from tests.kit.wait import until
 from tests.ports import free_ports
 
@@ -84,6 +84,8 @@ class Etcd:
     def __init__(
         self, folder: Path, marker: str, members: int = 1, *flags: str, scheme: str = "http"
     ) -> None:
+        if members == 1:  # It would otherwise wait for up to a second before it elects itself.
+            flags = ("--heartbeat-interval=10", "--election-timeout=100", *flags)
         low, _ = free_ports(2 * members)
         self.members = [
             Member(folder, marker, n, (low + 2 * n, low + 2 * n + 1), flags) for n in range(members)
@@ -108,19 +110,15 @@ class Etcd:
         hosts = ",".join(f"127.0.0.1:{member.client_port}" for member in self.members)
         return f"etcd://{hosts}/{prefix}"
 
-    def get(self, key: str) -> str:
-        """The value of a key, as text; empty if it is not there."""
-        command = ["etcdctl", "--endpoints", f"127.0.0.1:{self.members[0].client_port}", "get"]
-        run = subprocess.run(
-            [*command, key, "--print-value-only"], capture_output=True, timeout=20, check=True,
-            env=os.environ | {"ETCDCTL_API": "3"},
-        )  # fmt: skip
-        return run.stdout.decode(errors="replace").rstrip("\n")
+    def ctl(self, *words: str) -> str:
+        """Run etcdctl, and return its output."""
+        endpoint = f"127.0.0.1:{self.members[0].client_port}"
+        done = execute("etcdctl", "--endpoints", endpoint, *words, ETCDCTL_API="3")
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
 
     def close(self) -> None:
         for member in self.members:
-            with contextlib.suppress(ProcessLookupError, AssertionError):
-                member.signal(signal.SIGCONT)
             member.kill()
         # etcd lays its logs out in 64 MB each, and whoever looks for secrets afterwards reads every byte.
         for path in self._folder.glob("etcd*/member/wal/*"):

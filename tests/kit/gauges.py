@@ -2,18 +2,24 @@
 
 import contextlib
 import json
+import math
 import os
 import re
 import time
 from collections import Counter
-from collections.abc import Iterator
-from datetime import datetime
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from tests.kit.server import Server
 from tests.kit.wait import until
 
 MIB = 1 << 20
 _TICKS = os.sysconf("SC_CLK_TCK")
+
+
+def percentile(values: Sequence[float], percent: float) -> float:
+    """Return the nearest-rank percentile, or 0 if there are no values."""
+    return sorted(values)[math.ceil(len(values) * percent / 100) - 1] if values else 0.0
 
 
 def cpu_s(pid: int) -> float:
@@ -25,12 +31,14 @@ def cpu_s(pid: int) -> float:
 
 def waited_s(pid: int) -> float:
     """Seconds that a process was ready to run and had no processor: the machine's doing, not its own."""
-    with contextlib.suppress(OSError), open(f"/proc/{pid}/schedstat") as file:
-        return int(file.read().split()[1]) / 1e9
-    return 0.0
+    seconds = 0.0
+    with contextlib.suppress(OSError):  # The process or a thread has ended.
+        for path in Path(f"/proc/{pid}/task").glob("*/schedstat"):
+            seconds += int(path.read_text().split()[1]) / 1e9
+    return seconds
 
 
-class Share:
+class CpuShare:
     """Of one core, between the beginning and now."""
 
     def __init__(self, server: Server) -> None:
@@ -121,13 +129,8 @@ def parsed(server: Server, form: str = "text") -> list[dict[str, str]]:
 
 def most_in_a_second(server: Server, event: str) -> int:
     """The most log lines of an event within any calendar second."""
-    stamps = [re.search(r"timestamp=(\S+)", line) for line in server.log_lines(event)]
-    seconds = Counter(
-        datetime.fromisoformat(found[1].strip('"').replace("Z", "+00:00")).replace(microsecond=0)
-        for found in stamps
-        if found
-    )
-    return max(seconds.values(), default=0)
+    seconds = re.findall(r'timestamp="?(.{19})', "\n".join(server.log_lines(event)))
+    return max(Counter(seconds).values(), default=0)
 
 
 @contextlib.contextmanager

@@ -1,13 +1,10 @@
 """Tokens and certificates of one test: files in a folder that may hold secrets."""
 
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import trustme
 
-from rdzv.credentials import Credentials
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from tests.kit import leaks
 
@@ -68,14 +65,3 @@ class Keys:
     def node(self, *names: str) -> dict[str, str]:
         """TLS settings of a node with a certificate for these names."""
         return {"tls_ca": str(self.ca_file), "tls_cert": str(self.cert(*names))}
-
-
-def rdzv(
-    endpoint: str, *arguments: str, credentials: Credentials | None = None
-) -> subprocess.CompletedProcess[str]:
-    """Run the command."""
-    environment = os.environ | (credentials.environment() if credentials is not None else {})
-    return subprocess.run(
-        [sys.executable, "-m", "rdzv", "--server", endpoint, *arguments],
-        capture_output=True, text=True, timeout=60, check=False, env=environment,
-    )  # fmt: skip

@@ -6,9 +6,11 @@ base64 at any alignment, and as Python shows bytes.
 """
 
 import base64
+import contextlib
 import os
 import re
-from collections.abc import Iterable, Iterator
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 VARIABLE = "RDZV_TEST_SECRETS"
@@ -31,9 +33,15 @@ def note(*secrets: bytes) -> None:
             file.writelines(f"{secret.hex()}\n" for secret in secrets)
 
 
-def noted(path: str) -> set[bytes]:
-    """All of them."""
-    return {bytes.fromhex(line) for line in Path(path).read_text().split()}
+@contextlib.contextmanager
+def noting() -> Iterator[Callable[[], "Search"]]:
+    """Collect notes during the block. Yield a function that builds a search for them."""
+    with tempfile.NamedTemporaryFile(prefix="rdzv-noted-") as file:
+        os.environ[VARIABLE] = file.name
+        try:
+            yield lambda: Search(set(map(bytes.fromhex, Path(file.name).read_text().split())))
+        finally:
+            del os.environ[VARIABLE]
 
 
 class Search:
@@ -50,7 +58,7 @@ class Search:
 
     def __call__(self, data: bytes) -> bool:
         """Whether one of them is in there."""
-        return (
+        return bool(self._raw) and (
             any(
                 run[at : at + WINDOW] in self._windows
                 for run in _RUNS.findall(data)

@@ -1,101 +1,115 @@
-"""Pretended hosts: network (and UTS) namespaces joined by virtual links. Needs root and iproute2.
+"""Network namespaces, which give each test its own ports and can simulate several hosts."""
 
-Each host has a leg to a bridge in a namespace of its own, so nothing of the machine's own network is
-touched. A link can be taken down (no FIN reaches the other side) and up again.
-"""
-
+import contextlib
+import ctypes
+import fcntl
+import os
+import socket
+import struct
 import subprocess
-from types import TracebackType
+from collections.abc import Iterator
+from dataclasses import dataclass
 
-_COUNTER = iter(range(1, 1000))
+_CURRENT = "/proc/thread-self/ns/net"
+_CLONE_NEWNET = 0x40000000
+_SIOCSIFFLAGS, _SIOCSIFADDR, _IFF_UP = 0x8914, 0x8916, 1
+_libc = ctypes.CDLL(None, use_errno=True)  # os.unshare and os.setns need Python 3.12.
 
 
-def _ip(*words: str) -> None:
-    subprocess.run(["ip", *words], check=True, capture_output=True, text=True)
+def enter(path: str) -> None:
+    """Move this thread into the network namespace at a path, unless it is already there."""
+    if not os.path.samefile(path, _CURRENT):
+        with open(path) as file:
+            if _libc.setns(file.fileno(), _CLONE_NEWNET) != 0:
+                raise OSError(ctypes.get_errno(), f"cannot enter {path}")
+
+
+@contextlib.contextmanager
+def private_network() -> Iterator[None]:
+    """Run this thread, and everything that it starts, in a new network namespace.
+
+    Other tests then cannot take a port while a server restarts. Where this is not possible, for
+    example without root, the block runs on the machine's network.
+    """
+    with open(_CURRENT) as original:
+        outside = f"/proc/self/fd/{original.fileno()}"
+        try:
+            if _libc.unshare(_CLONE_NEWNET) == 0 and not _set_up_loopback():
+                enter(outside)
+            yield
+        finally:
+            enter(outside)
+
+
+def _set_up_loopback() -> bool:
+    with contextlib.suppress(OSError), socket.socket() as sock:
+        fcntl.ioctl(sock, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
+        # torch connects to the machine's host name, so its address must exist here too.
+        own = socket.inet_aton(socket.gethostbyname(socket.gethostname()))
+        if own[0] != 127:
+            request = struct.pack("16sH2x4s16x", b"lo:1", socket.AF_INET, own)
+            fcntl.ioctl(sock, _SIOCSIFADDR, request)
+        return True
+    return False
+
+
+def _ip(arguments: str) -> None:
+    subprocess.run(["ip", *arguments.split()], check=True, capture_output=True)
+
+
+@dataclass
+class Host:
+    """A simulated machine."""
+
+    namespace: str
+    address: str
+    switch: str
+
+    def prefix(self, hostname: str | None = None) -> list[str]:
+        """Return the wrapper that runs a command on this host, optionally under a host name."""
+        words = ["ip", "netns", "exec", self.namespace]
+        if hostname is not None:
+            words += ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', hostname]
+        return words
+
+    def run(self, *command: str, stdin: str = "") -> None:
+        subprocess.run([*self.prefix(), *command], input=stdin, text=True, check=True)
+
+    def cut(self) -> None:
+        """Take its port on the switch down. No FIN or reset reaches either side."""
+        _ip(f"-n {self.switch} link set {self.namespace} down")
 
 
 class Net:
-    """A switch in a namespace of its own, and hosts on it.
+    """A switch with hosts, all in namespaces of their own. It needs root and iproute2."""
 
-    Args:
-        tag: makes the names of this test unique.
-        subnet: first three numbers of the addresses.
-    """
-
-    def __init__(self, tag: str, subnet: str = "10.77.1") -> None:
-        self._tag = tag[:6]
-        self._switch = f"rz{self._tag}sw"
+    def __init__(self, subnet: str) -> None:
         self._subnet = subnet
-        self._spaces: list[str] = []
-        self._add_space(self._switch)
-        self._in(self._switch, "link", "add", "br0", "type", "bridge")
-        self._in(self._switch, "link", "set", "br0", "up")
+        self._namespaces: list[str] = []
+        self._switch = self._add_namespace()
+        _ip(f"-n {self._switch} link add br0 up type bridge")
 
-    def host(self, number: int) -> "Host":
-        """A new host with address `subnet.number` on `eth0`."""
-        name = f"rz{self._tag}h{number}"
-        self._add_space(name)
-        leg = self.attach(name, number, "eth0")
-        return Host(self, name, f"{self._subnet}.{number}", leg)
+    def host(self, number: int) -> Host:
+        """Add a host with the address `SUBNET.number` on eth0."""
+        host = Host(self._add_namespace(), f"{self._subnet}.{number}", self._switch)
+        self.attach(host, number, "eth0")
+        return host
 
-    def attach(self, space: str, number: int, device: str) -> str:
-        """Give a host (of another switch, too) a link to this one; returns the switch's end."""
-        leg = f"v{next(_COUNTER)}{self._tag}"[:15]
-        words = ("type", "veth", "peer", "name", device, "netns", space)
-        self._in(self._switch, "link", "add", leg, *words)
-        self._in(self._switch, "link", "set", leg, "master", "br0")
-        self._in(self._switch, "link", "set", leg, "up")
-        self._in(space, "addr", "add", f"{self._subnet}.{number}/24", "dev", device)
-        self._in(space, "link", "set", device, "up")
-        return leg
+    def attach(self, host: Host, number: int, device: str) -> None:
+        """Connect a host, which may belong to another network, to this switch."""
+        name = host.namespace
+        _ip(f"-n {self._switch} link add {name} type veth peer name {device} netns {name}")
+        _ip(f"-n {self._switch} link set {name} master br0 up")
+        _ip(f"-n {name} addr add {self._subnet}.{number}/24 dev {device}")
+        _ip(f"-n {name} link set {device} up")
 
-    def cut(self, leg: str) -> None:
-        self._in(self._switch, "link", "set", leg, "down")
+    def _add_namespace(self) -> str:
+        name = f"rz{os.urandom(5).hex()}"
+        _ip(f"netns add {name}")
+        self._namespaces.append(name)
+        _ip(f"-n {name} link set lo up")
+        return name
 
-    def heal(self, leg: str) -> None:
-        self._in(self._switch, "link", "set", leg, "up")
-
-    def _add_space(self, name: str) -> None:
-        _ip("netns", "add", name)
-        self._spaces.append(name)
-        self._in(name, "link", "set", "lo", "up")
-
-    def _in(self, space: str, *words: str) -> None:
-        _ip("-n", space, *words)
-
-    def __enter__(self) -> "Net":
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:  # fmt: skip
-        for space in self._spaces:
-            subprocess.run(["ip", "netns", "del", space], check=False, capture_output=True)
-
-
-class Host:
-    """A pretended machine."""
-
-    def __init__(self, net: Net, space: str, address: str, leg: str) -> None:
-        self._net, self.space, self.address, self._leg = net, space, address, leg
-
-    def prefix(self, hostname: str | None = None) -> list[str]:
-        """Words before a command that shall run there, under a host name of its own if given."""
-        words = ["ip", "netns", "exec", self.space]
-        if hostname is not None:
-            rename = 'hostname "$0" && exec "$@"'
-            words += ["unshare", "--uts", "sh", "-c", rename, hostname]
-        return words
-
-    def run(self, *command: str) -> None:
-        """Run a command there."""
-        subprocess.run([*self.prefix(), *command], check=True, capture_output=True)
-
-    def cut(self) -> None:
-        """Nothing gets in or out, and nobody is told."""
-        self._net.cut(self._leg)
-
-    def heal(self) -> None:
-        """The link is back."""
-        self._net.heal(self._leg)
+    def close(self) -> None:
+        for name in self._namespaces:
+            _ip(f"netns del {name}")

@@ -6,17 +6,19 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
 from rdzv.errors import UnknownRun
-from rdzv_proto.messages import GenerationStatus, MemberStatus, RunStatus, ShowGeneration
-from tests.kit.processes import MARKER
-from tests.kit.wait import until
+from rdzv_proto.messages import Fence, GenerationStatus, MemberStatus, RunStatus
+from tests.kit.processes import MARKER, execute
+from tests.kit.wait import TIMEOUT_S, until
 
-READY_S = 15.0
+SERVER = (sys.executable, "-m", "rdzv_server")
+RDZV = (sys.executable, "-m", "rdzv")
 
 LOG_S = 5.0
 """For the thread that writes the log to catch up, on a loaded machine."""
@@ -39,6 +41,18 @@ def _log_written(pid: int) -> None:
             time.sleep(0.001)
 
 
+def refusal(*flags: str, prefix: Sequence[str] = (), **environment: Any) -> str:
+    """Run a server that must refuse to start with exit code 2, and return its stderr.
+
+    Apart from log events, that must be a single line.
+    """
+    done = execute(*prefix, *SERVER, "--port", "0", *flags, **environment)
+    assert (done.returncode, done.stdout) == (2, ""), done
+    lines = [line for line in done.stderr.splitlines() if not line.startswith("timestamp=")]
+    assert [line.partition(" ")[0] for line in lines] == ["rdzv-server:"], done.stderr
+    return done.stderr
+
+
 class Server:
     """One server address; the process behind it can be killed and started again.
 
@@ -59,7 +73,7 @@ class Server:
         host: str = "127.0.0.1",
         port: int = 0,
         name: str = "server",
-        command: Sequence[str] = (sys.executable, "-m", "rdzv_server"),
+        command: Sequence[str] = SERVER,
         prefix: Sequence[str] = (),
         environment: dict[str, str] | None = None,
         credentials: Credentials = Credentials(),  # noqa: B008 (frozen)
@@ -69,9 +83,9 @@ class Server:
         self._marker = marker
         kept = {"--data-dir", "--state"} & set(arguments)
         self._arguments = arguments if kept else (*arguments, "--state", "memory")
-        self._command = [*prefix, *command]
+        self.command = [*prefix, *command]
         self._environment = environment or {}
-        self._credentials = credentials
+        self.credentials = credentials
         self.ready: dict[str, str] = {}
         self.process: subprocess.Popen[str] | None = None
         self.start()
@@ -80,7 +94,7 @@ class Server:
         """Start the process and wait for its READY line."""
         with open(self.log_path, "a") as log:
             self.process = subprocess.Popen(
-                [*self._command, "--host", self.host, "--port", str(self.port), *self._arguments],
+                [*self.command, "--host", self.host, "--port", str(self.port), *self._arguments],
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
@@ -91,10 +105,6 @@ class Server:
         assert line.startswith("READY "), f"no READY line but {line!r}; log:\n{self.log}"
         self.ready = dict(part.split("=", 1) for part in line.split()[1:])
         self.port = int(self.ready["port"])
-
-    def become(self, module: str, *arguments: str) -> None:
-        """The next start runs another program, as after an upgrade, with these words before all others."""
-        self._command = [sys.executable, "-m", module, *arguments]
 
     @property
     def endpoint(self) -> str:
@@ -119,14 +129,20 @@ class Server:
     def signal(self, number: signal.Signals) -> None:
         os.kill(self.pid, number)
 
-    def reload(self) -> None:
-        """SIGHUP, and wait until files have been read again."""
-        before = len(self.log_lines("reloaded"))
+    def logged(self, event: str, timeout_s: float = TIMEOUT_S, count: int = 1) -> str:
+        """Wait for line number `count` of an event, and return it."""
+        what = f"the server logs {event}"
+        return until(lambda: self.log_lines(event)[count - 1 :], timeout_s, what)[0]
+
+    def reload(self, event: str = "reloaded") -> str:
+        """Send SIGHUP, and return the next log line of this event."""
+        before = len(self.log_lines(event))
         self.signal(signal.SIGHUP)
-        until(
-            lambda: len(self.log_lines("reloaded")) > before, 5,
-            lambda: f"the server has read it again: {self.log}",
-        )  # fmt: skip
+        return self.logged(event, count=before + 1)
+
+    def restart(self) -> None:
+        self.kill()
+        self.start()
 
     def kill(self) -> None:
         """SIGKILL, and wait for the end."""
@@ -150,49 +166,59 @@ class Server:
                 self.process.stdout.close()
             self.process = None
 
-    # --- looking ------------------------------------------------------------------------------
+    def rdzv(self, *arguments: str, **credentials: Any) -> subprocess.CompletedProcess[str]:
+        """Run the `rdzv` command against it, with the given credentials or else the test's."""
+        used = Credentials(**credentials) if credentials else self.credentials
+        environment: dict[str, Any] = used.environment()
+        return execute(*RDZV, "--server", self.endpoint, *arguments, **environment)
 
-    def _ask(self, question: Callable[[Admin], object]) -> object:
-        host = {"::": "::1", "0.0.0.0": "127.0.0.1"}.get(self.host, self.host)
-        where = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
-        with contextlib.closing(Admin(where, timeout_s=5, credentials=self._credentials)) as admin:
-            return question(admin)
+    def admin(self) -> contextlib.closing[Admin]:
+        endpoint = self.endpoint.replace("[::]", "[::1]").replace("0.0.0.0", "127.0.0.1")
+        return contextlib.closing(Admin(endpoint, timeout_s=20, credentials=self.credentials))
 
     def runs(self) -> dict[str, RunStatus]:
-        """All runs by id."""
-        runs = self._ask(lambda admin: admin.runs())
-        assert isinstance(runs, list)
-        return {run.run: run for run in runs}
+        with self.admin() as admin:
+            return {run.run: run for run in admin.runs()}
 
     def run(self, run: str) -> RunStatus | None:
-        """One run, or None."""
-        try:
-            rows = self._ask(lambda admin: admin.runs(run))
-        except UnknownRun:
-            return None
-        assert isinstance(rows, list)
-        status: RunStatus = rows[0]
+        with contextlib.suppress(UnknownRun), self.admin() as admin:
+            return admin.runs(run)[0]
+        return None
+
+    def status(self, run: str) -> RunStatus:
+        """Return the status of a run that must exist."""
+        status = self.run(run)
+        assert status is not None
         return status
 
-    def members(self, run: str) -> list[MemberStatus]:
-        """Members of a run: participants by rank, then the others."""
-        try:
-            rows = self._ask(lambda admin: admin.members(run))
-        except UnknownRun:
-            return []
-        assert isinstance(rows, list)
-        return rows
+    def fence(self, run: str) -> Fence:
+        fence = self.status(run).fence
+        assert fence is not None
+        return fence
 
-    def inside(self, run: str) -> GenerationStatus:
-        """Barriers and keys of a run."""
-        ask = ShowGeneration(run=run)
-        shown = self._ask(lambda admin: admin._calls.ask(ask, GenerationStatus, 5))
-        assert isinstance(shown, GenerationStatus)
-        return shown
+    def members(self, run: str) -> list[MemberStatus]:
+        """Return the participants in rank order, followed by the other members."""
+        with contextlib.suppress(UnknownRun), self.admin() as admin:
+            return admin.members(run)
+        return []
+
+    def wait_for_members(self, run: str, count: int, timeout_s: float = TIMEOUT_S) -> None:
+        until(lambda: len(self.members(run)) == count, timeout_s, f"{run} has {count} members")
+
+    def details(self, run: str) -> GenerationStatus:
+        """Return the barriers, keys and communicators of a run."""
+        with self.admin() as admin:
+            details = admin.generation(run)
+        assert details is not None
+        return details
+
+    def wait_for_arrivals(self, run: str, barrier: str, count: int) -> None:
+        what = f"{count} clients wait at the barrier {barrier}"
+        until(lambda: self.run(run) and self.arrived(run, barrier) == count, TIMEOUT_S, what)
 
     def arrived(self, run: str, barrier: str) -> int:
         """How many wait in the open round of a barrier; 0 if none is open."""
-        return next((b.arrived for b in self.inside(run).barriers if b.name == barrier), 0)
+        return next((b.arrived for b in self.details(run).barriers if b.name == barrier), 0)
 
     def rss_bytes(self) -> int:
         """Memory that it holds now."""
@@ -206,7 +232,9 @@ class Server:
             return 0
         return status.fence.generation
 
-    def live(self, run: str, nodes: int, timeout_s: float, *, above: int = 0) -> RunStatus:
+    def live(
+        self, run: str, nodes: int, timeout_s: float = TIMEOUT_S, *, above: int = 0
+    ) -> RunStatus:
         """Wait until the run is live with that many participants (in a later generation)."""
 
         def formed() -> RunStatus | None:
@@ -216,4 +244,6 @@ class Server:
             good = status.participants == nodes and status.fence.generation > above
             return status if good else None
 
-        return until(formed, timeout_s, f"run {run} live with {nodes} nodes: {self.run(run)}")
+        return until(
+            formed, timeout_s, lambda: f"{run} is live with {nodes} nodes: {self.run(run)}"
+        )

@@ -1,4 +1,4 @@
-"""Waiting for conditions, with deadlines."""
+"""Waits for conditions, with deadlines."""
 
 import time
 from collections.abc import Callable
@@ -7,37 +7,28 @@ from typing import TypeVar
 T = TypeVar("T")
 POLL_S = 0.02
 
+TIMEOUT_S = 60.0
+"""The limit for a wait whose length is not under test. A busy machine must never reach it."""
+
 
 def until(condition: Callable[[], T | None], timeout_s: float, what: str | Callable[[], str]) -> T:
-    """Wait until a condition gives something true, and return that.
+    """Poll a condition until it returns a true value, and return that value.
 
-    Args:
-        condition: asked again and again.
-        timeout_s: patience.
-        what: is waited for; a function is asked at the end, so that it can show a log as it is then.
-
-    Raises:
-        AssertionError: not within the time; says for what.
+    `what` describes the condition if the wait fails. Pass a function to show the state at that time.
     """
     deadline = time.monotonic() + timeout_s
-    while True:
-        value = condition()
-        if value:
-            return value
+    while not (value := condition()):
         if time.monotonic() >= deadline:
-            told = what if isinstance(what, str) else what()
-            raise AssertionError(f"not within {timeout_s:g} s: {told} (last: {value!r})")
+            text = what if isinstance(what, str) else what()
+            raise AssertionError(f"not within {timeout_s:g} s: {text} (last: {value!r})")
         time.sleep(POLL_S)
+    return value
 
 
 def stays(condition: Callable[[], object], duration_s: float, what: str) -> None:
-    """Watch that a condition holds for a while.
-
-    Raises:
-        AssertionError: as soon as it does not.
-    """
+    """Check that a condition holds for the whole duration."""
     deadline = time.monotonic() + duration_s
     while time.monotonic() < deadline:
         value = condition()
-        assert value, f"did not stay so for {duration_s:g} s: {what} (last: {value!r})"
+        assert value, f"did not hold for {duration_s:g} s: {what} (last: {value!r})"
         time.sleep(POLL_S)

@@ -1,7 +1,6 @@
 """T12, L9 and B24: more connections than there are descriptors, and thousands at once."""
 
 import re
-import time
 from collections.abc import Sequence
 
 import pytest
@@ -12,7 +11,7 @@ from rdzv_proto.framing import PREAMBLE
 from rdzv_proto.messages import Goodbye, HelloAdmin, Welcome
 from tests.kit.cluster import Cluster
 from tests.kit.gauges import (
-    Share,
+    CpuShare,
     descriptors,
     log_grows_slowly,
     most_in_a_second,
@@ -23,7 +22,6 @@ from tests.kit.gauges import (
 from tests.kit.live_run import live_run
 from tests.kit.peer import Peer, many
 from tests.kit.server import Server
-from tests.kit.swarm import Swarm
 from tests.kit.wait import stays, until
 
 RESERVE = 64
@@ -38,14 +36,14 @@ def limited(soft: int, hard: int) -> Sequence[str]:
 
 def hello(server: Server) -> Peer:
     """A client that says hello at once, as real ones do; what becomes of it is read later."""
-    raw = Peer(server)
-    raw.send(PREAMBLE + codec.encode(1, HelloAdmin()))
-    return raw
+    peer = Peer(server)
+    peer.send(PREAMBLE + codec.encode(1, HelloAdmin()))
+    return peer
 
 
-def fate(raw: Peer) -> Welcome | Goodbye | None:
+def fate(peer: Peer) -> Welcome | Goodbye | None:
     """Welcome, turned away with a reason, or closed without a word."""
-    frame = raw.next(10)
+    frame = peer.next(10)
     message = None if frame is None else frame[1]
     assert message is None or isinstance(message, Welcome | Goodbye), message
     return message
@@ -58,7 +56,7 @@ def test_b24b_the_soft_limit_of_open_files_is_raised_at_start(cluster: Cluster) 
     assert "was=256" in line
     assert "now=4096" in line
     with many(lambda: hello(server), 400) as clients:
-        assert all(isinstance(fate(raw), Welcome) for raw in clients)
+        assert all(isinstance(fate(peer), Welcome) for peer in clients)
     assert "level=error" not in server.log
 
 
@@ -68,25 +66,23 @@ def test_b24c_without_descriptors_members_are_safe_and_the_others_are_told_why(
     """T12: a hard limit of 256, 100 members, 400 further clients that stay and say hello."""
     server = cluster.server(prefix=limited(256, 256))
     with (
-        live_run(cluster, server, nodes=100, interval_s=0.5, at_least_s=2, lease_s=5) as pulse,
+        live_run(cluster, server, nodes=100, interval_s=0.5, at_least_s=2, lease_s=5),
         log_grows_slowly(server, "connections_full"),
     ):
         with many(lambda: hello(server), 400) as clients:
-            fates = [fate(raw) for raw in clients]
+            fates = [fate(peer) for peer in clients]
             welcome = sum(isinstance(f, Welcome) for f in fates)
             goodbyes = [f for f in fates if isinstance(f, Goodbye)]
-            assert welcome <= 256 - RESERVE - pulse.nodes
-            assert welcome >= 256 - RESERVE - pulse.nodes - 4, "all that there is room for"
+            assert welcome <= 256 - RESERVE - 100
+            assert welcome >= 256 - RESERVE - 100 - 4, "all that there is room for"
             assert len(goodbyes) == 400 - welcome, "nobody is closed without a word"
             assert {g.code for g in goodbyes} == {ErrorCode.SERVER_BUSY}
             assert all(g.retry_after_ms for g in goodbyes), "and when to come again"
             assert descriptors(server) <= 256 - RESERVE + 32
-            share = Share(server)
+            share = CpuShare(server)
             stays(lambda: share.elapsed_s < 1 or share.of_a_core < 0.5, 2, "it does not spin")
             print(f"{welcome} welcome, {len(goodbyes)} told why; {share.of_a_core:.2f} of a core")
-        began = time.monotonic()
         until(lambda: isinstance(_try(server), Welcome), ACCEPTS_S + SLACK_S, "it accepts again")
-        print(f"accepts again {time.monotonic() - began:.2f} s after the end")
     errors = [line for line in server.log.splitlines() if "level=error" in line]
     assert errors
     assert all("event=connections_full " in line for line in errors)
@@ -96,8 +92,8 @@ def test_b24c_without_descriptors_members_are_safe_and_the_others_are_told_why(
 
 
 def _try(server: Server) -> Welcome | Goodbye | None:
-    with hello(server) as raw:
-        return fate(raw)
+    with hello(server) as peer:
+        return fate(peer)
 
 
 def test_l9_openings_without_a_hello_never_take_the_last_descriptors(cluster: Cluster) -> None:
@@ -105,35 +101,29 @@ def test_l9_openings_without_a_hello_never_take_the_last_descriptors(cluster: Cl
     does not spin, and takes the next client within a second of their end."""
     server = cluster.server(prefix=limited(256, 256))
     count = 600 if cluster.full else 250
-    with live_run(cluster, server, nodes=20, interval_s=0.1, at_least_s=2, lease_s=5) as pulse:
+    with live_run(cluster, server, nodes=20, interval_s=0.1, at_least_s=2, lease_s=5):
         before, started = rss_mib(server), descriptors(server)
         with many(lambda: Peer(server), count):
-            share = Share(server)
+            share = CpuShare(server)
             most = started + 256 // 4 + 2
             stays(lambda: descriptors(server) <= most, 2, f"at most {most} descriptors")
             assert share.of_a_core < 0.5
             print(f"{descriptors(server)} descriptors, {share.of_a_core:.2f} of a core")
-        began = time.monotonic()
         until(lambda: isinstance(_try(server), Welcome), ACCEPTS_S + SLACK_S, "it accepts again")
-        print(f"accepts again {time.monotonic() - began:.2f} s after the end")
-        assert pulse.nodes == 20
         rss_returns(server, before)
 
 
 def test_l9_memory_is_given_back_after_thousands_came_and_went(cluster: Cluster) -> None:
     """T12: 2,000 sessions of a run; all leave. What the first ones made the process keep is the baseline."""
     server = cluster.server("--run-keep", "0.2s")
-    with Swarm(cluster, server, "flood", 2_000, nice=True) as swarm:
-        swarm.formed()
-        swarm.leave()
+    swarm = cluster.start("swarm", port=server.port, run="flood", size=2_000, nice=19)
+    sizes = []
+    for _ in range(2):
+        swarm.ask("join")
+        swarm.ask("leave")
         until(lambda: not server.runs(), 30, "the run is forgotten")
-        before = rss_mib(server)
-        swarm.formed()
-        peak = rss_mib(server)
-        swarm.leave()
-        until(lambda: not server.runs(), 30, "the run is forgotten")
-    after = rss_returns(server, before)
-    print(f"{before:.1f} MiB before, {peak:.1f} MiB with 2,000 sessions, {after:.1f} MiB after")
+        sizes.append(rss_mib(server))
+    rss_returns(server, sizes[0])
 
 
 @pytest.mark.parametrize(
@@ -147,12 +137,10 @@ def test_b24a_thousands_connect_within_a_second_and_each_gets_a_rank(
     dropped in between. Times are printed; the case wants 20 s, and 2.5 times as long for twice as many."""
     server = cluster.server("--reconnect-grace", "0.2s")
     for size in sizes:
-        with Swarm(cluster, server, f"b24-{size}", size) as swarm:
-            times = []
-            for _ in range(2):
-                times.append(swarm.formed())
-                swarm.drop()
-            print(f"{size} nodes: {', '.join(f'{s:.2f} s' for s in times)}")
+        swarm = cluster.start("swarm", port=server.port, run=f"b24-{size}", size=size)
+        for _ in range(2):
+            print(f"{size} nodes: {swarm.ask('join')['seconds']:.2f} s")
+            swarm.ask("drop")
     peak = rss_peak_mib(server)
     print(f"{peak:.0f} MiB at most")
     assert peak < 400

@@ -1,12 +1,14 @@
 """T14 and L10: requests without end, cheap ones and dear ones, by one session and by many."""
 
+from typing import Any
+
 import pytest
 
-from tests.kit.attackers import Attack
 from tests.kit.cluster import Cluster
 from tests.kit.live_run import live_run
+from tests.kit.peer import Peer
+from tests.kit.roles.floods import fill
 from tests.kit.server import Server
-from tests.kit.swarm import Swarm
 
 RATE = 5_000
 BURST = 10_000
@@ -16,28 +18,18 @@ def _seconds(cluster: Cluster) -> float:
     return 30.0 if cluster.full else 1.5
 
 
-def _flood(
-    cluster: Cluster, server: Server, op: str, sessions: int, rate: float, *, fill: bool = False
-) -> list[int]:
-    """Flood and watch a live run beside it; how many requests of each session were answered."""
-    seconds = _seconds(cluster)
+def _flood(cluster: Cluster, server: Server, op: str, sessions: int, rate: float) -> list[int]:
+    """Flood the server next to a live run. Return the number of replies to each session."""
     with live_run(cluster, server):
-        attack = Attack(
-            cluster,
-            server,
-            "flood",
-            op=op,
-            sessions=sessions,
-            rate=rate,
-            seconds=seconds,
-            fill=fill,
-        )
-        told = attack.result(seconds + 60)
-    print(f"{op}: {sum(told['answered']) / told['seconds']:.0f} answers a second; {told['closed']}")
-    assert not told["closed"], "it is not read as fast as it writes; that is all"
-    allowed = BURST + RATE * told["seconds"]
-    assert max(told["answered"]) <= allowed * 1.05 + 256, f"more than {RATE} a second"
-    answered: list[int] = told["answered"]
+        load: dict[str, Any] = {"sessions": sessions, "rate": rate, "seconds": _seconds(cluster)}
+        result = cluster.start("floods:requests", port=server.port, op=op, **load).wait_for("done")
+    print(
+        f"{op}: {sum(result['answered']) / result['seconds']:.0f} answers a second; {result['closed']}"
+    )
+    assert not result["closed"], "it is not read as fast as it writes; that is all"
+    allowed = BURST + RATE * result["seconds"]
+    assert max(result["answered"]) <= allowed * 1.05 + 256, f"more than {RATE} a second"
+    answered: list[int] = result["answered"]
     return answered
 
 
@@ -66,7 +58,10 @@ def test_l10_many_sessions_of_one_run_do_not_delay_another_run(cluster: Cluster)
 )  # fmt: skip
 def test_l10_dear_requests_do_not_delay_another_run(cluster: Cluster, op: str) -> None:
     """T14: each of them looks at up to 16,384 keys, or is refused with a text."""
-    _flood(cluster, cluster.server(), op, 4, 4_000, fill=True)
+    server = cluster.server()
+    with Peer(server).node("attack", "filler", lease_s=600) as filler:
+        fill(filler)
+        _flood(cluster, server, op, 4, 4_000)
 
 
 def test_l10_gathers_of_large_payloads_do_not_delay_another_run(cluster: Cluster) -> None:
@@ -75,20 +70,19 @@ def test_l10_gathers_of_large_payloads_do_not_delay_another_run(cluster: Cluster
     server = cluster.server()
     seconds = _seconds(cluster)
     with live_run(cluster, server):
-        attack = Attack(cluster, server, "gather", sessions=16, bytes=256 << 10, seconds=seconds)
-        told = attack.result(seconds + 60)
-    print(f"{told['rounds']} rounds in {told['seconds']:.1f} s")
-    assert told["rounds"] > 0
+        flood = cluster.start(
+            "floods:gathers", port=server.port, sessions=16, size=256 << 10, seconds=seconds
+        )
+        assert flood.wait_for("done")["rounds"] > 0
 
 
 def test_l10_a_large_run_that_comes_and_goes_does_not_delay_another_run(cluster: Cluster) -> None:
-    """L10: one run of 2,000 nodes (full: 9,000) joins, is told of its world, and drops. Forming it is one
+    """L10: one run of 2,000 nodes (full: 9,000) joins, is result of its world, and drops. Forming it is one
     step of the core, so a heartbeat waits for that once; the figure's maximum shows how long."""
     server = cluster.server()
     size = 9_000 if cluster.full else 2_000
     watched_s = 30.0 if cluster.full else 3.0
-    with (
-        live_run(cluster, server, at_least_s=watched_s),
-        Swarm(cluster, server, "large", size, nice=True) as swarm,
-    ):
-        print(f"formed in {swarm.formed():.2f} s")
+    with live_run(cluster, server, at_least_s=watched_s):
+        swarm = cluster.start("swarm", port=server.port, run="large", size=size, nice=19)
+        print(f"formed in {swarm.ask('join')['seconds']:.2f} s")
+        swarm.kill()

@@ -23,9 +23,9 @@ def length(claimed: int) -> bytes:
 
 
 def _opened(server: Server) -> Peer:
-    raw = Peer(server)
-    raw.send(PREAMBLE)
-    return raw
+    peer = Peer(server)
+    peer.send(PREAMBLE)
+    return peer
 
 
 def _welcome(server: Server) -> Peer:
@@ -47,9 +47,9 @@ def test_a_frame_is_refused_by_its_length_before_any_of_it_is_read(
 ) -> None:
     """T8"""
     server = cluster.server()
-    with opening(server) as raw:
-        raw.send(length(claimed))  # and nothing of the body: the answer comes all the same
-        goodbye = raw.goodbye()
+    with opening(server) as peer:
+        peer.send(length(claimed))  # and nothing of the body: the answer comes all the same
+        goodbye = peer.goodbye()
     assert goodbye is not None
     assert goodbye.code == ErrorCode.FRAME_TOO_LARGE
     assert str(claimed) in goodbye.message
@@ -60,19 +60,20 @@ def test_a_frame_is_refused_by_its_length_before_any_of_it_is_read(
 def test_large_frames_are_for_values_only(cluster: Cluster) -> None:
     """T8"""
     server = cluster.server()
-    with Peer(server).node("attack", "n") as raw:
+    with Peer(server).node("attack", "n") as peer:
         padding = codec.encode(7, Leave(kind="failed"))[4:]
         # A leave with an unknown field of 128 KiB in it: a request without values, over 64 KiB.
-        body = padding.replace(b"\x81\xa4kind", b"\x82\xa1x\xc6" + length(1 << 17) + b"x" * (1 << 17)
-                               + b"\xa4kind")  # fmt: skip
+        body = padding.replace(
+            b"\x81\xa4kind", b"\x82\xa1x\xc6" + length(1 << 17) + b"x" * (1 << 17) + b"\xa4kind"
+        )
         assert len(body) > limits.FRAME_BYTES_MAX_CONTROL
-        raw.send(length(len(body)) + body)
-        refused = raw.answer(7)
+        peer.send(length(len(body)) + body)
+        refused = peer.answer(7)
         assert isinstance(refused, Error)
         assert refused.code == ErrorCode.FRAME_TOO_LARGE
         assert str(limits.FRAME_BYTES_MAX_CONTROL) in refused.message
-        raw.expect(Heartbeat(), Alive)  # the connection is none the worse
-        raw.refused(KvSet(key="k", value=b"x" * (limits.VALUE_BYTES_MAX + 1)))
+        peer.expect(Heartbeat(), Alive)  # the connection is none the worse
+        peer.refused(KvSet(key="k", value=b"x" * (limits.VALUE_BYTES_MAX + 1)))
 
 
 def test_frame_bombs_hold_no_memory_and_delay_nobody(cluster: Cluster) -> None:
@@ -81,13 +82,13 @@ def test_frame_bombs_hold_no_memory_and_delay_nobody(cluster: Cluster) -> None:
     with live_run(cluster, server), log_grows_slowly(server, "frame_too_large"):
         before = rss_mib(server)
         for _ in range(100):
-            with _opened(server) as raw:
-                raw.send(length(2**32 - 1) + b"x" * 65536)
-                raw.goodbye()  # or none: a reset may take the last words along
+            with _opened(server) as peer:
+                peer.send(length(2**32 - 1) + b"x" * 65536)
+                peer.goodbye()  # or none: a reset may take the last words along
         with many(lambda: _opened(server), 100) as held:
             part = b"x" * (limits.FRAME_BYTES_MAX_HELLO - 1)
-            for raw in held:
-                raw.send(length(limits.FRAME_BYTES_MAX_HELLO) + part)
+            for peer in held:
+                peer.send(length(limits.FRAME_BYTES_MAX_HELLO) + part)
             grown = rss_mib(server) - before
         print(f"{grown:.1f} MiB more")
         assert grown < 3, (
@@ -95,15 +96,12 @@ def test_frame_bombs_hold_no_memory_and_delay_nobody(cluster: Cluster) -> None:
         )
 
 
-# --- T9 -------------------------------------------------------------------------------------------
-
 HELLO_HEAD = b"\x94\x01\x01\xaahello_node"
 """Version 1, request 1, the operation: what follows is the payload."""
 
 SET_HEAD = b"\x94\x01\x05\xa6kv_set"
 
 ARRAY32, MAP32 = b"\xdd", b"\xdf"
-NEST_MAX = 1000
 
 
 def _in_unknown_field(content: bytes) -> bytes:
@@ -113,12 +111,12 @@ def _in_unknown_field(content: bytes) -> bytes:
 
 SMALL_BOMBS: dict[str, bytes] = {
     "an array of 4 billion": ARRAY32 + b"\xff" * 4,
-    "an array of 100 million": HELLO_HEAD + ARRAY32 + struct.pack(">I", 100_000_000),
+    "an array of 100 million": HELLO_HEAD + ARRAY32 + length(100_000_000),
     "a map of 4 billion": HELLO_HEAD + MAP32 + b"\xff" * 4,
-    "800 nested arrays of 16384": (ARRAY32 + struct.pack(">I", 16_384)) * 800,
-    "the same as a payload": HELLO_HEAD + (ARRAY32 + struct.pack(">I", 16_384)) * 800,
+    "800 nested arrays of 16384": (ARRAY32 + length(16_384)) * 800,
+    "the same as a payload": HELLO_HEAD + (ARRAY32 + length(16_384)) * 800,
     "the same in an unknown field": HELLO_HEAD
-    + _in_unknown_field((ARRAY32 + struct.pack(">I", 16_384)) * 800),
+    + _in_unknown_field((ARRAY32 + length(16_384)) * 800),
     "nested 1100 deep": HELLO_HEAD + b"\x91" * 1100 + b"\xc0",
     "nested 3000 deep in an unknown field": HELLO_HEAD
     + _in_unknown_field(b"\x91" * 3000 + b"\xc0"),
@@ -144,19 +142,16 @@ SMALL_BOMBS: dict[str, bytes] = {
 """Bodies that fit before the hello. SEMANTICS 3.3, where what other decoders make of them is measured."""
 
 LARGE_BOMBS: dict[str, bytes] = {
-    "a megabyte of empty arrays": SET_HEAD
-    + ARRAY32
-    + struct.pack(">I", 1 << 20)
-    + b"\x90" * (1 << 20),
+    "a megabyte of empty arrays": SET_HEAD + ARRAY32 + length(1 << 20) + b"\x90" * (1 << 20),
     "the same in an unknown field": SET_HEAD
-    + _in_unknown_field(ARRAY32 + struct.pack(">I", 1 << 20) + b"\x90" * (1 << 20)),
+    + _in_unknown_field(ARRAY32 + length(1 << 20) + b"\x90" * (1 << 20)),
     "a map of 150,000 keys": SET_HEAD
     + MAP32
-    + struct.pack(">I", 150_000)
+    + length(150_000)
     + b"".join(b"\xa5%05x\xc0" % i for i in range(150_000)),
     "a list of a million keys": b"\x94\x01\x05\xa7kv_wait\x81\xa4keys"
     + ARRAY32
-    + struct.pack(">I", 1_000_000)
+    + length(1_000_000)
     + b"\xa0" * 1_000_000,
     "nested a million deep": SET_HEAD + b"\x91" * 1_000_000,
     "nested a million deep in an unknown field": SET_HEAD + _in_unknown_field(b"\x91" * 1_000_000),
@@ -164,10 +159,10 @@ LARGE_BOMBS: dict[str, bytes] = {
 """Bodies that fit after the hello only."""
 
 
-def _bomb(raw: Peer, body: bytes) -> None:
+def _bomb(peer: Peer, body: bytes) -> None:
     """Send it: the connection is closed, or the error has an address, and then it goes on."""
-    raw.send(length(len(body)) + body)
-    frame = raw.next()
+    peer.send(length(len(body)) + body)
+    frame = peer.next()
     message = None if frame is None else frame[1]
     if message is not None:
         assert isinstance(message, Goodbye | Error), message
@@ -182,11 +177,11 @@ def test_bombs_before_the_hello_are_refused_and_hold_nothing(cluster: Cluster) -
         for name, body in SMALL_BOMBS.items():
             assert len(body) <= limits.FRAME_BYTES_MAX_HELLO, name
             for _ in range(4):
-                with _opened(server) as raw:
-                    _bomb(raw, body)
+                with _opened(server) as peer:
+                    _bomb(peer, body)
         with many(lambda: _opened(server), 20) as held:
-            for raw in held:
-                raw.send(length(4096) + SMALL_BOMBS["800 nested arrays of 16384"][:250])
+            for peer in held:
+                peer.send(length(4096) + SMALL_BOMBS["800 nested arrays of 16384"][:250])
             grown = rss_mib(server) - before
         print(f"{grown:.1f} MiB more")
         assert grown <= 4
@@ -199,13 +194,13 @@ def test_bombs_after_the_hello_are_refused_and_hold_nothing(cluster: Cluster) ->
     with live_run(cluster, server):
         for name, body in LARGE_BOMBS.items():
             assert len(body) <= limits.FRAME_BYTES_MAX, name
-            with Peer(server).node("attack", name) as raw:
-                _bomb(raw, body)
+            with Peer(server).node("attack", name) as peer:
+                _bomb(peer, body)
         before = rss_mib(server)  # its buffers have their size now
         for body in LARGE_BOMBS.values():
-            with Peer(server).node("attack", "again") as raw:
+            with Peer(server).node("attack", "again") as peer:
                 for _ in range(3):
-                    _bomb(raw, body)
+                    _bomb(peer, body)
         grown = rss_mib(server) - before
         print(f"{grown:.1f} MiB more")
         assert grown <= 4
@@ -216,8 +211,8 @@ def test_a_field_that_comes_twice_and_a_field_that_nobody_knows_do_no_harm(
 ) -> None:
     """T9: the last one counts, and what is unknown is skipped (S34)."""
     server = cluster.server()
-    with Peer(server).node("twice", "n") as raw:
+    with Peer(server).node("twice", "n") as peer:
         body = SET_HEAD + b"\x84\xa3key\xa1a\xa3key\xa1b\xa1?\xc0\xa5value\xc4\x01v"
-        raw.send(length(len(body)) + body)
-        raw.answer(5)
-        assert server.inside("twice").run_keys == 1
+        peer.send(length(len(body)) + body)
+        peer.answer(5)
+        assert server.details("twice").run_keys == 1

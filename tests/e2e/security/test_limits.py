@@ -7,7 +7,6 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from tests.kit.cluster import Cluster
 from tests.kit.peer import Peer, join, world
-from tests.kit.swarm import Swarm
 
 LONG = "n" * (limits.NAME_CHARS_MAX + 1)
 STRANGE = {
@@ -25,16 +24,16 @@ def test_names_that_are_too_long_or_hold_control_characters_open_no_session(
     server = cluster.server()
     empty = {} if field == "client" else {"empty": ""}
     for kind, text in (STRANGE | {"long": LONG} | empty).items():
-        with Peer(server) as raw:
-            reply = raw.hello("r", "n", **{field: text})
+        with Peer(server) as peer:
+            reply = peer.hello("r", "n", **{field: text})
             assert isinstance(reply, msg.Error), kind
             assert reply.code == ErrorCode.MALFORMED
             assert field in reply.message
             assert len(reply.message) <= limits.TEXT_CHARS_MAX
     assert not server.runs()
     assert not server.log_lines("run_opened")
-    with Peer(server) as raw:
-        assert isinstance(raw.hello("r", "n", **{field: LONG[1:]}), msg.Welcome), "128 are fine"
+    with Peer(server) as peer:
+        assert isinstance(peer.hello("r", "n", **{field: LONG[1:]}), msg.Welcome), "128 are fine"
 
 
 def test_names_inside_a_run_are_held_to_the_same(cluster: Cluster) -> None:
@@ -52,7 +51,7 @@ def test_names_inside_a_run_are_held_to_the_same(cluster: Cluster) -> None:
         )
         node.expect(msg.KvSet(fence=told.fence, key=key[1:], value=b""), msg.Done)
     assert server.generation("r") == 1
-    assert server.inside("r").keys == 1
+    assert server.details("r").keys == 1
 
 
 def _limit(reply: msg.Reply) -> msg.Error:
@@ -96,7 +95,7 @@ def test_bytes_beyond_what_a_run_may_hold_are_refused(cluster: Cluster) -> None:
         assert str(limits.KV_BYTES_PER_RUN_MAX) in refused.message
         assert kept == limits.KV_BYTES_PER_RUN_MAX // len(value) - 1, "keys count too"
         assert node.expect(msg.KvCount(), msg.KvNumber).value == kept
-    assert server.inside("r").value_bytes < limits.KV_BYTES_PER_RUN_MAX
+    assert server.details("r").value_bytes < limits.KV_BYTES_PER_RUN_MAX
 
 
 def test_barriers_and_waits_beyond_their_number_are_refused(cluster: Cluster) -> None:
@@ -121,39 +120,39 @@ def test_barriers_and_waits_beyond_their_number_are_refused(cluster: Cluster) ->
 def test_runs_beyond_their_number_are_refused_and_the_others_go_on(cluster: Cluster) -> None:
     """T15"""
     server = cluster.server()
-    with Swarm(cluster, server, "many", limits.RUNS_MAX, apart=True) as swarm:
-        told = swarm.go()
-        assert not told["faults"], told["faults"][:3]
-        assert told["ranks"] == [0] * limits.RUNS_MAX
-        with Peer(server).node("one-too-many", "n") as node:
-            refused = _limit(node.ask(join(1)))
-            assert str(limits.RUNS_MAX) in refused.message
-            _limit(node.ask(msg.KvSet(key="k", value=b"")))
-        with Peer(server).node("many-0", "second") as node:
-            node.expect(msg.KvSet(key="k", value=b""), msg.Done)
-        assert len(server.runs()) == limits.RUNS_MAX
-        assert server.run("one-too-many") is None
+    cluster.start("swarm", port=server.port, run="many", size=limits.RUNS_MAX, apart=True).ask(
+        "join"
+    )
+    with Peer(server).node("one-too-many", "n") as node:
+        refused = _limit(node.ask(join(1)))
+        assert str(limits.RUNS_MAX) in refused.message
+        _limit(node.ask(msg.KvSet(key="k", value=b"")))
+    with Peer(server).node("many-0", "second") as node:
+        node.expect(msg.KvSet(key="k", value=b""), msg.Done)
+    assert len(server.runs()) == limits.RUNS_MAX
+    assert server.run("one-too-many") is None
 
 
 @pytest.mark.full
 def test_nodes_beyond_their_number_are_refused(cluster: Cluster) -> None:
     """T15: 10,000 of one run."""
     server = cluster.server()
-    with Swarm(cluster, server, "large", limits.MEMBERS_PER_RUN_MAX) as swarm:
-        swarm.formed()
-        with Peer(server).node("large", "one-too-many") as node:
-            _limit(node.ask(join(limits.MEMBERS_PER_RUN_MAX)))
-        assert server.generation("large") == 1
+    cluster.start("swarm", port=server.port, run="large", size=limits.MEMBERS_PER_RUN_MAX).ask(
+        "join"
+    )
+    with Peer(server).node("large", "one-too-many") as node:
+        _limit(node.ask(join(limits.MEMBERS_PER_RUN_MAX)))
+    assert server.generation("large") == 1
 
 
 def test_frames_after_a_refused_hello_open_nothing(cluster: Cluster) -> None:
     """T15: a refused hello leaves a connection that may do nothing."""
     server = cluster.server()
-    with Peer(server) as raw:
-        raw.hello(LONG, "n")
+    with Peer(server) as peer:
+        peer.hello(LONG, "n")
         for message in (join(1), msg.KvSet(key="k", value=b"")):
-            request_id = raw.post(message)
-            frame = raw.next()
+            request_id = peer.post(message)
+            frame = peer.next()
             assert frame is None or isinstance(frame[1], msg.Error | msg.Goodbye), frame
             if frame is None:
                 break

@@ -44,18 +44,18 @@ EVIL = (
 EVENT = re.compile(r"[a-z][a-z0-9_]*")
 
 
-def _reply(raw: Peer, message: msg.Request) -> None:
+def _reply(peer: Peer, message: msg.Request) -> None:
     """Send it and wait for what comes of it, whatever that is."""
     with contextlib.suppress(AssertionError, TimeoutError):
-        raw.ask(message, 0.5)
+        peer.ask(message, 0.5)
 
 
 def _hello(field: str) -> Callable[[Server, str], None]:
     def send(server: Server, text: str) -> None:
-        with Peer(server) as raw:
-            raw.hello("r", "n", **{field: text})
-            _reply(raw, join(1))
-            _reply(raw, msg.Leave(kind="failed"))
+        with Peer(server) as peer:
+            peer.hello("r", "n", **{field: text})
+            _reply(peer, join(1))
+            _reply(peer, msg.Leave(kind="failed"))
 
     return send
 
@@ -64,34 +64,34 @@ def _inside(make: Callable[[str, msg.Fence], msg.Request]) -> Callable[[Server, 
     """Something that a member of a generation sends."""
 
     def send(server: Server, text: str) -> None:
-        with Peer(server).node("inside", "n") as raw:
-            _reply(raw, make(text, raw.expect(join(1), msg.Joined).fence))
+        with Peer(server).node("inside", "n") as peer:
+            _reply(peer, make(text, peer.expect(join(1), msg.Joined).fence))
 
     return send
 
 
 def _close(server: Server, text: str) -> None:
     """A member ends its run, with a reason; each time another run, since that one stays closed."""
-    with Peer(server).node(f"closed-{EVIL.index(text)}", "n") as raw:
-        raw.expect(join(1), msg.Joined)
-        _reply(raw, msg.CloseRun(run=f"closed-{EVIL.index(text)}", detail=text))
+    with Peer(server).node(f"closed-{EVIL.index(text)}", "n") as peer:
+        peer.expect(join(1), msg.Joined)
+        _reply(peer, msg.CloseRun(run=f"closed-{EVIL.index(text)}", detail=text))
 
 
 def _policy(field: str) -> Callable[[Server, str], None]:
     def send(server: Server, text: str) -> None:
-        with Peer(server).node("none", "first") as first, Peer(server).node("none", "n") as raw:
+        with Peer(server).node("none", "first") as first, Peer(server).node("none", "n") as peer:
             first.post(join(2))
             policy: dict[str, Any] = {"min_nodes": 2, "max_nodes": 3, field: text}
-            _reply(raw, msg.Join(policy=msg.Policy(**policy)))
+            _reply(peer, msg.Join(policy=msg.Policy(**policy)))
 
     return send
 
 
 def _bytes(make: Callable[[str], bytes]) -> Callable[[Server, str], None]:
     def send(server: Server, text: str) -> None:
-        with Peer(server) as raw:
-            raw.send(make(text))
-            raw.read_to_end(10)
+        with Peer(server) as peer:
+            peer.send(make(text))
+            peer.read_to_end(10)
 
     return send
 
@@ -104,19 +104,19 @@ def _frame(text: str) -> bytes:
 
 
 def _tool(server: Server, text: str) -> None:
-    with Peer(server) as raw:
-        raw.send(PREAMBLE)
-        _reply(raw, msg.HelloAdmin(client=text))
-    with Peer(server).admin() as raw:
-        _reply(raw, msg.CloseRun(run=text, detail=text))
+    with Peer(server) as peer:
+        peer.send(PREAMBLE)
+        _reply(peer, msg.HelloAdmin(client=text))
+    with Peer(server).admin() as peer:
+        _reply(peer, msg.CloseRun(run=text, detail=text))
 
 
 def _store(server: Server, text: str) -> None:
     """A TCPStore client that asks for keys, and then for nonsense."""
     key = text.encode()
-    with Peer(server) as raw:
-        raw.send(STORE_HELLO + set_(key, key) + get(key) + b"\xee" + key)
-        raw.read_to_end(10)
+    with Peer(server) as peer:
+        peer.send(STORE_HELLO + set_(key, key) + get(key) + b"\xee" + key)
+        peer.read_to_end(10)
 
 
 FIELDS: dict[str, Callable[[Server, str], None]] = {
@@ -204,14 +204,14 @@ def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Clus
     """T16: tables of runs, members, barriers, communicators and keys, and errors that quote."""
     server = cluster.server()
     passing = "safe\u202egnirts\u2066\u200b\ufeffx"
-    with Peer(server).node(passing, passing, name=passing, client=passing) as raw:
+    with Peer(server).node(passing, passing, name=passing, client=passing) as peer:
         where = msg.Address(host=passing, port=1, explicit=True)
-        told = raw.expect(join(1, address=where, expected_nodes=[passing]), msg.Joined)
-        _reply(raw, msg.KvSet(key=passing, value=passing.encode()))
-        _reply(raw, msg.KvSet(key="a\n\x1b[31m\x9b\u2028b", value=b"a\n\x1b[31m"))
-        raw.post(msg.Barrier(name=passing, of="count", count=2, timeout_ms=60_000))
-        raw.post(msg.NcclGet(fence=told.fence, group=passing, rank=0, nranks=2, timeout_ms=60_000))
-        _reply(raw, msg.MasterProbe(fence=told.fence, master=told.master, error=passing))
+        told = peer.expect(join(1, address=where, expected_nodes=[passing]), msg.Joined)
+        _reply(peer, msg.KvSet(key=passing, value=passing.encode()))
+        _reply(peer, msg.KvSet(key="a\n\x1b[31m\x9b\u2028b", value=b"a\n\x1b[31m"))
+        peer.post(msg.Barrier(name=passing, of="count", count=2, timeout_ms=60_000))
+        peer.post(msg.NcclGet(fence=told.fence, group=passing, rank=0, nranks=2, timeout_ms=60_000))
+        _reply(peer, msg.MasterProbe(fence=told.fence, master=told.master, error=passing))
         shown = {
             "runs": rdzv(server, "status"),
             "run": rdzv(server, "status", passing),
@@ -227,7 +227,7 @@ def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Clus
             for line in lines:
                 assert not UNSEEN.search(line), f"{what}: {line!r}"
         assert any("gnirts" in line for line in shown["runs"]), "it is shown, escaped"
-        raw.ask(msg.CloseRun(run=passing, detail=passing))
+        peer.ask(msg.CloseRun(run=passing, detail=passing))
         for line in rdzv(server, "status", passing):
             assert not UNSEEN.search(line), line
         told_json = json.loads("\n".join(rdzv(server, "status", "-o", "json")))

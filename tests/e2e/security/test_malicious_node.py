@@ -11,36 +11,28 @@ from rdzv_proto.framing import PREAMBLE
 from tests.kit.cluster import Cluster
 from tests.kit.live_run import RUN, live_run
 from tests.kit.peer import Peer, join, world
-from tests.kit.server import Server
 
 C = ErrorCode
 
-WITNESS: dict[str, Any] = {"steady": False, "calm_s": 0.0, "at_least_s": 0.3}
+WITNESS: dict[str, Any] = {"timed": False, "lease_s": 5, "at_least_s": 0.3}
 """Nobody may be lost and no generation end; how fast it is, is not the point."""
 
 
-def code(raw: Peer, message: msg.Request) -> ErrorCode:
-    return ErrorCode(raw.refused(message).code)
-
-
-def victim_fence(server: Server) -> msg.Fence:
-    status = server.run(RUN)
-    assert status is not None
-    assert status.fence is not None
-    return status.fence
+def code(peer: Peer, message: msg.Request) -> ErrorCode:
+    return ErrorCode(peer.refused(message).code)
 
 
 def test_a_node_of_one_run_cannot_touch_another_run(cluster: Cluster) -> None:
     """T22, T3: by its name or by its fence."""
     server = cluster.server()
     with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (nodes, told):
-        evil, fence = nodes[0], victim_fence(server)
+        evil, fence = nodes[0], server.fence(RUN)
         assert fence.epoch == told[0].fence.epoch
         # The same numbers name a generation of either run: the session's own run is what counts.
         assert fence == told[0].fence
         evil.expect(msg.KvSet(fence=fence, key="k", value=b"1"), msg.Done)
-        assert server.inside(RUN).keys == 0
-        assert server.inside("mine").keys == 1
+        assert server.details(RUN).keys == 0
+        assert server.details("mine").keys == 1
         assert code(evil, msg.CloseRun(run=RUN)) == C.UNKNOWN_RUN
         assert code(evil, msg.CloseRun(run="no such run")) == C.UNKNOWN_RUN
         assert code(evil, msg.Members(run=RUN)) == C.UNKNOWN_RUN
@@ -89,13 +81,13 @@ def test_guessed_session_tokens_resume_nothing(cluster: Cluster) -> None:
         guesses = [bytes(16), b"\xff" * 16, rng.randbytes(64), flipped, welcome.token]
         for token in guesses:  # each costs its delay, which grows
             resume = msg.Resume(epoch=welcome.epoch, session=1, token=token)
-            with Peer(server) as raw:
-                reply = raw.hello(RUN, "heart0", resume=resume)
+            with Peer(server) as peer:
+                reply = peer.hello(RUN, "heart0", resume=resume)
                 assert isinstance(reply, msg.Error)
                 assert reply.code == C.UNAUTHENTICATED, reply
-        with Peer(server) as raw:
+        with Peer(server) as peer:
             own = msg.Resume(epoch=welcome.epoch, session=welcome.session, token=welcome.token)
-            reply = raw.hello(RUN, "heart0", resume=own)
+            reply = peer.hello(RUN, "heart0", resume=own)
             assert isinstance(reply, msg.Error), "its own token is good for itself only"
             assert reply.code == C.UNAUTHENTICATED
         assert server.run("mine") is None, "nothing came of it"
@@ -104,22 +96,29 @@ def test_guessed_session_tokens_resume_nothing(cluster: Cluster) -> None:
 def test_guessed_worker_tokens_attach_nobody(cluster: Cluster) -> None:
     """T5, T22: nor does the token of another node, or of an earlier generation."""
     server = cluster.server()
-    with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (nodes, told):
+    with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (_, told):
         fence, own = told[0].fence, told[0].worker_token
         wrong, later = C.UNAUTHENTICATED, msg.Fence(fence.epoch, 2)
-        tries = [(RUN, "heart0", fence, bytes(32), wrong), (RUN, "heart0", fence, own, wrong),
-                 ("mine", "n1", fence, own, wrong), ("mine", "n0", later, own, C.STALE_GENERATION),
-                 ("mine", "nobody", fence, own, C.STALE_GENERATION),
-                 ("mine", "n0", fence, own[:-1] + bytes((own[-1] ^ 1,)), wrong)]  # fmt: skip
+        tries = [
+            (RUN, "heart0", fence, bytes(32), wrong),
+            (RUN, "heart0", fence, own, wrong),
+            ("mine", "n1", fence, own, wrong),
+            ("mine", "n0", later, own, C.STALE_GENERATION),
+            ("mine", "nobody", fence, own, C.STALE_GENERATION),
+            ("mine", "n0", fence, own[:-1] + bytes((own[-1] ^ 1,)), wrong),
+        ]
         for run, node, at, token, refusal in tries:
-            with Peer(server) as raw:
-                raw.send(PREAMBLE)
+            with Peer(server) as peer:
+                peer.send(PREAMBLE)
                 hello = msg.HelloWorker(
-                    run=run, node_id=node, fence=at, rank=0, worker_token=token,
+                    run=run,
+                    node_id=node,
+                    fence=at,
+                    rank=0,
+                    worker_token=token,
                     incarnation=bytes(16),
-                )  # fmt: skip
-                assert code(raw, hello) == refusal, (run, node, at)
-        assert len(nodes) == 2
+                )
+                assert code(peer, hello) == refusal, (run, node, at)
 
 
 def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> None:
@@ -133,6 +132,7 @@ def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> Non
             return msg.Barrier(fence=fence, name=name, timeout_ms=20_000, **more)  # type: ignore[arg-type]
 
         waiting = first.post(ask("two", members=[0, 1]))
+        server.wait_for_arrivals("mine", "two", 1)
         assert code(evil, ask("two", members=[0, 1])) == C.NOT_A_MEMBER
         assert code(evil, ask("two", members=[0, 1, 2])) == C.NOT_A_MEMBER
         assert code(evil, ask("two")) == C.NOT_A_MEMBER
@@ -146,6 +146,8 @@ def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> Non
         evil.post(ask("all"))
         evil.post(ask("all"))
         waiting = first.post(ask("all"))
+        for node in (evil, first):  # The replies show that the arrivals have been handled.
+            node.ask(msg.Heartbeat())
         assert server.arrived("mine", "all") == 2
         second.ask(ask("all"))
         assert isinstance(first.answer(waiting), msg.Released)
@@ -167,10 +169,15 @@ def test_only_the_rank_that_was_told_to_can_give_an_id(cluster: Cluster) -> None
 
         assert minter.expect(get(0), msg.NcclIds).mint == [0]
         waiting = peer.post(get(1))
-        for ask in (put(0, b"e"), put(1, b"e"), msg.NcclReady(fence=fence, group="g", attempt=0, rank=0),
-                    msg.NcclReady(fence=fence, group="g", attempt=0, rank=1),
-                    msg.NcclFail(fence=fence, group="g", attempt=0, rank=0),
-                    msg.NcclFail(fence=fence, group="g", attempt=0, rank=1)):  # fmt: skip
+        peer.ask(msg.Heartbeat())  # Now the server knows that rank 1 is taken.
+        for ask in (
+            put(0, b"e"),
+            put(1, b"e"),
+            msg.NcclReady(fence=fence, group="g", attempt=0, rank=0),
+            msg.NcclReady(fence=fence, group="g", attempt=0, rank=1),
+            msg.NcclFail(fence=fence, group="g", attempt=0, rank=0),
+            msg.NcclFail(fence=fence, group="g", attempt=0, rank=1),
+        ):
             refused = evil.ask(ask)
             assert isinstance(refused, msg.Error), ask
         assert isinstance(peer.ask(put(1, b"p")), msg.Error), "the peer is not the minter"

@@ -4,10 +4,7 @@ import ast
 import base64
 import os
 import pickle
-import subprocess
-import sys
 import tempfile
-import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -20,9 +17,9 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import REQUESTS, Barrier, Error, Goodbye, KvSet
 from tests.kit.cluster import Cluster
 from tests.kit.peer import Peer, world
-from tests.kit.wait import until
+from tests.kit.processes import ROOT
+from tests.kit.wait import TIMEOUT_S
 
-ROOT = Path(__file__).parents[3]
 PRODUCT = ("server", "client", "proto")
 
 FORBIDDEN_MODULES = {
@@ -88,22 +85,16 @@ def test_b40c_pickles_and_code_as_names_and_values_come_back_as_they_are(
     for run in texts(canary):
         assert len(run) <= 128
         clients = [
-            Client(server.endpoint, run=run, min_nodes=2, name=run, node_id=f"{run[:120]}#{i}")
+            cluster.client(server, run, min_nodes=2, name=run, node_id=f"{run[:120]}#{i}")
             for i in range(2)
         ]
-        try:
-            threads = [threading.Thread(target=client.join, args=(30,)) for client in clients]
-            for thread in threads:
-                thread.start()
-            for thread in threads:
-                thread.join(40)
-            _exchange(clients, run, pickles(canary))
-            shown = _status(server.endpoint, run) + _status(server.endpoint)
-            assert run in shown
-            assert not canary.exists()
-        finally:
-            for client in clients:
-                client.close()
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda client: client.join(TIMEOUT_S), clients))
+        _exchange(clients, run, pickles(canary))
+        shown = [server.rdzv("status", run), server.rdzv("status")]
+        assert [done.returncode for done in shown] == [0, 0]
+        assert run in shown[0].stdout + shown[1].stdout
+        assert not canary.exists()
 
 
 def _exchange(clients: list[Client], text: str, payloads: list[bytes]) -> None:
@@ -122,20 +113,14 @@ def _exchange(clients: list[Client], text: str, payloads: list[bytes]) -> None:
             assert list(other.result().payloads) == [data, data]
 
 
-def _status(endpoint: str, *arguments: str) -> str:
-    command = [sys.executable, "-m", "rdzv", "--server", endpoint, "status", *arguments]
-    shown = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
-    return shown.stdout
-
-
 def test_b40c_a_pickle_is_no_name(cluster: Cluster, canary: Path) -> None:
     """T7: each of them holds control characters, which names must not have."""
     server = cluster.server()
     for data in pickles(canary):
         name = data.decode("latin-1")
         for field in ("run", "node_id", "name", "client"):
-            with Peer(server) as raw:
-                reply = raw.hello("r", "n", **{field: name})
+            with Peer(server) as peer:
+                reply = peer.hello("r", "n", **{field: name})
                 assert isinstance(reply, Error), field
                 assert reply.code == ErrorCode.MALFORMED
         with world(server, f"p{len(data)}", 1) as ((node,), (told,)):
@@ -149,27 +134,24 @@ def test_a_pickle_instead_of_a_frame_is_no_message(cluster: Cluster, canary: Pat
     """T7: also on the port of TCPStore clients, as in the reports of others."""
     server = cluster.server("--tcpstore")
     for data in pickles(canary):
-        with Peer(server) as raw:
-            raw.send(data)
-            assert not raw.read_to_end(10)
-        with Peer(server).admin() as raw:
-            raw.send(len(data).to_bytes(4, "big") + data)
-            said = raw.next()
+        with Peer(server) as peer:
+            peer.send(data)
+            assert not peer.read_to_end(10)
+        with Peer(server).admin() as peer:
+            peer.send(len(data).to_bytes(4, "big") + data)
+            said = peer.next()
             assert said is not None
             assert isinstance(said[1], Goodbye | Error)
-        with Peer(server) as raw:
+        with Peer(server) as peer:
             hello = b"\x00\xce\xf7\x85\x3c"
             size = len(data).to_bytes(8, "little")
-            raw.send(hello + b"\x01" + size + data + size + data + b"\x03" + size + data)
+            peer.send(hello + b"\x01" + size + data + size + data + b"\x03" + size + data)
             got = b""
-            raw.sock.settimeout(10)
+            peer.sock.settimeout(10)
             while len(got) < 8 + len(data):
-                got += raw.sock.recv(65536)
+                got += peer.sock.recv(65536)
             assert got == size + data
-    until(lambda: server.log_lines("foreign_protocol"), 5, "the server saw them")
-
-
-# --- the source -----------------------------------------------------------------------------------
+    server.logged("foreign_protocol")
 
 
 def _modules() -> list[Path]:
@@ -230,9 +212,13 @@ def _types_inside(of: inspect.Type) -> Iterator[inspect.Type]:
 def test_the_messages_have_no_field_of_any_type_and_no_unbounded_one() -> None:
     """T7, T9: every field is typed and bounded, so that nothing is built that nobody asked for."""
     loose = (
-        inspect.AnyType, inspect.DictType, inspect.FloatType, inspect.ExtType, inspect.RawType,
+        inspect.AnyType,
+        inspect.DictType,
+        inspect.FloatType,
+        inspect.ExtType,
+        inspect.RawType,
         inspect.CustomType,
-    )  # fmt: skip
+    )
     for op, kind in REQUESTS.items():
         for part in _types_inside(inspect.type_info(kind)):
             assert not isinstance(part, loose), (op, part)

@@ -2,13 +2,14 @@
 and forgotten ones in `test_bad_links`; that a flapping node waits longer each time is the core's
 (`scale_up_delay`), tested in virtual time."""
 
-from rdzv_proto.messages import RunStatus
+from typing import Any
+
 from tests.kit.cluster import Cluster
-from tests.kit.oneway import OneWayProxy, Way
+from tests.kit.proxy import Direction
 from tests.kit.wait import stays
 
 LEASE_S = 2.0
-WAYS: dict[str, Way] = {"client-to-server": "up", "server-to-client": "down"}
+WAYS: dict[str, Direction] = {"client-to-server": "up", "server-to-client": "down"}
 
 
 def test_l11_a_link_cut_in_one_direction_costs_one_generation_and_no_churn(
@@ -16,36 +17,35 @@ def test_l11_a_link_cut_in_one_direction_costs_one_generation_and_no_churn(
 ) -> None:
     """Both directions at the same time, each in a run of its own."""
     server = cluster.server()
-    options = {"min_nodes": 2, "max_nodes": 3, "lease_s": LEASE_S, "last_call_timeout_s": 1}
-    proxies = {run: OneWayProxy("127.0.0.1", server.port) for run in WAYS}
-    try:
-        for run, proxy in proxies.items():
-            for name in ("one", "two"):
-                cluster.node(server, run, name=name, **options)
-            cluster.node(proxy.endpoint, run, name="cut", **options)
-        before = {run: _number(server.live(run, 3, 30)) for run in WAYS}
-        for run, way in WAYS.items():
-            proxies[run].cut(way)
-        after = {
-            run: _number(server.live(run, 2, 3 * LEASE_S + 6, above=before[run])) for run in WAYS
-        }
-        assert after == {run: number + 1 for run, number in before.items()}
-        stays(
-            lambda: {run: server.generation(run) for run in WAYS} == after,
-            cluster.quiet_s(30, 2), "no churn",
-        )  # fmt: skip
-        lost = [line for line in server.log_lines("node_lost") if "cut" in line]
-        assert len(lost) == len(server.log_lines("node_lost")) == len(WAYS)
-        for proxy in proxies.values():
-            proxy.heal()
-        for run in WAYS:
-            server.live(run, 3, 30, above=after[run])
-        assert len(server.log_lines("node_lost")) == len(WAYS)
-    finally:
-        for proxy in proxies.values():
-            proxy.close()
-
-
-def _number(status: RunStatus) -> int:
-    assert status.fence is not None
-    return status.fence.generation
+    options: dict[str, Any] = {
+        "min_nodes": 2,
+        "max_nodes": 3,
+        "lease_s": LEASE_S,
+        "last_call_timeout_s": 1,
+    }
+    proxies = {run: cluster.proxy(server.port) for run in WAYS}
+    for run, proxy in proxies.items():
+        for name in ("one", "two"):
+            cluster.node(server, run, name=name, **options)
+        cluster.node(proxy, run, name="cut", **options)
+    for run in WAYS:
+        server.live(run, 3)
+    before = {run: server.generation(run) for run in WAYS}
+    for run, way in WAYS.items():
+        proxies[run].cut = way
+    for run in WAYS:
+        server.live(run, 2, 3 * LEASE_S + 6, above=before[run])
+    after = {run: server.generation(run) for run in WAYS}
+    assert after == {run: number + 1 for run, number in before.items()}
+    stays(
+        lambda: {run: server.generation(run) for run in WAYS} == after,
+        cluster.quiet_s(30, 2),
+        "no churn",
+    )
+    lost = [line for line in server.log_lines("node_lost") if "cut" in line]
+    assert len(lost) == len(server.log_lines("node_lost")) == len(WAYS)
+    for proxy in proxies.values():
+        proxy.cut = None
+    for run in WAYS:
+        server.live(run, 3, above=after[run])
+    assert len(server.log_lines("node_lost")) == len(WAYS)

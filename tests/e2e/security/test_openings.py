@@ -2,10 +2,7 @@
 
 import contextlib
 import random
-import subprocess
-import sys
 import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -14,7 +11,7 @@ from rdzv_proto.framing import PREAMBLE
 from rdzv_proto.messages import Heartbeat, HelloAdmin, Welcome
 from tests.kit.cluster import Cluster
 from tests.kit.gauges import descriptors, log_grows_slowly, most_in_a_second, rss_mib
-from tests.kit.live_run import live_run
+from tests.kit.live_run import NODES, live_run
 from tests.kit.peer import Peer, many
 from tests.kit.server import Server
 from tests.kit.wait import stays, until
@@ -53,9 +50,9 @@ def test_foreign_protocols_are_closed_at_once_and_learn_nothing(cluster: Cluster
     """T10"""
     server = cluster.server()
     for kind, data in FOREIGN.items():
-        with Peer(server) as raw:
-            raw.send(data)
-            said = raw.read_to_end(HELLO_S)
+        with Peer(server) as peer:
+            peer.send(data)
+            said = peer.read_to_end(HELLO_S)
         if kind in ("GET", "HEAD", "POST"):
             assert said.startswith(b"HTTP/1.1 400 "), kind
         else:
@@ -67,9 +64,9 @@ def test_foreign_protocols_are_closed_at_once_and_learn_nothing(cluster: Cluster
 def test_the_log_says_who_spoke_what_and_what_to_do(cluster: Cluster, kind: str) -> None:
     """T10"""
     server = cluster.server()
-    with Peer(server) as raw:
-        raw.send(FOREIGN[kind])
-        raw.read_to_end(HELLO_S)
+    with Peer(server) as peer:
+        peer.send(FOREIGN[kind])
+        peer.read_to_end(HELLO_S)
     (line,) = server.log_lines("foreign_protocol")
     assert "level=warning" in line
     assert "peer=127.0.0.1:" in line
@@ -80,17 +77,17 @@ def _scan(server: Server, rounds: int) -> None:
     """What a port scanner does, again and again."""
     for number in range(rounds):
         for data in FOREIGN.values():
-            with Peer(server) as raw:
-                raw.send(data)
+            with Peer(server) as peer:
+                peer.send(data)
                 if number % 2:
-                    raw.read_to_end(HELLO_S)
+                    peer.read_to_end(HELLO_S)
         Peer(server).close()  # connects, and says nothing
         Peer(server).reset()
-        with Peer(server) as raw:
-            raw.send(PREAMBLE[:3])
-        with Peer(server) as raw:
-            raw.send(PREAMBLE)
-            raw.reset()
+        with Peer(server) as peer:
+            peer.send(PREAMBLE[:3])
+        with Peer(server) as peer:
+            peer.send(PREAMBLE)
+            peer.reset()
 
 
 def test_a_port_scan_costs_a_line_a_second_and_delays_nobody(cluster: Cluster) -> None:
@@ -98,7 +95,7 @@ def test_a_port_scan_costs_a_line_a_second_and_delays_nobody(cluster: Cluster) -
     server = cluster.server()
     _scan(server, 2)
     open_before = descriptors(server)
-    with live_run(cluster, server) as pulse, log_grows_slowly(server, "foreign_protocol"):
+    with live_run(cluster, server), log_grows_slowly(server, "foreign_protocol"):
         before = rss_mib(server)
         _scan(server, 60 if cluster.full else 20)
         grown = rss_mib(server) - before
@@ -107,7 +104,6 @@ def test_a_port_scan_costs_a_line_a_second_and_delays_nobody(cluster: Cluster) -
     assert most_in_a_second(server, "foreign_protocol") <= 2, "one a second, and one for the start"
     gone = open_before + 2
     until(lambda: descriptors(server) <= gone, 10, lambda: f"{descriptors(server)} descriptors")
-    assert server.members("live") or pulse.fence
     assert "level=error" not in server.log
 
 
@@ -116,38 +112,11 @@ def test_bytes_that_belong_to_no_frame_are_not_collected(cluster: Cluster) -> No
     server = cluster.server()
     before = rss_mib(server)
     for head in (b"RDZX", b"GET ", b"\x16\x03"):
-        with Peer(server) as raw, contextlib.suppress(OSError):
-            raw.sock.settimeout(2)
+        with Peer(server) as peer, contextlib.suppress(OSError):
+            peer.sock.settimeout(2)
             for _ in range(64):
-                raw.sock.sendall(head * (1 << 16))
+                peer.sock.sendall(head * (1 << 16))
     assert rss_mib(server) - before < 4
-
-
-# --- T11 ------------------------------------------------------------------------------------------
-
-
-@contextlib.contextmanager
-def drip(cluster: Cluster, server: Server, opening: str, data: bytes, count: int) -> Iterator[None]:
-    """So many connections that send an opening, and then the data a byte each half second; in a process
-    of their own."""
-    code = (
-        "import socket, sys, time\n"
-        "host, port, opening, data, count = sys.argv[1:]\n"
-        "socks = [socket.create_connection((host, int(port))) for _ in range(int(count))]\n"
-        "for sock in socks: sock.sendall(bytes.fromhex(opening))\n"
-        "for byte in bytes.fromhex(data)[:60]:\n"
-        "    time.sleep(0.5)\n"
-        "    for sock in socks:\n"
-        "        try: sock.sendall(bytes((byte,)))\n"
-        "        except OSError: pass\n"
-    )
-    arguments = [server.host, str(server.port), opening, data.hex(), str(count)]
-    process = subprocess.Popen([sys.executable, "-c", code, *arguments])
-    try:
-        yield
-    finally:
-        process.kill()
-        process.wait(10)
 
 
 class Ends:
@@ -157,16 +126,16 @@ class Ends:
         self.open: dict[str, tuple[Peer, float]] = {}
         self.took: dict[str, float] = {}
 
-    def watch(self, name: str, raw: Peer) -> None:
-        raw.sock.setblocking(False)
-        self.open[name] = raw, time.monotonic()
+    def watch(self, name: str, peer: Peer) -> None:
+        peer.sock.setblocking(False)
+        self.open[name] = peer, time.monotonic()
 
     def look(self) -> bool:
         """Look once; True when all are closed."""
-        for name, (raw, since) in list(self.open.items()):
+        for name, (peer, since) in list(self.open.items()):
             try:
-                while data := raw.sock.recv(65536):
-                    raw.frames.feed(data)
+                while data := peer.sock.recv(65536):
+                    peer.frames.feed(data)
             except BlockingIOError:
                 continue
             except ConnectionResetError:
@@ -196,15 +165,15 @@ def test_whoever_is_slow_to_say_hello_or_to_finish_a_frame_is_closed_however_ste
     server = cluster.server()
     ends = Ends()
     frame = codec.encode(2, Heartbeat())
-    with live_run(cluster, server, calm_s=0.5), many(lambda: Peer(server), 8) as raws:
-        raws[1].send(PREAMBLE[:4])
-        raws[2].send(PREAMBLE)
-        raws[3].send(PREAMBLE + HELLO[:-1])
-        raws[5].node("slow", "half").send(frame[:-1])
-        raws[6].node("slow", "dripping").send((1 << 16).to_bytes(4, "big"))
-        honest = raws[7].node("slow", "honest")
-        for name, raw in zip((*EARLY, *LATE), raws, strict=False):
-            ends.watch(name, raw)
+    with live_run(cluster, server), many(lambda: Peer(server), 8) as peers:
+        peers[1].send(PREAMBLE[:4])
+        peers[2].send(PREAMBLE)
+        peers[3].send(PREAMBLE + HELLO[:-1])
+        peers[5].node("slow", "half").send(frame[:-1])
+        peers[6].node("slow", "dripping").send((1 << 16).to_bytes(4, "big"))
+        honest = peers[7].node("slow", "honest")
+        for name, peer in zip((*EARLY, *LATE), peers, strict=False):
+            ends.watch(name, peer)
         began, sent = time.monotonic(), 0
 
         def look() -> bool:
@@ -235,30 +204,21 @@ def test_openings_that_never_end_do_not_keep_honest_clients_out(
     open_before = descriptors(server)
     opening = PREAMBLE.hex() if kind == "dripping" else ""
     data = HELLO[:4] + b"x" * 100 if kind == "dripping" else b""
-    with live_run(cluster, server, calm_s=0.5) as pulse:
-        with (
-            drip(cluster, server, opening, data, count)
-            if kind == "dripping"
-            else _idle(server, count)
-        ):
-            until(lambda: descriptors(server) > open_before + 200, 10, "it holds many of them")
-            most = descriptors(server)
-            began = time.monotonic()
-            with Peer(server) as honest:
-                honest.sock.settimeout(HELLO_S + SLACK_S + 10)
-                honest.admin()
-            print(f"{most} descriptors; the honest one waited {time.monotonic() - began:.2f} s")
-            allowed = open_before + pulse.nodes + 256 + 8
-            stays(lambda: descriptors(server) <= allowed, 1.0, "256 without a hello at most")
+    with live_run(cluster, server):
+        flood = cluster.start(
+            "floods:drips", port=server.port, count=count, opening=opening, data=data.hex()
+        )
+        until(lambda: descriptors(server) > open_before + 200, 10, "it holds many of them")
+        most = descriptors(server)
+        began = time.monotonic()
+        with Peer(server) as honest:
+            honest.admin()
+        print(f"{most} descriptors; the honest one waited {time.monotonic() - began:.2f} s")
+        allowed = open_before + NODES + 256 + 8
+        stays(lambda: descriptors(server) <= allowed, 1.0, "256 without a hello at most")
+        flood.kill()
         with Peer(server) as after:
-            after.sock.settimeout(10)
             after.admin()
-
-
-@contextlib.contextmanager
-def _idle(server: Server, count: int) -> Iterator[None]:
-    with many(lambda: Peer(server), count):
-        yield
 
 
 def test_members_are_never_closed_to_make_room_for_openings(cluster: Cluster) -> None:
@@ -266,7 +226,6 @@ def test_members_are_never_closed_to_make_room_for_openings(cluster: Cluster) ->
     server = cluster.server()
     with Peer(server).node("quiet", "member", lease_s=60) as member, Peer(server).admin() as tool:
         with many(lambda: Peer(server), 300), Peer(server) as honest:
-            honest.sock.settimeout(20)
             honest.send(PREAMBLE)
             assert isinstance(honest.ask(HelloAdmin()), Welcome)
         member.ask(Heartbeat())

@@ -54,19 +54,22 @@ def test_requests_with_a_fence_that_is_over_or_made_up_change_nothing(cluster: C
         nodes[0].expect(msg.KvSet(fence=new, key="k", value=b"good"), msg.Done)
         before = nodes[0].expect(msg.KvList(fence=new, values=True), msg.KvPage)
         made_up = (
-            old, msg.Fence(new.epoch, new.generation + 1), msg.Fence(new.epoch + 1, new.generation),
-            msg.Fence(new.epoch - 1, new.generation), msg.Fence(0, 0), msg.Fence(2**63 - 1, 2**63 - 1),
-        )  # fmt: skip
+            old,
+            msg.Fence(new.epoch, new.generation + 1),
+            msg.Fence(new.epoch + 1, new.generation),
+            msg.Fence(new.epoch - 1, new.generation),
+            msg.Fence(0, 0),
+            msg.Fence(2**63 - 1, 2**63 - 1),
+        )
         for fence in made_up:
             for name, make in STALE.items():
                 refused = nodes[1].refused(make(fence))
                 assert refused.code == ErrorCode.STALE_GENERATION, (name, fence, refused)
         assert nodes[0].expect(msg.KvList(fence=new, values=True), msg.KvPage) == before
-        status = server.run("replay")
-        assert status is not None
+        status = server.status("replay")
         assert (status.fence, status.phase, status.finished) == (new, "live", 0)
-        assert not server.inside("replay").barriers
-        assert not server.inside("replay").communicators
+        assert not server.details("replay").barriers
+        assert not server.details("replay").communicators
 
 
 def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: Cluster) -> None:
@@ -85,8 +88,13 @@ def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: C
         sent = [(node.post(ask), ask) for ask in requests]
         first = [node.answer(number) for number, _ in sent]
         assert [type(reply) for reply in first] == [
-            msg.KvNumber, msg.KvNumber, msg.KvSwapped, msg.Done, msg.Released, msg.KvNumber,
-        ]  # fmt: skip
+            msg.KvNumber,
+            msg.KvNumber,
+            msg.KvSwapped,
+            msg.Done,
+            msg.Released,
+            msg.KvNumber,
+        ]
         page = node.expect(msg.KvList(fence=fence, values=True), msg.KvPage)
         for _ in range(3):
             for (number, ask), reply in zip(sent, first, strict=True):

@@ -9,11 +9,11 @@ import pytest
 
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import Alive, Barrier, Heartbeat, KvGet, KvSet, Released
-from tests.kit.attackers import OPS, fill
 from tests.kit.cluster import Cluster
 from tests.kit.gauges import MIB, descriptors, log_grows_slowly, rss_mib, rss_peak_mib
 from tests.kit.live_run import live_run
 from tests.kit.peer import Peer, many, world
+from tests.kit.roles.floods import REQUESTS, fill
 from tests.kit.server import Server
 from tests.kit.wait import until
 
@@ -32,10 +32,10 @@ def deaf(server: Server, op: str, asks: int, count: int) -> Iterator[int]:
         before = descriptors(server)
 
         def make() -> Peer:
-            raw = Peer(server, receive_bytes=4096).node("deaf", f"d{next(numbers)}", lease_s=600)
+            peer = Peer(server, receive_bytes=4096).node("deaf", f"d{next(numbers)}", lease_s=600)
             for _ in range(asks):
-                raw.post(OPS[op]())
-            return raw
+                peer.post(REQUESTS[op])
+            return peer
 
         numbers = itertools.count()
         with many(make, count):
@@ -58,7 +58,7 @@ def test_a_client_that_asks_for_much_and_never_reads_is_cut(
     that the kernel takes, which the server cannot see."""
     server = cluster.server()
     with (
-        live_run(cluster, server, calm_s=0.5, steady=False),
+        live_run(cluster, server, timed=False),
         log_grows_slowly(server, "slow_reader"),
         deaf(server, op, asks, 1) as before,
     ):
@@ -74,7 +74,7 @@ def test_l10_many_slow_readers_hold_no_more_than_their_queues_and_delay_nobody(
     """T13: eight of them (full: 24), each asking for just less than its queue may hold."""
     server = cluster.server()
     count = 24 if cluster.full else 8
-    with live_run(cluster, server, calm_s=0.5, at_least_s=NO_PROGRESS_S):
+    with live_run(cluster, server, at_least_s=NO_PROGRESS_S):
         before = rss_mib(server)
         with deaf(server, "get large", int(QUEUE_MIB) - 1, count) as open_before:
             gone = f"{count} deaf ones are cut"
@@ -92,8 +92,8 @@ def test_one_small_write_of_many_requests_builds_no_more_answers_than_may_wait(
     with Peer(server).node("deaf", "filler", lease_s=60) as filler:
         fill(filler)
         before = rss_peak_mib(server)
-        with Peer(server, receive_bytes=4096).node("deaf", "d", lease_s=60) as raw:
-            raw.send(b"".join(codec.encode(100 + i, OPS["get large"]()) for i in range(128)))
+        with Peer(server, receive_bytes=4096).node("deaf", "d", lease_s=60) as peer:
+            peer.send(b"".join(codec.encode(100 + i, REQUESTS["get large"]) for i in range(128)))
             until(lambda: server.log_lines("slow_reader"), NO_PROGRESS_S + SLACK_S, "it is cut")
         grown = rss_peak_mib(server) - before
         print(f"{grown:.0f} MiB more at the peak")
@@ -103,10 +103,7 @@ def test_one_small_write_of_many_requests_builds_no_more_answers_than_may_wait(
 def test_a_member_that_does_not_read_a_gather_holds_up_nobody_else(cluster: Cluster) -> None:
     """T13: 16 members give 256 KiB each; one of them never reads the 4 MiB that all get."""
     server = cluster.server()
-    with (
-        live_run(cluster, server, calm_s=0.5, steady=False),
-        world(server, "gather", 16) as (nodes, told),
-    ):
+    with live_run(cluster, server, timed=False), world(server, "gather", 16) as (nodes, told):
         fence = told[0].fence
         others = nodes[1:]  # the first is deaf
         began, rounds = time.monotonic(), 0
@@ -137,17 +134,16 @@ def test_a_member_that_does_not_read_a_gather_holds_up_nobody_else(cluster: Clus
 def test_a_client_that_reads_slowly_but_steadily_is_not_cut(cluster: Cluster) -> None:
     """T13: a megabyte every third of a second is progress, however long the whole takes."""
     server = cluster.server()
-    with Peer(server, receive_bytes=1 << 16).node("attack", "patient", lease_s=60) as raw:
-        raw.ask(KvSet(key="large", value=bytes(limits.VALUE_BYTES_MAX)))
+    with Peer(server, receive_bytes=1 << 16).node("attack", "patient", lease_s=60) as peer:
+        peer.ask(KvSet(key="large", value=bytes(limits.VALUE_BYTES_MAX)))
         whole = 14 * limits.VALUE_BYTES_MAX
         for _ in range(14):
-            raw.post(KvGet(key="large"))
-        step = whole // (100 if cluster.full else 70)
+            peer.post(KvGet(key="large"))
+        step = whole // 100
         began, got = time.monotonic(), 0
         while got < whole:
-            due = began + 0.1 * (got // step)
-            until(lambda at=due: time.monotonic() >= at, 5, "the next helping")  # type: ignore[misc]
-            data = raw.sock.recv(65536)
+            time.sleep(max(0, began + 0.1 * (got // step) - time.monotonic()))
+            data = peer.sock.recv(65536)
             assert data, f"it was cut after {got} bytes"
             got += len(data)
     assert not server.log_lines("slow_reader")

@@ -21,6 +21,7 @@ from typing import Any
 
 from rdzv import AsyncClient, Client
 from rdzv.errors import ConnectionLost
+from tests.kit.roles import report
 from tests.kit.wait import until
 
 PATIENCE_S = 50
@@ -102,7 +103,7 @@ def finalizer_on_the_clients_thread(server: str) -> None:
 def gil(server: str) -> None:
     client = Client(server, run="r", lease_s=2)
     g = client.join()
-    print(flush=True)
+    report("joined")
     ctypes.PyDLL(None).getchar()  # Holds the GIL until the test closes stdin.
     assert g.ended.wait(PATIENCE_S)
     assert "held the GIL" in g.ended.reason, g.ended.reason
@@ -195,7 +196,7 @@ def in_a_child(check: Callable[[], bool]) -> None:
     assert os.waitpid(pid, 0)[1] == 0
 
 
-if __name__ == "__main__":
+def main(name: str, server: str) -> None:
     logging.basicConfig()
     faulthandler.dump_traceback_later(PATIENCE_S, exit=True)
-    globals()[sys.argv[1]](sys.argv[2])
+    globals()[name](server)
