@@ -25,7 +25,7 @@ SETTINGS = (
     "NOTIFY_SOCKET", "WATCHDOG_", "STATE_DIRECTORY", "CREDENTIALS_DIRECTORY",
     *(name for one in SCHEDULERS for name in (one.variable, *one.qualifiers, *one.steps)),
 )  # fmt: skip
-"""Variables that begin like this steer rdzv or torchrun. Tests must not inherit them from a job or a service."""
+"""Variables with these prefixes steer rdzv or torchrun, so tests must not inherit them."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -35,12 +35,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure() -> None:
-    """A shell starts background jobs with SIGINT ignored, and processes inherit that: Ctrl-C has to
-    mean the same in every test, however the tests were started."""
+    """Make the tests independent of the job, service or shell that started them."""
     for name in [name for name in os.environ if name.startswith(SETTINGS)]:
         if name != "RDZV_NCCL_LIB":  # It chooses the library to test with.
             del os.environ[name]
-    # Servers of tests keep nothing of their own accord, and have no second port unless it is what is tested.
+    # Servers open no HTTP port and use no real state folder unless a test asks for that.
     os.environ["RDZV_HTTP_PORT"] = "off"
     os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="rdzv-state-")
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -48,7 +47,6 @@ def pytest_configure() -> None:
 
 
 def pytest_unconfigure() -> None:
-    """What servers left there goes with the tests."""
     shutil.rmtree(os.environ["XDG_STATE_HOME"], ignore_errors=True)
 
 
@@ -66,7 +64,7 @@ def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEv
 
 @pytest.fixture(scope="session", autouse=True)
 def first_uses(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Do now what libraries do on first use, so that it does not fall to whichever test is first."""
+    """Initialize libraries now, so that the first test is not blamed for what they keep open."""
     tmp_path_factory.getbasetemp()  # Some tests move the temporary folder.
     # Each copy of libuv opens one pipe for the life of the process.
     uvloop.new_event_loop().close()

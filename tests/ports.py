@@ -1,7 +1,7 @@
-"""Ports for tests that have to name one before it is listened on.
+"""Ports for tests that must name a port before they listen on it.
 
-A port that the kernel gave out and got back is given to the next who asks: in another test, in another process of
-the same run. These lie below what it gives out of itself, and each process looks for them in another place.
+The kernel may give a released port to any other process. These ports are outside its range, and
+each process picks them at random.
 """
 
 import random
@@ -9,17 +9,13 @@ import socket
 from contextlib import ExitStack
 
 LOW, HIGH = 12_000, 32_000
-"""Above what services use, below where the kernel begins (32768)."""
+"""This range is above the usual services and below the kernel's ephemeral ports."""
 
 _random = random.SystemRandom()
 
 
 def free_ports(count: int) -> tuple[int, int]:
-    """First and last of some neighbouring ports of 127.0.0.1 that nobody has.
-
-    Raises:
-        AssertionError: a hundred places in a row are taken.
-    """
+    """Return the first and the last of `count` consecutive free ports on 127.0.0.1."""
     for _ in range(100):
         low = _random.randrange(LOW, HIGH - count)
         with ExitStack() as stack:
@@ -33,5 +29,4 @@ def free_ports(count: int) -> tuple[int, int]:
 
 
 def free_port() -> int:
-    """A port of 127.0.0.1 that nobody has."""
     return free_ports(1)[0]

@@ -1,5 +1,4 @@
-"""B10 and B14: busy servers, blocked clients, connections that break all the time. Nobody healthy is
-lost, and what is asked twice is done once."""
+"""B10, B14: load and broken connections lose no healthy node and apply no request twice."""
 
 import re
 import signal
@@ -20,7 +19,6 @@ MEMBERS = 3
 
 
 def test_b10ac_blocked_members_next_to_a_flood_are_not_lost(cluster: Cluster) -> None:
-    """(a) and (c) at once: 50 members in blocking waits, 8 flood clients."""
     server, over = cluster.server(), threading.Event()
     size, wait_s = (50, 30.0) if cluster.full else (20, 3.0)
 
@@ -57,14 +55,14 @@ def test_b10ac_blocked_members_next_to_a_flood_are_not_lost(cluster: Cluster) ->
 
 
 def test_b10b_requests_that_wait_survive_a_stop_of_the_server(cluster: Cluster) -> None:
-    """Longer than any lease: the members' waits and barriers go on as if nothing had been."""
+    """The server is paused for longer than a lease."""
     server, (stop_s, lease_s) = cluster.server(), (8.0, 5.0) if cluster.full else (3.0, 2.0)
     nodes = cluster.world(server, "b10b", MEMBERS, lease_s=lease_s)
     waits = [node.start("wait", keys=["k"], timeout=40) for node in nodes]
     meets = [node.start("barrier", name="b", timeout=40) for node in nodes[:-1]]
     stays(lambda: server.generation("b10b") == 1, 0.5, "all wait")
     server.signal(signal.SIGSTOP)
-    time.sleep(stop_s)  # the length of the case itself
+    time.sleep(stop_s)  # The pause is the fault under test.
     server.signal(signal.SIGCONT)
     stays(lambda: server.generation("b10b") == 1, 2 * lease_s, "the generation goes on")
     assert not any(node.events("outcome") for node in nodes)
@@ -104,8 +102,7 @@ def test_b14c_requests_whose_reply_was_swallowed_are_done_once(cluster: Cluster)
 @pytest.mark.torch
 @pytest.mark.parametrize("fault", ["reset_after_s", "forget_after_s"])
 def test_b14ab_agents_live_through_broken_connections(cluster: Cluster, fault: str) -> None:
-    """A lease of 15 s (short form: 6 s), as three heartbeats of which some are the first thing to find
-    out that the connection is gone."""
+    """A lease is three heartbeats, and some heartbeats are spent on finding a dead connection."""
     server = cluster.server()
     reset_s, forget_s = ((2.0, 5.0), 3.0) if cluster.full else ((1.0, 2.5), 1.2)
     proxy = cluster.proxy(server.port, **{fault: reset_s if "reset" in fault else forget_s})

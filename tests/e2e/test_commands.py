@@ -34,7 +34,7 @@ def test_scripts_meet_at_a_barrier_again_and_again(cluster: Cluster) -> None:
             assert (process.wait(), process.log) == (0, last.stdout.decode())
 
 
-def test_a_barrier_that_times_out_says_who_was_there(cluster: Cluster) -> None:
+def test_a_barrier_timeout_names_the_arrivals(cluster: Cluster) -> None:
     server = cluster.server()
     late = rdzv(server, "barrier", "job", "b", "--count", "2", "--timeout", "0.3", "--as", "alice")
     assert late.returncode == 1
@@ -44,7 +44,7 @@ def test_a_barrier_that_times_out_says_who_was_there(cluster: Cluster) -> None:
     assert "RDZV-E009" in line
 
 
-def test_ctrl_c_at_a_barrier_takes_the_arrival_back(cluster: Cluster) -> None:
+def test_ctrl_c_withdraws_an_arrival(cluster: Cluster) -> None:
     server = cluster.server()
     process = cluster.spawn(*command(server, "barrier", "job", "b", "--count", "2"))
     server.wait_for_arrivals("job", "b", 1)
@@ -75,7 +75,7 @@ def test_keys_of_a_run_from_the_shell(cluster: Cluster) -> None:
     ]
 
 
-def test_a_key_is_waited_for(cluster: Cluster) -> None:
+def test_kv_get_waits_for_a_key(cluster: Cluster) -> None:
     server = cluster.server()
     waiting = cluster.spawn(*command(server, "kv", "get", "job", "address", "--wait", "50"))
     until(lambda: server.run("job") is not None, TIMEOUT_S, "it waits")

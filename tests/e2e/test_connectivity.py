@@ -71,9 +71,7 @@ def test_b02b_a_server_that_starts_later_is_found_within_seconds(cluster: Cluste
 
 
 @pytest.mark.torch
-def test_b02c_a_server_that_never_comes_is_an_error_with_endpoint_and_cause(
-    cluster: Cluster,
-) -> None:
+def test_b02c_a_connect_timeout_names_the_endpoint_and_the_cause(cluster: Cluster) -> None:
     patience_s = 8.0 if cluster.full else 6.0
     began = time.monotonic()
     agent = cluster.agent(
@@ -90,7 +88,7 @@ def test_b02c_a_server_that_never_comes_is_an_error_with_endpoint_and_cause(
 
 
 def _check_complaints(log: str, endpoint: str, limit_s: float) -> None:
-    """At most one line per 5 s, each with endpoint, cause, elapsed time and limit."""
+    """Check for at most one warning in 5 s, each with the endpoint, the time and the limit."""
     lines = [line for line in log.splitlines() if "not reachable for" in line]
     assert lines
     elapsed = []
@@ -108,8 +106,8 @@ def _check_complaints(log: str, endpoint: str, limit_s: float) -> None:
 @pytest.mark.root
 @pytest.mark.torch
 @pytest.mark.parametrize("given", [False, True], ids=["by itself", "--local-addr"])
-def test_b03_master_addr_is_the_interface_towards_the_server(cluster: Cluster, given: bool) -> None:
-    """Two hosts whose names nobody can resolve, each with two links; only one reaches the other."""
+def test_b03_master_addr_is_the_interface_to_the_server(cluster: Cluster, given: bool) -> None:
+    """Each host has two interfaces and a name that does not resolve."""
     net = cluster.net()
     management = cluster.net("10.78.1")
     hosts = [net.host(i) for i in (1, 2)]
@@ -145,9 +143,7 @@ def test_b03_master_addr_is_the_interface_towards_the_server(cluster: Cluster, g
 
 @pytest.mark.root
 @pytest.mark.torch
-def test_b03c_behind_a_port_forward_the_own_address_is_used_and_a_warning_names_both(
-    cluster: Cluster,
-) -> None:
+def test_b03c_a_node_behind_nat_uses_its_own_address_and_warns(cluster: Cluster) -> None:
     need_root("ip", "nft")
     net = cluster.net()
     host, router, meeting = net.host(1), net.host(8), net.host(9)
@@ -173,14 +169,14 @@ def test_b03c_behind_a_port_forward_the_own_address_is_used_and_a_warning_names_
 
 
 @pytest.mark.torch
-def test_b04a_without_an_endpoint_it_says_which_flag_is_missing(cluster: Cluster) -> None:
+def test_b04a_a_missing_endpoint_names_the_flag(cluster: Cluster) -> None:
     agent = cluster.agent(None, "b04a", "2")
     assert "--rdzv-endpoint is missing" in agent.error()
     assert "not reachable" not in agent.log, "it does not try a default endpoint first"
 
 
 @pytest.mark.torch
-def test_b04b_two_servers_never_make_two_worlds_of_one(cluster: Cluster) -> None:
+def test_b04b_nodes_at_different_servers_time_out_and_name_them(cluster: Cluster) -> None:
     conf = {"join_timeout": "6" if cluster.full else "3"}
     servers = [cluster.server(host=f"127.0.0.{i}") for i in (2, 3)]
     agents = [cluster.agent(s, "b04b", "2", conf=conf) for s in servers]
@@ -215,9 +211,7 @@ def test_b04d_jobs_of_several_nodes_without_an_id_are_refused(cluster: Cluster) 
         assert agent.starts == 0
 
 
-def test_b06a_a_second_server_on_the_port_is_one_line_and_the_first_goes_on(
-    cluster: Cluster,
-) -> None:
+def test_b06a_a_second_server_on_the_same_port_is_refused(cluster: Cluster) -> None:
     server = cluster.server(command=[str(SCRIPTS / "rdzv-server")])
     node = cluster.node(server, "b06a", min_nodes=1, name="n")
     node.joined(1)
@@ -230,7 +224,7 @@ def test_b06a_a_second_server_on_the_port_is_one_line_and_the_first_goes_on(
     assert not node.events("ended")
 
 
-def test_b06b_port_0_prints_the_real_port_first_in_a_fixed_line(cluster: Cluster) -> None:
+def test_b06b_the_ready_line_shows_the_chosen_port(cluster: Cluster) -> None:
     server = cluster.server()
     assert list(server.ready) == ["host", "port", "http_port", "instance", "epoch", "state"]
     assert server.port > 0
@@ -249,7 +243,7 @@ def test_b06c_a_killed_server_with_clients_is_back_on_its_port_at_once(cluster: 
 
 
 @pytest.mark.root
-def test_b06d_it_starts_where_there_is_no_ipv6(cluster: Cluster) -> None:
+def test_b06d_the_server_starts_without_ipv6(cluster: Cluster) -> None:
     need_root("unshare", "ip", "sysctl")
     command = 'ip link set lo up && sysctl -q net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.default.disable_ipv6=1 && exec "$@"'
     server = cluster.server(prefix=["unshare", "--net", "sh", "-c", command, "sh"])
@@ -284,8 +278,8 @@ def _has_ipv6() -> bool:
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_listening_ports_take_a_whole_cluster_at_once(cluster: Cluster, loop: str) -> None:
-    """asyncio and uvloop set a listening socket's backlog back to 100 unless they are told."""
+def test_listening_ports_have_the_full_backlog(cluster: Cluster, loop: str) -> None:
+    """By default, asyncio and uvloop reset the backlog of a listening socket to 100."""
     if shutil.which("ss") is None:
         pytest.skip("needs ss, of iproute2")
     server = cluster.server("--loop", loop)

@@ -39,26 +39,26 @@ def finish(cluster: Cluster, demo: Process, code: int, timeout_s: float) -> str:
 @pytest.mark.timeout(240)
 def test_the_demo_loses_a_node_goes_on_and_finishes(cluster: Cluster) -> None:
     output = finish(cluster, start(cluster), 0, 180)
-    words = " ".join(output.split())  # long sentences are broken into lines
+    words = " ".join(output.split())  # The demo wraps long lines.
 
-    # two nodes, then the survivor alone, then it and the replacement
+    # Two nodes train, then the survivor alone, and then the survivor with a replacement.
     assert "generation 1: node-1 is rank 0, node-2 is rank 1 (" in words
     assert re.search(
         r"node-1 SIGKILL to the agent and the worker of rank 0, pids \d+ and \d+", words
     )
-    # the worker of the survivor may die of the broken collective before the grace is over
+    # The broken collective may kill the survivor's worker before the reconnect grace ends.
     told = r"generation 1 ended: node-(1 on \S+ \(group rank 0\) was lost|2 on .* rejoined): "
     assert re.search(told, words)
     assert "node-1 is lost: its connection closed" in words
     assert "generation 2: node-2 is rank 0 (" in words
     assert "generation 3: node-2 is rank 0, node-3 is rank 1 (" in words
 
-    # it goes on from a checkpoint, both times
+    # Training resumes from a checkpoint both times.
     resumed = [int(n) for n in re.findall(r"trains from the checkpoint of step (\d+)", words)]
     assert len(resumed) == 2
     assert 0 < resumed[0] <= resumed[1], resumed
 
-    # the loss falls, and a step gives the same in any world
+    # The loss falls, and a step has the same loss in a world of any size.
     steps = re.findall(r"step +(\d+) +loss (\d+\.\d+) +(\d) nodes?", words)
     assert float(steps[-1][1]) < float(steps[0][1]) / 4, steps
     assert {world for _, _, world in steps} == {"1", "2"}
@@ -68,7 +68,7 @@ def test_the_demo_loses_a_node_goes_on_and_finishes(cluster: Cluster) -> None:
     for step, seen in losses.items():
         assert max(seen) - min(seen) < 0.01, (step, seen)
 
-    # the timeline has a row for each step, with seconds
+    # The timeline has a row with times for each step.
     timeline = output[output.index("TIMELINE") :]
     assert len(re.findall(r" \d+\.\d\d s +\d+\.\d s", timeline)) == 11, timeline
     assert "\x1b" not in output, "colours are for terminals"
@@ -85,7 +85,7 @@ def test_ctrl_c_ends_everything(cluster: Cluster, moment: str) -> None:
     assert "interrupted (SIGINT)" in demo.log
 
 
-def test_a_failure_says_what_failed_and_shows_the_tail(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_failure_shows_the_cause_and_the_log(cluster: Cluster, tmp_path: Path) -> None:
     broken = tmp_path / "path" / "rdzv_server"
     broken.mkdir(parents=True)
     (broken / "__init__.py").write_text('raise SystemExit("this server does not start")\n')

@@ -1,4 +1,4 @@
-"""B38, B39 and the dead end of the exit barrier: how jobs end."""
+"""B38, B39: jobs finish, are terminated, or lose a node at the exit barrier."""
 
 import signal
 import time
@@ -14,9 +14,7 @@ pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize("first", [0, 3], ids=["rank 0 first", "rank 0 last"])
-def test_b38a_nodes_that_finish_at_different_times_all_succeed(
-    cluster: Cluster, first: int
-) -> None:
+def test_b38a_nodes_may_finish_at_different_times(cluster: Cluster, first: int) -> None:
     server = cluster.server()
     times = [1.0, 3.0, 6.0, 10.0] if cluster.full else [0.5, 1.0, 2.0, 3.5]
     if first:
@@ -36,7 +34,7 @@ def test_b38a_nodes_that_finish_at_different_times_all_succeed(
         assert agent.starts == 1
 
 
-def test_b38b_a_finished_node_that_is_gone_is_no_scale_down(cluster: Cluster) -> None:
+def test_b38b_the_exit_of_a_finished_node_restarts_no_worker(cluster: Cluster) -> None:
     server = cluster.server()
     early = cluster.agent(server, "b38b", "2:4", conf=SHORT_LEASE)
     rest = cluster.agents(3, server, "b38b", "2:4", "hold", conf=SHORT_LEASE)
@@ -74,7 +72,7 @@ def test_b39a_a_terminated_agent_saves_and_leaves_and_the_others_go_on(cluster: 
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
-def test_b39b_an_agent_that_waits_is_gone_at_once(cluster: Cluster, number: signal.Signals) -> None:
+def test_b39b_a_waiting_agent_exits_at_once(cluster: Cluster, number: signal.Signals) -> None:
     server = cluster.server()
     agent = cluster.agent(server, "b39b", "4")
     server.wait_for_members("b39b", 1)
@@ -101,11 +99,11 @@ def test_b39c_all_terminated_at_once_end_without_restarts(cluster: Cluster) -> N
     until(lambda: not server.members("b39c"), 3, "nobody is left")
 
 
-def test_the_dead_end_of_the_exit_barrier_ends_on_both_nodes_within_seconds(
-    cluster: Cluster,
-) -> None:
-    """One node has finished and waits for the other, whose worker then fails with a restart left.
-    Stock torch: the first waits 300 s, the second its join timeout (TORCH.md 3.7)."""
+def test_a_failure_during_the_exit_barrier_ends_both_nodes_quickly(cluster: Cluster) -> None:
+    """One node has finished when the worker of the other fails with a restart left.
+
+    With stock torch, the first would wait for 300 s and the second for its join timeout.
+    """
     server = cluster.server()
     done = cluster.agent(server, "dead", "2", restarts=3)
     late = cluster.agent(server, "dead", "2", "hold", "fail=5", restarts=3)
@@ -143,8 +141,7 @@ def test_standbys_end_with_their_run_and_exit_0_if_it_succeeded(cluster: Cluster
     assert spare.starts == 0
 
 
-def test_a_killed_agent_s_orphans_do_not_keep_its_place(cluster: Cluster) -> None:
-    """SIGKILL of the agent alone: its workers live on (F8), the node is lost all the same."""
+def test_orphaned_workers_do_not_keep_the_place_of_their_agent(cluster: Cluster) -> None:
     server = cluster.server()
     agents = cluster.agents(2, server, "orphan", "1:2", "hold")
     in_world(agents, 2)

@@ -1,4 +1,4 @@
-"""B11, B12, B16, B17, B18: nodes die, fail, are replaced, and die in the middle of a rendezvous."""
+"""B11, B12, B16, B17, B18: nodes die, fail and are replaced, even during a rendezvous."""
 
 import time
 
@@ -60,7 +60,7 @@ def test_b12_the_node_with_rank_0_dies_five_times(cluster: Cluster) -> None:
         assert agent.code is None
 
 
-def test_b16a_a_node_that_fails_for_good_does_not_end_the_others(cluster: Cluster) -> None:
+def test_b16a_a_node_without_restarts_left_does_not_end_the_others(cluster: Cluster) -> None:
     server = cluster.server()
     good = cluster.agents(2, server, "b16a", "2:3", "hold")
     bad = cluster.agent(server, "b16a", "2:3", "hold", "fail=7")
@@ -88,7 +88,7 @@ def test_b16b_a_node_whose_script_is_missing_does_not_end_the_others(cluster: Cl
     assert server.run("b16b") is not None
 
 
-def test_b16c_too_few_after_a_failure_ends_the_rest_with_the_reason(cluster: Cluster) -> None:
+def test_b16c_a_failure_below_the_minimum_ends_the_run_with_its_cause(cluster: Cluster) -> None:
     server = cluster.server()
     good = cluster.agents(2, server, "b16c", "3", "hold")
     bad = cluster.agent(server, "b16c", "3", "hold", "fail=7")
@@ -170,13 +170,12 @@ def test_b18a_a_node_that_died_while_waiting_is_not_in_the_world(cluster: Cluste
     assert max(line["at"] for line in lines) - c3.wait_for("started")["at"] < 1
 
 
-def test_b18b_a_node_that_dies_right_after_the_rendezvous_hangs_nobody(cluster: Cluster) -> None:
-    """Three agents; one is killed in the window of torch's rank exchange, where the others read its
-    role from the store and any error would end them (TORCH.md 3.8)."""
+def test_b18b_the_others_survive_a_death_during_the_rank_exchange(cluster: Cluster) -> None:
+    """The others are reading the victim's role from the store, where any error would end them."""
     server = cluster.server()
     agents = cluster.agents(2, server, "b18b", "3", "hold", restarts=3)
     server.wait_for_members("b18b", 2)
-    # The third stops itself before it can write its role: the window, held open.
+    # The third agent stops itself before it can write its role.
     victim = cluster.agent(server, "b18b", "3", "hold", restarts=3, stop_after_rendezvous=True)
     until(lambda: server.generation("b18b") == 1, 20, "the world has formed")
     stays(lambda: not agents[0].events("start"), 0.3, "the others are inside the exchange")

@@ -1,12 +1,10 @@
-"""L4, live and in short: a server that is sent whatever the grammar makes. `make fuzz-live` goes on for longer."""
+"""L4: a real server receives generated input. `make fuzz-live` runs this for longer."""
 
 from tests.fuzz import live
 from tests.kit.cluster import Cluster
 
 
-def test_a_server_that_is_sent_whatever_the_grammar_makes_has_no_fault_and_harms_nobody(
-    cluster: Cluster,
-) -> None:
+def test_l4_fuzzed_input_harms_neither_the_server_nor_other_runs(cluster: Cluster) -> None:
     seen = live.fuzz(cluster, seconds=60.0 if cluster.full else 3.0, inputs=10**9, seed=1)
     print(seen.line)
     assert seen.told["sent"] > 100

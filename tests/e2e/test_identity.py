@@ -49,7 +49,7 @@ def test_b19a_a_finished_run_starts_again_at_once_under_its_id(cluster: Cluster)
     assert not any(node.events("refused") for node in second)
 
 
-def test_b19b_a_killed_run_starts_again_without_its_ghosts(cluster: Cluster) -> None:
+def test_b19b_a_killed_run_starts_again_without_its_old_members(cluster: Cluster) -> None:
     server = cluster.server()
     first = cluster.world(server, "j1", 2, "a")
     for node in first:
@@ -127,7 +127,7 @@ def test_b22b_two_agents_with_equal_host_name_and_pid_are_two_members(cluster: C
 
 
 @pytest.mark.torch
-def test_b23_the_end_of_other_runs_moves_none(cluster: Cluster) -> None:
+def test_b23_a_run_is_not_affected_when_other_runs_end(cluster: Cluster) -> None:
     server = cluster.server()
     agents = cluster.agents(2, server, "steady", "2", "hold", conf=SHORT_LEASE)
     names = ("success", "failure", "killed", "broken")

@@ -47,9 +47,7 @@ def test_fully_sharded_training_works(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("store", ["rank0", "server"])
-def test_a_second_process_group_is_a_new_generation_and_rpc_shares_the_first(
-    cluster: Cluster, store: str
-) -> None:
+def test_rpc_shares_a_generation_but_a_new_group_does_not(cluster: Cluster, store: str) -> None:
     server = cluster.server()
     query = f"min=2&worker_store={store}"
     processes = [
@@ -66,7 +64,7 @@ def test_a_second_process_group_is_a_new_generation_and_rpc_shares_the_first(
     assert all(first == second for first, second in ranks), "survivors keep their ranks"
 
 
-def test_ranks_that_were_given_come_out(cluster: Cluster) -> None:
+def test_explicit_ranks_are_honored(cluster: Cluster) -> None:
     server = cluster.server()
     processes = [
         cluster.start("worker", init(server, f"min=1&max=9 {r} 2"), "destroy") for r in (1, 0)
@@ -75,7 +73,7 @@ def test_ranks_that_were_given_come_out(cluster: Cluster) -> None:
     assert [p.wait_for("init")["rank"] for p in processes] == [1, 0]
 
 
-def test_ranks_that_do_not_come_out_are_an_error_on_the_node_that_asked(cluster: Cluster) -> None:
+def test_an_impossible_rank_fails_the_node_that_asked_for_it(cluster: Cluster) -> None:
     server = cluster.server()
     gap = cluster.start("worker", init(server, "min=2&max=9&last_call_timeout=0 5"))
     plain = cluster.start("worker", init(server, "min=2&max=9&last_call_timeout=0"))
@@ -102,14 +100,14 @@ def test_a_wrong_url_is_named_at_once(cluster: Cluster, query: str, words: str) 
     assert words in process.error()
 
 
-def test_a_world_that_does_not_come_together_says_who_is_there(cluster: Cluster) -> None:
+def test_a_join_timeout_reports_how_many_nodes_came(cluster: Cluster) -> None:
     process = cluster.start("worker", init(cluster.server(), "min=2&timeout=1"))
     last = process.error()
     assert "JoinTimeout" in last
     assert "1 of min 2" in last
 
 
-def test_a_process_that_is_killed_is_named_to_the_others_and_in_the_story(cluster: Cluster) -> None:
+def test_a_killed_process_is_reported_to_its_peers_and_logged(cluster: Cluster) -> None:
     server = cluster.server()
     processes = [
         cluster.start("worker", init(server, "min=2"), "collectives", "ended", "hold")
@@ -130,7 +128,7 @@ def test_a_process_that_is_killed_is_named_to_the_others_and_in_the_story(cluste
     ("words", "code", "said"),
     [(["destroy"], 0, "kind=finished"), (["destroy", "crash"], 1, 'kind=failed reason="')],
 )
-def test_the_way_a_process_ends_is_told(
+def test_a_process_reports_its_exit(
     cluster: Cluster, words: list[str], code: int, said: str
 ) -> None:
     server = cluster.server()
@@ -166,7 +164,7 @@ if __name__ == "__main__":
 """
 
 
-def test_processes_of_multiprocessing_tell_their_exit_codes(cluster: Cluster) -> None:
+def test_multiprocessing_children_report_their_exit_codes(cluster: Cluster) -> None:
     server = cluster.server()
     script = cluster.folder / "spawn.py"
     script.write_text(SPAWN)

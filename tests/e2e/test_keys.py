@@ -1,4 +1,4 @@
-"""B19, B23 (what they say of keys) and B26: nothing of one run is seen by another, and nothing stays."""
+"""B19, B23, B26: the keys of a run are private to it, and are freed when it ends."""
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
@@ -37,7 +37,7 @@ def test_b19_keys_of_a_run_are_gone_when_it_starts_again(cluster: Cluster, end: 
         assert second[0].ask("add", key="k", scope=scope)["value"] == 1
 
 
-def test_b23_keys_and_barriers_of_one_run_are_nothing_to_another(cluster: Cluster) -> None:
+def test_b23_runs_share_no_keys_or_barriers(cluster: Cluster) -> None:
     server = cluster.server()
     names = ("success", "failure", "killed", "broken", "steady")
     runs = {run: cluster.world(server, run, 2, run) for run in names}
@@ -89,7 +89,7 @@ def test_b26_short_runs_leave_nothing_behind(cluster: Cluster) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_b26_many_generations_of_one_run_do_not_add_up(cluster: Cluster) -> None:
+def test_b26_memory_does_not_grow_with_generations(cluster: Cluster) -> None:
     server = cluster.server("--log-level", "warning")
     generations, block = (500, 100) if cluster.full else (60, 20)
     clients = [cluster.client(server, "long", min_nodes=2) for _ in range(2)]

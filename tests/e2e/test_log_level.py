@@ -1,4 +1,4 @@
-"""The log level of a server that runs: a file, and SIGHUP."""
+"""A file and SIGHUP change the log level of a running server."""
 
 from pathlib import Path
 
@@ -8,9 +8,7 @@ from tests.kit.cluster import Cluster
 from tests.kit.server import refusal
 
 
-def test_sighup_changes_the_level_of_a_running_server_and_a_bad_one_changes_nothing(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "log-level"
     server = cluster.server("--log-level-file", str(path))
     node = cluster.node(server, "levels", min_nodes=1, max_nodes=1)
@@ -50,7 +48,7 @@ def test_sighup_changes_the_level_of_a_running_server_and_a_bad_one_changes_noth
 
 
 @pytest.mark.parametrize("given", ["flag", "variable"])
-def test_a_server_does_not_start_with_a_level_that_is_none(tmp_path: Path, given: str) -> None:
+def test_an_unknown_level_prevents_the_start(tmp_path: Path, given: str) -> None:
     path = tmp_path / "log-level"
     path.write_text("verbose")
     flags = ["--log-level-file", str(path)] if given == "flag" else []

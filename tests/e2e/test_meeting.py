@@ -1,4 +1,4 @@
-"""B33, B34, and workers at barriers: nobody is counted twice, and a timeout says who is missing."""
+"""B33, B34: a barrier counts each member once, and its timeout names the missing members."""
 
 import os
 import re
@@ -19,7 +19,7 @@ from tests.kit.wait import stays, until
 
 @contextmanager
 def never_more_than(server: Server, run: str, barrier: str, members: int) -> Iterator[list[int]]:
-    """Watch in the status how many have arrived; more than there are members is an error."""
+    """Poll the number of arrivals during the block, and check that it stays within `members`."""
     over, seen = threading.Event(), list[int]()
 
     def watch() -> None:
@@ -147,10 +147,8 @@ def test_workers_of_all_nodes_meet_and_gather(cluster: Cluster) -> None:
 
 
 @pytest.mark.torch
-def test_a_worker_that_stood_still_beyond_its_lease_loses_its_wait_and_not_its_generation(
-    cluster: Cluster,
-) -> None:
-    """For its agent and for everybody else nothing has happened; it was told that the generation had ended."""
+def test_a_paused_worker_loses_its_wait_but_not_its_generation(cluster: Cluster) -> None:
+    """The worker's lease expires, but its agent is healthy, so the generation goes on."""
     server = cluster.server()
     agents = cluster.agents(2, server, "pause", "2", "wait_alone", conf=SHORT_LEASE)
     found = until(lambda: events(agents, "waits"), 60, "rank 0 waits")

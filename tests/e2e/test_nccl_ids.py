@@ -1,4 +1,4 @@
-"""Unique ids through real processes: B35, real roots of libnccl with fake ranks, and what is lost when."""
+"""B35: real processes exchange NCCL unique ids, and fake ranks use them with real NCCL roots."""
 
 from pathlib import Path
 from typing import Any
@@ -19,14 +19,14 @@ MADE_UP = {"seed": 1, "size": 128}
 
 @pytest.fixture(autouse=True)
 def the_library(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Which NCCL the processes mint with, on which interface."""
+    """Choose the library and the interface for minting."""
     monkeypatch.setenv("RDZV_NCCL_LIB", nccl_here.path())
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
     monkeypatch.delenv("NCCL_COMM_ID", raising=False)
 
 
 def world(cluster: Cluster, count: int, run: str) -> list[Node]:
-    """Live nodes, by rank."""
+    """Form a world, and return its nodes in rank order."""
     options: dict[str, Any] = {"min_nodes": count - 1 if count > 2 else count, "max_nodes": count}
     nodes = cluster.world(cluster.server(), run, count, role="nccl_node", **options)
     assert [node.rank for node in nodes] == list(range(count))
@@ -39,14 +39,14 @@ def comm(nodes: list[Node], **options: object) -> None:
 
 
 def same_ids(nodes: list[Node], count: int = 1) -> str:
-    """All have the same ones (the n-th time), and no others."""
+    """Check that all nodes got the same ids the n-th time, and return their fingerprint."""
     lines = [node.wait_for("ids", count=count) for node in nodes]
     (shown,) = {line["fingerprint"] for line in lines}
     return str(shown)
 
 
 def check_secret(cluster: Cluster, raw: bytes) -> None:
-    """S22: not a word of an id in any log."""
+    """Check that no log contains the beginning of an id (S22)."""
     texts = [server.log for server in cluster.servers]
     texts += [node.log for node in cluster.processes]
     for text in texts:
@@ -54,9 +54,7 @@ def check_secret(cluster: Cluster, raw: bytes) -> None:
         assert repr(raw[:8])[2:-1] not in text
 
 
-def test_b35a_all_have_the_id_at_once_however_late_it_comes(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_b35a_a_late_id_reaches_all_ranks_at_once(cluster: Cluster, tmp_path: Path) -> None:
     nodes = world(cluster, 3, "b35a")
     go = tmp_path / "go"
     comm(nodes, timeout=60, mint=MADE_UP, mint_when=str(go), ring=False, ready=False)
@@ -73,9 +71,7 @@ def test_b35a_all_have_the_id_at_once_however_late_it_comes(
     check_secret(cluster, made_up(1, 128))
 
 
-def test_b35b_a_waiter_that_gives_up_learns_whose_id_is_missing(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_b35b_a_timeout_names_the_minter(cluster: Cluster, tmp_path: Path) -> None:
     nodes = world(cluster, 3, "b35b")
     go, patience_s = tmp_path / "go", 5 if cluster.full else 2
     comm(nodes[:1], nranks=3, mint=MADE_UP, mint_when=str(go), ring=False, ready=False)
@@ -108,7 +104,7 @@ def test_b35b_a_waiter_learns_that_the_minter_never_asked(cluster: Cluster) -> N
         assert "has not asked yet; it is alive" in failed["message"]
 
 
-def test_b35c_the_first_id_wins_and_a_second_writer_is_told(cluster: Cluster) -> None:
+def test_b35c_a_second_writer_is_refused(cluster: Cluster) -> None:
     nodes = world(cluster, 3, "b35c")
     comm(nodes, mint=MADE_UP, ring=False, ready=False)
     shown = same_ids(nodes)
@@ -120,9 +116,7 @@ def test_b35c_the_first_id_wins_and_a_second_writer_is_told(cluster: Cluster) ->
     assert nodes[2].wait_for("ids", count=2)["fingerprint"] == shown
 
 
-def test_b35d_127_bytes_are_refused_with_both_sizes_on_either_side(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_b35d_client_and_server_refuse_an_id_of_127_bytes(cluster: Cluster, tmp_path: Path) -> None:
     nodes = world(cluster, 3, "b35d")
     go = tmp_path / "go"
     comm(nodes, mint={"seed": 1, "size": 127}, mint_when=str(go), ring=False, ready=False)
@@ -137,7 +131,7 @@ def test_b35d_127_bytes_are_refused_with_both_sizes_on_either_side(
         assert "127 bytes; a unique id has 128" in failed["message"]
 
 
-def test_b35e_any_128_bytes_are_equal_everywhere(cluster: Cluster) -> None:
+def test_b35e_an_id_arrives_unchanged(cluster: Cluster) -> None:
     nodes = world(cluster, 3, "b35e")
     comm(nodes, mint={"seed": 35, "size": 128}, ring=False)
     assert same_ids(nodes) == fingerprint([made_up(35, 128)])
@@ -169,9 +163,7 @@ def test_training_processes_get_their_ids_under_their_agents_generation(cluster:
 
 
 @needs_nccl
-def test_s18_each_communicator_gets_an_id_of_its_own_and_a_spent_one_is_refused(
-    cluster: Cluster,
-) -> None:
+def test_s18_each_id_is_used_only_once(cluster: Cluster) -> None:
     nodes = world(cluster, 2, "again")
     shown = []
     for number in (1, 2, 3):
@@ -186,9 +178,7 @@ def test_s18_each_communicator_gets_an_id_of_its_own_and_a_spent_one_is_refused(
 
 
 @needs_nccl
-def test_s21_a_rank_that_dies_before_all_are_ready_revokes_the_id_and_the_next_world_gets_a_new_one(
-    cluster: Cluster,
-) -> None:
+def test_s21_an_id_is_replaced_if_a_rank_dies_before_all_are_ready(cluster: Cluster) -> None:
     nodes = world(cluster, 3, "reform")
     comm(nodes, ring=False, ready=False)
     old = same_ids(nodes)

@@ -1,4 +1,4 @@
-"""B43 and the plug-in's surface: found without a line of user code, wrong settings named."""
+"""B43: torchrun finds the plug-in by itself, and errors name the wrong setting."""
 
 import json
 import re
@@ -16,9 +16,7 @@ from tests.kit.processes import SCRIPTS, events, execute, succeed
 
 
 @pytest.mark.torch
-def test_b43a_the_real_torchrun_finds_the_backend_without_a_line_of_user_code(
-    cluster: Cluster,
-) -> None:
+def test_b43a_torchrun_finds_the_backend_without_user_code(cluster: Cluster) -> None:
     server = cluster.server(command=[str(SCRIPTS / "rdzv-server")])
     agents = cluster.agents(2, server, "b43a", "2", "gloo", real=True)
     for agent in agents:
@@ -27,7 +25,7 @@ def test_b43a_the_real_torchrun_finds_the_backend_without_a_line_of_user_code(
 
 
 @pytest.mark.torch
-def test_the_environment_can_say_everything(cluster: Cluster) -> None:
+def test_the_environment_alone_can_configure_a_job(cluster: Cluster) -> None:
     """Kubernetes operators inject PET_*; the command line stays `torchrun train.py`."""
     server = cluster.server()
     script = cluster.folder / "train.py"
@@ -47,9 +45,7 @@ def test_the_environment_can_say_everything(cluster: Cluster) -> None:
 
 
 @pytest.mark.torch
-def test_b43b_a_broken_dependency_is_named_with_the_package(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_b43b_a_broken_dependency_is_named(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "broken").mkdir()
     (tmp_path / "broken" / "msgspec.py").write_text("raise ImportError('broken', name='msgspec')\n")
     server = cluster.server()
@@ -109,7 +105,7 @@ def status(endpoint: str, *arguments: str) -> tuple[subprocess.CompletedProcess[
     return done, time.monotonic() - began
 
 
-def test_b43e_status_says_within_seconds_what_is_there(cluster: Cluster) -> None:
+def test_b43e_status_answers_or_fails_within_seconds(cluster: Cluster) -> None:
     server = cluster.server()
     cluster.world(server, "job", 2)
     done, took = status(server.endpoint)

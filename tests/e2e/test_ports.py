@@ -1,4 +1,4 @@
-"""MASTER_PORT belongs to the generation it was given to, whatever else takes ports on that machine."""
+"""MASTER_PORT stays reserved for its generation while other processes take ports."""
 
 import itertools
 
@@ -13,7 +13,7 @@ LIMIT_S = 400.0
 @pytest.mark.root
 @pytest.mark.torch
 @pytest.mark.timeout(500)
-def test_b36_a_reserved_port_is_never_taken_by_somebody_else(cluster: Cluster) -> None:
+def test_b36_no_other_process_can_take_a_reserved_port(cluster: Cluster) -> None:
     need_root("ip", "sysctl")
     pytest.importorskip("torch")
     rounds = ROUNDS if cluster.full else ROUNDS_SHORT

@@ -1,4 +1,4 @@
-"""MASTER_ADDR:MASTER_PORT behind a firewall, and the workers' processes: what real agents report."""
+"""Real agents report whether they can reach MASTER_ADDR:MASTER_PORT."""
 
 import pytest
 
@@ -12,14 +12,12 @@ DROP = """table inet t {
         tcp dport != 29511 ip daddr 10.77.1.0/24 drop;
     }
 }"""
-"""Everything but the server is cut off for this host's own connections, without a word."""
+"""These rules silently drop all outgoing connections except those to the server."""
 
 
 @pytest.mark.root
 @pytest.mark.torch
-def test_a_node_that_cannot_reach_the_master_is_named_in_its_log_and_the_servers(
-    cluster: Cluster,
-) -> None:
+def test_node_and_server_log_that_the_master_is_unreachable(cluster: Cluster) -> None:
     need_root("ip", "nft", "unshare")
     net = cluster.net()
     first, cut_off, meeting = net.host(1), net.host(2), net.host(9)
@@ -51,7 +49,7 @@ def test_a_node_that_cannot_reach_the_master_is_named_in_its_log_and_the_servers
 
 
 @pytest.mark.torch
-def test_a_script_that_never_opens_a_store_is_not_complained_of(cluster: Cluster) -> None:
+def test_a_script_without_a_store_causes_no_warning(cluster: Cluster) -> None:
     server = cluster.server("--log-level", "debug")
     agents = cluster.agents(2, server, "quiet", "2", "sleep=4")
     in_world(agents, 2)
@@ -63,9 +61,7 @@ def test_a_script_that_never_opens_a_store_is_not_complained_of(cluster: Cluster
 
 @pytest.mark.torch
 @pytest.mark.parametrize("store", ["rank0", "server"])
-def test_every_node_of_a_good_world_reports_that_it_reached_the_master(
-    cluster: Cluster, store: str
-) -> None:
+def test_every_node_reports_that_it_reached_the_master(cluster: Cluster, store: str) -> None:
     server = cluster.server("--log-level", "debug")
     agents = cluster.agents(
         2, server, "good", "2", "gloo", "hold", nproc=2, conf={"worker_store": store}
@@ -75,7 +71,7 @@ def test_every_node_of_a_good_world_reports_that_it_reached_the_master(
     probes = server.details("good").probes
     assert [probe.error for probe in probes] == ["", ""]
     assert all("cannot reach" not in agent.log for agent in agents)
-    if store == "server":  # told by the process ids that the agents reported
+    if store == "server":  # The server finds the ranks from the pids that agents report.
 
         def ranks() -> list[int]:
             shown = server.details("good").store

@@ -40,7 +40,7 @@ def test_b07b_two_newcomers_cost_exactly_one_more_generation(cluster: Cluster) -
     assert server.generation("b07b") == 2
 
 
-def test_b07c_all_at_once_take_no_last_call(cluster: Cluster) -> None:
+def test_b07c_a_full_world_skips_the_last_call(cluster: Cluster) -> None:
     # The test would time out long before this last call is over.
     nodes = cluster.world(
         cluster.server(),
@@ -54,7 +54,7 @@ def test_b07c_all_at_once_take_no_last_call(cluster: Cluster) -> None:
     assert {node.number for node in nodes} == {1}
 
 
-def test_b07d_too_few_for_the_maximum_wait_the_last_call_once(cluster: Cluster) -> None:
+def test_b07d_a_partial_world_waits_for_one_last_call(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = [cluster.node(server, "b07d", min_nodes=3, max_nodes=4, name=f"n{i}") for i in range(3)]
     lines = joined(nodes, 3)
@@ -64,9 +64,8 @@ def test_b07d_too_few_for_the_maximum_wait_the_last_call_once(cluster: Cluster) 
     assert not any(node.events("refused") for node in nodes)
 
 
-def test_b08_a_job_restarted_piecemeal_lines_up(cluster: Cluster) -> None:
-    """Six nodes, each with a patience of 10 s, started 4 s apart and restarted when they give up.
-    In the short form all times are divided by four."""
+def test_b08_each_newcomer_renews_the_join_timeout_of_the_others(cluster: Cluster) -> None:
+    """Six nodes with a timeout of 10 s start 4 s apart. The short form is four times faster."""
     scale = 1.0 if cluster.full else 0.25
     server, pool = cluster.server(), cluster.enter_context(ThreadPoolExecutor(6))
     joins: list[Future[Generation]] = []
@@ -98,7 +97,7 @@ def test_b44_nodes_join_and_leave_a_live_run_whose_rank_0_stays(cluster: Cluster
 
 
 def _scaled(cluster: Cluster, agents: list[Agent], generation: int) -> None:
-    """The world of these agents has formed, works, and stays."""
+    """Check that the world of these agents forms, works and lasts."""
     server = cluster.servers[0]
     server.live("b44", len(agents), 10, above=generation - 1)
     rows = in_world(agents, len(agents), event="gloo")

@@ -43,7 +43,7 @@ def test_b27b_the_documented_flag_for_a_hint_is_rdzv_conf_rank(cluster: Cluster)
     assert [agent.in_world(2)["GROUP_RANK"] for agent in agents] == ["1", "0"]
 
 
-def test_b27c_one_hint_twice_is_refused_at_once_with_both_names(cluster: Cluster) -> None:
+def test_b27c_a_duplicate_hint_is_refused_at_once_with_both_names(cluster: Cluster) -> None:
     server = cluster.server()
     first = cluster.node(server, "b27c", min_nodes=3, name="node7", rank=1)
     server.wait_for_members("b27c", 1)
@@ -57,7 +57,7 @@ def test_b27c_one_hint_twice_is_refused_at_once_with_both_names(cluster: Cluster
 
 
 @pytest.mark.torch
-def test_b27d_torchrun_s_node_rank_is_torchrun_s_own_warning(cluster: Cluster) -> None:
+def test_b27d_torchrun_itself_warns_about_node_rank(cluster: Cluster) -> None:
     server = cluster.server()
     agent = cluster.agent(server, "b27d", "1", "sleep=0.1", flags=["--node-rank", "1"])
     assert agent.wait() == 0
@@ -65,7 +65,7 @@ def test_b27d_torchrun_s_node_rank_is_torchrun_s_own_warning(cluster: Cluster) -
 
 
 def test_b28_ranks_stay_with_their_nodes(cluster: Cluster) -> None:
-    server = cluster.server("--flap-window", "0s")  # newcomers are killed one after the other
+    server = cluster.server("--flap-window", "0s")  # The test kills one newcomer after another.
     rules: dict[str, Any] = {"min_nodes": 3, "max_nodes": 4}
     world = cluster.world(server, "b28", 4, **rules)
     for round_ in range(10 if cluster.full else 3):
@@ -97,7 +97,7 @@ def test_b28_b29b_a_standby_takes_the_vacated_rank(cluster: Cluster) -> None:
 
 
 def _world_with_standby(cluster: Cluster, run: str, join_timeout_s: float = 30) -> list[Node]:
-    """Four participants and, last, one standby."""
+    """Return four participants, followed by one standby."""
     server = cluster.servers[0]
     world = cluster.world(server, run, 4, lease_s=3, join_timeout_s=join_timeout_s)
     world.append(
@@ -109,7 +109,7 @@ def _world_with_standby(cluster: Cluster, run: str, join_timeout_s: float = 30) 
     return world
 
 
-def test_b29a_a_standby_restarts_nobody_and_does_not_time_out(cluster: Cluster) -> None:
+def test_b29a_a_standby_causes_no_restart_and_does_not_time_out(cluster: Cluster) -> None:
     server = cluster.server()
     world = _world_with_standby(cluster, "b29a", join_timeout_s=4)
     stays(
@@ -131,7 +131,7 @@ def test_b29c_failing_workers_never_cost_an_active_node_its_place(cluster: Clust
     chosen = random.Random(29)
     for round_ in range(rounds):
         node = chosen.choice(active)
-        node.do("join")  # what an agent does when its worker fails and restarts are left
+        node.do("join")  # An agent does this when its worker fails with restarts left.
         for other in active:
             other.joined(4, 8, above=round_ + 1)
         assert server.generation(run) == round_ + 2

@@ -1,4 +1,4 @@
-"""B13, S26-S29, L7, L12: the server is killed, stopped, started again, short of disk, and damaged."""
+"""B13, S26-S29, L7, L12: the server restarts, runs out of disk space or finds damaged state."""
 
 import contextlib
 import random
@@ -18,19 +18,19 @@ from tests.kit.server import SERVER, Server, refusal
 from tests.kit.wait import stays, until
 
 BACK_S = 15.0
-"""Patience for all clients to be back. The measured times are printed; the bounds of L7 are for benches."""
+"""This only catches a client that is stuck. The benchmarks check the bounds of L7."""
 
 STOPPED_S = 5.0
-"""L12: from SIGTERM to the end."""
+"""The server must exit this soon after SIGTERM (L12)."""
 
 
 def trio(cluster: Cluster, server: Server, run: str, **options: Any) -> list[Node]:
-    """Three raw nodes in a world of three, which may become smaller."""
+    """Form a world of three nodes that may shrink to two."""
     return cluster.world(server, run, 3, **{"min_nodes": 2, "max_nodes": 3} | options)
 
 
 def back(server: Server, run: str, count: int, timeout_s: float) -> None:
-    """Wait until so many participants have their connection again."""
+    """Wait until `count` participants have reconnected."""
 
     def states() -> list[str]:
         return [member.state for member in server.members(run)]
@@ -43,15 +43,13 @@ def back(server: Server, run: str, count: int, timeout_s: float) -> None:
 
 
 def said(agent: Agent, what: str) -> int:
-    """How many lines of an agent say so of its connection."""
+    """Count the agent's log lines about its connection that contain a text."""
     return sum("connection to" in line and what in line for line in agent.log.splitlines())
 
 
 @pytest.mark.torch
 @pytest.mark.timeout(240)
-def test_b13_training_does_not_notice_that_the_server_was_killed_and_a_node_can_join_after(
-    cluster: Cluster,
-) -> None:
+def test_b13_training_survives_a_server_kill_and_can_scale_up(cluster: Cluster) -> None:
     server = cluster.durable_server()
     work = ("gloo", "hold")
     agents = cluster.agents(3, server, "b13", "2:4", *work)
@@ -90,9 +88,7 @@ def test_b13_training_does_not_notice_that_the_server_was_killed_and_a_node_can_
 @pytest.mark.torch
 @pytest.mark.full
 @pytest.mark.timeout(240)
-def test_an_agent_that_died_while_the_server_was_away_is_missed_by_the_others(
-    cluster: Cluster,
-) -> None:
+def test_an_agent_that_died_during_an_outage_is_removed(cluster: Cluster) -> None:
     server = cluster.durable_server()
     agents = cluster.agents(3, server, "gone", "2:3", "gloo", "hold")
     in_world(agents, 3, event="gloo")
@@ -107,10 +103,8 @@ def test_an_agent_that_died_while_the_server_was_away_is_missed_by_the_others(
 
 @pytest.mark.torch
 @pytest.mark.timeout(180)
-def test_collectives_go_on_without_the_store_that_was_lost_and_the_next_generation_has_a_new_one(
-    cluster: Cluster,
-) -> None:
-    """worker_store=server: torch never connects a store anew, and does not need it for what runs."""
+def test_collectives_survive_the_loss_of_the_store_on_the_server(cluster: Cluster) -> None:
+    """torch never reconnects to a store, so only the next generation has one again."""
     server = cluster.durable_server()
     options: dict[str, Any] = {"conf": {"worker_store": "server"}, "restarts": 3}
     agents = cluster.agents(2, server, "served", "2:3", "gloo", "forever", **options)
@@ -136,9 +130,7 @@ def test_collectives_go_on_without_the_store_that_was_lost_and_the_next_generati
     assert "workers' store: 3 of 3 connected" in shown
 
 
-def test_b13_a_node_that_died_while_the_server_was_away_is_lost_a_lease_after_it_is_back(
-    cluster: Cluster,
-) -> None:
+def test_b13_a_node_that_died_during_an_outage_expires_after_a_lease(cluster: Cluster) -> None:
     server = cluster.durable_server()
     *survivors, victim = trio(cluster, server, "died", lease_s=2)
     server.kill()
@@ -152,7 +144,7 @@ def test_b13_a_node_that_died_while_the_server_was_away_is_lost_a_lease_after_it
     assert formed - ready > 1, "it had a lease to come back"
 
 
-def test_b13_a_node_that_came_while_the_server_was_away_gets_in_after(cluster: Cluster) -> None:
+def test_b13_a_node_that_started_during_an_outage_joins_afterwards(cluster: Cluster) -> None:
     server = cluster.durable_server()
     room: dict[str, Any] = {"max_nodes": 4, "last_call_timeout_s": 0.5}
     nodes = trio(cluster, server, "came", **room)
@@ -166,10 +158,8 @@ def test_b13_a_node_that_came_while_the_server_was_away_gets_in_after(cluster: C
     assert "node_lost" not in server.log
 
 
-def test_b13_a_node_that_comes_after_two_restarts_is_taken_for_nobody_else(
-    cluster: Cluster,
-) -> None:
-    """Its session is a new one: it must not be told what was the answer to somebody else's requests."""
+def test_b13_sessions_are_not_reused_after_two_restarts(cluster: Cluster) -> None:
+    """A newcomer must not receive the recorded replies of another node."""
     server = cluster.durable_server()
     room: dict[str, Any] = {"max_nodes": 4, "last_call_timeout_s": 0.5}
     nodes = trio(cluster, server, "twice", **room)
@@ -219,7 +209,7 @@ def test_b13_barriers_and_waits_in_progress_are_completed_after_a_kill(cluster: 
         assert outcomes[0]["payloads"] == met["payloads"]
         assert outcomes[0]["round"] == met["round"] == 1
     assert sorted(met["payloads"]) == ["one", "three", "two"]
-    # A round that was decided before the kill is the same for one who comes to it only now.
+    # A late arrival gets the result that the round had before the kill.
     same = n3.ask("barrier", name="alone", timeout=5)
     assert same["error"] == "BarrierTimeout", same
     assert {node.number for node in (n1, n2, n3)} == {1}
@@ -227,17 +217,17 @@ def test_b13_barriers_and_waits_in_progress_are_completed_after_a_kill(cluster: 
 
 
 @pytest.mark.timeout(180)
-def test_b13d_l12_sigterm_ends_at_once_tells_the_clients_and_their_waits_outlive_it(
+def test_b13d_l12_waits_survive_a_graceful_restart(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """In-process clients: of 100 (in short 20), every fifth waits for something."""
+    """Every fifth client waits for a key or a barrier."""
     server = cluster.durable_server()
     size = 100 if cluster.full else 20
     pool = cluster.enter_context(ThreadPoolExecutor(size))
     clients = [cluster.client(server, "b13d", min_nodes=size, lease_s=10) for _ in range(size)]
     worlds = list(pool.map(lambda client: client.join(timeout=60), clients))
     waiting = list(range(0, size, 5))
-    ranks = [worlds[i].rank for i in (*waiting[::2], 1)]  # 1 comes to the barrier at the end
+    ranks = [worlds[i].rank for i in (*waiting[::2], 1)]  # Client 1 arrives last.
     ends: list[Future[Any]] = [
         pool.submit(worlds[i].barrier, "meet", members=ranks, payload=b"p")
         if i in waiting[::2]
@@ -245,7 +235,7 @@ def test_b13d_l12_sigterm_ends_at_once_tells_the_clients_and_their_waits_outlive
         for i in waiting
     ]
     server.wait_for_arrivals("b13d", "meet", len(ranks) - 1)
-    for i in waiting:  # behind the wait on the same connection: so the server has that as well
+    for i in waiting:  # The reply to a later request proves that the server has the wait.
         flight = clients[i]._engine.session._in_flight
         until(lambda flight=flight: len(list(flight)) == 1, 5, "it waits")  # type: ignore[misc]
         worlds[i].kv.check(["x"])
@@ -267,9 +257,7 @@ def test_b13d_l12_sigterm_ends_at_once_tells_the_clients_and_their_waits_outlive
 
 
 @pytest.mark.timeout(900)
-def test_s26_l7_counters_and_barriers_are_exact_over_many_kills_and_all_come_back(
-    cluster: Cluster,
-) -> None:
+def test_s26_l7_counters_and_barriers_stay_exact_over_many_kills(cluster: Cluster) -> None:
     kills, size, pace_s = (50, 200, 0.2) if cluster.full else (5, 20, 0.05)
     server, rng = cluster.durable_server(), random.Random(13)
     herd = cluster.start("counters", server.endpoint, "herd", size=size, every=5, pace_s=pace_s)
@@ -287,10 +275,8 @@ def test_s26_l7_counters_and_barriers_are_exact_over_many_kills_and_all_come_bac
 
 
 @pytest.mark.timeout(300)
-def test_l12_requests_that_meet_a_stopping_server_are_done_by_the_next_one(
-    cluster: Cluster,
-) -> None:
-    """Clients that always have a request under way: at every SIGTERM some of them meet the end."""
+def test_l12_the_next_server_completes_requests_that_met_a_shutdown(cluster: Cluster) -> None:
+    """The clients always have requests in flight, so each SIGTERM interrupts some."""
     stops, size = (20, 100) if cluster.full else (3, 20)
     server = cluster.durable_server()
     herd = cluster.start("counters", server.endpoint, "stops", size=size, every=25, pace_s=0)
@@ -312,7 +298,7 @@ def test_s29_without_state_a_restart_is_the_end_of_every_generation(cluster: Clu
         ended = node.wait_for("ended")
         assert ended["kind"] == "server_restarted"
         assert ended["number"] == 1
-    assert nodes[0].outcome(wait, 5)["error"] == "UnknownEpoch"  # a GenerationEnded
+    assert nodes[0].outcome(wait, 5)["error"] == "UnknownEpoch"  # It is a GenerationEnded.
     new = {node.wait_for("joined", count=2)["fence"] for node in nodes}
     assert len(old) == len(new) == 1
     assert parse_fence(new.pop()) > parse_fence(old.pop())
@@ -321,9 +307,7 @@ def test_s29_without_state_a_restart_is_the_end_of_every_generation(cluster: Clu
 @pytest.mark.torch
 @pytest.mark.full
 @pytest.mark.timeout(240)
-def test_s29_without_state_agents_restart_their_workers_once_in_a_new_generation(
-    cluster: Cluster,
-) -> None:
+def test_s29_without_state_a_restart_restarts_the_workers_once(cluster: Cluster) -> None:
     server = cluster.server("--state", "memory")
     agents = cluster.agents(2, server, "s29a", "2", "gloo", "hold")
     old = {agent.in_world(2, event="gloo")["RDZV_FENCE"] for agent in agents}
@@ -349,9 +333,7 @@ def test_s30_a_second_server_on_the_same_state_is_refused_in_one_line(cluster: C
 
 
 @pytest.mark.parametrize("where", ["value", pytest.param("page", marks=pytest.mark.full)])
-def test_s27_a_damaged_database_is_named_and_not_served_until_it_is_repaired(
-    cluster: Cluster, where: str
-) -> None:
+def test_s27_a_damaged_database_is_refused_until_repaired(cluster: Cluster, where: str) -> None:
     server = cluster.durable_server()
     node = cluster.node(server, "damaged", min_nodes=1)
     node.joined(1)
@@ -367,7 +349,7 @@ def test_s27_a_damaged_database_is_named_and_not_served_until_it_is_repaired(
     line = refusal("--data-dir", str(path.parent))
     assert str(path) in line
     assert "rdzv-server --repair" in line
-    refusal("--data-dir", str(path.parent))  # and again: nothing was made good in silence
+    refusal("--data-dir", str(path.parent))  # The first attempt must not have repaired it.
     assert path.read_bytes() == bytes(data)
 
     mended = execute(*SERVER, "--data-dir", str(path.parent), "--repair")
@@ -383,7 +365,7 @@ SMALL_DISK = 'mkdir -p "$0" && mount -t tmpfs -o size=1m,mode=700 tmpfs "$0" && 
 
 
 class SmallDisk:
-    """A server with its state on a file system of 1 MiB, which only its own namespace has."""
+    """A server whose state is on a 1 MiB file system in a private mount namespace."""
 
     def __init__(self, cluster: Cluster) -> None:
         need_root("unshare", "mount")
@@ -396,7 +378,6 @@ class SmallDisk:
         self._filler = Path(f"/proc/{self.server.pid}/root{self.folder}/filler")
 
     def fill(self) -> None:
-        """Take all that is left."""
         with open(self._filler, "wb", buffering=0) as file, contextlib.suppress(OSError):
             while file.write(b"x" * 4096):
                 pass
@@ -406,7 +387,7 @@ class SmallDisk:
 
 
 @pytest.mark.root
-def test_s28_a_full_disk_holds_up_what_must_be_stored_and_costs_no_node(cluster: Cluster) -> None:
+def test_s28_a_full_disk_delays_writes_and_loses_no_node(cluster: Cluster) -> None:
     disk = SmallDisk(cluster)
     server = disk.server
     n1, n2, n3 = trio(cluster, server, "full", lease_s=1)
@@ -446,9 +427,7 @@ def test_s28_a_full_disk_holds_up_what_must_be_stored_and_costs_no_node(cluster:
 
 
 @pytest.mark.root
-def test_s28_a_node_whose_connection_breaks_while_the_disk_is_full_is_let_in_again(
-    cluster: Cluster,
-) -> None:
+def test_s28_a_node_survives_a_reconnect_while_the_disk_is_full(cluster: Cluster) -> None:
     disk = SmallDisk(cluster)
     server = disk.server
     proxy = cluster.proxy(server.port)

@@ -1,4 +1,4 @@
-"""S30, T23: servers that take turns. State is in a real etcd; the one that leads is killed, paused and cut off."""
+"""S30, T23: two servers share a real etcd, and the leader is killed, paused or cut off."""
 
 import json
 import signal
@@ -18,7 +18,7 @@ from tests.kit.wait import until
 from tests.ports import free_port
 
 LEASE_S = 2
-"""The shortest that there is: tests wait for its end."""
+"""This is the shortest leader lease allowed. The tests wait for it to expire."""
 
 PATIENCE_S = 30.0
 
@@ -30,7 +30,6 @@ pytestmark = [
 
 @pytest.fixture
 def store(cluster: Cluster) -> Etcd:
-    """One etcd process."""
     return cluster.etcd()
 
 
@@ -41,7 +40,7 @@ def server(cluster: Cluster, state: str, *flags: str) -> Server:
 
 
 def two(cluster: Cluster, state: str, *flags: str) -> tuple[Server, Server]:
-    """The one that leads, and the one that stands by."""
+    """Start a leader and a standby."""
     first, second = (server(cluster, state, *flags) for _ in range(2))
     first.logged("leading")
     second.logged("standby")
@@ -52,9 +51,7 @@ def endpoints(*servers: Server) -> str:
     return ",".join(each.endpoint for each in servers)
 
 
-def test_s30_a_client_that_knows_only_the_standby_is_served_by_the_leader(
-    cluster: Cluster, store: Etcd
-) -> None:
+def test_s30_a_standby_redirects_clients_to_the_leader(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     with Client(second.endpoint, run="r", min_nodes=1) as client:
         world = client.join(timeout=20)
@@ -82,7 +79,7 @@ def test_a_standby_is_alive_and_not_ready(cluster: Cluster, store: Etcd) -> None
     assert float(epoch.split()[1]) == float(first.ready["epoch"])
 
 
-def test_a_leader_that_ends_in_order_hands_over_at_once(cluster: Cluster, store: Etcd) -> None:
+def test_a_leader_that_shuts_down_hands_over_at_once(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state(), "--leader-lease", "60s")
     with Client(endpoints(first, second), run="r", min_nodes=1) as client:
         world = client.join(timeout=20)
@@ -92,9 +89,7 @@ def test_a_leader_that_ends_in_order_hands_over_at_once(cluster: Cluster, store:
     assert second.log_lines("leading")
 
 
-def test_s30_the_next_leader_goes_on_with_the_same_generation_and_every_acknowledged_write(
-    cluster: Cluster, store: Etcd
-) -> None:
+def test_s30_failover_keeps_the_generation_and_all_writes(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     with Client(endpoints(first, second), run="r", min_nodes=1) as client:
         world = client.join(timeout=20)
@@ -116,9 +111,7 @@ def test_s30_the_next_leader_goes_on_with_the_same_generation_and_every_acknowle
         assert status is None or status.fence == world.fence
 
 
-def test_s30_a_paused_leader_says_nothing_more_drops_its_clients_and_stands_by(
-    cluster: Cluster, store: Etcd
-) -> None:
+def test_s30_a_paused_leader_steps_down_without_serving(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     with (
         Client(first.endpoint, run="r", min_nodes=1, lease_s=600) as stays_there,
@@ -128,7 +121,7 @@ def test_s30_a_paused_leader_says_nothing_more_drops_its_clients_and_stands_by(
         assert old.kv.add("n", 1) == 1
         first.signal(signal.SIGSTOP)
         second.logged("leading")
-        # Asked while it is paused, and answered by whoever leads when somebody does.
+        # The old leader must not serve these requests when it wakes up.
         seen_by = first.log_lines("node_resumed")
         first.signal(signal.SIGCONT)
         assert old.kv.add("n", 1) == 2
@@ -143,9 +136,7 @@ def test_s30_a_paused_leader_says_nothing_more_drops_its_clients_and_stands_by(
     assert store.ctl("get", "/rdzv/test/leader", "--print-value-only") == second.endpoint
 
 
-def test_s30_a_leader_that_is_cut_off_from_etcd_is_silent_before_the_next_one_leads(
-    cluster: Cluster, store: Etcd
-) -> None:
+def test_s30_a_cut_off_leader_steps_down_before_failover(cluster: Cluster, store: Etcd) -> None:
     member = store.members[0]
     proxy = cluster.proxy(member.client_port)
     first = server(cluster, f"etcd://{proxy.endpoint}/rdzv/test")
@@ -169,9 +160,7 @@ def _stamp(line: str) -> str:
     return line.split(maxsplit=1)[0]
 
 
-def test_without_etcd_nobody_leads_and_everything_goes_on_when_it_is_back(
-    cluster: Cluster, store: Etcd
-) -> None:
+def test_a_job_survives_an_outage_of_etcd(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     member = store.members[0]
     with Client(endpoints(first, second), run="r", min_nodes=1) as client:
@@ -186,26 +175,24 @@ def test_without_etcd_nobody_leads_and_everything_goes_on_when_it_is_back(
 
 
 def refused(*flags: str) -> str:
-    """What a server says that does not start."""
+    """Return the error of a server that refuses to start."""
     return refusal("--port", str(free_port()), *flags).splitlines()[-1]
 
 
-def test_t23_a_prefix_of_another_cluster_is_refused_with_both_names(
-    cluster: Cluster, store: Etcd
-) -> None:
+def test_t23_the_prefix_of_another_cluster_is_refused(cluster: Cluster, store: Etcd) -> None:
     server(cluster, store.state(), "--cluster-id", "east")
     line = refused("--state", store.state(), "--cluster-id", "west")
     assert "belongs to cluster 'east', and this server is of cluster 'west'" in line
     assert server(cluster, store.state("rdzv/west"), "--cluster-id", "west").ready["epoch"] != "0"
 
 
-def test_t23_a_prefix_with_keys_of_something_else_is_refused(cluster: Cluster, store: Etcd) -> None:
+def test_t23_a_prefix_with_foreign_keys_is_refused(cluster: Cluster, store: Etcd) -> None:
     store.ctl("put", "/registry/pods/a", "x")
     line = refused("--state", store.state("registry"))
     assert "keys of something else below this prefix (b'/registry/pods/a')" in line
 
 
-def test_t23_etcd_with_tls_and_certificates_of_clients(cluster: Cluster) -> None:
+def test_t23_etcd_with_mutual_tls(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     cert, mine = keys.cert("127.0.0.1"), keys.cert("rdzv")
     running = cluster.etcd(
@@ -253,7 +240,7 @@ def test_t23_etcd_with_users_and_passwords(cluster: Cluster, store: Etcd) -> Non
     assert str(folder / "none") in refused("--state", store.state(), *user, str(folder / "none"))
 
 
-def test_an_etcd_that_is_not_there_is_one_line_that_names_it(cluster: Cluster) -> None:
+def test_an_unreachable_etcd_is_named_in_one_line(cluster: Cluster) -> None:
     port = free_port()
     began = time.monotonic()
     line = refused("--state", f"etcd://127.0.0.1:{port}/rdzv")
@@ -263,9 +250,7 @@ def test_an_etcd_that_is_not_there_is_one_line_that_names_it(cluster: Cluster) -
 
 @pytest.mark.torch
 @pytest.mark.timeout(240)
-def test_s30_training_does_not_notice_that_another_server_leads(
-    cluster: Cluster, store: Etcd
-) -> None:
+def test_s30_training_does_not_notice_a_failover(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     where = endpoints(first, second)
     agents = cluster.agents(2, where, "ha", "2:4", "gloo", "hold")

@@ -1,8 +1,7 @@
-"""Byte for byte: what a TCPStore client sees of this server is what it sees of torch's own.
+"""A TCPStore client gets the same bytes from this server as from torch's own.
 
-Each case is a script of bytes that is played to both servers, and everything a client can observe is
-compared: what comes back on which connection after which step, and whether it is closed. Where the
-C++ server has an accident that is not worth copying, the case says so and what ours does instead.
+Each case is played to both servers. After each step, the test compares what every connection has
+received and whether it is closed. `OURS` lists the quirks of the C++ server that we do not copy.
 """
 
 import contextlib
@@ -60,10 +59,10 @@ for _ in sys.stdin:
 """Each line on stdin starts another server."""
 
 Step = tuple[str, bytes]
-"""A connection by its letter, and what it sends. Lower case: with a hello first."""
+"""The letter of a connection and the bytes that it sends. A lowercase one sends a hello first."""
 
 Reads = dict[str, bytes]
-"""What could be read on each connection after a step."""
+"""The bytes that each connection has received after a step."""
 
 
 @dataclass(frozen=True)
@@ -184,7 +183,7 @@ SAME: dict[str, Case] = {
         ("a", barrier(b"/b", 2)), ("a", CANCEL), ("b", barrier(b"/b", 2)), ("b", get(b"/b"))),
     "barrier: no number": case(("b", set_(b"/b", b"x")), ("a", barrier(b"/b", 2)), ("b", get(b"/b"))),
     "barrier: a number before": alone(set_(b"/b", b"4") + barrier(b"/b", 5) + get(b"/b")),
-    # what closes a connection
+    # errors that close a connection
     "op 19": alone(b"\x13"), "op 255": alone(b"\xff"), "a second hello": alone(HELLO),
     "an answer, then a wrong op": case(("b", ping(1)), ("a", set_(b"/a", b"1") + get(b"/a")), ("a", b"\x40"), ("b", get(b"/a"))),
     "key at its limit": alone(set_(b"k" * 8192, b"v") + get(b"k" * 8192)),
@@ -225,7 +224,7 @@ OURS: dict[str, tuple[Case, list[Reads]]] = {
         case(("a", multi_set((b"/k", b"1"), (b"/l", b"2"))[:-9]), ("b", check(b"/k"))),
         [{}, {"b": NO}]),
 }  # fmt: skip
-"""Accidents of the C++ server that are not copied, and what a client reads here after each step."""
+"""Cases in which we differ from the C++ server on purpose, with the replies that we give."""
 
 
 class Player:
@@ -243,7 +242,7 @@ class Player:
         return sock
 
     def ask(self, data: bytes, answer_bytes: int) -> bytes:
-        """On a connection of its own."""
+        """Send a request on the control connection, and return the reply."""
         self._control.sendall(data)
         got = b""
         while len(got) < answer_bytes:
@@ -251,7 +250,6 @@ class Player:
         return got
 
     def play(self, script: Case) -> list[Reads]:
-        """What every connection could read after each step."""
         return [self._step(name, data) for name, data in script.steps]
 
     def _step(self, name: str, data: bytes) -> Reads:
@@ -259,8 +257,8 @@ class Player:
             self._socks[name] = self._connect(HELLO if name.islower() else b"")
         with contextlib.suppress(ConnectionError):
             self._socks[name].sendall(data)
-        # Both servers are one loop: when these are answered, what was sent before has been done, and
-        # what it wakes has been written.
+        # Each server runs one event loop. Once it has answered these pings, it has handled the step
+        # and written to all clients that the step woke.
         for _ in range(6 + len(data) // 32768):
             self.ask(ping(1), 4)
         reads = {letter: self._read(sock) for letter, sock in self._socks.items()}
@@ -291,7 +289,7 @@ def torch_servers() -> Iterator["subprocess.Popen[str]"]:
     process = subprocess.Popen(
         [sys.executable, "-c", TORCH_SERVERS],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-        # It asks DNS for the name of every fiftieth client, and waits for it.
+        # torch blocks on a DNS lookup for every fiftieth client.
         env=os.environ | {"RES_OPTIONS": "timeout:1 attempts:1"},
     )  # fmt: skip
     yield process
@@ -320,7 +318,7 @@ def our_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture
 def ours(our_server: Server) -> Iterator[Player]:
-    """At an empty store: the last case's clients may not all be gone yet."""
+    """Wait for an empty store, because the clients of the last case may still be closing."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         player = Player(our_server.port)
@@ -333,7 +331,7 @@ def ours(our_server: Server) -> Iterator[Player]:
 
 
 def sorted_keys(reads: list[Reads]) -> list[Reads]:
-    """With the keys of the last answer in order."""
+    """Sort the keys in the last reply."""
     data = reads[-1]["a"]
     keys, at = [], 8
     while at < len(data):
@@ -344,9 +342,7 @@ def sorted_keys(reads: list[Reads]) -> list[Reads]:
 
 
 @pytest.mark.parametrize("script", SAME.values(), ids=SAME)
-def test_a_client_cannot_tell_it_from_torch_s_own(
-    ours: Player, theirs: Player, script: Case
-) -> None:
+def test_replies_match_those_of_torch(ours: Player, theirs: Player, script: Case) -> None:
     seen, meant = ours.play(script), theirs.play(script)
     assert any(meant), "nothing to compare"
     if script.sorted:
@@ -355,7 +351,7 @@ def test_a_client_cannot_tell_it_from_torch_s_own(
 
 
 @pytest.mark.parametrize(("script", "meant"), OURS.values(), ids=OURS)
-def test_accidents_of_the_other_server_are_not_copied(
+def test_quirks_are_not_copied(
     ours: Player, theirs: Player, script: Case, meant: list[Reads]
 ) -> None:
     assert ours.play(script) == meant

@@ -1,4 +1,4 @@
-"""TLS: who may talk to whom, with which certificate, and how certificates are exchanged under running jobs."""
+"""TLS checks the certificates of both sides, and they can be rotated under running jobs."""
 
 import datetime
 import socket
@@ -42,7 +42,7 @@ def encrypted(cluster: Cluster) -> Encrypted:
 
 
 def serial(server: Server, ca: Path, cert: Path) -> int:
-    """Of the certificate that a new connection is shown."""
+    """Return the serial number of the certificate that a new connection gets."""
     context = ssl.create_default_context(cafile=str(ca))
     context.load_cert_chain(cert)
     with (
@@ -53,9 +53,7 @@ def serial(server: Server, ca: Path, cert: Path) -> int:
         return int(found["serialNumber"], 16)
 
 
-def test_t4_a_certificate_lets_a_node_in_under_its_own_name_only(
-    cluster: Cluster, encrypted: Encrypted
-) -> None:
+def test_t4_a_certificate_is_valid_for_one_node(cluster: Cluster, encrypted: Encrypted) -> None:
     tls = encrypted.keys.node("node-3")
     cluster.node(encrypted.server, "job", node_id="node-3", **tls).joined(1)
     made_up = cluster.node(encrypted.server, "other", name="node-3", **tls)
@@ -68,7 +66,7 @@ def test_t4_a_certificate_lets_a_node_in_under_its_own_name_only(
 
 
 @pytest.mark.parametrize("kind", ["none", "of another authority", "expired"])
-def test_t4_bad_certificates_of_clients_get_nowhere(
+def test_t4_bad_client_certificates_are_refused(
     cluster: Cluster, encrypted: Encrypted, kind: str
 ) -> None:
     keys = encrypted.keys
@@ -93,9 +91,7 @@ def test_t4_bad_certificates_of_clients_get_nowhere(
         ("for another name", "the server's certificate is not for '127.0.0.1'"),
     ],
 )
-def test_t4_bad_certificates_of_servers_are_refused_at_once(
-    cluster: Cluster, kind: str, text: str
-) -> None:
+def test_t4_bad_server_certificates_are_refused(cluster: Cluster, kind: str, text: str) -> None:
     keys = Keys(cluster.folder)
     cert = {
         "expired": lambda: keys.cert(*SERVER_NAMES, **EXPIRED),
@@ -110,7 +106,7 @@ def test_t4_bad_certificates_of_servers_are_refused_at_once(
     assert "RDZV-E014" in line
 
 
-def test_a_server_known_by_another_name_is_asked_for_that(cluster: Cluster) -> None:
+def test_tls_server_name_overrides_the_host(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     server = cluster.server("--tls-cert", str(keys.cert("elsewhere.example")))
     assert (
@@ -133,7 +129,7 @@ def test_t4_plain_text_on_the_tls_port_is_closed(encrypted: Encrypted) -> None:
     assert "tls_ca" in plain.stderr
 
 
-def test_tls_against_a_plain_server_says_so(cluster: Cluster) -> None:
+def test_tls_to_a_plain_server_names_the_setting(cluster: Cluster) -> None:
     server, keys = cluster.server(), Keys(cluster.folder)
     done = server.rdzv("--timeout", "1", "status", tls_ca=str(keys.ca_file))
     assert done.returncode == 1
@@ -141,9 +137,7 @@ def test_tls_against_a_plain_server_says_so(cluster: Cluster) -> None:
     assert len(done.stderr.splitlines()) == 1
 
 
-def test_t4_a_new_certificate_is_shown_after_a_reload_and_nodes_stay(
-    cluster: Cluster, encrypted: Encrypted
-) -> None:
+def test_t4_a_reload_rotates_the_certificate(cluster: Cluster, encrypted: Encrypted) -> None:
     keys, server = encrypted.keys, encrypted.server
     node = cluster.node(server, "job", node_id="node-3", **keys.node("node-3"))
     node.joined(1)
@@ -174,9 +168,7 @@ def test_a_bad_file_is_one_line_and_exit_code_2(cluster: Cluster, flag: str) -> 
 
 
 @pytest.mark.torch
-def test_a_torchrun_job_trains_over_mutual_tls_with_a_token_and_survives_a_loss(
-    cluster: Cluster,
-) -> None:
+def test_a_job_with_mutual_tls_and_a_token_survives_a_node_loss(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     master, file = keys.master()
     host = socket.gethostname()

@@ -1,4 +1,4 @@
-"""A token in force: real torchrun jobs get in with it, nobody without, and nobody learns it."""
+"""A server with a token admits only clients that have it, and the token never leaks."""
 
 import os
 import socket
@@ -23,7 +23,7 @@ from tests.kit.server import Server, refusal
 
 
 class Guarded:
-    """A server with a token in force, and that token."""
+    """A server that requires a token, and that token."""
 
     def __init__(self, cluster: Cluster, *flags: str, **options: object) -> None:
         self.keys = Keys(cluster.folder)
@@ -39,9 +39,7 @@ def guarded(cluster: Cluster) -> Guarded:
     return Guarded(cluster)
 
 
-def test_b40_b_without_a_token_or_with_a_wrong_one_nobody_gets_in(
-    cluster: Cluster, guarded: Guarded
-) -> None:
+def test_b40b_a_missing_or_wrong_token_is_refused(cluster: Cluster, guarded: Guarded) -> None:
     inside = cluster.node(guarded.server, "secret-run", token_file=str(guarded.file))
     inside.joined(1)
     wrong = guarded.keys.file(Token(EVERYTHING, os.urandom(32)))
@@ -68,9 +66,7 @@ def test_b40_b_without_a_token_or_with_a_wrong_one_nobody_gets_in(
     assert len(guarded.server.members("secret-run")) == 1
 
 
-def test_t3_a_run_token_opens_its_run_and_shows_no_other(
-    cluster: Cluster, guarded: Guarded
-) -> None:
+def test_t3_a_run_token_opens_only_its_run(cluster: Cluster, guarded: Guarded) -> None:
     keys, server = guarded.keys, guarded.server
     mine, looking = (
         keys.of_run(guarded.master, "mine", scope) for scope in (Scope.JOIN, Scope.READ)
@@ -96,7 +92,7 @@ def test_t3_a_run_token_opens_its_run_and_shows_no_other(
     assert outsider.wait_for("refused")["error"] == "Unauthenticated"
 
 
-def test_the_readmes_commands_make_a_token_and_a_run_token(cluster: Cluster) -> None:
+def test_token_new_makes_a_master_token_and_a_run_token(cluster: Cluster) -> None:
     folder = cluster.folder / leaks.HOME
     folder.mkdir()
     command = f"{sys.executable} -m rdzv"
@@ -131,9 +127,7 @@ def test_t20_a_bad_token_file_is_one_line_and_exit_code_2(
     assert "hunter2" not in stderr
 
 
-def test_two_tokens_are_valid_during_a_rotation_and_the_old_one_is_not_after_it(
-    cluster: Cluster, guarded: Guarded
-) -> None:
+def test_both_tokens_are_valid_only_during_a_rotation(cluster: Cluster, guarded: Guarded) -> None:
     keys, server, file = guarded.keys, guarded.server, guarded.file
     old = keys.file(guarded.master)
     cluster.node(server, "job", token_file=str(old)).joined(1)
@@ -169,9 +163,7 @@ def test_a_node_takes_the_new_token_when_it_reconnects(cluster: Cluster, guarded
 
 
 @pytest.mark.torch
-def test_t2_a_torchrun_job_trains_with_a_run_token_and_survives_a_loss(
-    cluster: Cluster, guarded: Guarded
-) -> None:
+def test_t2_a_job_with_a_run_token_survives_a_loss(cluster: Cluster, guarded: Guarded) -> None:
     conf = {"token_file": str(guarded.keys.of_run(guarded.master, "job"))}
     agents = cluster.agents(2, guarded.server, "job", "1:2", "gloo", "hold", restarts=3, conf=conf)
     in_world(agents, 2, event="gloo")
@@ -180,9 +172,7 @@ def test_t2_a_torchrun_job_trains_with_a_run_token_and_survives_a_loss(
 
 
 @pytest.mark.torch
-def test_a_torchrun_job_without_the_token_says_so_in_its_last_line(
-    cluster: Cluster, guarded: Guarded
-) -> None:
+def test_torchrun_reports_a_missing_token(cluster: Cluster, guarded: Guarded) -> None:
     agent = cluster.agent(guarded.server, "job", "1")
     last = agent.error()
     assert "demands authentication; this client has no token" in last
@@ -200,7 +190,7 @@ def test_workers_attach_with_their_agents_token(cluster: Cluster, guarded: Guard
 
 @pytest.mark.torch
 @pytest.mark.root
-def test_t2_the_workers_store_lets_in_the_nodes_addresses_only(cluster: Cluster) -> None:
+def test_t2_the_worker_store_admits_only_addresses_of_nodes(cluster: Cluster) -> None:
     net = cluster.net()
     home, near, far = (net.host(n) for n in (1, 2, 3))
     guarded = Guarded(cluster, host=home.address, prefix=home.prefix())
@@ -236,19 +226,14 @@ def test_t2_the_workers_store_lets_in_the_nodes_addresses_only(cluster: Cluster)
         (("--tls-key", "k"), "need --tls-cert"),
     ],
 )
-def test_t2_flags_that_would_get_past_the_token_are_refused(
-    cluster: Cluster, flags: tuple[str, ...], text: str
-) -> None:
+def test_t2_unsafe_flags_are_refused(cluster: Cluster, flags: tuple[str, ...], text: str) -> None:
     keys = Keys(cluster.folder)
     _, path = keys.master()
     (line,) = refusal("--token-file", str(path), *flags).splitlines()
     assert text in line
 
 
-def test_t19_wrong_proofs_are_answered_late_and_right_ones_at_once(
-    cluster: Cluster, guarded: Guarded
-) -> None:
-    """A row of wrong guesses does not keep out who knows the token, from the same address."""
+def test_t19_wrong_proofs_do_not_lock_out_an_address(cluster: Cluster, guarded: Guarded) -> None:
     wrong = guarded.keys.file(Token(EVERYTHING, os.urandom(32)))
     for _ in range(3):
         assert guarded.server.rdzv("status", token_file=str(wrong)).returncode == 1
@@ -257,10 +242,7 @@ def test_t19_wrong_proofs_are_answered_late_and_right_ones_at_once(
     assert '"denied": 3' in shown.stdout
 
 
-def test_the_tokenless_client_of_a_tokenless_server_sends_what_it_always_sent(
-    cluster: Cluster,
-) -> None:
-    """Protocol version 1: a token adds its ticket to the hello, and nothing else."""
+def test_a_token_adds_only_a_ticket_to_the_hello(cluster: Cluster) -> None:
     heard: list[bytes] = []
     with socket.create_server(("127.0.0.1", 0)) as listening:
         listening.settimeout(20)

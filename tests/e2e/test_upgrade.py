@@ -1,6 +1,6 @@
-"""S34, B13: the server is upgraded under running jobs, and taken back; clients of both versions stay.
+"""S34, B13: jobs with clients of two versions survive an upgrade and a rollback of the server.
 
-The next version is one that exists in the tests only: see tests/nextversion.py.
+The next version exists only in the tests; see tests/nextversion.py.
 """
 
 import json
@@ -24,7 +24,7 @@ RUN = "upgrade"
 
 
 def world(cluster: Cluster, server: Server) -> list[Node]:
-    """Two nodes of this version and one that speaks the next one as well."""
+    """Start two nodes of this version and one that also speaks the next."""
     options: dict[str, Any] = {"min_nodes": 3, "max_nodes": 3, "lease_s": 20}
     nodes = [cluster.node(server, RUN, name=f"now{i}", **options) for i in (1, 2)]
     nodes.append(cluster.node(server, RUN, "next_version:node", name="next", **options))
@@ -33,7 +33,7 @@ def world(cluster: Cluster, server: Server) -> list[Node]:
 
 
 def spoken(server: Server) -> dict[str, int]:
-    """Protocol version of each node that is connected."""
+    """Return the protocol version of each connected node."""
     rows = server.members(RUN)
     return {row.name: row.protocol for row in rows if row.state == "participant"}
 
@@ -44,7 +44,7 @@ def all_speak(server: Server, next_speaks: int) -> None:
 
 
 def undisturbed(server: Server, nodes: list[Node], fence: str) -> None:
-    """The same sessions in the same generation."""
+    """Check that the sessions and the generation are still the same."""
     assert {node.wait_for("joined")["fence"] for node in nodes} == {fence}
     assert not any(node.events("ended") or len(node.events("joined")) > 1 for node in nodes)
     run = server.status(RUN)
@@ -53,7 +53,7 @@ def undisturbed(server: Server, nodes: list[Node], fence: str) -> None:
 
 
 def meet(nodes: list[Node], name: str) -> None:
-    """A barrier of all, and a key: each request in the version of its node."""
+    """Use a barrier and a key across both versions."""
     tags = [node.start("barrier", name=name, payload=node.name, timeout=30) for node in nodes]
     ends = [node.outcome(tag) for node, tag in zip(nodes, tags, strict=True)]
     assert all(end["good"] for end in ends), ends
@@ -64,9 +64,7 @@ def meet(nodes: list[Node], name: str) -> None:
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("way", ["stopped", "killed"])
-def test_s34_b13_jobs_do_not_notice_that_protocol_and_schema_of_the_server_are_upgraded(
-    cluster: Cluster, way: str
-) -> None:
+def test_s34_b13_jobs_survive_a_protocol_and_schema_upgrade(cluster: Cluster, way: str) -> None:
     server = cluster.durable_server()
     nodes = world(cluster, server)
     all_speak(server, 1)
@@ -104,9 +102,7 @@ def test_s34_b13_jobs_do_not_notice_that_protocol_and_schema_of_the_server_are_u
 
 
 @pytest.mark.timeout(180)
-def test_s34_an_upgrade_that_keeps_the_schema_can_be_taken_back_under_running_jobs(
-    cluster: Cluster,
-) -> None:
+def test_s34_jobs_survive_a_rollback_if_the_schema_is_unchanged(cluster: Cluster) -> None:
     server = cluster.durable_server()
     nodes = world(cluster, server)
     fence = str(nodes[0].wait_for("joined")["fence"])
@@ -119,9 +115,7 @@ def test_s34_an_upgrade_that_keeps_the_schema_can_be_taken_back_under_running_jo
     undisturbed(server, nodes, fence)
 
 
-def test_a_schema_that_was_upgraded_is_refused_by_the_server_of_before_in_one_line(
-    cluster: Cluster,
-) -> None:
+def test_an_old_server_refuses_an_upgraded_schema(cluster: Cluster) -> None:
     server = cluster.durable_server()
     server.stop()
     server.command = NEXT_SCHEMA
@@ -136,7 +130,7 @@ def test_a_schema_that_was_upgraded_is_refused_by_the_server_of_before_in_one_li
 
 
 def test_s2_a_copy_from_before_an_upgrade_goes_on_in_a_new_epoch(cluster: Cluster) -> None:
-    """What README says of the way back."""
+    """This is the documented way to roll back a schema."""
     server = cluster.durable_server()
     node = cluster.node(server, RUN, min_nodes=1, max_nodes=1)
     first = node.joined(1)
@@ -159,9 +153,7 @@ def test_s2_a_copy_from_before_an_upgrade_goes_on_in_a_new_epoch(cluster: Cluste
     assert node.ask("get", key="k", scope="run")["value"] == "kept"
 
 
-def test_s34_a_node_without_a_version_in_common_is_refused_with_those_of_both(
-    cluster: Cluster,
-) -> None:
+def test_s34_a_node_without_a_common_version_is_refused(cluster: Cluster) -> None:
     server = cluster.server()
     node = cluster.node(server, RUN, "next_version:node", min_nodes=1, max_nodes=1, only_next=True)
     refused = node.wait_for("refused")

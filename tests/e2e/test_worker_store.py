@@ -1,5 +1,4 @@
-"""The workers' store on the server: unmodified torchrun jobs, with `worker_store=server` and with
-torch's own c10d backend pointed at `--tcpstore`."""
+"""Unmodified jobs use the server as their store, with `worker_store=server` or `--tcpstore`."""
 
 from importlib import metadata
 from typing import Any
@@ -24,18 +23,18 @@ def torch_version() -> str:
 
 
 PARTS = ["gloo", "collectives", "groups", "mesh", "ddp"]
-if not torch_version().startswith("2.6."):  # whose FSDP needs a GPU
+if not torch_version().startswith("2.6."):  # In torch 2.6, FSDP needs a GPU.
     PARTS.append("fsdp")
 
 SERVED: dict[str, Any] = {"conf": {"worker_store": "server"}}
 PLAIN: dict[str, Any] = {"conf": {"is_host": "false"}, "backend": "c10d"}
-"""torch's own backend, whose store is then the server's main port."""
+"""These options make torch's own backend use the server's main port as its store."""
 
 
 def pair(
     cluster: Cluster, server: Server | str, run: str, *work: str, **options: Any
 ) -> list[Agent]:
-    """A job on two nodes."""
+    """Start a job on two nodes."""
     return cluster.agents(2, server, run, "2", *work, **options)
 
 
@@ -59,7 +58,7 @@ def test_everything_that_torch_builds_on_a_store_works(cluster: Cluster) -> None
     assert len(events(agents, "exit")) == 4
 
 
-def test_torch_s_own_backend_works_with_a_server_that_speaks_tcpstore(cluster: Cluster) -> None:
+def test_c10d_works_with_a_server_that_speaks_tcpstore(cluster: Cluster) -> None:
     server = cluster.server("--tcpstore")
     agents = pair(cluster, server, "plain", *PARTS, "barrier", nproc=2, **PLAIN)
     succeed(agents)
@@ -68,7 +67,7 @@ def test_torch_s_own_backend_works_with_a_server_that_speaks_tcpstore(cluster: C
     server.logged("tcpstore_closed")
 
 
-def test_a_second_job_of_torch_s_own_backend_finds_nothing_of_the_first(cluster: Cluster) -> None:
+def test_a_second_c10d_job_finds_no_keys_of_the_first(cluster: Cluster) -> None:
     server = cluster.server("--tcpstore")
     for attempt in range(2):
         agents = pair(cluster, server, "same-id", "gloo", name=f"j{attempt}", **PLAIN)
@@ -93,8 +92,8 @@ def test_a_restart_never_reads_the_keys_of_the_attempt_before(cluster: Cluster) 
 
 
 @pytest.mark.skipif(torch_version().startswith("2.6."), reason="measured with torch 2.13 and 2.14")
-def test_torch_s_own_backend_does_read_them(cluster: Cluster) -> None:
-    """The reason for a store of its own for each generation. If this fails, torch has mended it."""
+def test_a_restart_with_c10d_does_read_stale_keys(cluster: Cluster) -> None:
+    """This is why each generation gets its own store. If this fails, torch has fixed it."""
     port = free_port()
     agents = pair(
         cluster,
@@ -125,7 +124,7 @@ def test_the_store_can_have_a_range_of_ports(cluster: Cluster) -> None:
 
 
 def test_the_end_of_the_server_does_not_stop_running_collectives(cluster: Cluster) -> None:
-    """torch never reconnects a store; what runs goes on without it."""
+    """torch never reconnects to a store, but existing process groups do not need it."""
     server = cluster.server()
     agents = pair(
         cluster,
@@ -145,8 +144,8 @@ def test_the_end_of_the_server_does_not_stop_running_collectives(cluster: Cluste
 
 
 @pytest.mark.root
-def test_a_job_that_is_only_told_master_addr_uses_the_server(cluster: Cluster) -> None:
-    """No launcher, no backend: `MASTER_ADDR=HOST` and torch's `env://`, on hosts of their own."""
+def test_master_addr_alone_points_a_job_at_the_server(cluster: Cluster) -> None:
+    """The workers run on separate hosts without a launcher, and use torch's `env://`."""
     net = cluster.net()
     meeting = net.host(9)
     server = cluster.server(

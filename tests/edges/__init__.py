@@ -1,1 +1,1 @@
-"""The real server and client under what pods, shells and schedulers do to them."""
+"""Tests of the real server and client in the conditions that pods, shells and schedulers create."""

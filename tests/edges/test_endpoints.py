@@ -28,9 +28,7 @@ def test_unrelated_servers_in_one_list_are_refused(
     assert not b.runs()
 
 
-def test_a_node_never_moves_to_an_unrelated_server_but_follows_a_restart_of_its_own(
-    cluster: Cluster,
-) -> None:
+def test_a_node_follows_a_restart_but_never_an_unrelated_server(cluster: Cluster) -> None:
     own, port = cluster.server(port=free_port()), free_port()
     with Client(f"{own.endpoint},127.0.0.1:{port}", run="job") as client:
         first = client.join()
@@ -66,7 +64,7 @@ def test_a_distant_node_survives_a_broken_connection(cluster: Cluster) -> None:
     link = cluster.proxy(server.port, delay_s=0.4)
     with Client(link.endpoint, run="job", token_file=token) as client:
         generation = client.join()
-        for _ in range(2):  # by then the server has been told the round trip
+        for _ in range(2):  # After two calls, the server knows the round-trip time.
             generation.kv.add("calls", 1)
         link.drop()
         assert generation.kv.add("calls", 1) == 3

@@ -1,4 +1,4 @@
-"""Jobs when etcd is full, rebuilt or wants another certificate."""
+"""Jobs survive an etcd that is full, is rebuilt or changes its certificates."""
 
 import re
 import shutil
@@ -27,7 +27,7 @@ def server(cluster: Cluster, store: Etcd, *flags: str) -> Server:
     return cluster.server("--state", store.state(), *flags, port=free_port())
 
 
-def test_a_job_outlasts_a_full_etcd_and_everybody_is_told_why(cluster: Cluster) -> None:
+def test_a_job_survives_a_full_etcd_and_the_cause_is_reported(cluster: Cluster) -> None:
     store = cluster.etcd("--quota-backend-bytes=1000000")
     ctl = ["etcdctl", "--endpoints", f"127.0.0.1:{store.members[0].client_port}"]
     first, second = (server(cluster, store, "--http-port", "0") for _ in range(2))

@@ -1,5 +1,7 @@
-"""Strangers open idle connections at every kind of port. How soon a client gets in is shown in virtual time, in
-`tests/unit/server/net/test_admission_flood.py`."""
+"""Strangers open idle connections at every kind of port.
+
+The unit tests of admission check in virtual time how soon an honest client gets in.
+"""
 
 import contextlib
 import socket
@@ -45,9 +47,7 @@ def joins(endpoint: str, token_file: str, tls_ca: str = "") -> bool:
     ("source", "opening", "tls"),
     [("one", "nothing", False), ("same", "a hello", False), ("many", "one byte", True)],
 )
-def test_a_token_holder_gets_in_during_a_flood(
-    cluster: Cluster, source: str, opening: str, tls: bool
-) -> None:
+def test_a_token_holder_gets_in(cluster: Cluster, source: str, opening: str, tls: bool) -> None:
     keys = Keys(cluster.folder)
     token = str(keys.master()[1])
     flags = ["--tls-cert", str(keys.cert("127.0.0.1"))] if tls else []
@@ -74,7 +74,7 @@ def test_a_flood_at_a_store_port_keeps_out_neither_workers_nor_nodes(cluster: Cl
 def test_probes_are_answered_during_a_flood(cluster: Cluster, opening: bytes) -> None:
     port = int(cluster.server("--http-port", "0").ready["http_port"])
     with idlers(cluster, port, "one", opening, head_start=300), contextlib.ExitStack() as held:
-        for number in range(80):  # more than the port has places, and within each address's rate
+        for number in range(80):  # This exceeds the port's limit on connections.
             source = (f"127.0.2.{1 + number % 4}", 0)
             held.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE_S, source))
         for _ in range(5):

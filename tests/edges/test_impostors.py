@@ -1,4 +1,4 @@
-"""Somebody poses as the server, or as another node."""
+"""An attacker poses as the server or as another node."""
 
 import socket
 
@@ -36,7 +36,7 @@ def test_a_stranger_on_the_port_of_a_restarting_server_ends_no_job(cluster: Clus
         assert not generation.ended
 
 
-def test_the_real_server_is_believed_that_it_lost_its_memory(cluster: Cluster) -> None:
+def test_a_client_believes_the_real_server_that_its_state_is_lost(cluster: Cluster) -> None:
     token = str(Keys(cluster.folder).master()[1])
     server = cluster.server("--token-file", token, port=free_port())
     with Client(server.endpoint, run="job", token_file=token) as client:

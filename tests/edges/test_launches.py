@@ -79,7 +79,7 @@ def test_another_job_under_a_used_id_is_refused_and_no_argument_is_shown(jobs: J
     assert first.log.count("training in") == 1
 
 
-def test_only_a_certain_spare_exits_with_0_when_the_run_finishes(jobs: Jobs) -> None:
+def test_only_a_declared_spare_exits_with_0_when_the_run_finishes(jobs: Jobs) -> None:
     training(jobs.start("nightly", SLURM_JOB_ID="7"))
     doubtful = jobs.start("nightly")
     scheduled = jobs.start("nightly", SLURM_JOB_ID="7")

@@ -1,4 +1,4 @@
-"""The end of a `with` block, and what the other nodes see of it."""
+"""A client reports how its `with` block or its process ended."""
 
 import asyncio
 import signal
@@ -50,7 +50,7 @@ def test_commands_take_negative_numbers_and_any_bytes_but_no_empty_run(cluster: 
     assert "run id" in run(command, [*server, "close", "", "--yes"]).output
 
 
-def test_an_exit_with_0_from_a_signal_handler_is_no_finish(cluster: Cluster) -> None:
+def test_an_exit_with_0_from_a_signal_handler_counts_as_drained(cluster: Cluster) -> None:
     endpoint = cluster.server().endpoint
     a, b = (Client(endpoint, run="r", max_nodes=2, name=name, lease_s=120) for name in "ab")
     before = signal.signal(signal.SIGUSR1, lambda number, frame: sys.exit(0))

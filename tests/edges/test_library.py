@@ -60,7 +60,7 @@ def test_a_listener_may_use_the_client(cluster: Cluster) -> None:
         assert sums.get(timeout=TIMEOUT_S) == 1
 
 
-def test_the_loop_of_the_readme_lets_a_newcomer_in(cluster: Cluster) -> None:
+def test_the_documented_training_loop_admits_a_newcomer(cluster: Cluster) -> None:
     server = cluster.server()
     a, b = (Client(server.endpoint, run="r", max_nodes=2, last_call_timeout_s=0) for _ in "ab")
     with ThreadPoolExecutor() as pool, closing(a), closing(b):

@@ -21,7 +21,7 @@ from tests.ports import free_port
 
 
 def told_everywhere_until_healed(server: Server, words: str, heal: Callable[[], None]) -> None:
-    """A job waits, the operator can read why, and the job goes on when the storage does."""
+    """Check that a job waits, that the cause is shown, and that the job resumes after `heal`."""
     with ThreadPoolExecutor(1) as pool:
         try:
             waiting = pool.submit(job, server.endpoint, "waits")
@@ -39,7 +39,7 @@ def told_everywhere_until_healed(server: Server, words: str, heal: Callable[[], 
     assert server.log_lines("storage_works_again")
 
 
-def test_a_hanging_disk_is_told_like_a_failing_one(cluster: Cluster) -> None:
+def test_a_hanging_disk_is_reported_like_a_failing_one(cluster: Cluster) -> None:
     switch = cluster.folder / "hang"
     flags = ("--data-dir", str(cluster.folder / "data"), "--http-port", "0")
     server = cluster.server(*flags, command=roles.command("hanging_server", switch=str(switch)))
@@ -48,7 +48,7 @@ def test_a_hanging_disk_is_told_like_a_failing_one(cluster: Cluster) -> None:
 
 
 @pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
-def test_a_hanging_etcd_is_told_like_a_failing_one(cluster: Cluster) -> None:
+def test_a_hanging_etcd_is_reported_like_a_failing_one(cluster: Cluster) -> None:
     store = cluster.etcd()
     flags = ("--state", store.state(), "--leader-lease", "60s", "--http-port", "0")
     server = cluster.server(*flags, port=free_port())
@@ -77,7 +77,7 @@ def test_the_server_answers_and_stops_while_a_commit_and_a_reload_hang(cluster: 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[tuple[Path, list[str]]]:
-    """2 MiB at `disk`, in a mount namespace that ends with the test: its path from here, and the way into it."""
+    """Mount 2 MiB in a private namespace. Yield its path from here and a wrapper to enter it."""
     if (why := full.available()) is not None:
         pytest.skip(why)
     (disk := tmp_path / "disk").mkdir()
@@ -104,7 +104,7 @@ def test_the_server_starts_on_a_full_disk_and_goes_on_when_there_is_room(
             server.stop()
         else:
             server.kill()
-            next(disk.glob("*-shm")).unlink()  # as if another writer took its room during the start
+            next(disk.glob("*-shm")).unlink()  # As if another writer had taken its space.
     with pytest.raises(OSError, match="No space left"):
         (disk / "filler").write_bytes(bytes(4 << 20))
     server = cluster.server(*flags, "--http-port", "0", prefix=prefix)
@@ -114,7 +114,7 @@ def test_the_server_starts_on_a_full_disk_and_goes_on_when_there_is_room(
             assert client.kv.get("key") == b"value"
 
 
-def test_a_copy_that_is_put_back_gives_out_no_fence_twice(cluster: Cluster) -> None:
+def test_a_restored_backup_never_repeats_a_fence(cluster: Cluster) -> None:
     data, copy = cluster.folder / "data", cluster.folder / "copy"
     server = cluster.server("--data-dir", str(data))
     job(server.endpoint)

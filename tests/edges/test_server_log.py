@@ -1,4 +1,4 @@
-"""Whatever happens to the server's stdout and stderr, it answers, says what it lost, and stops when it is told to."""
+"""With a broken stdout or stderr, the server still answers, counts lost lines and stops."""
 
 import contextlib
 import os
@@ -45,9 +45,7 @@ def test_the_server_outlives_its_terminal(cluster: Cluster) -> None:
     assert server.stop(PATIENCE_S) == 0
 
 
-def test_lines_for_a_dead_pipe_are_counted_and_the_next_reader_is_told(
-    cluster: Cluster, shipper: Shipper
-) -> None:
+def test_lines_lost_to_a_dead_pipe_are_reported(cluster: Cluster, shipper: Shipper) -> None:
     server = cluster.server("--http-port", "0", prefix=shipper.prefix)
     shipper.kill()
     job(server.endpoint)
@@ -62,9 +60,7 @@ def test_lines_for_a_dead_pipe_are_counted_and_the_next_reader_is_told(
     shown(server.endpoint, "works again")
 
 
-def test_a_pipe_that_nobody_reads_holds_up_neither_jobs_nor_the_shutdown(
-    cluster: Cluster, shipper: Shipper
-) -> None:
+def test_a_full_pipe_blocks_neither_jobs_nor_shutdown(cluster: Cluster, shipper: Shipper) -> None:
     server = cluster.server(prefix=shipper.prefix)
     shipper.pause()
     for number in range(JOBS):
@@ -78,9 +74,7 @@ def test_a_pipe_that_nobody_reads_holds_up_neither_jobs_nor_the_shutdown(
     [(">/dev/full 2>&1", "No space left"), ("<&- >&- 2>&-", "Bad file descriptor")],
     ids=["full", "closed"],
 )
-def test_the_server_starts_though_not_even_ready_can_be_written(
-    tmp_path: Path, streams: str, reason: str
-) -> None:
+def test_the_server_starts_without_stdout(tmp_path: Path, streams: str, reason: str) -> None:
     port = free_port()
     flags = ["--port", str(port), "--data-dir", str(tmp_path)]
     shell = ["sh", "-c", f'exec "$@" {streams}', "sh"]
@@ -94,7 +88,7 @@ def test_the_server_starts_though_not_even_ready_can_be_written(
             server.kill()
 
 
-def test_what_python_itself_prints_does_not_block_either() -> None:
+def test_warnings_and_tracebacks_do_not_block() -> None:
     script = "import logging, warnings; from rdzv_server.net import output; output.install(); text = 'x' * 2**20\nwarnings.warn(text); logging.getLogger('asyncio').error(text); raise ValueError(text)"
     with subprocess.Popen([sys.executable, "-c", script], stderr=subprocess.PIPE) as process:
         try:

@@ -1,4 +1,4 @@
-"""Names, texts and values of full length through real servers: each storage, a restart, `status` and `--repair`."""
+"""Names, texts and values of the maximum length survive storage, restarts and repairs."""
 
 import asyncio
 import contextlib
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.timeout(180)
 
 @pytest.fixture
 def state(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[str]:
-    """What `--state` takes."""
+    """Provide a value for `--state`."""
     folder = cluster.folder / "state"
     folder.mkdir(mode=0o700)
     if request.param != "etcd":
@@ -53,7 +53,7 @@ def state(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[str]:
         pytest.skip("needs etcd (Debian: etcd-server)")
     for server in cluster.servers:
         server.kill()
-    shutil.rmtree(folder)  # many megabytes, which the search for secrets would read
+    shutil.rmtree(folder)  # The search for leaks would otherwise read many megabytes.
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 @pytest.fixture
 def node(cluster: Cluster, pool: ThreadPoolExecutor) -> Iterator[Callable[..., Client]]:
-    """Makes clients with names of full length. They are closed before the pool waits for their calls."""
+    """Create clients with the longest names. They close before the pool waits for their calls."""
     with contextlib.ExitStack() as stack:
 
         def make(server: Server, number: int, **options: Any) -> Client:
@@ -103,7 +103,7 @@ def repair(state: str) -> str:
 
 
 def exchange(state: str, records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    """Write records into a storage that no server uses; returns what it held before."""
+    """Write records to a storage that no server uses, and return its previous content."""
 
     def use(store: RecordStore) -> dict[bytes, bytes]:
         with contextlib.closing(store):
@@ -207,7 +207,7 @@ def test_each_storage_keeps_every_type_of_record_and_reply_at_its_limits(state: 
 
 
 def of_an_older_server() -> dict[bytes, bytes]:
-    """Two live runs. One has a reason that is longer than a reader allows."""
+    """Build the records of two live runs. One has a reason that exceeds the length limit."""
     lab = Lab()
     for run in (RUN, "other"):
         lab.node("a", rules=policy(1), run=run, lease_s=600).join().ask(KvSet(key="k", value=b"v"))

@@ -1,4 +1,4 @@
-"""What an operator sees of a server, and the smallest job that tells whether it works."""
+"""Checks a server as an operator would: by its status, its pages and a minimal job."""
 
 import contextlib
 import http.client
@@ -13,7 +13,7 @@ PATIENCE_S = 30.0
 
 
 def job(endpoint: str, run: str = "job") -> Fence:
-    """One node joins and leaves."""
+    """Join and leave with one node, and return the fence that it got."""
     with Client(
         endpoint,
         run=run,
@@ -28,13 +28,13 @@ def job(endpoint: str, run: str = "job") -> Fence:
 
 
 def status(endpoint: str) -> str:
-    """The first lines of `rdzv status`."""
+    """Return the first lines of `rdzv status`."""
     with contextlib.closing(Admin(endpoint, timeout_s=PATIENCE_S)) as admin:
         return server_lines(endpoint, *admin.status())
 
 
 def page(server: Server, path: str) -> str:
-    """The status code and the text of a page at the HTTP port."""
+    """Return the status code and the text of an HTTP page."""
     port = int(server.ready["http_port"])
     with contextlib.closing(http.client.HTTPConnection(server.host, port, PATIENCE_S)) as link:
         link.request("GET", path)

@@ -1,4 +1,4 @@
-"""Real etcd processes on loopback, one or three of them."""
+"""Runs real etcd processes on loopback."""
 
 import contextlib
 import os
@@ -17,7 +17,6 @@ READY_S = 30.0
 
 
 def installed() -> bool:
-    """Debian's package etcd-server is there."""
     return shutil.which("etcd") is not None
 
 
@@ -62,7 +61,6 @@ class Member:
 
     @property
     def is_leader(self) -> bool:
-        """Of etcd's own, as its metrics say."""
         with contextlib.suppress(OSError):
             url = f"http://127.0.0.1:{self.client_port}/metrics"
             with urllib.request.urlopen(url, timeout=1) as answer:
@@ -71,15 +69,7 @@ class Member:
 
 
 class Etcd:
-    """A cluster of etcd.
-
-    Args:
-        folder: for its data and logs.
-        marker: of the test.
-        members: how many.
-        flags: for all of them.
-        scheme: of its client port.
-    """
+    """An etcd cluster. The flags apply to every member, and the scheme to its client port."""
 
     def __init__(
         self, folder: Path, marker: str, members: int = 1, *flags: str, scheme: str = "http"
@@ -97,16 +87,14 @@ class Etcd:
             until(lambda: self.leader is not None, READY_S, "etcd has a leader")
 
     def start(self, member: Member) -> None:
-        """Again, or for the first time."""
         member.start(",".join(each.peer for each in self.members), self._scheme)
 
     @property
     def leader(self) -> Member | None:
-        """The member that leads the others."""
         return next((member for member in self.members if member.is_leader), None)
 
     def state(self, prefix: str = "rdzv/test") -> str:
-        """What `--state` takes."""
+        """Return the value for `--state`."""
         hosts = ",".join(f"127.0.0.1:{member.client_port}" for member in self.members)
         return f"etcd://{hosts}/{prefix}"
 
@@ -120,6 +108,6 @@ class Etcd:
     def close(self) -> None:
         for member in self.members:
             member.kill()
-        # etcd lays its logs out in 64 MB each, and whoever looks for secrets afterwards reads every byte.
+        # etcd preallocates 64 MB for each log, and the search for leaks would read all of it.
         for path in self._folder.glob("etcd*/member/wal/*"):
             path.write_bytes(path.read_bytes().rstrip(b"\0"))

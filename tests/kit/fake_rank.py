@@ -1,9 +1,8 @@
-"""A rank of a NCCL communicator without a GPU: it speaks the bootstrap protocol to the real root that
-`ncclGetUniqueId` started, learns its successor there, and closes the ring with the others.
+"""An NCCL rank without a GPU. It speaks the bootstrap protocol to a real NCCL root.
 
-What travels: each rank sends the root a header (magic, type, size) and who it is, on a connection of
-its own; the root connects back to the rank's listener with where its successor listens. The first rank of
-each root's block reports to the root before as well, as the successor of that block's last rank.
+Each rank connects to its root and identifies itself. The root connects back with the address of the
+rank's successor. The first rank of each root's block also reports to the previous root, because it
+follows the last rank of that block.
 """
 
 import contextlib
@@ -14,7 +13,7 @@ import struct
 from tests.kit import leaks
 
 HEADER = struct.Struct("<Qii")
-"""magic, type, size of what follows."""
+"""The magic number, the type, and the size of the body."""
 
 TYPE_BOOTSTRAP = 1
 ADDRESS_BYTES = 28
@@ -29,13 +28,13 @@ class RingError(Exception):
 
 
 def root_address(raw: bytes) -> tuple[str, int]:
-    """Where an id's root listens (IPv4)."""
+    """Return the IPv4 address at which the root of an id listens."""
     (port,) = struct.unpack_from(">H", raw, 10)
     return socket.inet_ntoa(raw[12:16]), port
 
 
 def block(rank: int, nranks: int, nroots: int) -> tuple[int, int]:
-    """A rank's root and the first rank of that root's block."""
+    """Return a rank's root and the first rank of that root's block."""
     for root in reversed(range(nroots)):
         size, larger = divmod(nranks, nroots)
         first = root * size + min(root, larger)
@@ -45,15 +44,7 @@ def block(rank: int, nranks: int, nroots: int) -> tuple[int, int]:
 
 
 class FakeRank:
-    """One rank.
-
-    Args:
-        rank: in the communicator.
-        nranks: of the communicator.
-        ids: its unique ids, in order.
-        version: of the NCCL that minted them.
-        timeout_s: of each step.
-    """
+    """One rank of a communicator. `version` is that of the NCCL library that minted the ids."""
 
     def __init__(
         self, rank: int, nranks: int, ids: list[bytes], version: int, timeout_s: float = 10
@@ -67,14 +58,7 @@ class FakeRank:
         self._ring = self._listen(host)
 
     def join(self) -> int:
-        """Report to the root, close the ring, pass a number all the way round.
-
-        Returns:
-            How many ranks the number met: all of them.
-
-        Raises:
-            RingError: the root or a neighbour did not do its part in time.
-        """
+        """Report to the root and close the ring. Return the number of ranks in it."""
         try:
             with self._answer, self._ring:
                 root, first = block(self.rank, self.nranks, len(self.ids))
@@ -111,8 +95,7 @@ class FakeRank:
         return socket.inet_ntoa(told[4:8]), port
 
     def _close_ring(self, successor: tuple[str, int]) -> int:
-        """A stamp goes round once: rank 0 starts it, each rank adds itself, and its value on arrival
-        tells which ranks it has passed, in which order."""
+        """Pass a hash around the ring. Each rank adds itself, so the hash proves their order."""
         with contextlib.closing(socket.create_connection(successor, self._timeout_s)) as after:
             before, _ = self._ring.accept()
             with before:

@@ -1,4 +1,4 @@
-"""What can be seen of a server from outside: memory, processor time, and its log, line by line."""
+"""Measures a server from outside: its memory, its CPU time and its log."""
 
 import contextlib
 import json
@@ -23,14 +23,14 @@ def percentile(values: Sequence[float], percent: float) -> float:
 
 
 def cpu_s(pid: int) -> float:
-    """Processor seconds that a process has used."""
+    """Return the user and system CPU time that a process has used."""
     with open(f"/proc/{pid}/stat") as file:
         fields = file.read().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS
 
 
 def waited_s(pid: int) -> float:
-    """Seconds that a process was ready to run and had no processor: the machine's doing, not its own."""
+    """Return how long the threads of a process were runnable but had to wait for a CPU."""
     seconds = 0.0
     with contextlib.suppress(OSError):  # The process or a thread has ended.
         for path in Path(f"/proc/{pid}/task").glob("*/schedstat"):
@@ -39,7 +39,7 @@ def waited_s(pid: int) -> float:
 
 
 class CpuShare:
-    """Of one core, between the beginning and now."""
+    """The share of one core that a server has used since this object was created."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -55,12 +55,10 @@ class CpuShare:
 
 
 def rss_mib(server: Server) -> float:
-    """Memory that it holds now."""
     return server.rss_bytes() / MIB
 
 
 def rss_peak_mib(server: Server) -> float:
-    """The most that it ever held."""
     with open(f"/proc/{server.pid}/status") as file:
         found = re.search(r"VmHWM:\s+(\d+) kB", file.read())
     assert found
@@ -68,7 +66,7 @@ def rss_peak_mib(server: Server) -> float:
 
 
 def rss_returns(server: Server, before_mib: float, timeout_s: float = 60.0) -> float:
-    """Wait until memory is within a tenth of what it was (L9); returns what it is then."""
+    """Wait until the server's memory is within a tenth of what it was before (L9)."""
     until(
         lambda: rss_mib(server) <= 1.1 * before_mib,
         timeout_s,
@@ -78,11 +76,10 @@ def rss_returns(server: Server, before_mib: float, timeout_s: float = 60.0) -> f
 
 
 def descriptors(server: Server) -> int:
-    """Open descriptors of the server."""
+    """Count the open file descriptors of the server."""
     return len(os.listdir(f"/proc/{server.pid}/fd"))
 
 
-# --- the log --------------------------------------------------------------------------------------
 
 _PAIR = re.compile(r'([A-Za-z_][\w.]*)=("(?:[^"\\]|\\.)*"|[^\s"=]*)(?: |\Z)')
 
@@ -90,15 +87,11 @@ UNSEEN = re.compile(
     "[\x00-\x1f\x7f-\x9f\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb"
     "\U000e0000-\U000e007f]"
 )
-"""What does not print as itself: controls, and what turns a line around or cannot be seen."""
+"""Control characters, invisible characters and those that change the direction of text."""
 
 
 def logfmt(line: str) -> dict[str, str]:
-    """One line as strict logfmt: every character belongs to a pair, and no key comes twice.
-
-    Raises:
-        ValueError: it is not.
-    """
+    """Parse strict logfmt, in which every character belongs to a pair and no key repeats."""
     found: dict[str, str] = {}
     at = 0
     while at < len(line):
@@ -113,11 +106,7 @@ def logfmt(line: str) -> dict[str, str]:
 
 
 def parsed(server: Server, form: str = "text") -> list[dict[str, str]]:
-    """The whole log. Lines end at line feeds only, as for every collector of logs.
-
-    Raises:
-        ValueError: a line does not parse.
-    """
+    """Parse the whole log. Like a log collector, split it at line feeds only."""
     lines = server.log.split("\n")
     assert lines.pop() == "", "the last line is whole"
     if form == "text":
@@ -128,15 +117,14 @@ def parsed(server: Server, form: str = "text") -> list[dict[str, str]]:
 
 
 def most_in_a_second(server: Server, event: str) -> int:
-    """The most log lines of an event within any calendar second."""
+    """Return the largest number of lines that an event has in one calendar second."""
     seconds = re.findall(r'timestamp="?(.{19})', "\n".join(server.log_lines(event)))
     return max(Counter(seconds).values(), default=0)
 
 
 @contextlib.contextmanager
 def log_grows_slowly(server: Server, event: str, lines_per_s: float = 1.0) -> Iterator[None]:
-    """At most so many lines of an event for each second that the block takes, and two more for its
-    ends."""
+    """Check the rate of an event during the block, allowing one extra line at each end."""
     began, before = time.monotonic(), len(server.log_lines(event))
     yield
     took_s, lines = time.monotonic() - began, len(server.log_lines(event)) - before

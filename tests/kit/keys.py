@@ -1,4 +1,4 @@
-"""Tokens and certificates of one test: files in a folder that may hold secrets."""
+"""Tokens and certificates for one test."""
 
 import os
 from pathlib import Path
@@ -10,11 +10,7 @@ from tests.kit import leaks
 
 
 class Keys:
-    """Makes them.
-
-    Args:
-        folder: of the test.
-    """
+    """Writes tokens and certificates to a folder that the search for leaks skips."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / leaks.HOME
@@ -25,12 +21,11 @@ class Keys:
         self._count = 0
 
     def master(self) -> tuple[Token, Path]:
-        """A new master token, and its file."""
+        """Create a master token and its file."""
         token = Token(EVERYTHING, os.urandom(32))
         return token, self.file(token)
 
     def file(self, *tokens: Token) -> Path:
-        """A token file."""
         self._count += 1
         path = self.folder / f"token-{self._count}"
         self.rewrite(path, *tokens)
@@ -38,17 +33,16 @@ class Keys:
 
     @staticmethod
     def rewrite(path: Path, *tokens: Token) -> None:
-        """What a token file holds from now on."""
         leaks.note(*(token.secret for token in tokens))
         path.touch(mode=0o600)
         path.write_text("".join(f"{token.text()}\n" for token in tokens))
 
     def of_run(self, master: Token, run: str, scope: Scope = Scope.JOIN) -> Path:
-        """A file with the token of one run."""
+        """Write a file with a token for one run."""
         return self.file(master.derive(Grant(scope, run)))
 
     def cert(self, *names: str, ca: trustme.CA | None = None, **more: object) -> Path:
-        """A certificate and its key in one file."""
+        """Write a certificate and its key to one file."""
         self._count += 1
         path = self.folder / f"cert-{self._count}.pem"
         self.reissue(path, *names, ca=ca, **more)
@@ -57,11 +51,11 @@ class Keys:
     def reissue(
         self, path: Path, *names: str, ca: trustme.CA | None = None, **more: object
     ) -> None:
-        """Another certificate in the same file."""
+        """Replace the certificate in a file."""
         leaf = (ca or self.ca).issue_cert(*names, **more)  # type: ignore[arg-type]
         path.touch(mode=0o600)
         leaf.private_key_and_cert_chain_pem.write_to_path(str(path))
 
     def node(self, *names: str) -> dict[str, str]:
-        """TLS settings of a node with a certificate for these names."""
+        """Return the TLS settings of a node that has a certificate for these names."""
         return {"tls_ca": str(self.ca_file), "tls_cert": str(self.cert(*names))}

@@ -1,8 +1,7 @@
-"""Secrets that the tests themselves handled, and a search for them where they must not be (T16, S22).
+"""Searches for secrets in places where they must not appear (T16, S22).
 
-Whoever in a test gets a secret into its hands (a token, a session's or worker's token, an NCCL id) notes it; at
-the end of the whole run every file that the tests left behind is searched for all of them: raw, in hex, in
-base64 at any alignment, and as Python shows bytes.
+Every process of a test notes the tokens and NCCL ids that it handles. Afterwards the test's files
+and processes are searched for them: raw, in hex, in base64 and as Python byte literals.
 """
 
 import base64
@@ -14,13 +13,13 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 VARIABLE = "RDZV_TEST_SECRETS"
-"""Names the file that secrets are noted in; inherited by every process of a test."""
+"""This variable names the file for the notes. Every process of a test inherits it."""
 
 HOME = "secrets"
-"""Folders of this name hold secrets on purpose: token files, keys of certificates."""
+"""Folders of this name are meant to hold secrets, so they are not searched."""
 
 WINDOW = 20
-"""Characters that are compared: 80 bits in hex, 120 in base64. Nothing else looks like that by chance."""
+"""The number of characters to compare. That is at least 80 bits, so no match is an accident."""
 
 _RUNS = re.compile(rb"[0-9A-Za-z+/_-]{%d,}" % WINDOW)
 
@@ -45,11 +44,7 @@ def noting() -> Iterator[Callable[[], "Search"]]:
 
 
 class Search:
-    """Looks for secrets.
-
-    Args:
-        secrets: what must not be found.
-    """
+    """Looks for a set of secrets."""
 
     def __init__(self, secrets: Iterable[bytes]) -> None:
         self._raw = [secret[:16] for secret in secrets]
@@ -57,7 +52,6 @@ class Search:
         self._windows = {form: secret for secret in secrets for form in _forms(secret)}
 
     def __call__(self, data: bytes) -> bool:
-        """Whether one of them is in there."""
         return bool(self._raw) and (
             any(
                 run[at : at + WINDOW] in self._windows
@@ -69,20 +63,20 @@ class Search:
         )
 
     def files(self, folder: Path) -> Iterator[Path]:
-        """Files below a folder that hold one."""
+        """Yield the files under a folder that contain a secret."""
         for path in sorted(folder.rglob("*")):
             home = HOME in path.relative_to(folder).parts
             if path.is_file() and not path.is_symlink() and not home and self(path.read_bytes()):
                 yield path
 
     def processes(self, pids: Iterable[int]) -> Iterator[str]:
-        """What `ps` and the environment show of processes, where it holds one."""
+        """Yield the command lines and environments that contain a secret."""
         for pid in pids:
             for what in ("cmdline", "environ"):
                 try:
                     data = Path(f"/proc/{pid}/{what}").read_bytes()
                 except OSError:
-                    continue  # it has ended
+                    continue  # The process has ended.
                 if self(data):
                     yield f"/proc/{pid}/{what}"
 
@@ -90,7 +84,7 @@ class Search:
 def _forms(secret: bytes) -> Iterator[bytes]:
     yield secret.hex()[:WINDOW].encode()
     yield secret.hex()[:WINDOW].upper().encode()
-    # Encoded as a part of something longer, its groups of three bytes begin at any of three places.
+    # Inside a longer base64 text, the secret can have any of three alignments.
     for at in range(3):
         part = secret[at : at + WINDOW * 3 // 4]
         if len(part) == WINDOW * 3 // 4:

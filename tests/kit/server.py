@@ -21,18 +21,19 @@ SERVER = (sys.executable, "-m", "rdzv_server")
 RDZV = (sys.executable, "-m", "rdzv")
 
 LOG_S = 5.0
-"""For the thread that writes the log to catch up, on a loaded machine."""
+"""The time that the log thread may need to catch up on a busy machine."""
 
 
 def _log_written(pid: int) -> None:
-    """Wait until the server's log thread has nothing to do: an answer can overtake the line that tells of it.
+    """Wait until the server's log thread is idle, because a reply can overtake its log line.
 
-    It is the first thread that the server starts. When it is idle it waits on a semaphore without a timeout. When it
-    waits for the GIL it has a timeout. Asking the server instead would change its counters and its log.
+    It is the first thread that the server starts. When it is idle it waits on a semaphore without a
+    timeout, whereas a wait for the GIL has one. Asking the server instead would change its counters
+    and its log.
     """
-    idle = ["0x189", "0x0", "0x0"]  # arguments of futex(2): operation, value, timeout
+    idle = ["0x189", "0x0", "0x0"]  # The operation, value and timeout of futex(2).
     deadline = time.monotonic() + LOG_S
-    with contextlib.suppress(OSError, IndexError):  # the process has ended
+    with contextlib.suppress(OSError, IndexError):  # The process has ended.
         thread = Path(f"/proc/{pid}/task", os.listdir(f"/proc/{pid}/task")[1])
         while (thread / "syscall").read_text().split()[2:5] != idle:
             stopped = (thread / "stat").read_text().rpartition(")")[2].split()[0] == "T"
@@ -54,15 +55,10 @@ def refusal(*flags: str, prefix: Sequence[str] = (), **environment: Any) -> str:
 
 
 class Server:
-    """One server address; the process behind it can be killed and started again.
+    """A server at a fixed address. Its process can be killed and started again.
 
-    Args:
-        folder: for its log.
-        marker: of the test.
-        arguments: further flags.
-        command: how to start it; the module by default, the installed script where that is the point.
-        prefix: words before the command (`ip netns exec …`).
-        credentials: with which the test looks at it.
+    It keeps its state in memory unless the flags choose a storage. `prefix` wraps the command, for
+    example in `ip netns exec`. The test uses `credentials` to query the server.
     """
 
     def __init__(
@@ -117,13 +113,11 @@ class Server:
 
     @property
     def log(self) -> str:
-        """All that it has logged up to now."""
         if (process := self.process) is not None:
             _log_written(process.pid)
         return self.log_path.read_text() if self.log_path.exists() else ""
 
     def log_lines(self, event: str) -> list[str]:
-        """Lines of one event."""
         return [line for line in self.log.splitlines() if f"event={event} " in line]
 
     def signal(self, number: signal.Signals) -> None:
@@ -145,14 +139,13 @@ class Server:
         self.start()
 
     def kill(self) -> None:
-        """SIGKILL, and wait for the end."""
         if self.process is not None:
             _log_written(self.process.pid)
             self.process.kill()
             self._reap()
 
     def stop(self, timeout_s: float = 10.0) -> int:
-        """SIGTERM; returns the exit code."""
+        """Send SIGTERM, and return the exit code."""
         assert self.process is not None
         self.process.terminate()
         code = self.process.wait(timeout_s)
@@ -217,16 +210,15 @@ class Server:
         until(lambda: self.run(run) and self.arrived(run, barrier) == count, TIMEOUT_S, what)
 
     def arrived(self, run: str, barrier: str) -> int:
-        """How many wait in the open round of a barrier; 0 if none is open."""
+        """Count the clients that wait in the open round of a barrier."""
         return next((b.arrived for b in self.details(run).barriers if b.name == barrier), 0)
 
     def rss_bytes(self) -> int:
-        """Memory that it holds now."""
         with open(f"/proc/{self.pid}/statm") as file:
             return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
     def generation(self, run: str) -> int:
-        """Number of the live generation, 0 if none is live."""
+        """Return the number of the live generation, or 0 if there is none."""
         status = self.run(run)
         if status is None or status.phase != "live" or status.fence is None:
             return 0
@@ -235,7 +227,7 @@ class Server:
     def live(
         self, run: str, nodes: int, timeout_s: float = TIMEOUT_S, *, above: int = 0
     ) -> RunStatus:
-        """Wait until the run is live with that many participants (in a later generation)."""
+        """Wait until the run is live with this many nodes, in a generation later than `above`."""
 
         def formed() -> RunStatus | None:
             status = self.run(run)

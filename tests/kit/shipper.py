@@ -1,4 +1,4 @@
-"""A log shipper that can get stuck or die: it copies a named pipe to a file."""
+"""A log shipper that can hang or die. It copies a named pipe to a file."""
 
 import fcntl
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.kit.processes import MARKER
 
 PIPE_BYTES = 4096
-"""The smallest pipe there is. Twenty lines fill it."""
+"""This is the smallest size that a pipe can have. Twenty lines fill it."""
 
 
 class Shipper:
@@ -23,7 +23,7 @@ class Shipper:
         self.start()
 
     def start(self) -> None:
-        # It holds the pipe open for writing too, so the end of one server is not the end of its input.
+        # The shipper also holds the write end, so it outlives a restart of the server.
         with open(self._pipe, "r+b", buffering=0) as pipe, open(self._log, "ab") as log:
             fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
             environment = os.environ | {MARKER: self._marker}

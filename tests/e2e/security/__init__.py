@@ -1,4 +1,4 @@
-"""One test, or a small group, for each threat of the design (T1 to T24), named by its row in the docstring.
+"""Tests for the threats T1 to T24. The name or docstring of each test gives its threat.
 
-A *live run* (`kit.live_run`) beats beside most attacks: it is the witness that nobody else was harmed.
+A live run (`kit.live_run`) accompanies most attacks, to show that other users are not harmed.
 """

@@ -30,19 +30,19 @@ SLACK_S = 1.0
 
 
 def limited(soft: int, hard: int) -> Sequence[str]:
-    """Words before a command whose limits of open files are these."""
+    """Return a wrapper that sets these limits on open files."""
     return ("sh", "-c", f'ulimit -S -n {soft} && ulimit -H -n {hard} && exec "$@"', "sh")
 
 
 def hello(server: Server) -> Peer:
-    """A client that says hello at once, as real ones do; what becomes of it is read later."""
+    """Connect and send a hello at once, as real clients do, without reading the reply."""
     peer = Peer(server)
     peer.send(PREAMBLE + codec.encode(1, HelloAdmin()))
     return peer
 
 
 def fate(peer: Peer) -> Welcome | Goodbye | None:
-    """Welcome, turned away with a reason, or closed without a word."""
+    """Read the reply to the hello. Return None if the server closed without one."""
     frame = peer.next(10)
     message = None if frame is None else frame[1]
     assert message is None or isinstance(message, Welcome | Goodbye), message
@@ -50,7 +50,6 @@ def fate(peer: Peer) -> Welcome | Goodbye | None:
 
 
 def test_b24b_the_soft_limit_of_open_files_is_raised_at_start(cluster: Cluster) -> None:
-    """T12"""
     server = cluster.server(prefix=limited(256, 4096))
     (line,) = server.log_lines("descriptors")
     assert "was=256" in line
@@ -60,10 +59,8 @@ def test_b24b_the_soft_limit_of_open_files_is_raised_at_start(cluster: Cluster) 
     assert "level=error" not in server.log
 
 
-def test_b24c_without_descriptors_members_are_safe_and_the_others_are_told_why(
-    cluster: Cluster,
-) -> None:
-    """T12: a hard limit of 256, 100 members, 400 further clients that stay and say hello."""
+def test_b24c_a_full_server_keeps_members_and_explains_refusals(cluster: Cluster) -> None:
+    """T12: The server has 256 descriptors and 100 members when 400 more clients connect."""
     server = cluster.server(prefix=limited(256, 256))
     with (
         live_run(cluster, server, nodes=100, interval_s=0.5, at_least_s=2, lease_s=5),
@@ -97,8 +94,7 @@ def _try(server: Server) -> Welcome | Goodbye | None:
 
 
 def test_l9_openings_without_a_hello_never_take_the_last_descriptors(cluster: Cluster) -> None:
-    """T12: a quarter of 256 at most; the others wait where they cost the server nothing. Beside them it
-    does not spin, and takes the next client within a second of their end."""
+    """T12: They get a quarter of the descriptors, and the rest wait in the kernel's backlog."""
     server = cluster.server(prefix=limited(256, 256))
     count = 600 if cluster.full else 250
     with live_run(cluster, server, nodes=20, interval_s=0.1, at_least_s=2, lease_s=5):
@@ -114,7 +110,7 @@ def test_l9_openings_without_a_hello_never_take_the_last_descriptors(cluster: Cl
 
 
 def test_l9_memory_is_given_back_after_thousands_came_and_went(cluster: Cluster) -> None:
-    """T12: 2,000 sessions of a run; all leave. What the first ones made the process keep is the baseline."""
+    """T12: 2,000 nodes join and leave twice. The memory after the first time is the baseline."""
     server = cluster.server("--run-keep", "0.2s")
     swarm = cluster.start("swarm", port=server.port, run="flood", size=2_000, nice=19)
     sizes = []
@@ -130,11 +126,8 @@ def test_l9_memory_is_given_back_after_thousands_came_and_went(cluster: Cluster)
     "sizes", [(2_000,), pytest.param((1_000, 2_000), marks=pytest.mark.full)],
     ids=["2000", "1000 and 2000"],
 )  # fmt: skip
-def test_b24a_thousands_connect_within_a_second_and_each_gets_a_rank(
-    cluster: Cluster, sizes: tuple[int, ...]
-) -> None:
-    """T12, and the limits for strangers keep nobody out: no reset is seen. Twice, with all connections
-    dropped in between. Times are printed; the case wants 20 s, and 2.5 times as long for twice as many."""
+def test_b24a_thousands_join_within_a_second(cluster: Cluster, sizes: tuple[int, ...]) -> None:
+    """T12: The limits on unauthenticated connections reset no honest client. Times are printed."""
     server = cluster.server("--reconnect-grace", "0.2s")
     for size in sizes:
         swarm = cluster.start("swarm", port=server.port, run=f"b24-{size}", size=size)

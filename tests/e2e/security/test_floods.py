@@ -1,4 +1,4 @@
-"""T14 and L10: requests without end, cheap ones and dear ones, by one session and by many."""
+"""T14, L10: floods of cheap and expensive requests do not delay other runs."""
 
 from typing import Any
 
@@ -33,17 +33,13 @@ def _flood(cluster: Cluster, server: Server, op: str, sessions: int, rate: float
     return answered
 
 
-def test_l10_one_session_is_answered_five_thousand_times_a_second_and_never_refused(
-    cluster: Cluster,
-) -> None:
-    """T14"""
+def test_l10_one_session_is_throttled_but_never_refused(cluster: Cluster) -> None:
     server = cluster.server()
     (answered,) = _flood(cluster, server, "heartbeat", 1, 20_000)
     assert answered > BURST, "its burst, and then some"
 
 
 def test_l10_many_sessions_of_one_run_do_not_delay_another_run(cluster: Cluster) -> None:
-    """T14"""
     server = cluster.server()
     answered = _flood(cluster, server, "heartbeat", 16, 4_000)
     assert min(answered) > 0, "each of them gets its turn"
@@ -56,8 +52,8 @@ def test_l10_many_sessions_of_one_run_do_not_delay_another_run(cluster: Cluster)
         *(pytest.param(op, marks=pytest.mark.full) for op in ("get", "count", "check many", "get many")),
     ],
 )  # fmt: skip
-def test_l10_dear_requests_do_not_delay_another_run(cluster: Cluster, op: str) -> None:
-    """T14: each of them looks at up to 16,384 keys, or is refused with a text."""
+def test_l10_expensive_requests_do_not_delay_another_run(cluster: Cluster, op: str) -> None:
+    """T14: Each request reads up to 16,384 keys, or needs an error message."""
     server = cluster.server()
     with Peer(server).node("attack", "filler", lease_s=600) as filler:
         fill(filler)
@@ -65,8 +61,7 @@ def test_l10_dear_requests_do_not_delay_another_run(cluster: Cluster, op: str) -
 
 
 def test_l10_gathers_of_large_payloads_do_not_delay_another_run(cluster: Cluster) -> None:
-    """T14: 16 members meet again and again, each time with the 4 MiB that a round may have; 64 MiB leave
-    the server each time."""
+    """T14: 16 members keep gathering the maximum of 4 MiB, so each round sends 64 MiB."""
     server = cluster.server()
     seconds = _seconds(cluster)
     with live_run(cluster, server):
@@ -77,8 +72,7 @@ def test_l10_gathers_of_large_payloads_do_not_delay_another_run(cluster: Cluster
 
 
 def test_l10_a_large_run_that_comes_and_goes_does_not_delay_another_run(cluster: Cluster) -> None:
-    """L10: one run of 2,000 nodes (full: 9,000) joins, is result of its world, and drops. Forming it is one
-    step of the core, so a heartbeat waits for that once; the figure's maximum shows how long."""
+    """The printed maximum shows how long a heartbeat waited while the large world formed."""
     server = cluster.server()
     size = 9_000 if cluster.full else 2_000
     watched_s = 30.0 if cluster.full else 3.0

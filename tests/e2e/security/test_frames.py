@@ -1,4 +1,4 @@
-"""T8 and T9: frames and messages that are bombs."""
+"""T8, T9: oversized frames and messages that are built to exhaust the decoder."""
 
 import struct
 from collections.abc import Callable
@@ -45,10 +45,9 @@ def _welcome(server: Server) -> Peer:
 def test_a_frame_is_refused_by_its_length_before_any_of_it_is_read(
     cluster: Cluster, opening: Callable[[Server], Peer], claimed: int, limit: int
 ) -> None:
-    """T8"""
     server = cluster.server()
     with opening(server) as peer:
-        peer.send(length(claimed))  # and nothing of the body: the answer comes all the same
+        peer.send(length(claimed))  # The refusal must come although no body follows.
         goodbye = peer.goodbye()
     assert goodbye is not None
     assert goodbye.code == ErrorCode.FRAME_TOO_LARGE
@@ -57,12 +56,11 @@ def test_a_frame_is_refused_by_its_length_before_any_of_it_is_read(
     assert server.log_lines("frame_too_large")
 
 
-def test_large_frames_are_for_values_only(cluster: Cluster) -> None:
-    """T8"""
+def test_t8_only_values_may_use_large_frames(cluster: Cluster) -> None:
     server = cluster.server()
     with Peer(server).node("attack", "n") as peer:
         padding = codec.encode(7, Leave(kind="failed"))[4:]
-        # A leave with an unknown field of 128 KiB in it: a request without values, over 64 KiB.
+        # An unknown field of 128 KiB takes this request over the limit for those without values.
         body = padding.replace(
             b"\x81\xa4kind", b"\x82\xa1x\xc6" + length(1 << 17) + b"x" * (1 << 17) + b"\xa4kind"
         )
@@ -72,19 +70,19 @@ def test_large_frames_are_for_values_only(cluster: Cluster) -> None:
         assert isinstance(refused, Error)
         assert refused.code == ErrorCode.FRAME_TOO_LARGE
         assert str(limits.FRAME_BYTES_MAX_CONTROL) in refused.message
-        peer.expect(Heartbeat(), Alive)  # the connection is none the worse
+        peer.expect(Heartbeat(), Alive)  # The connection still works.
         peer.refused(KvSet(key="k", value=b"x" * (limits.VALUE_BYTES_MAX + 1)))
 
 
-def test_frame_bombs_hold_no_memory_and_delay_nobody(cluster: Cluster) -> None:
-    """T8: a hundred connections that claim 4 GiB, and a hundred that send most of a large frame."""
+def test_frame_bombs_hold_no_memory_and_cause_no_delay(cluster: Cluster) -> None:
+    """T8: 100 connections claim 4 GiB, and 100 more send all but one byte of a frame."""
     server = cluster.server()
     with live_run(cluster, server), log_grows_slowly(server, "frame_too_large"):
         before = rss_mib(server)
         for _ in range(100):
             with _opened(server) as peer:
                 peer.send(length(2**32 - 1) + b"x" * 65536)
-                peer.goodbye()  # or none: a reset may take the last words along
+                peer.goodbye()  # A reset may discard the goodbye.
         with many(lambda: _opened(server), 100) as held:
             part = b"x" * (limits.FRAME_BYTES_MAX_HELLO - 1)
             for peer in held:
@@ -97,7 +95,7 @@ def test_frame_bombs_hold_no_memory_and_delay_nobody(cluster: Cluster) -> None:
 
 
 HELLO_HEAD = b"\x94\x01\x01\xaahello_node"
-"""Version 1, request 1, the operation: what follows is the payload."""
+"""Version 1, request id 1 and the operation. The payload follows."""
 
 SET_HEAD = b"\x94\x01\x05\xa6kv_set"
 
@@ -105,7 +103,7 @@ ARRAY32, MAP32 = b"\xdd", b"\xdf"
 
 
 def _in_unknown_field(content: bytes) -> bytes:
-    """A payload with the content in a field that nobody knows: it is skipped, not built."""
+    """Put the content into an unknown field, which the decoder skips."""
     return b"\x81\xa1?" + content
 
 
@@ -139,7 +137,7 @@ SMALL_BOMBS: dict[str, bytes] = {
     "trailing bytes": codec.encode(1, Heartbeat())[4:] + b"\x00" * 100,
     "only nils": b"\xc0" * 4000,
 }
-"""Bodies that fit before the hello. SEMANTICS 3.3, where what other decoders make of them is measured."""
+"""These bodies fit the frame limit that applies before the hello."""
 
 LARGE_BOMBS: dict[str, bytes] = {
     "a megabyte of empty arrays": SET_HEAD + ARRAY32 + length(1 << 20) + b"\x90" * (1 << 20),
@@ -156,11 +154,11 @@ LARGE_BOMBS: dict[str, bytes] = {
     "nested a million deep": SET_HEAD + b"\x91" * 1_000_000,
     "nested a million deep in an unknown field": SET_HEAD + _in_unknown_field(b"\x91" * 1_000_000),
 }
-"""Bodies that fit after the hello only."""
+"""These bodies fit only the limit that applies after the hello."""
 
 
 def _bomb(peer: Peer, body: bytes) -> None:
-    """Send it: the connection is closed, or the error has an address, and then it goes on."""
+    """Send a body, and check that the server refuses it or closes the connection."""
     peer.send(length(len(body)) + body)
     frame = peer.next()
     message = None if frame is None else frame[1]
@@ -169,8 +167,7 @@ def _bomb(peer: Peer, body: bytes) -> None:
         assert message.code in (C.MALFORMED, C.UNSUPPORTED, C.FRAME_TOO_LARGE, C.NOT_A_MEMBER)
 
 
-def test_bombs_before_the_hello_are_refused_and_hold_nothing(cluster: Cluster) -> None:
-    """T9"""
+def test_t9_bombs_before_the_hello_are_refused_and_hold_no_memory(cluster: Cluster) -> None:
     server = cluster.server()
     with live_run(cluster, server), log_grows_slowly(server, "malformed_request"):
         before = rss_mib(server)
@@ -188,15 +185,14 @@ def test_bombs_before_the_hello_are_refused_and_hold_nothing(cluster: Cluster) -
         assert server.runs().keys() == {"live"}
 
 
-def test_bombs_after_the_hello_are_refused_and_hold_nothing(cluster: Cluster) -> None:
-    """T9"""
+def test_t9_bombs_after_the_hello_are_refused_and_hold_no_memory(cluster: Cluster) -> None:
     server = cluster.server()
     with live_run(cluster, server):
         for name, body in LARGE_BOMBS.items():
             assert len(body) <= limits.FRAME_BYTES_MAX, name
             with Peer(server).node("attack", name) as peer:
                 _bomb(peer, body)
-        before = rss_mib(server)  # its buffers have their size now
+        before = rss_mib(server)  # Its buffers have reached their full size.
         for body in LARGE_BOMBS.values():
             with Peer(server).node("attack", "again") as peer:
                 for _ in range(3):
@@ -206,10 +202,8 @@ def test_bombs_after_the_hello_are_refused_and_hold_nothing(cluster: Cluster) ->
         assert grown <= 4
 
 
-def test_a_field_that_comes_twice_and_a_field_that_nobody_knows_do_no_harm(
-    cluster: Cluster,
-) -> None:
-    """T9: the last one counts, and what is unknown is skipped (S34)."""
+def test_repeated_and_unknown_fields_do_no_harm(cluster: Cluster) -> None:
+    """T9: The last value of a field counts, and unknown fields are skipped (S34)."""
     server = cluster.server()
     with Peer(server).node("twice", "n") as peer:
         body = SET_HEAD + b"\x84\xa3key\xa1a\xa3key\xa1b\xa1?\xc0\xa5value\xc4\x01v"

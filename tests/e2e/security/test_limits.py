@@ -1,4 +1,4 @@
-"""T15: many runs, nodes, keys and names; long ones and strange ones. Refused by type, with no side effect."""
+"""T15: requests that exceed a limit get a specific error and have no side effect."""
 
 import pytest
 
@@ -17,10 +17,7 @@ STRANGE = {
 
 
 @pytest.mark.parametrize("field", ["run", "node_id", "name", "client"])
-def test_names_that_are_too_long_or_hold_control_characters_open_no_session(
-    cluster: Cluster, field: str
-) -> None:
-    """T15"""
+def test_t15_an_invalid_name_opens_no_session(cluster: Cluster, field: str) -> None:
     server = cluster.server()
     empty = {} if field == "client" else {"empty": ""}
     for kind, text in (STRANGE | {"long": LONG} | empty).items():
@@ -36,8 +33,8 @@ def test_names_that_are_too_long_or_hold_control_characters_open_no_session(
         assert isinstance(peer.hello("r", "n", **{field: LONG[1:]}), msg.Welcome), "128 are fine"
 
 
-def test_names_inside_a_run_are_held_to_the_same(cluster: Cluster) -> None:
-    """T15: barriers and expected nodes; a key may hold anything but is bounded."""
+def test_names_inside_a_run_are_validated_too(cluster: Cluster) -> None:
+    """T15: This covers barriers and expected nodes. Keys are only limited in length."""
     server = cluster.server()
     with world(server, "r", 1) as ((node,), (told,)):
         for text in (*STRANGE.values(), LONG, ""):
@@ -60,10 +57,7 @@ def _limit(reply: msg.Reply) -> msg.Error:
     return reply
 
 
-def test_keys_beyond_what_a_run_may_hold_are_refused_and_none_of_them_is_set(
-    cluster: Cluster,
-) -> None:
-    """T15: by number."""
+def test_t15_the_keys_of_a_run_are_limited(cluster: Cluster) -> None:
     server = cluster.server()
     step = limits.KEYS_PER_REQUEST_MAX
     with Peer(server).node("r", "n", lease_s=60) as node:
@@ -82,8 +76,7 @@ def test_keys_beyond_what_a_run_may_hold_are_refused_and_none_of_them_is_set(
         node.expect(msg.KvSet(key="k", value=b"a run of its own"), msg.Done)
 
 
-def test_bytes_beyond_what_a_run_may_hold_are_refused(cluster: Cluster) -> None:
-    """T15: by size; and memory is bounded by what it may hold."""
+def test_t15_the_bytes_of_a_run_are_limited(cluster: Cluster) -> None:
     server = cluster.server()
     value = bytes(limits.VALUE_BYTES_MAX)
     with Peer(server).node("r", "n", lease_s=60) as node:
@@ -98,8 +91,8 @@ def test_bytes_beyond_what_a_run_may_hold_are_refused(cluster: Cluster) -> None:
     assert server.details("r").value_bytes < limits.KV_BYTES_PER_RUN_MAX
 
 
-def test_barriers_and_waits_beyond_their_number_are_refused(cluster: Cluster) -> None:
-    """T15: per session what waits, per generation the names."""
+def test_barriers_and_waits_are_limited(cluster: Cluster) -> None:
+    """T15: Waits are limited per session, and barrier names per generation."""
     server = cluster.server()
     with world(server, "r", 2) as ((one, two), (told, _)):
 
@@ -112,13 +105,12 @@ def test_barriers_and_waits_beyond_their_number_are_refused(cluster: Cluster) ->
         refused = _limit(two.ask(ask("one name more")))
         assert str(limits.BARRIER_NAMES_MAX) in refused.message
         assert len(waiting) == limits.BARRIER_NAMES_MAX
-        two.ask(ask("b0"))  # completes a round: those that wait are none the worse
+        two.ask(ask("b0"))  # The barriers that were accepted still work.
         one.answer(waiting[0])
     assert server.generation("r") == 1
 
 
-def test_runs_beyond_their_number_are_refused_and_the_others_go_on(cluster: Cluster) -> None:
-    """T15"""
+def test_t15_the_number_of_runs_is_limited(cluster: Cluster) -> None:
     server = cluster.server()
     cluster.start("swarm", port=server.port, run="many", size=limits.RUNS_MAX, apart=True).ask(
         "join"
@@ -134,8 +126,7 @@ def test_runs_beyond_their_number_are_refused_and_the_others_go_on(cluster: Clus
 
 
 @pytest.mark.full
-def test_nodes_beyond_their_number_are_refused(cluster: Cluster) -> None:
-    """T15: 10,000 of one run."""
+def test_t15_the_nodes_of_a_run_are_limited(cluster: Cluster) -> None:
     server = cluster.server()
     cluster.start("swarm", port=server.port, run="large", size=limits.MEMBERS_PER_RUN_MAX).ask(
         "join"
@@ -145,8 +136,7 @@ def test_nodes_beyond_their_number_are_refused(cluster: Cluster) -> None:
     assert server.generation("large") == 1
 
 
-def test_frames_after_a_refused_hello_open_nothing(cluster: Cluster) -> None:
-    """T15: a refused hello leaves a connection that may do nothing."""
+def test_t15_requests_after_a_refused_hello_have_no_effect(cluster: Cluster) -> None:
     server = cluster.server()
     with Peer(server) as peer:
         peer.hello(LONG, "n")

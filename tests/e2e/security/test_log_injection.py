@@ -1,4 +1,4 @@
-"""T16: whatever clients write, each line of the log is one event, and a terminal shows what is there."""
+"""T16: text from clients can neither forge log lines nor control a terminal."""
 
 import contextlib
 import json
@@ -45,7 +45,7 @@ EVENT = re.compile(r"[a-z][a-z0-9_]*")
 
 
 def _reply(peer: Peer, message: msg.Request) -> None:
-    """Send it and wait for what comes of it, whatever that is."""
+    """Send a request and wait briefly. Any outcome is acceptable."""
     with contextlib.suppress(AssertionError, TimeoutError):
         peer.ask(message, 0.5)
 
@@ -61,7 +61,7 @@ def _hello(field: str) -> Callable[[Server, str], None]:
 
 
 def _inside(make: Callable[[str, msg.Fence], msg.Request]) -> Callable[[Server, str], None]:
-    """Something that a member of a generation sends."""
+    """Build a sender that joins a generation before it sends its request."""
 
     def send(server: Server, text: str) -> None:
         with Peer(server).node("inside", "n") as peer:
@@ -71,7 +71,7 @@ def _inside(make: Callable[[str, msg.Fence], msg.Request]) -> Callable[[Server, 
 
 
 def _close(server: Server, text: str) -> None:
-    """A member ends its run, with a reason; each time another run, since that one stays closed."""
+    """Close a run with the text as the reason. A run stays closed, so each text needs its own."""
     with Peer(server).node(f"closed-{EVIL.index(text)}", "n") as peer:
         peer.expect(join(1), msg.Joined)
         _reply(peer, msg.CloseRun(run=f"closed-{EVIL.index(text)}", detail=text))
@@ -97,7 +97,7 @@ def _bytes(make: Callable[[str], bytes]) -> Callable[[Server, str], None]:
 
 
 def _frame(text: str) -> bytes:
-    """An operation of that name."""
+    """Build a frame that has the text as its operation."""
     op = text.encode()
     body = b"\x94\x01\x01\xd9" + bytes((len(op),)) + op + b"\x80"
     return PREAMBLE + len(body).to_bytes(4, "big") + body + b"\0\0\0\x01\xc1"
@@ -112,7 +112,7 @@ def _tool(server: Server, text: str) -> None:
 
 
 def _store(server: Server, text: str) -> None:
-    """A TCPStore client that asks for keys, and then for nonsense."""
+    """Use the text as a TCPStore key, and then in an invalid request."""
     key = text.encode()
     with Peer(server) as peer:
         peer.send(STORE_HELLO + set_(key, key) + get(key) + b"\xee" + key)
@@ -166,10 +166,7 @@ def _events(server: Server, form: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_no_string_of_a_client_makes_or_breaks_a_line_of_the_log(
-    cluster: Cluster, form: str
-) -> None:
-    """T16"""
+def test_t16_clients_cannot_forge_or_break_log_lines(cluster: Cluster, form: str) -> None:
     server = cluster.server("--tcpstore", "--log-format", form, "--log-level", "debug")
     known = set(_events(server, form))
     for field, send in FIELDS.items():
@@ -192,7 +189,7 @@ def test_no_string_of_a_client_makes_or_breaks_a_line_of_the_log(
 
 
 def rdzv(server: Server, *arguments: str) -> list[str]:
-    """What the command prints, both streams, as lines of a terminal."""
+    """Return the lines that the command prints on both streams."""
     command = [sys.executable, "-m", "rdzv", "--server", server.endpoint, *arguments]
     done = subprocess.run(command, capture_output=True, timeout=30, check=False)
     assert b"Traceback" not in done.stderr
@@ -201,7 +198,7 @@ def rdzv(server: Server, *arguments: str) -> list[str]:
 
 
 def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Cluster) -> None:
-    """T16: tables of runs, members, barriers, communicators and keys, and errors that quote."""
+    """T16: This covers all tables, and errors that quote a name."""
     server = cluster.server()
     passing = "safe\u202egnirts\u2066\u200b\ufeffx"
     with Peer(server).node(passing, passing, name=passing, client=passing) as peer:

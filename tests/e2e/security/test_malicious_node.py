@@ -1,4 +1,4 @@
-"""T5, T6, T22: a node that was let in, and acts for others. Everything is refused, and the run goes on."""
+"""T5, T6, T22: an admitted node tries to act for others. It is refused, and their runs go on."""
 
 import random
 from typing import Any
@@ -15,7 +15,7 @@ from tests.kit.peer import Peer, join, world
 C = ErrorCode
 
 WITNESS: dict[str, Any] = {"timed": False, "lease_s": 5, "at_least_s": 0.3}
-"""Nobody may be lost and no generation end; how fast it is, is not the point."""
+"""These options check that the live run survives, but not how fast it is."""
 
 
 def code(peer: Peer, message: msg.Request) -> ErrorCode:
@@ -23,12 +23,12 @@ def code(peer: Peer, message: msg.Request) -> ErrorCode:
 
 
 def test_a_node_of_one_run_cannot_touch_another_run(cluster: Cluster) -> None:
-    """T22, T3: by its name or by its fence."""
+    """T22, T3: Neither the name nor the fence of the other run gives access to it."""
     server = cluster.server()
     with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (nodes, told):
         evil, fence = nodes[0], server.fence(RUN)
         assert fence.epoch == told[0].fence.epoch
-        # The same numbers name a generation of either run: the session's own run is what counts.
+        # Both runs have the same fence, so only the session can decide which run is meant.
         assert fence == told[0].fence
         evil.expect(msg.KvSet(fence=fence, key="k", value=b"1"), msg.Done)
         assert server.details(RUN).keys == 0
@@ -54,8 +54,7 @@ def test_a_node_of_one_run_cannot_touch_another_run(cluster: Cluster) -> None:
         ]
 
 
-def test_a_second_hello_does_not_change_who_a_connection_is(cluster: Cluster) -> None:
-    """T22"""
+def test_t22_a_second_hello_does_not_change_the_identity(cluster: Cluster) -> None:
     server = cluster.server()
     with live_run(cluster, server, **WITNESS), Peer(server).node("mine", "n") as evil:
         hello = evil.hello_sent
@@ -71,7 +70,7 @@ def test_a_second_hello_does_not_change_who_a_connection_is(cluster: Cluster) ->
 
 
 def test_guessed_session_tokens_resume_nothing(cluster: Cluster) -> None:
-    """T5: a guess is UNAUTHENTICATED, and the session does not notice."""
+    """T5: A guess is refused, and the real session is not disturbed."""
     server = cluster.server()
     rng = random.Random(5)
     with live_run(cluster, server, **WITNESS), Peer(server).node("mine", "n") as evil:
@@ -79,7 +78,7 @@ def test_guessed_session_tokens_resume_nothing(cluster: Cluster) -> None:
         assert welcome is not None
         flipped = welcome.token[:-1] + bytes((welcome.token[-1] ^ 1,))
         guesses = [bytes(16), b"\xff" * 16, rng.randbytes(64), flipped, welcome.token]
-        for token in guesses:  # each costs its delay, which grows
+        for token in guesses:  # Each wrong guess is answered later than the last.
             resume = msg.Resume(epoch=welcome.epoch, session=1, token=token)
             with Peer(server) as peer:
                 reply = peer.hello(RUN, "heart0", resume=resume)
@@ -93,8 +92,8 @@ def test_guessed_session_tokens_resume_nothing(cluster: Cluster) -> None:
         assert server.run("mine") is None, "nothing came of it"
 
 
-def test_guessed_worker_tokens_attach_nobody(cluster: Cluster) -> None:
-    """T5, T22: nor does the token of another node, or of an earlier generation."""
+def test_guessed_worker_tokens_are_refused(cluster: Cluster) -> None:
+    """T5, T22: The tokens of other nodes and generations are refused too."""
     server = cluster.server()
     with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (_, told):
         fence, own = told[0].fence, told[0].worker_token
@@ -122,7 +121,7 @@ def test_guessed_worker_tokens_attach_nobody(cluster: Cluster) -> None:
 
 
 def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> None:
-    """T22, S13, S16: its own run's included; those that meet do not notice."""
+    """T22, S13, S16: This holds within its own run too, and the members are not disturbed."""
     server = cluster.server()
     with live_run(cluster, server, **WITNESS), world(server, "mine", 3) as (nodes, told):
         fence = told[0].fence
@@ -142,7 +141,7 @@ def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> Non
         released = first.answer(waiting)
         assert isinstance(released, msg.Released)
         assert released.round == 1
-        # It may come only once to a barrier of all, however often it asks.
+        # It counts once at a barrier of all nodes, however often it asks.
         evil.post(ask("all"))
         evil.post(ask("all"))
         waiting = first.post(ask("all"))
@@ -154,8 +153,8 @@ def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> Non
     assert server.generation("mine") in (0, 1)
 
 
-def test_only_the_rank_that_was_told_to_can_give_an_id(cluster: Cluster) -> None:
-    """T22, S19: nor can it be fetched, confirmed or failed by somebody who is not in it."""
+def test_only_the_minter_can_publish_an_id(cluster: Cluster) -> None:
+    """T22, S19: A node outside the communicator cannot fetch, confirm or fail the id either."""
     server = cluster.server()
     with world(server, "mine", 3) as (nodes, told):
         fence = told[0].fence
@@ -191,10 +190,7 @@ def test_only_the_rank_that_was_told_to_can_give_an_id(cluster: Cluster) -> None
 
 
 @pytest.mark.parametrize("kind", ["rejoin in a loop", "leave and return"])
-def test_a_node_that_ends_generation_after_generation_harms_its_own_run_only(
-    cluster: Cluster, kind: str
-) -> None:
-    """T22"""
+def test_t22_a_restart_loop_harms_only_its_own_run(cluster: Cluster, kind: str) -> None:
     server = cluster.server()
     with live_run(cluster, server):
         for _ in range(200 if cluster.full else 60):

@@ -1,4 +1,4 @@
-"""T7 and B40 (c): what arrives is never executed, and comes back byte for byte."""
+"""T7, B40c: data from clients is never executed, and is returned unchanged."""
 
 import ast
 import base64
@@ -35,7 +35,7 @@ HOOKS = {"ext_hook", "dec_hook", "object_hook", "object_pairs_hook", "shell"}
 
 
 class Canary:
-    """Leaves a mark when somebody unpickles it."""
+    """Creates a folder when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self._path = str(path)
@@ -46,7 +46,7 @@ class Canary:
 
 @pytest.fixture
 def canary(cluster: Cluster) -> Iterator[Path]:
-    """A folder that must never come to be."""
+    """Provide the path of a folder that must never be created."""
     path = Path(tempfile.gettempdir()) / f"canary-{cluster.marker}"
     yield path
     left = path.exists()
@@ -60,7 +60,7 @@ def pickles(path: Path) -> list[bytes]:
 
 
 def texts(path: Path) -> list[str]:
-    """What an evaluator, a template, a shell or a decoder would act upon, and names may be."""
+    """Return valid names that an evaluator, a template, a shell or a decoder would execute."""
     return [
         f"__import__('os').mkdir('{path}')",
         f"{{{{ ''.__class__.__mro__ }}}} $(mkdir {path})",
@@ -69,18 +69,15 @@ def texts(path: Path) -> list[str]:
     ]
 
 
-def test_the_canary_sings_when_it_is_unpickled(canary: Path) -> None:
-    """T7: the test itself works."""
+def test_the_canary_works(canary: Path) -> None:
     for data in pickles(canary):
         pickle.loads(data)
         assert canary.is_dir()
         canary.rmdir()
 
 
-def test_b40c_pickles_and_code_as_names_and_values_come_back_as_they_are(
-    cluster: Cluster, canary: Path
-) -> None:
-    """T7: key, value, node name, run id, barrier name and payload; read by all members and by status."""
+def test_b40c_pickles_and_code_come_back_unchanged(cluster: Cluster, canary: Path) -> None:
+    """T7: They are used as keys, values, names, run ids and barrier payloads."""
     server = cluster.server("--tcpstore")
     for run in texts(canary):
         assert len(run) <= 128
@@ -98,7 +95,7 @@ def test_b40c_pickles_and_code_as_names_and_values_come_back_as_they_are(
 
 
 def _exchange(clients: list[Client], text: str, payloads: list[bytes]) -> None:
-    """Each member writes what all read, and they meet with it."""
+    """Pass each payload between the members, through keys and through a barrier."""
     first, second = (client.generation for client in clients)
     assert first is not None
     assert second is not None
@@ -113,8 +110,8 @@ def _exchange(clients: list[Client], text: str, payloads: list[bytes]) -> None:
             assert list(other.result().payloads) == [data, data]
 
 
-def test_b40c_a_pickle_is_no_name(cluster: Cluster, canary: Path) -> None:
-    """T7: each of them holds control characters, which names must not have."""
+def test_b40c_a_pickle_is_not_a_valid_name(cluster: Cluster, canary: Path) -> None:
+    """T7: Every pickle contains control characters, which names must not have."""
     server = cluster.server()
     for data in pickles(canary):
         name = data.decode("latin-1")
@@ -130,8 +127,8 @@ def test_b40c_a_pickle_is_no_name(cluster: Cluster, canary: Path) -> None:
     assert "name=" in server.log
 
 
-def test_a_pickle_instead_of_a_frame_is_no_message(cluster: Cluster, canary: Path) -> None:
-    """T7: also on the port of TCPStore clients, as in the reports of others."""
+def test_a_pickle_is_not_a_valid_frame(cluster: Cluster, canary: Path) -> None:
+    """T7: The TCPStore protocol does not load it either."""
     server = cluster.server("--tcpstore")
     for data in pickles(canary):
         with Peer(server) as peer:
@@ -188,7 +185,7 @@ def _faults(tree: ast.AST) -> list[str]:
 
 
 def test_nothing_in_the_product_can_execute_what_arrives() -> None:
-    """T7: no pickle, no marshal, no eval, no hooks; by the source, of all three packages."""
+    """T7: The source of the three packages uses no pickle, marshal, eval or decoder hook."""
     faults = {
         str(path.relative_to(ROOT)): found
         for path in _modules()
@@ -198,7 +195,7 @@ def test_nothing_in_the_product_can_execute_what_arrives() -> None:
 
 
 def _types_inside(of: inspect.Type) -> Iterator[inspect.Type]:
-    """A type and all it is made of."""
+    """Yield a type and all types nested in it."""
     yield of
     for name in of.__struct_fields__:
         value = getattr(of, name)
@@ -209,8 +206,8 @@ def _types_inside(of: inspect.Type) -> Iterator[inspect.Type]:
                 yield from _types_inside(part)
 
 
-def test_the_messages_have_no_field_of_any_type_and_no_unbounded_one() -> None:
-    """T7, T9: every field is typed and bounded, so that nothing is built that nobody asked for."""
+def test_every_field_of_a_request_is_typed_and_bounded() -> None:
+    """T7, T9: A client cannot make the decoder build arbitrary objects."""
     loose = (
         inspect.AnyType,
         inspect.DictType,

@@ -1,6 +1,4 @@
-"""L11: a link that works in one direction only. Links that are cut both ways are in `test_identity`, broken
-and forgotten ones in `test_bad_links`; that a flapping node waits longer each time is the core's
-(`scale_up_delay`), tested in virtual time."""
+"""L11: a link works in one direction only. `test_identity` cuts a link in both directions."""
 
 from typing import Any
 
@@ -12,10 +10,8 @@ LEASE_S = 2.0
 WAYS: dict[str, Direction] = {"client-to-server": "up", "server-to-client": "down"}
 
 
-def test_l11_a_link_cut_in_one_direction_costs_one_generation_and_no_churn(
-    cluster: Cluster,
-) -> None:
-    """Both directions at the same time, each in a run of its own."""
+def test_l11_a_one_way_link_costs_exactly_one_generation(cluster: Cluster) -> None:
+    """Both directions are tested at the same time, each in its own run."""
     server = cluster.server()
     options: dict[str, Any] = {
         "min_nodes": 2,

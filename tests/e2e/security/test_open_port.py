@@ -1,4 +1,4 @@
-"""T1 and B40 (a), (d): who can reach the port at all."""
+"""T1, B40a, B40d: without authentication, the server listens only on loopback."""
 
 import os
 import re
@@ -15,7 +15,7 @@ LISTENING = "0A"
 
 
 def listening(pid: int) -> set[tuple[str, int]]:
-    """Addresses (in hex, as the kernel shows them) and ports on which a process listens."""
+    """Return the addresses, in the kernel's hex form, and the ports on which a process listens."""
     inodes = set()
     for name in os.listdir(f"/proc/{pid}/fd"):
         try:
@@ -37,10 +37,7 @@ LOOPBACK_HEX = "0100007F"
 
 
 @pytest.mark.parametrize("given", [(), ("--host", "127.0.0.1")], ids=["default", "--host"])
-def test_b40a_it_listens_on_loopback_and_nowhere_else(
-    cluster: Cluster, given: tuple[str, ...]
-) -> None:
-    """T1: also the ports of workers' stores, and not even while the address is being looked up."""
+def test_b40a_the_server_listens_only_on_loopback(cluster: Cluster, given: tuple[str, ...]) -> None:
     server = cluster.spawn(str(SCRIPTS / "rdzv-server"), "--port", "0", *given)
     server.logs("event=ready ")
     ready = until(lambda: re.search(r"READY host=(\S+) port=(\d+) ", server.log), 60, "it is ready")
@@ -59,10 +56,7 @@ def test_b40a_a_workers_store_listens_where_the_server_does(cluster: Cluster) ->
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "", "::ffff:0.0.0.0"])
-def test_b40d_a_wider_address_is_refused_and_both_ways_out_are_named(
-    cluster: Cluster, host: str
-) -> None:
-    """T1"""
+def test_b40d_a_wildcard_address_is_refused_with_advice(cluster: Cluster, host: str) -> None:
     (line,) = refusal("--host", host).splitlines()
     assert "--token-file" in line
     assert "--insecure-no-auth" in line
@@ -70,10 +64,8 @@ def test_b40d_a_wider_address_is_refused_and_both_ways_out_are_named(
 
 
 @pytest.mark.root
-def test_b40d_an_address_of_the_network_is_refused_unless_that_is_asked_for(
-    cluster: Cluster,
-) -> None:
-    """T1: with `--insecure-no-auth` it warns at each start."""
+def test_b40d_a_network_address_needs_the_insecure_flag(cluster: Cluster) -> None:
+    """T1: With that flag, the server warns at each start."""
     net = cluster.net()
     host = net.host(9)
     (line,) = refusal("--host", host.address, prefix=host.prefix()).splitlines()
@@ -90,6 +82,6 @@ def test_b40d_an_address_of_the_network_is_refused_unless_that_is_asked_for(
 
 
 def test_the_variable_of_the_insecure_switch_warns_as_the_flag_does(cluster: Cluster) -> None:
-    """T1: it may be set in an image, far from whoever starts the server."""
+    """T1: An image may set the variable without the operator knowing."""
     server = cluster.server(environment={"RDZV_INSECURE_NO_AUTH": "1"})
     assert server.log_lines("insecure")

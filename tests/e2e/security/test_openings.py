@@ -1,4 +1,4 @@
-"""T10 and T11: those who speak another protocol, who are slow to say anything, or who say nothing at all."""
+"""T10, T11: clients speak another protocol, send very slowly, or send nothing."""
 
 import contextlib
 import random
@@ -19,7 +19,7 @@ from tests.kit.wait import stays, until
 HELLO_S = 5.0
 FRAME_S = 10.0
 SLACK_S = 3.0
-"""For the machine. A server that waits again with each byte would be far over it."""
+"""This allows for a slow machine. A timer that restarted with each byte would far exceed it."""
 
 TLS_CLIENT_HELLO = (
     bytes.fromhex("16030100c8010000c40303")
@@ -46,8 +46,7 @@ FOREIGN: dict[str, bytes] = {
 }
 
 
-def test_foreign_protocols_are_closed_at_once_and_learn_nothing(cluster: Cluster) -> None:
-    """T10"""
+def test_t10_foreign_protocols_are_closed_at_once_and_learn_nothing(cluster: Cluster) -> None:
     server = cluster.server()
     for kind, data in FOREIGN.items():
         with Peer(server) as peer:
@@ -61,8 +60,7 @@ def test_foreign_protocols_are_closed_at_once_and_learn_nothing(cluster: Cluster
 
 
 @pytest.mark.parametrize("kind", ["TLS", "TCPStore"])
-def test_the_log_says_who_spoke_what_and_what_to_do(cluster: Cluster, kind: str) -> None:
-    """T10"""
+def test_t10_the_log_names_the_peer_and_its_protocol(cluster: Cluster, kind: str) -> None:
     server = cluster.server()
     with Peer(server) as peer:
         peer.send(FOREIGN[kind])
@@ -74,14 +72,14 @@ def test_the_log_says_who_spoke_what_and_what_to_do(cluster: Cluster, kind: str)
 
 
 def _scan(server: Server, rounds: int) -> None:
-    """What a port scanner does, again and again."""
+    """Behave like a port scanner."""
     for number in range(rounds):
         for data in FOREIGN.values():
             with Peer(server) as peer:
                 peer.send(data)
                 if number % 2:
                     peer.read_to_end(HELLO_S)
-        Peer(server).close()  # connects, and says nothing
+        Peer(server).close()
         Peer(server).reset()
         with Peer(server) as peer:
             peer.send(PREAMBLE[:3])
@@ -90,8 +88,7 @@ def _scan(server: Server, rounds: int) -> None:
             peer.reset()
 
 
-def test_a_port_scan_costs_a_line_a_second_and_delays_nobody(cluster: Cluster) -> None:
-    """T10"""
+def test_t10_a_port_scan_costs_one_log_line_a_second_and_no_delay(cluster: Cluster) -> None:
     server = cluster.server()
     _scan(server, 2)
     open_before = descriptors(server)
@@ -108,7 +105,7 @@ def test_a_port_scan_costs_a_line_a_second_and_delays_nobody(cluster: Cluster) -
 
 
 def test_bytes_that_belong_to_no_frame_are_not_collected(cluster: Cluster) -> None:
-    """T10: nothing is allocated for each byte of a protocol that is not ours."""
+    """T10: The server does not buffer the bytes of a foreign protocol."""
     server = cluster.server()
     before = rss_mib(server)
     for head in (b"RDZX", b"GET ", b"\x16\x03"):
@@ -120,7 +117,7 @@ def test_bytes_that_belong_to_no_frame_are_not_collected(cluster: Cluster) -> No
 
 
 class Ends:
-    """When connections are closed, each with its own story."""
+    """Records how long each of several connections stays open."""
 
     def __init__(self) -> None:
         self.open: dict[str, tuple[Peer, float]] = {}
@@ -131,7 +128,7 @@ class Ends:
         self.open[name] = peer, time.monotonic()
 
     def look(self) -> bool:
-        """Look once; True when all are closed."""
+        """Poll the connections, and return True if all are closed."""
         for name, (peer, since) in list(self.open.items()):
             try:
                 while data := peer.sock.recv(65536):
@@ -145,7 +142,7 @@ class Ends:
         return not self.open
 
     def drip(self, name: str, data: bytes) -> None:
-        """Send a byte to one that is still open."""
+        """Send data on a connection if it is still open."""
         if name in self.open:
             with contextlib.suppress(OSError):
                 self.open[name][0].sock.send(data)
@@ -157,11 +154,8 @@ EARLY = ("silence", "half a preamble", "a preamble", "part of a hello", "hello b
 LATE = ("half a frame", "frame by bytes")
 
 
-def test_whoever_is_slow_to_say_hello_or_to_finish_a_frame_is_closed_however_steadily_it_talks(
-    cluster: Cluster,
-) -> None:
-    """T11: five seconds for a hello and (watched in the full form) ten for a frame, in all, not since the
-    last byte."""
+def test_a_slow_hello_or_frame_times_out(cluster: Cluster) -> None:
+    """T11: A hello may take 5 s in total and a frame 10 s. Only the full form checks frames."""
     server = cluster.server()
     ends = Ends()
     frame = codec.encode(2, Heartbeat())
@@ -178,7 +172,7 @@ def test_whoever_is_slow_to_say_hello_or_to_finish_a_frame_is_closed_however_ste
 
         def look() -> bool:
             nonlocal sent
-            while sent < 2 * (time.monotonic() - began):  # the preamble alone takes four seconds
+            while sent < 2 * (time.monotonic() - began):  # The preamble alone takes 4 s.
                 ends.drip("hello by bytes", PREAMBLE[sent : sent + 1] or b"\0")
                 ends.drip("frame by bytes", b"x")
                 sent += 1
@@ -191,14 +185,12 @@ def test_whoever_is_slow_to_say_hello_or_to_finish_a_frame_is_closed_however_ste
             until(look, FRAME_S - HELLO_S + SLACK_S, told)
             assert min(ends.took[name] for name in LATE) > FRAME_S - 2, ends.took
         honest.sock.setblocking(True)
-        honest.ask(Heartbeat())  # was silent between two frames, which is its right
+        honest.ask(Heartbeat())  # A client may be silent between frames.
 
 
 @pytest.mark.parametrize("kind", ["silent", pytest.param("dripping", marks=pytest.mark.full)])
-def test_openings_that_never_end_do_not_keep_honest_clients_out(
-    cluster: Cluster, kind: str
-) -> None:
-    """T11: 300 of them (full: 1000), of which the server holds 256 at most."""
+def test_unfinished_hellos_do_not_keep_honest_clients_out(cluster: Cluster, kind: str) -> None:
+    """T11: The server holds at most 256 of these connections."""
     server = cluster.server()
     count = 1000 if cluster.full else 300
     open_before = descriptors(server)
@@ -222,7 +214,7 @@ def test_openings_that_never_end_do_not_keep_honest_clients_out(
 
 
 def test_members_are_never_closed_to_make_room_for_openings(cluster: Cluster) -> None:
-    """T11: whoever has said hello, and is silent within its lease, keeps its connection."""
+    """T11: A client that has sent its hello keeps its connection while its lease lasts."""
     server = cluster.server()
     with Peer(server).node("quiet", "member", lease_s=60) as member, Peer(server).admin() as tool:
         with many(lambda: Peer(server), 300), Peer(server) as honest:

@@ -1,4 +1,4 @@
-"""T6: what is sent twice, or too late, has no second effect. Over real connections."""
+"""T6: requests that are sent twice or too late have no further effect."""
 
 from collections.abc import Callable
 
@@ -37,15 +37,14 @@ STALE: dict[str, Callable[[msg.Fence], msg.Request]] = {
 
 
 def _again(nodes: list[Peer], fence: msg.Fence) -> msg.Fence:
-    """End the generation by a rejoin of all; the fence of the next one."""
+    """Make all nodes rejoin, and return the fence of the new generation."""
     ids = [node.post(join(len(nodes), last=fence)) for node in nodes]
     told = [node.answer(number) for node, number in zip(nodes, ids, strict=True)]
     assert isinstance(told[0], msg.Joined)
     return told[0].fence
 
 
-def test_requests_with_a_fence_that_is_over_or_made_up_change_nothing(cluster: Cluster) -> None:
-    """T6"""
+def test_t6_requests_with_a_stale_or_invented_fence_change_nothing(cluster: Cluster) -> None:
     server = cluster.server()
     with world(server, "replay", 2) as (nodes, told):
         old = told[0].fence
@@ -73,7 +72,7 @@ def test_requests_with_a_fence_that_is_over_or_made_up_change_nothing(cluster: C
 
 
 def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: Cluster) -> None:
-    """T6: on the same connection, and on another one of the same session."""
+    """T6: This holds on the same connection, and on a new one of the same session."""
     server = cluster.server()
     with world(server, "replay", 1) as ((node,), (told,)):
         fence = told.fence
@@ -112,7 +111,7 @@ def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: C
 
 
 def _resumed(server: Server, node: Peer) -> Peer:
-    """Another connection of a node's session."""
+    """Resume the session of a node on a new connection."""
     other = Peer(server)
     hello = node.hello_sent
     assert hello is not None
@@ -126,8 +125,8 @@ def _resumed(server: Server, node: Peer) -> Peer:
 
 
 @pytest.mark.parametrize("kind", ["finished", "failed", "drained"])
-def test_a_recorded_connection_played_again_later_harms_nobody(cluster: Cluster, kind: str) -> None:
-    """T6: a whole recording, hello included, of a node that was replaced since."""
+def test_a_replayed_connection_does_no_harm(cluster: Cluster, kind: str) -> None:
+    """T6: The recording includes the hello of a node that has since been replaced."""
     server = cluster.server()
     with world(server, "replay", 2) as (nodes, told):
         victim = nodes[0]

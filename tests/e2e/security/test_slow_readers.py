@@ -1,4 +1,4 @@
-"""T13: those who ask and do not read."""
+"""T13: clients send requests and do not read the replies."""
 
 import contextlib
 import itertools
@@ -20,13 +20,15 @@ from tests.kit.wait import until
 NO_PROGRESS_S = 5.0
 SLACK_S = 3.0
 QUEUE_MIB = (limits.FRAME_BYTES_MAX_CLIENT + MIB) / MIB
-"""What the server may hold for one connection (SEMANTICS 4, T13 and S25)."""
+"""The server may queue this much for one connection."""
 
 
 @contextlib.contextmanager
 def deaf(server: Server, op: str, asks: int, count: int) -> Iterator[int]:
-    """Sessions that ask for much and never read; gives the server's descriptors without them. That they
-    were cut shows there only: what the kernel has still to deliver stands before the end of the stream."""
+    """Open sessions that never read, and yield the server's descriptor count without them.
+
+    Only that count shows when they are closed, because unread data hides the end of the stream.
+    """
     with Peer(server).node("deaf", "filler", lease_s=600) as filler:
         fill(filler)
         before = descriptors(server)
@@ -50,12 +52,11 @@ def deaf(server: Server, op: str, asks: int, count: int) -> Iterator[int]:
         pytest.param("get many", 200, marks=pytest.mark.full),
     ],
 )
-def test_a_client_that_asks_for_much_and_never_reads_is_cut(
-    cluster: Cluster, op: str, asks: int
-) -> None:
-    """T13: at once if more is waiting than may wait, else after five seconds without progress. 64 MiB
-    are asked for, or 8 MiB, or thousands of small values over and over: in any case more than the 4 MiB
-    that the kernel takes, which the server cannot see."""
+def test_a_client_that_never_reads_is_closed(cluster: Cluster, op: str, asks: int) -> None:
+    """T13: It is closed at once if its queue overflows, or else after 5 s without progress.
+
+    Each case asks for more than the 4 MiB that the kernel buffers without the server noticing.
+    """
     server = cluster.server()
     with (
         live_run(cluster, server, timed=False),
@@ -68,10 +69,8 @@ def test_a_client_that_asks_for_much_and_never_reads_is_cut(
     assert server.log_lines("slow_reader")
 
 
-def test_l10_many_slow_readers_hold_no_more_than_their_queues_and_delay_nobody(
-    cluster: Cluster,
-) -> None:
-    """T13: eight of them (full: 24), each asking for just less than its queue may hold."""
+def test_l10_slow_readers_use_bounded_memory_and_cause_no_delay(cluster: Cluster) -> None:
+    """T13: Each asks for a little less than its queue can hold."""
     server = cluster.server()
     count = 24 if cluster.full else 8
     with live_run(cluster, server, at_least_s=NO_PROGRESS_S):
@@ -84,10 +83,8 @@ def test_l10_many_slow_readers_hold_no_more_than_their_queues_and_delay_nobody(
         assert peak - before < count * (QUEUE_MIB + 2) + 32
 
 
-def test_one_small_write_of_many_requests_builds_no_more_answers_than_may_wait(
-    cluster: Cluster,
-) -> None:
-    """T13, T14: 3 KiB ask for 128 MiB. What is built before anything is sent counts as well."""
+def test_pipelined_requests_build_no_more_replies_than_the_queue_holds(cluster: Cluster) -> None:
+    """T13, T14: One write of 3 KiB asks for 128 MiB."""
     server = cluster.server()
     with Peer(server).node("deaf", "filler", lease_s=60) as filler:
         fill(filler)
@@ -100,12 +97,12 @@ def test_one_small_write_of_many_requests_builds_no_more_answers_than_may_wait(
         assert grown < 2 * QUEUE_MIB + 8
 
 
-def test_a_member_that_does_not_read_a_gather_holds_up_nobody_else(cluster: Cluster) -> None:
-    """T13: 16 members give 256 KiB each; one of them never reads the 4 MiB that all get."""
+def test_a_member_that_does_not_read_a_gather_blocks_no_other(cluster: Cluster) -> None:
+    """T13: 16 members send 256 KiB each, and one of them never reads the result."""
     server = cluster.server()
     with live_run(cluster, server, timed=False), world(server, "gather", 16) as (nodes, told):
         fence = told[0].fence
-        others = nodes[1:]  # the first is deaf
+        others = nodes[1:]  # The first node never reads.
         began, rounds = time.monotonic(), 0
         for number in range(6):
             ask = Barrier(
@@ -115,7 +112,7 @@ def test_a_member_that_does_not_read_a_gather_holds_up_nobody_else(cluster: Clus
             for node, request_id in zip(others, ids[1:], strict=True):
                 reply = node.answer(request_id)
                 if not isinstance(reply, Released):
-                    break  # the deaf one was cut, which ends the generation for all
+                    break  # The slow reader was closed, which ends the generation.
                 assert len(reply.payloads) == 16
             else:
                 rounds += 1
@@ -132,7 +129,7 @@ def test_a_member_that_does_not_read_a_gather_holds_up_nobody_else(cluster: Clus
 
 @pytest.mark.full
 def test_a_client_that_reads_slowly_but_steadily_is_not_cut(cluster: Cluster) -> None:
-    """T13: a megabyte every third of a second is progress, however long the whole takes."""
+    """T13: Steady reading counts as progress, however long the whole transfer takes."""
     server = cluster.server()
     with Peer(server, receive_bytes=1 << 16).node("attack", "patient", lease_s=60) as peer:
         peer.ask(KvSet(key="large", value=bytes(limits.VALUE_BYTES_MAX)))

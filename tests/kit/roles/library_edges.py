@@ -1,6 +1,6 @@
-"""Programs that use the library in hard ways: `python -m tests.edges.programs NAME ENDPOINT`.
+"""Checks of the library that need a process of their own for signals, forks, logs or the GIL.
 
-Each needs a process of its own, for its signals, forks, log or GIL. It fails with an assertion, or by hanging.
+A check fails with an assertion, or by hanging until the fault handler ends it.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ PATIENCE_S = 50
 
 
 def signal_at(line: int, call: Callable[[], object]) -> bool:
-    """Raise SIGUSR1 before the given line of the library that a call runs. False: it has fewer lines."""
-    faulthandler.dump_traceback_later(PATIENCE_S, exit=True)  # Each of hundreds gets the full time.
+    """Raise SIGUSR1 before the n-th library line of a call. Return False if it runs fewer lines."""
+    faulthandler.dump_traceback_later(PATIENCE_S, exit=True)  # This restarts the timer.
     lines = itertools.count()
 
     def trace(frame: FrameType, event: str, arg: object) -> Any:
@@ -147,7 +147,7 @@ def dropped_clients(server: str) -> None:
 
 
 def fork_while_connecting(server: str) -> None:
-    """Forks at each line of every `set` that the client's thread runs, also inside of `threading`."""
+    """Fork at each line of every `set` that the client's thread runs, even in `threading`."""
     client = Client(server, run="r")
     paused, resume = threading.Semaphore(0), threading.Semaphore(0)
 
