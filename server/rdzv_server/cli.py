@@ -9,13 +9,14 @@ import re
 import signal
 import sys
 from collections.abc import Callable
+from importlib.util import find_spec
 from typing import Any, NoReturn, TypeVar
 
 import click
 
 from rdzv_proto import PORT_DEFAULT, __version__
 from rdzv_server import log
-from rdzv_server.config import Config
+from rdzv_server.config import OFF, Config
 
 EXIT_USAGE = 2
 
@@ -290,16 +291,15 @@ def command(**options: Any) -> None:
         config.check_http()
     except ValueError as error:
         _fail(str(error))
-    try:
-        from rdzv_server.net.listen import ListenError, is_loopback
-        from rdzv_server.process import serve
-        from rdzv_server.reload import LevelError
-        from rdzv_server.startup import AccessError, mend
-        from rdzv_server.storage.base import StorageError
-    except ModuleNotFoundError as error:
-        if error.name != "structlog":
-            raise
+    needs_http = config.http_port != OFF or config.etcd_place() is not None
+    if needs_http and not (find_spec("aiohttp") and find_spec("prometheus_client")):
         _fail('needs the server extra: pip install "rdzv[server]"', sep=" ")
+    from rdzv_server.net.listen import ListenError, is_loopback
+    from rdzv_server.process import serve
+    from rdzv_server.reload import LevelError
+    from rdzv_server.startup import AccessError, mend
+    from rdzv_server.storage.base import StorageError
+
     try:
         if only_repair:
             click.echo(mend(config))

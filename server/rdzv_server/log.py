@@ -17,7 +17,7 @@ At most so many log lines per second from the outside world.
 
 import atexit
 import io
-import logging
+import json
 import os
 import select
 import signal
@@ -26,10 +26,9 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
+from datetime import datetime, timezone
 from queue import SimpleQueue
-from typing import Any, Literal
-
-import structlog
+from typing import Literal
 
 from rdzv_proto.text import visible
 from rdzv_server.core.events import Report
@@ -169,63 +168,31 @@ TEXT_CHARS_MAX = 512
 """Of one value: a sentence of ours with three names of the longest kind."""
 
 Format = Literal["text", "json"]
-_FIRST = ["timestamp", "level", "event", "run", "node", "fence"]
-LEVELS = {
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warning": logging.WARNING,
-    "error": logging.ERROR,
-}
-"""From the least important on."""
+_FIRST = ("timestamp", "level", "event", "run", "node", "fence")
+LEVELS = {"debug": 0, "info": 1, "warning": 2, "error": 3}
 
+_format: Format = "text"
 _level = "info"
-"""In force."""
 
 _failed = 0
-"""Lines that never reached the stream, because making or handing them over raised."""
+"""Counts the lines that were lost because formatting or queueing them raised."""
 
 
 def set_up(form: Format, level: str) -> None:
-    """Configure logging for this process.
-
-    Args:
-        form: `text` (logfmt) or `json`, one object per line.
-        level: `debug`, `info`, `warning` or `error`.
-    """
-    renderer = (
-        structlog.processors.JSONRenderer()
-        if form == "json"
-        else structlog.processors.LogfmtRenderer(key_order=_FIRST, drop_missing=True)
-    )
-    structlog.configure(
-        processors=[
-            structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.processors.format_exc_info,
-            _escape,
-            renderer,
-        ],
-        logger_factory=lambda: structlog.WriteLogger(sys.stderr),
-        cache_logger_on_first_use=True,
-    )
+    """Configure the log of this process. The `text` format is logfmt."""
+    global _format
+    _format = form
     set_level(level)
     if isinstance(sys.stderr, Output):
         sys.stderr.on_gap = _report_gap
 
 
 def set_level(level: str) -> None:
-    """Write what is at least as important, from now on.
-
-    Args:
-        level: `debug`, `info`, `warning` or `error`.
-    """
     global _level
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]))
     _level = level
 
 
 def level() -> str:
-    """In force now."""
     return _level
 
 
@@ -259,20 +226,36 @@ def trouble() -> str:
 def _line(name: str, level: str, fields: dict[str, object]) -> None:
     global _failed
     try:
-        structlog.get_logger().log(LEVELS[level], name, **fields)
-    except Exception:  # noqa: BLE001 (the caller still has answers to send)
+        if LEVELS[level] < LEVELS[_level]:
+            return
+        now = datetime.now(timezone.utc).isoformat().replace("+00:00", "Z")
+        fields.update(event=name, level=level, timestamp=now)
+        for key, value in fields.items():
+            if isinstance(value, str):
+                fields[key] = visible(value, TEXT_CHARS_MAX)
+        line = json.dumps(fields, default=repr) if _format == "json" else _logfmt(fields)
+        sys.stderr.write(line + "\n")
+    except Exception:  # noqa: BLE001 (the caller still has replies to send)
         _failed += 1
+
+
+def _logfmt(fields: dict[str, object]) -> str:
+    keys = [key for key in _FIRST if fields[key] is not None]
+    keys += [key for key in fields if key not in _FIRST]
+    return " ".join(_pair(key, fields[key]) for key in keys)
+
+
+def _pair(key: str, value: object) -> str:
+    if isinstance(value, bool):
+        return key if value else f"{key}=false"
+    text = "" if value is None else str(value)
+    if " " in text or "=" in text or '"' in text:
+        text = '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+    return f"{key}={text}".replace("\n", "\\n")
 
 
 def _report_gap(lines: int) -> None:
     event("log_lines_lost", "error", lines=lines, text="the log could not be written for a while")
-
-
-def _escape(_: Any, __: str, fields: Any) -> Any:
-    for name, value in fields.items():
-        if isinstance(value, str) and name != "exception":
-            fields[name] = visible(value, TEXT_CHARS_MAX)
-    return fields
 
 
 LINE_S = 1.0

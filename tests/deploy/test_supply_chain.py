@@ -91,7 +91,7 @@ def test_t24_the_client_needs_three_packages_at_most_and_the_server_four_more() 
     base = set(needed("rdzv", (), target("3.11")))
     server = set(needed("rdzv", ("server",), target("3.11")))
     assert 0 < len(base) <= BASE_MAX
-    assert server - base <= {"uvloop", "structlog", "aiohttp", "prometheus-client"}
+    assert server - base <= {"uvloop", "aiohttp", "prometheus-client"}
 
 
 @pytest.mark.parametrize("python", PYTHONS)

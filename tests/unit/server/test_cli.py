@@ -85,13 +85,15 @@ def test_an_address_of_another_machine_is_one_line() -> None:
     assert "Traceback" not in result.stderr
 
 
-def test_without_its_extra_it_says_which_command_is_missing(tmp_path: Path) -> None:
-    (tmp_path / "structlog.py").write_text(
-        "raise ModuleNotFoundError(\"No module named 'structlog'\", name='structlog')\n"
-    )
-    result = run("--port", "0", PYTHONPATH=f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}")
-    assert result.returncode == 2
-    assert result.stderr == 'rdzv-server needs the server extra: pip install "rdzv[server]"\n'
+@pytest.mark.parametrize(
+    "flags", [["--http-port=0"], ["--http-port=off", "--state=etcd://localhost:1/rdzv"]]
+)
+def test_a_missing_extra_is_one_line(monkeypatch: pytest.MonkeyPatch, flags: list[str]) -> None:
+    monkeypatch.setitem(sys.modules, "aiohttp", None)
+    monkeypatch.delattr("rdzv_server.process.serve")
+    result = CliRunner().invoke(command, flags)
+    assert result.exit_code == 2
+    assert result.output == 'rdzv-server needs the server extra: pip install "rdzv[server]"\n'
 
 
 def test_without_uvloop_it_runs_on_asyncio_and_says_so(tmp_path: Path) -> None:

@@ -1,12 +1,19 @@
 """Lines that nobody can forge (T16)."""
 
+import errno
 import json
+import os
+import re
 import shlex
+from collections.abc import Iterator
+from queue import SimpleQueue
 
 import pytest
 
 from rdzv_server import log
 from rdzv_server.core.events import Report
+from rdzv_server.log import Output
+from tests.kit.wait import until
 
 EVIL = (
     'a\nlevel=error event=forged', "a\r\nb", "\x1b[2J\x1b[31mred", "abc\u202edcb", "x\u2028y",
@@ -15,10 +22,21 @@ EVIL = (
 
 
 @pytest.fixture(autouse=True)
-def restored() -> None:
-    import structlog
+def restored() -> Iterator[None]:
+    yield
+    log.set_up("text", "info")
 
-    structlog.reset_defaults()
+
+def test_both_formats_are_stable(capsys: pytest.CaptureFixture[str]) -> None:
+    for form in ("text", "json"):
+        log.set_up(form, "info")
+        log.event("e", node=None, yes=True, no=False, none=None, list=[1, 2], text='é"')
+    assert re.sub(r"[\d-]{10}T[\d:.]+Z", "T", capsys.readouterr().err) == (
+        'timestamp=T level=info event=e run=- fence=- yes no=false none= list="[1, 2]" '
+        'text="é\\""\n'
+        '{"run": "-", "node": null, "fence": "-", "yes": true, "no": false, "none": null, '
+        '"list": [1, 2], "text": "\\u00e9\\"", "event": "e", "level": "info", "timestamp": "T"}\n'
+    )
 
 
 def written(capsys: pytest.CaptureFixture[str], form: log.Format, text: str) -> str:
@@ -53,3 +71,50 @@ def test_t16_a_long_text_is_cut(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_plain_names_are_shown_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
     assert "node=Größe-漢字" in written(capsys, "text", "Größe-漢字")
+
+
+PATIENCE_S = 30.0
+
+
+@pytest.mark.parametrize("blocking", [True, False])
+def test_what_does_not_fit_into_the_queue_is_counted(blocking: bool) -> None:
+    reader, writer = os.pipe()
+    os.set_blocking(writer, blocking)
+    stream = Output(writer)
+    count = 2 * log.QUEUED_BYTES_MAX // 1000
+    for number in range(count):
+        stream.write(f"{number:999}\n")
+    with open(reader) as pipe:
+        numbers = [int(pipe.readline()) for _ in range(count - stream.lost)]
+        stream.finish(PATIENCE_S)
+        os.close(writer)
+        assert not pipe.read()
+    assert count // 2 <= len(numbers) < count
+    assert numbers == sorted(set(numbers))
+
+
+def test_a_line_that_a_full_disk_cut_off_does_not_spoil_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    disk, size, real = bytearray(), 6, os.write
+
+    def write(fd: int, data: bytes) -> int:
+        if fd != -1:
+            return real(fd, data)
+        if not (part := data[: size - len(disk)]):
+            raise OSError(errno.ENOSPC, "full")
+        disk.extend(part)
+        return len(part)
+
+    monkeypatch.setattr(os, "write", write)
+    gaps: SimpleQueue[int] = SimpleQueue()
+    stream = Output(-1)
+    stream.on_gap = gaps.put
+    stream.write("one\ntwo\nthree\n")
+    until(lambda: stream.lost, PATIENCE_S, "the write fails")
+    assert stream.trouble == "full"
+    size = 100
+    stream.write("four\n")
+    assert gaps.get(timeout=PATIENCE_S) == 2
+    stream.finish(PATIENCE_S)
+    assert (bytes(disk), stream.lost, stream.trouble) == (b"one\ntw\nfour\n", 2, "")

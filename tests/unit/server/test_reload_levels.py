@@ -1,12 +1,14 @@
 """The level of the log and the file that names it."""
 
+import contextlib
+import io
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
 import pytest
-import structlog
 
 from rdzv_server import log
 from rdzv_server.config import Config
@@ -19,7 +21,6 @@ Level = Literal["debug", "info", "warning", "error"]
 def restored() -> Iterator[None]:
     yield
     log.set_up("text", "info")
-    structlog.reset_defaults()
 
 
 @pytest.fixture
@@ -33,11 +34,10 @@ def levels(path: Path, otherwise: Level = "info") -> Levels:
 
 def heard() -> list[str]:
     """Levels whose events are written."""
-    with structlog.testing.capture_logs() as lines:
-        structlog.configure(wrapper_class=structlog.get_config()["wrapper_class"])
+    with contextlib.redirect_stderr(io.StringIO()) as lines:
         for level in log.LEVELS:
             log.event("x", level)
-    return [line["log_level"] for line in lines]
+    return re.findall(r"level=(\w+)", lines.getvalue())
 
 
 ALL = ["debug", "info", "warning", "error"]
