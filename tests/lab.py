@@ -324,7 +324,7 @@ class Lab:
     def store(self, port: int = 0, peer: str = "10.0.0.9", hello: bool = True) -> StoreWire:
         """Connect a TCPStore client to a store's port, or to the main port."""
         listener = next((n for n, p in self.listeners.items() if p == port), None) if port else 0
-        assert listener is not None, f"nobody listens on port {port}"
+        assert listener is not None, f"port {port} is not open"
         wire = StoreWire(self, next(self._conns))
         self.store_wires[wire.conn] = wire
         self.handle(events.StoreOpened(wire.conn, listener, peer))

@@ -191,7 +191,7 @@ class Coordinator:
         tables.effects.append(events.Broadcast(tuple(tables.connections), goodbye))
         return self._finish()
 
-    def answers_look(self, send: events.Send) -> bool:
+    def answers_query(self, send: events.Send) -> bool:
         """Return True if this answers a tool's query, and therefore acknowledges no change."""
         connection = self.tables.connections.get(send.conn)
         admin = connection is not None and connection.role is Role.ADMIN

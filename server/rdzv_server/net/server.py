@@ -266,7 +266,7 @@ class Server:
             return connection is not None and connection.resuming and not connection.greeted
 
         why = self.tables.read_only
-        if answers := read_only.take_answers(effects, resuming, self.core.answers_look, why):
+        if answers := read_only.take_answers(effects, resuming, self.core.answers_query, why):
             self._execute(answers)
 
     # --- effects ------------------------------------------------------------------------------

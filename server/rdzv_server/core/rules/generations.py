@@ -340,7 +340,7 @@ def refuse_join(tables: Tables, run: Run, member: Member, refusal: Error) -> Non
 
 
 def possible_world(run: Run) -> int:
-    """Return the world size that the living, unfinished nodes can form, or 0 if they are too few."""
+    """Return the world size that the living, unfinished nodes can form, or 0 if too few."""
     return 0 if run.policy is None else seats(run.policy, run.counts.possible)
 
 

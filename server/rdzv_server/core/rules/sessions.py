@@ -316,11 +316,10 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
 def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: bool) -> Welcome:
     run = tables.runs.get(session.run_id)
     # A resumed session keeps its token. A restarted server would derive a different one.
-    token = (
-        resume.token
-        if resume is not None
-        else tables.session_token(session.id, session.run_id, session.node_id)
-    )
+    if resume is None:
+        token = tables.session_token(session.id, session.run_id, session.node_id)
+    else:
+        token = resume.token
     if session.token_hash != (token_hash := hash_of(token)):
         session.token_hash = token_hash
         tables.save("session", session.id)

@@ -55,9 +55,9 @@ def test_extreme_requests_can_be_answered_shown_restored_and_repaired(seed: int)
     for kind in (*kinds, *LAST):
         rank = rng.randrange(len(nodes))
         usual = {
-            "run": run, "fence": fence, "last": fence, "policy": rules, "of": "nodes", "members": [],
-            "count": 0, "rank": rank, "nranks": 3, "n_ids": 1, "minter": None, "attempt": 0, "index": 0,
-            "id": unique_id(rank), "kind": "failed", "acknowledged": 0,
+            "run": run, "fence": fence, "last": fence, "policy": rules, "of": "nodes",
+            "members": [], "count": 0, "rank": rank, "nranks": 3, "n_ids": 1, "minter": None,
+            "attempt": 0, "index": 0, "id": unique_id(rank), "kind": "failed", "acknowledged": 0,
         }  # fmt: skip
         nodes[rank].ask(mixed(extreme.of(kind), usual, rng))
         for look in (ListRuns(), Members(run=run), ShowGeneration(run=run)):

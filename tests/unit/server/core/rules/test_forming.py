@@ -230,14 +230,6 @@ def test_b28_the_lowest_survivor_takes_over_rank_0(lab: Lab) -> None:
 # --- newcomers and standbys -----------------------------------------------------------------------
 
 
-def test_s12_a_join_while_a_generation_lives_never_changes_it(lab: Lab) -> None:
-    a, _ = lab.world("a", "b", rules=policy(2, 4))
-    new = lab.node("c", rules=policy(2, 4)).join()
-    assert new.answer is None
-    assert lab.members()["c"].state == "standby"
-    assert a.view.ended is None
-
-
 def test_s12_joins_beyond_max_wait_without_error_and_without_deadline(lab: Lab) -> None:
     nodes = lab.world("a", "b", rules=policy(2, join_timeout_s=3))
     spare = lab.node("c", rules=policy(2, join_timeout_s=3)).join()
@@ -281,9 +273,10 @@ def test_l8_standbys_are_admitted_in_order_of_arrival(lab: Lab) -> None:
     assert later.answer is None
 
 
-def test_l8_a_newcomer_is_announced_after_a_moment_of_quiet(lab: Lab) -> None:
+def test_l8_s12_a_newcomer_stands_by_and_is_announced_after_a_delay(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, 5))
-    lab.node("c", rules=policy(2, 5)).join()
+    assert lab.node("c", rules=policy(2, 5)).join().answer is None
+    assert lab.members()["c"].state == "standby"
     lab.advance(0.9)
     assert a.waiting == 0
     lab.advance(0.2)

@@ -107,8 +107,7 @@ def test_a_replaced_node_ends_the_generation_and_takes_its_old_place(lab: Lab) -
 
 
 def test_a_lost_session_gets_no_join_reply_and_can_join_again(lab: Lab) -> None:
-    a = lab.node("a")
-    a.join()
+    a = lab.node("a").join()
     lab.advance(a.lease_s + 1)
     assert a.answer is None
     assert some(a.wire.goodbye).code == ErrorCode.SESSION_LOST
@@ -130,10 +129,10 @@ def test_a_wait_of_a_lost_session_ends_with_the_session(lab: Lab) -> None:
 
 
 def test_s5_the_join_of_a_replaced_process_is_fenced(lab: Lab) -> None:
-    old = lab.node("a")
-    old.join()
+    old = lab.node("a").join()
     lab.node("a", incarnation=2).join()
     assert "replaced by a new process" in old.refusal(ErrorCode.FENCED)
+    assert old.wire.goodbyes == [ErrorCode.FENCED]
 
 
 # --- epochs, when the stored state may be an old copy ---------------------------------------------

@@ -142,12 +142,6 @@ def test_a_rejoin_names_the_disconnected_nodes_in_its_reason(lab: Lab) -> None:
     assert "the connection of c (group rank 2) closed 0.3 s ago" in b.ended.reason
 
 
-def test_a_generation_that_does_not_exist_yet_is_refused(lab: Lab) -> None:
-    a, _ = lab.world("a", "b")
-    a.join(last=Fence(EPOCH, 2))
-    assert a.code is ErrorCode.MALFORMED
-
-
 def test_b27c_two_living_nodes_with_one_rank_hint_are_both_named(lab: Lab) -> None:
     a = lab.node("a", rules=policy(3), hint=1).join()
     b = lab.node("b", rules=policy(3), hint=1).join()
@@ -394,9 +388,9 @@ def test_an_unknown_or_foreign_run_cannot_be_closed(lab: Lab) -> None:
     assert a.ask(CloseRun(run=RUN)) == a.ask(CloseRun(run=RUN)) == Done()
 
 
-def test_s31_a_join_with_a_later_foreign_epoch_gets_its_place(lab: Lab) -> None:
+def test_s31_a_future_fence_is_refused_unless_its_epoch_is_foreign(lab: Lab) -> None:
     a, _ = lab.world("a", "b")
     a.join(last=Fence(EPOCH + 1, 7))
     assert a.assignment.fence == Fence(EPOCH, 1)
-    a.join(last=Fence(EPOCH, 7))
-    assert a.code is ErrorCode.MALFORMED
+    for future in (2, 7):
+        assert a.join(last=Fence(EPOCH, future)).code is ErrorCode.MALFORMED

@@ -17,19 +17,11 @@ GRACE_S = 1.0
 # --- opening and resuming -------------------------------------------------------------------------
 
 
-def test_a_hello_opens_a_session_with_the_lease_asked_for() -> None:
-    node = Lab().node("a", lease_s=5)
-    assert node.welcome is not None
-    assert node.welcome.epoch == EPOCH
-    assert node.welcome.lease_ms == 5000
-    assert not node.welcome.resumed
-    assert len(node.welcome.token) == 16
-
-
-@pytest.mark.parametrize(("asked_s", "given_ms"), [(0.001, 200), (1e6, 3_600_000)])
-def test_a_lease_is_clamped_to_the_limits(asked_s: float, given_ms: int) -> None:
-    node = Lab().node("a", lease_s=asked_s)
-    assert some(node.welcome).lease_ms == given_ms
+@pytest.mark.parametrize(("asked_s", "given_ms"), [(5, 5000), (0.001, 200), (1e6, 3_600_000)])
+def test_a_hello_opens_a_session_with_a_clamped_lease(asked_s: float, given_ms: int) -> None:
+    welcome = some(Lab().node("a", lease_s=asked_s).welcome)
+    assert (welcome.epoch, welcome.lease_ms, len(welcome.token)) == (EPOCH, given_ms, 16)
+    assert not welcome.resumed
 
 
 def test_s23_a_resumed_session_goes_on_where_it_was(lab: Lab) -> None:
@@ -49,17 +41,14 @@ def test_s23_a_resumed_session_goes_on_where_it_was(lab: Lab) -> None:
 def test_s5_the_same_incarnation_is_welcomed_again_without_proof(lab: Lab) -> None:
     """Its first welcome may have been lost; it can never fence itself (KAFKA-20985)."""
     a = lab.node("a")
-    first = a.welcome
-    a.hello()
-    assert a.welcome is not None
-    assert first is not None
-    assert (a.welcome.session, a.welcome.token) == (first.session, first.token)
+    first, second = some(a.welcome), some(a.hello().welcome)
+    assert a.refused is None
+    assert (second.session, second.token) == (first.session, first.token)
     assert not lab.reported("node_superseded")
 
 
 def test_s5_a_late_connection_attempt_does_not_displace_a_newer_one(lab: Lab) -> None:
-    a = lab.node("a")
-    a.hello()
+    a = lab.node("a").hello()
     newer = a.wire
     a.attempt = 0  # the next hello carries attempt 1 again
     a.hello()
@@ -79,34 +68,20 @@ def test_s5_a_new_incarnation_fences_the_old_one_permanently(lab: Lab) -> None:
     assert not new.wire.closed
 
 
-def test_s5_a_replaced_process_gets_exactly_one_goodbye(lab: Lab) -> None:
-    a = lab.node("a").join()
-    lab.node("a", incarnation=2)
-    last = a.wire.got[-1]
-    assert isinstance(last[1], msg.Error), "its join is answered"
-    assert a.wire.goodbyes == [ErrorCode.FENCED]
-
-
 def test_t5_only_the_same_process_in_the_same_role_resumes_a_session(lab: Lab) -> None:
     (a,) = lab.world("a")
     _, worker = a.worker()
     assert isinstance(worker, msg.Welcome)
     stolen = msg.Resume(worker.epoch, worker.session, worker.token)
-    assert code(a.hello(stolen).refused) is ErrorCode.UNAUTHENTICATED, (
-        "a worker's session is no node's"
-    )
+    assert code(a.hello(stolen).refused) is ErrorCode.UNAUTHENTICATED
     twin = lab.node("a", incarnation=2, hello=False)
     assert code(twin.hello(a.resume_proof).refused) is ErrorCode.UNAUTHENTICATED
     assert a.resume().refused is None
 
 
 def test_s6_closing_a_fenced_connection_does_not_affect_its_replacement(lab: Lab) -> None:
-    rules = policy(2)
-    old = lab.node("n2", incarnation=1, rules=rules)
-    new = lab.node("n2", incarnation=2, rules=rules)
-    new.join()
-    other = lab.node("a", rules=rules)
-    other.join()
+    old = lab.node("n2")
+    new, _ = lab.world("n2", "a", incarnation=2)
     fence = new.live_fence()
     lab.handle(Lost(old.wire.conn))
     lab.advance(GRACE_S + 0.5)
@@ -123,26 +98,18 @@ def test_s6_closing_an_old_connection_does_not_affect_its_session(lab: Lab) -> N
     assert lab.run().live is not None
 
 
-def test_a_wrong_token_is_refused_and_has_no_effect(lab: Lab) -> None:
+def test_a_guessed_or_foreign_session_token_is_refused(lab: Lab) -> None:
     a = lab.node("a")
-    assert a.welcome is not None
-    guess = lab.node("a", hello=False)
-    guess.hello(msg.Resume(EPOCH, a.welcome.session, b"x" * 16))
-    assert code(guess.refused) is ErrorCode.UNAUTHENTICATED
+    guess = lab.node("a", hello=False).hello(msg.Resume(EPOCH, a.session.id, b"x" * 16))
+    thief = lab.node("b").hello(a.resume_proof)
+    assert code(guess.refused) is code(thief.refused) is ErrorCode.UNAUTHENTICATED
     assert not a.wire.closed
-
-
-def test_a_token_of_one_node_opens_no_session_of_another(lab: Lab) -> None:
-    a, b = lab.node("a"), lab.node("b")
-    b.hello(a.resume_proof)
-    assert code(b.refused) is ErrorCode.UNAUTHENTICATED
 
 
 def test_s29_a_session_of_an_earlier_epoch_is_refused() -> None:
     proof = Lab(epoch=1).node("a").resume_proof
     lab = Lab(epoch=2)
-    a = lab.node("a", hello=False)
-    a.hello(proof)
+    a = lab.node("a", hello=False).hello(proof)
     assert code(a.refused) is ErrorCode.UNKNOWN_EPOCH
     assert "i2" in some(a.refused).message
 
@@ -250,7 +217,7 @@ def test_s32_a_server_stall_expires_no_session(lab: Lab, stall_s: float) -> None
 
 @pytest.mark.parametrize("first", ["tick", "another's heartbeat"])
 def test_s32_a_stall_during_an_expiry_adds_one_more_poll(lab: Lab, first: str) -> None:
-    """The timer fires first after a stall, and the heartbeat that came meanwhile is still unread."""
+    """After a stall, the timer can fire before the waiting heartbeat is read."""
     a, b = about_to_expire(lab)
     lab.now += 8.0
     if first != "tick":
@@ -315,21 +282,14 @@ def test_l7_a_large_world_gets_more_time_to_return(monkeypatch: pytest.MonkeyPat
     assert lab.run().live is None
 
 
-def test_two_connections_at_once_are_two_dead_nodes(lab: Lab) -> None:
-    nodes = lab.world("a", "b", "c")
-    nodes[0].lose()
-    nodes[1].lose()
-    lab.advance(GRACE_S + 0.3)
-    assert nodes[2].view.ended is not None
-
-
-def test_connections_that_break_one_after_the_other_are_dead_nodes(lab: Lab) -> None:
-    nodes = lab.world("a", "b", "c", "d")
-    for node in nodes[:3]:
+@pytest.mark.parametrize(("names", "gap_s"), [("abc", 0), ("abcd", TOGETHER_S + 0.05)])
+def test_few_or_gradual_disconnects_are_dead_nodes(lab: Lab, names: str, gap_s: float) -> None:
+    *dead, survivor = lab.world(*names)
+    for node in dead:
         node.lose()
-        lab.advance(TOGETHER_S + 0.05)
-    lab.advance(GRACE_S)
-    assert nodes[3].view.ended is not None
+        lab.advance(gap_s)
+    lab.advance(GRACE_S + 0.01)
+    assert survivor.ended.kind == "lost"
 
 
 # --- the accept backlog ---------------------------------------------------------------------------
