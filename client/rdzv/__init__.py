@@ -1,4 +1,4 @@
-"""The rdzv client: find the other nodes of a training job, agree who is in, carry on when one dies.
+"""The rdzv client. It gathers the nodes of a training job, and regroups them when one fails.
 
     from rdzv import Client
 
@@ -6,7 +6,7 @@
         g = client.join(timeout=600)
         print(g.rank, g.world_size)
 
-Importing this package is cheap; what it needs is loaded at first use.
+Importing this package is cheap, because its modules are loaded on first use.
 """
 
 import importlib

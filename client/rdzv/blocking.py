@@ -1,4 +1,4 @@
-"""The client for ordinary code: calls that block, heartbeats on a thread of their own.
+"""The blocking client. Heartbeats run on a background thread.
 
     with Client("host:29500", run="llama", min_nodes=2, max_nodes=4) as client:
         g = client.join(timeout=600)
@@ -6,37 +6,39 @@
         while not g.ended:
             ...
 
-Leaving the `with` block says *finished*, or *failed* if an exception leaves it.
+At the end of the block the node leaves as `finished`. After an exception it leaves as `failed`,
+and after an interrupt as `drained`.
 """
 
-import time
 from collections.abc import Iterable
-from types import TracebackType
 from typing import Any
 
 from rdzv import arguments, operations
+from rdzv.base import BaseClient
 from rdzv.credentials import Credentials
+from rdzv.engine.access import ClientAccess
 from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
-from rdzv.engine.tls import ClientAccess
-from rdzv.errors import ConnectionLost, RdzvError, RequestTimeout, from_reply
+from rdzv.errors import ConnectionLost, RequestTimeout, from_reply
 from rdzv.exits import is_success
-from rdzv.generation import Follower, Member, fields_of, participants
+from rdzv.generation import GenerationState, Member, ViewRouter, fields_of, participants
 from rdzv.kv import Kv
-from rdzv.nccl.communicator import NcclGeneration
+from rdzv.nccl.communicator import NcclComm, UniqueIds
+from rdzv.nccl.flow import IdRequest
 from rdzv.operations import Data, LeaveKind, Meeting
-from rdzv.options import NodeOptions
 from rdzv.worker import WorkerEnvironment
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope
-from rdzv_proto.text import visible
 
 
-class Generation(NcclGeneration):
+class Generation(GenerationState):
     """One agreed membership, with its keys and barriers."""
 
-    kv: Kv
-    _calls: Calls
+    def __init__(self, calls: Calls, **fields: Any) -> None:
+        super().__init__(**fields)
+        self._calls = calls
+        self.kv = Kv(calls, self.fence)
+        """The keys of this generation. They are deleted when it ends."""
 
     def barrier(
         self,
@@ -48,108 +50,128 @@ class Generation(NcclGeneration):
         timeout: float = operations.BARRIER_S,
         round: int | None = None,
     ) -> Meeting:
-        """Wait until all members of this generation (or those named) have called this.
+        """Wait until all members of this generation, or the given ones, have arrived.
 
-        Nodes meet nodes, by group rank; training processes (`Client.from_env()`) meet training
-        processes, by rank. Rounds are numbered by the server: call it as often as you like.
+        Nodes meet nodes, by group rank. Training processes (`Client.from_env()`) meet training
+        processes, by rank. A name can be reused, because the server numbers its rounds.
 
         Args:
-            name: which barrier; members with different names do not meet.
-            members: the ranks that take part; None: all. The same everywhere.
-            payload: given to every member with the release.
-            vote: the round commits if every member votes yes.
-            timeout: seconds, from the arrival of the first member; the first member's counts.
-            round: the round that is meant; None: this member's next one.
+            name: Identifies the barrier.
+            members: The ranks that take part, by default all. Every caller must pass the same.
+            payload: Data that every member receives in the result.
+            vote: The round commits if every member votes True.
+            timeout: Seconds from the first arrival. The first member's value applies.
+            round: The round to enter, by default this member's next one.
 
         Raises:
-            BarrierTimeout: naming who did not come, with node, rank and when it was last heard.
-            BarrierBroken: a member was lost, or has finished and will not come.
-            BarrierMismatch: members disagree on who takes part.
-            GenerationEnded: with the reason.
-            NotAMember: this one does not take part in that round.
+            BarrierTimeout: Some members did not arrive. The message names them.
+            BarrierBroken: A member was lost or has finished.
+            BarrierMismatch: The members disagree about who takes part.
+            GenerationEnded: The generation ended first.
+            NotAMember: The caller does not take part in this round.
         """
-        ask = operations.barrier(
+        request = operations.barrier(
             self.fence, name, self.barrier_kind, members=members, payload=payload, vote=vote,
             count=self.world_size if self.barrier_kind == "workers" else 0, round=round,
             timeout_s=timeout,
         )  # fmt: skip
-        return operations.meeting(
-            self._calls.ask(ask, msg.Released, ask.timeout_ms / 1000, operations.SLACK_S)
-        )
+        return _meet(self._calls, request)
 
     @property
     def members(self) -> list[Member]:
-        """The participants by group rank, also those that have left. The first use asks the server.
+        """The participants by group rank, including those that have left.
 
-        Raises:
-            GenerationEnded: a later generation formed before the first use.
-            RdzvError: the server cannot be asked.
+        The first access fetches them from the server. It raises GenerationEnded if a later
+        generation has already formed.
         """
         if self._members:
             return list(self._members)
         rows: list[Member] = []
         offset, total = 0, 1
         while offset < total:
-            ask = msg.Members(run=self.run, offset=offset, fence=self.fence)
-            page = self._calls.ask(ask, msg.MemberPage, operations.OPERATION_S)
+            request = msg.Members(run=self.run, offset=offset, fence=self.fence)
+            page = self._calls.ask(request, msg.MemberPage)
             rows += participants(page.members)
             offset, total = offset + max(1, len(page.members)), page.total
         self._members = tuple(rows)
         return rows
 
+    def nccl_unique_id(self, group: str, **options: Any) -> UniqueIds:
+        """Return the unique ids of an NCCL communicator. All of its ranks get the same bytes.
 
-def _generation(calls: Calls, **fields: Any) -> Generation:
-    generation = Generation(**fields)
-    generation.kv = Kv(calls, generation.fence)
-    generation._calls = calls
-    return generation
+        Call `ready()` on the result once the communicator exists, or `fail(reason)`. Until then,
+        this method returns the same ids again. `nccl_comm` makes these calls for you.
+
+        Args:
+            group: The name of the communicator within this generation.
+            rank, nranks: This process's rank and the size of the communicator. Both are required.
+            n_ids: The number of ids, by default 1. "auto" means one per 128 ranks.
+            minter: A rank that mints all ids.
+            mint: A function that returns a new id. The default calls the NCCL library.
+            nccl_library: The path of that library.
+            attempt: Counts from 0. The default is the next attempt.
+            timeout: Seconds to wait for the ids.
+            init_timeout: Seconds until all ranks must be ready. The first caller's value applies.
+            allow_comm_id: Continue even if NCCL_COMM_ID is set.
+
+        Raises:
+            IdMismatch, NcclVersionMismatch, DuplicateRank: This rank conflicts with the others.
+            IdTimeout: The minter did not deliver the ids in time.
+            MinterLost, MintFailed, IdFailed: A required rank was lost or has failed.
+            UnroutableRoot, AlreadyUsed, DuplicateId: The id cannot be used.
+            GenerationEnded: The generation ended first.
+        """
+        return UniqueIds.fetch(self._calls, IdRequest(group=group, **options), self.fence)
+
+    def nccl_comm(self, group: str, **options: Any) -> NcclComm:
+        """Return a context in which to create a communicator. See `nccl_unique_id` for arguments.
+
+        A normal exit reports this rank as ready. An exception reports its failure to all ranks.
+        """
+        return NcclComm(self, self._calls, IdRequest(group=group, **options))
 
 
-class Client:
-    """A node of a run. It connects when it is first asked for something, and keeps the connection.
+class Client(BaseClient):
+    """A node of a run. It connects on first use and stays connected.
 
     Args:
-        server: `host:port`, `host`, `[v6]:port`, or several separated by commas; None takes
-            `RDZV_ENDPOINT`, else 127.0.0.1:29500.
-        run: run id.
-        options: see `NodeOptions`; and `token_file`, `tls_ca`, `tls_cert`, `tls_key`,
-            `tls_server_name`, see `Credentials`. What is not given is taken from the environment.
+        server: `host`, `host:port`, `[v6]:port`, or a comma-separated list of them. The default is
+            `RDZV_ENDPOINT`, or else 127.0.0.1:29500.
+        run: The run id. All nodes of a job use the same one.
+        options: The fields of `NodeOptions` and `Credentials`. Missing credentials are taken from
+            the environment.
 
     Raises:
-        ValueError: an argument is wrong, or a file that it names; it is named.
+        ValueError: An argument is invalid, or names a file that cannot be used.
     """
 
     def __init__(self, server: str | None = None, *, run: str, **options: Any) -> None:
-        self.credentials = Credentials.take(options)
-        self.options = NodeOptions(run=run, **options)
+        super().__init__(server, run, options)
         self.generation: Generation | None = None
-        self._follower = Follower()
-        self._engine = Engine.of_node(self.options, server, self.credentials, self._follower.see)
         self._calls = Calls(self._engine)
         self._engine.stop_with(self._calls)
 
     @staticmethod
     def from_env() -> "Worker":
-        """In a training process that torchrun started: attach to the agent's generation.
+        """Attach a training process that torchrun started to its agent's generation.
 
         Raises:
-            ValueError: the environment is not that of a worker under rdzv, or it names a wrong file.
-            RdzvError: the generation has ended, or the server cannot be reached.
+            ValueError: No rdzv agent started this process, or a file cannot be used.
+            RdzvError: The generation has ended, or the server cannot be reached.
         """
         return Worker(WorkerEnvironment.read())
 
     def connect(self, timeout: float | None = None) -> None:
-        """Wait until the server has welcomed this node. `join` does so by itself.
+        """Wait until the server has admitted this node. Other calls connect automatically.
 
         Raises:
-            ConnectionLost: not within `timeout` seconds, or within `connect_timeout_s`.
-            RdzvError: the server refused.
+            ConnectionLost: `timeout` or `connect_timeout_s` has expired.
+            RdzvError: The server refused the node.
         """
         if not self._engine.wait_connected(None if timeout is None else arguments.seconds(timeout)):
-            session = self._engine.session
             raise ConnectionLost(
-                f"cannot reach rdzv-server at {session.where} within {timeout:g} s; last error: "
-                f"{visible(session.last_error)}"
+                f"cannot reach rdzv-server at {self._engine.where} within {timeout:g} s; "
+                f"last error: {self._engine.last_error}"
             )
         failure = self._engine.failure
         if failure is not None:
@@ -158,43 +180,30 @@ class Client:
     def join(
         self, timeout: float | None = None, *, address: msg.Address | None = None
     ) -> Generation:
-        """Wait for a generation with this node in it.
+        """Wait for a generation that includes this node.
 
         Args:
-            timeout: seconds that this call may take, also as a standby or without a server. None leaves
-                it to the run's `join_timeout_s` and to `connect_timeout_s`; a standby waits without limit.
-            address: what the others are told when this node gets group rank 0.
+            timeout: The limit for this call in seconds, even as a standby or without a server. By
+                default the run's `join_timeout_s` and `connect_timeout_s` apply, and a standby
+                waits indefinitely.
+            address: Sent to the other nodes as `master` if this node gets group rank 0.
 
         Raises:
-            JoinTimeout: the text says who or what was missing. The node is in no later generation.
-            RunClosed, RunFinished, RunFailed: the run is over.
-            PolicyMismatch, DuplicateRank, Fenced, ConnectionLost.
+            JoinTimeout: The message names what was missing. The join is withdrawn.
+            RunClosed, RunFinished, RunFailed: The run is over.
+            PolicyMismatch, DuplicateRank, Fenced: This node conflicts with another one.
+            ConnectionLost: The server was unreachable for too long.
         """
         timeout = None if timeout is None else arguments.seconds(timeout)
-        ask = self.options.join(self._engine.view.fence, address or msg.Address(), timeout)
-        self._engine.session.check(ask)
-        self._engine.handout.reports.wait_begins(time.monotonic(), timeout)
-        try:
-            joined = self._calls.ask(ask, msg.Joined, timeout, operations.JOIN_SLACK_S)
-        except RequestTimeout as error:
-            self._engine.tell(operations.leave("drained", "its join timed out", None))
-            raise operations.join_timeout(error) from None
-        except RdzvError as error:
-            raise operations.located(error, self._engine.session) from None
-        except (Exception, KeyboardInterrupt, SystemExit) as error:  # A signal handler raised.
-            self._engine.tell(operations.withdrawal(error))
-            raise
-        finally:
-            self._engine.progress_over()
-        self.generation = _generation(self._calls, **fields_of(self.options.run, joined))
-        self._follower.lifetime = self.generation.lifetime
-        self._follower.keep_open = self._calls
-        self._engine.tell_view()
+        with self._joining(timeout, address) as request:
+            joined = self._calls.ask(request, msg.Joined, timeout, operations.JOIN_SLACK_S)
+        self.generation = Generation(self._calls, **fields_of(self.options.run, joined))
+        self._track(self.generation, self._calls)
         return self.generation
 
     @property
     def kv(self) -> Kv:
-        """The keys of the run: they outlive its generations, until the job has finished. No join is needed."""
+        """The keys of the run. They last until the job finishes, and need no join."""
         return Kv(self._calls, None)
 
     def barrier(
@@ -206,27 +215,25 @@ class Client:
         vote: bool | None = None,
         timeout: float = operations.BARRIER_S,
     ) -> Meeting:
-        """Wait until `count` clients of the run have called this; no join is needed.
+        """Wait until `count` clients of the run have arrived. They do not have to join.
 
-        One that is lost while it waits is not counted any more.
+        A client that is lost while it waits no longer counts. For the other arguments, see
+        `Generation.barrier`.
 
         Raises:
-            BarrierTimeout: saying who is there.
-            BarrierMismatch: clients disagree on the count.
+            BarrierTimeout: Too few clients arrived. The message names those that did.
+            BarrierMismatch: The clients disagree about the count.
         """
-        ask = operations.barrier(
-            None, name, "count", members=None, payload=payload, vote=vote, count=count, round=None,
-            timeout_s=timeout,
-        )  # fmt: skip
-        return operations.meeting(
-            self._calls.ask(ask, msg.Released, ask.timeout_ms / 1000, operations.SLACK_S)
+        request = operations.barrier(
+            None, name, "count", count=count, payload=payload, vote=vote, timeout_s=timeout
         )
+        return _meet(self._calls, request)
 
     def finished(self) -> None:
-        """Say that this node's work in its generation is done: its departure will be no loss."""
+        """Report that this node's work is done, so that its exit does not count as a loss."""
         if self.generation is not None:
-            ask = msg.Finished(fence=self.generation.fence)
-            self._calls.ask(ask, msg.Done, operations.OPERATION_S)
+            request = msg.Finished(fence=self.generation.fence)
+            self._calls.ask(request, msg.Done)
 
     def leave(
         self,
@@ -236,48 +243,37 @@ class Client:
         exit_code: int | None = None,
         timeout: float = operations.OPERATION_S,
     ) -> None:
-        """Leave the run in an orderly way.
+        """Leave the run.
 
         Args:
-            kind: `finished`, `failed` (may stop the others, see `below_min`) or `drained`.
-            detail: shown to the others.
-            exit_code: of the worker that failed.
-            timeout: patience for the server's confirmation.
+            kind: `finished`, `drained` or `failed`. A failure may stop the run (see `below_min`).
+            detail: An explanation for the other nodes.
+            exit_code: The exit code of the worker that failed.
+            timeout: Seconds to wait for the server's confirmation.
         """
-        self._calls.ask(
-            operations.leave(kind, detail, exit_code), msg.Done, arguments.seconds(timeout)
-        )
-        self._follower.keep_open = None
+        request = operations.leave(kind, detail, exit_code)
+        self._calls.ask(request, msg.Done, arguments.seconds(timeout))
+        self._router.keep_open = None
 
     def close_run(self, detail: str = "") -> None:
-        """End the run for everybody."""
-        ask = operations.close_run(self.options.run, detail)
-        self._calls.ask(ask, msg.Done, operations.OPERATION_S)
+        """End the run for all nodes. They see `detail` in their error."""
+        request = operations.close_run(self.options.run, detail)
+        self._calls.ask(request, msg.Done)
 
     def close(self) -> None:
-        """Close the connection. Without a `leave` before, the server sees this as a loss."""
+        """Close the connection. A node that has not called `leave` counts as lost."""
         self._engine.stop()
 
     def __enter__(self) -> "Client":
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, _: object, error: BaseException | None, trace: object) -> None:
         if is_success(error):
             error = None
         try:
-            if self._engine.welcome is None or self._engine.closed:
-                pass  # The server never knew this node, or the program has closed the client.
-            elif error is None:
-                self.leave("finished")
-            elif isinstance(error, KeyboardInterrupt | SystemExit):
-                self.leave("drained", type(error).__name__, timeout=operations.SLACK_S)
-            else:
-                self.leave("failed", f"{type(error).__name__}: {error}", timeout=operations.SLACK_S)
+            if departure := self._departure(error):
+                kind, detail, timeout = departure
+                self.leave(kind, detail, timeout=timeout)
         except (ConnectionLost, RequestTimeout):
             if error is None:
                 raise
@@ -286,21 +282,20 @@ class Client:
 
 
 class Worker:
-    """A training process attached to its agent's generation. It never joins; its end changes
-    nothing for the run."""
+    """A training process in its agent's generation. Closing it does not affect the run."""
 
     def __init__(self, environment: WorkerEnvironment) -> None:
-        follower = Follower()
+        router = ViewRouter()
         self._engine = Engine(
             environment.hello(),
             environment.endpoints,
             ClientAccess(Credentials.find(), Grant(Scope.JOIN, environment.run)),
             connect_timeout_s=operations.OPERATION_S,
             reconnect_timeout_s=operations.GET_S,
-            on_view=follower.see,
+            on_view=router.apply,
         )
         calls = Calls(self._engine)
-        self.generation = _generation(
+        self.generation = Generation(
             calls,
             run=environment.run,
             rank=environment.rank,
@@ -308,7 +303,7 @@ class Worker:
             fence=environment.fence,
             barrier_kind="workers",
         )
-        follower.lifetime = self.generation.lifetime
+        router.lifetime = self.generation.lifetime
         self._engine.stop_with(calls)
         self.kv = Kv(calls, None)
         """The keys of the run."""
@@ -317,7 +312,7 @@ class Worker:
         if failure is not None:
             self._engine.stop()
             raise from_reply(failure)
-        self._engine.tell_view()
+        self._engine.replay_view()
 
     def close(self) -> None:
         """Close the connection."""
@@ -328,3 +323,8 @@ class Worker:
 
     def __exit__(self, *exc: object) -> None:
         self.close()
+
+
+def _meet(calls: Calls, request: msg.Barrier) -> Meeting:
+    reply = calls.ask(request, msg.Released, request.timeout_ms / 1000, operations.SLACK_S)
+    return operations.meeting(reply)

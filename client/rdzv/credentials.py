@@ -1,8 +1,6 @@
-"""What a client shows a server, and what it demands of it: the files that are named for that.
+"""The token and TLS settings of a client.
 
-    RDZV_TOKEN_FILE, RDZV_TLS_CA, RDZV_TLS_CERT, RDZV_TLS_KEY, RDZV_TLS_SERVER_NAME
-
-Secrets come from files only: arguments and environments can be looked at by others.
+Secrets come only from files, because other users may see arguments and environment variables.
 """
 
 import os
@@ -11,33 +9,33 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from rdzv import arguments
-from rdzv_proto import auth
-from rdzv_proto import files as token_file
+from rdzv_proto import auth, files
 from rdzv_proto.auth import Grant, Token
 from rdzv_proto.text import visible
 
 SYSTEM = "system"
-"""As `tls_ca`: the certificate authorities that this machine trusts."""
+"""This value of `tls_ca` selects the machine's trust store."""
 
 _PATHS = ("token_file", "tls_ca", "tls_cert", "tls_key")
 
 
 @dataclass(frozen=True)
 class Credentials:
-    """Names of files; invalid combinations raise ValueError. Relative paths are those of now: the
-    files are read again whenever a connection is made."""
+    """Token and TLS settings. Each field has an environment variable, such as `RDZV_TLS_CA`.
+
+    Paths are made absolute, because the files are read again for each connection.
+    """
 
     token_file: str = ""
-    """Tokens, one a line (`rdzv token new`). Then only servers that know the token are talked to."""
+    """One token per line (`rdzv token new`). The server must prove that it knows the token too."""
     tls_ca: str = ""
-    """PEM file with the authorities that the server's certificate may come from, or `system`. Turns TLS
-    on; so does `tls_cert`, with the system's authorities."""
+    """A PEM file of trusted certificate authorities, or `system`. Setting it turns TLS on."""
     tls_cert: str = ""
-    """PEM file with this client's certificate, for servers that ask for one."""
+    """A PEM file with the client's certificate. It turns TLS on, by default with `system`."""
     tls_key: str = ""
-    """PEM file with its key; empty: in the same file."""
+    """A PEM file with the certificate's key, unless the key is in `tls_cert`."""
     tls_server_name: str = ""
-    """Name in the server's certificate, where that is not the host of the endpoint."""
+    """The name in the server's certificate, if it differs from the endpoint's host."""
 
     def __post_init__(self) -> None:
         arguments.instance(self.tls_server_name, str, "tls_server_name")
@@ -47,71 +45,49 @@ class Credentials:
                 whole = os.path.abspath(os.path.expanduser(os.fspath(path)))
                 object.__setattr__(self, name, whole)
         if self.tls_key and not self.tls_cert:
-            raise ValueError(
-                "tls_key is given, but not the certificate that belongs to it (tls_cert)"
-            )
+            raise ValueError("tls_key is given, but its certificate (tls_cert) is not")
         if self.tls_server_name and not self.tls:
-            raise ValueError(
-                "tls_server_name is given, but nothing that turns TLS on (tls_ca=FILE or system)"
-            )
+            raise ValueError("tls_server_name is given, but TLS is off (set tls_ca=FILE or system)")
 
     @property
     def tls(self) -> bool:
-        """Connections are encrypted, and the server shows a certificate."""
         return bool(self.tls_ca or self.tls_cert)
 
     @classmethod
     def find(cls, environ: Mapping[str, str] | None = None, **given: str | None) -> "Credentials":
-        """What is given; for the rest, what the environment names.
-
-        Raises:
-            ValueError: they do not go together.
-        """
+        """Use the given values, and take the missing ones from the environment."""
         environ = os.environ if environ is None else environ
         names = [field.name for field in fields(cls)]
         return cls(**{n: given.get(n) or environ.get(variable(n), "") for n in names})
 
     @classmethod
     def take(cls, options: dict[str, Any]) -> "Credentials":
-        """Take what is about credentials out of a client's options: `credentials` as they are, or the
-        single names as in `find`.
-
-        Raises:
-            ValueError: as in `find`, or both are given.
-        """
+        """Remove `credentials`, or the individual fields, from a client's options."""
         ready: Credentials | None = options.pop("credentials", None)
         given = {f.name: options.pop(f.name) for f in fields(cls) if f.name in options}
         if ready is None:
             return cls.find(**given)
         if given:
-            raise ValueError(f"credentials and {', '.join(given)} exclude each other")
+            raise ValueError(f"credentials and {', '.join(given)} cannot be combined")
         return arguments.instance(ready, cls, "credentials")
 
     def environment(self) -> dict[str, str]:
-        """The variables with which another process finds the same; empty ones are not to be there."""
+        """Return the variables for a child process. The caller should unset the empty ones."""
         return {variable(field.name): getattr(self, field.name) for field in fields(self)}
 
     def tokens(self) -> list[Token]:
-        """Read the token file; without one there are none.
-
-        Raises:
-            ValueError: it is not there, others can read it, or what it holds is wrong.
-        """
+        """Read the token file, if any. Raise ValueError if it is missing, public or invalid."""
         if not self.token_file:
             return []
         try:
-            return token_file.read_tokens(self.token_file)
+            return files.read_tokens(self.token_file)
         except OSError as error:
             raise ValueError(f"token file {self.token_file}: {error.strerror}") from None
 
     def token(self, wanted: Grant) -> Token | None:
-        """The token to use; None if there is no token file.
+        """Return a token that allows `wanted`, or None if there is no token file.
 
-        Args:
-            wanted: what for. Without a run: for whatever there is; a token for all runs is preferred.
-
-        Raises:
-            ValueError: as in `tokens`, or none of them allows it.
+        If `wanted` names no run, a token for all runs is preferred, but one for any run will do.
         """
         tokens = self.tokens()
         found = auth.choose(tokens, wanted)
@@ -122,16 +98,15 @@ class Credentials:
             there = ", ".join(shown(token.grant) for token in tokens)
             raise ValueError(
                 f"token file {self.token_file}: no token in it allows "
-                f"{shown(wanted) if wanted.run else wanted.scope.value}; there is: {there}"
+                f"{shown(wanted) if wanted.run else wanted.scope.value}; it contains: {there}"
             )
         return found
 
 
 def variable(name: str) -> str:
-    """The environment's name of a field."""
     return f"RDZV_{name.upper()}"
 
 
 def shown(grant: Grant) -> str:
-    """`join for run llama`, for texts."""
+    """Format a grant, as in `join for run llama`."""
     return f"{grant.scope.value} for " + (f"run {visible(grant.run)}" if grant.run else "all runs")

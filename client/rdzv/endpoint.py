@@ -1,4 +1,4 @@
-"""Where the server is: `host`, `host:port`, `[v6]:port`, several of them separated by commas."""
+"""Server addresses: `host`, `host:port`, `[v6]:port`, or a comma-separated list of them."""
 
 import ipaddress
 import os
@@ -27,14 +27,7 @@ class Endpoint(NamedTuple):
 
 
 def parse(text: str) -> list[Endpoint]:
-    """Read an endpoint.
-
-    Args:
-        text: `a`, `a:29500`, `[::1]:29500`, or several separated by commas.
-
-    Raises:
-        ValueError: naming the text and the right form.
-    """
+    """Parse a list of addresses. A ValueError explains the correct form."""
     endpoints = [_parse_one(part.strip()) for part in text.split(",") if part.strip()]
     if not endpoints:
         raise ValueError("the endpoint is empty; it must be HOST or HOST:PORT")
@@ -42,24 +35,18 @@ def parse(text: str) -> list[Endpoint]:
 
 
 def find(given: str | None = None) -> list[Endpoint]:
-    """The endpoint to use: the one given, else `RDZV_ENDPOINT`, else this machine.
-
-    Raises:
-        ValueError: as in `parse`.
-    """
+    """Use the given endpoint, or else `RDZV_ENDPOINT`, or else this machine."""
     if given is not None:
         arguments.instance(given, str, "server")
     return parse(given or os.environ.get(VARIABLE, "") or FALLBACK)
 
 
 def show(endpoints: list[Endpoint]) -> str:
-    """For texts."""
     return ",".join(str(endpoint) for endpoint in endpoints)
 
 
 def _bracketed(text: str) -> str:
-    """What somebody may have meant who wrote an IPv6 address bare: with a port if the part before
-    the last group can be an address, so `::1` is one, and `::1:29500` is one with a port."""
+    """Guess where the brackets belong: `::1` has no port, but `::1:29500` has one."""
     host, _, port = text.rpartition(":")
     return f"[{text}]" if host.endswith(":") or not port.isdecimal() else f"[{host}]:{port}"
 
@@ -73,11 +60,11 @@ def _is_ipv6(text: str) -> bool:
 
 
 def _check_form(text: str) -> None:
-    """Name the usual slips. Most have two colons, and would pass for an IPv6 address."""
+    """Catch common mistakes. Most have two colons and would look like an IPv6 address."""
     if url := _URL.fullmatch(text):
-        shown = text.replace(url["user"] or "@", "...@")  # it may hold a password
+        shown = text.replace(url["user"] or "@", "...@")  # It may contain a password.
         raise ValueError(
-            f"endpoint {shown!r}: an endpoint is no URL; write {url['address'] or 'HOST:PORT'}"
+            f"endpoint {shown!r}: an endpoint is not a URL; write {url['address'] or 'HOST:PORT'}"
         )
     if text.count(":") < 2 or text.startswith("["):
         return
@@ -102,9 +89,9 @@ def _parse_one(text: str) -> Endpoint:
         host, colon, after = text.partition(":")
         port = after if colon else None
     if not _HOST.fullmatch(host):
-        raise ValueError(f"endpoint {text!r}: {host!r} is no host name and no address")
+        raise ValueError(f"endpoint {text!r}: {host!r} is not a host name or address")
     if port is None:
         return Endpoint(host, PORT_DEFAULT, port_given=False)
     if not port.isdecimal() or not 0 < int(port) < 65536:
-        raise ValueError(f"endpoint {text!r}: {port!r} is no port (1 to 65535)")
+        raise ValueError(f"endpoint {text!r}: {port!r} is not a port (1 to 65535)")
     return Endpoint(host, int(port))

@@ -1,4 +1,4 @@
-"""What the client library raises. One class for each row of the protocol's error table.
+"""The client's exceptions. Each row of the protocol's error table has its own class.
 
 RdzvError
   MalformedRequest, Unsupported, UnknownRun, NotAMember, LimitExceeded, FrameTooLarge,
@@ -29,12 +29,11 @@ _CLASSES: dict[ErrorCode, type["RdzvError"]] = {}
 
 
 class RdzvError(Exception):
-    """Base of all errors of this library.
+    """The base class of all errors of this library.
 
     Attributes:
-        message: what happened, to whom, where, since when.
-        action: what to do about it.
-        info: the row of the error table.
+        message: What happened.
+        action: What the user can do about it.
     """
 
     code: ClassVar[ErrorCode] = ErrorCode.INTERNAL
@@ -59,11 +58,11 @@ class RdzvError(Exception):
 
 
 class Final(RdzvError):
-    """No retry can help."""
+    """Retrying will not help."""
 
 
 class GenerationEnded(RdzvError):
-    """The generation is over: join again."""
+    """The generation is over. Join again."""
 
     code = ErrorCode.STALE_GENERATION
 
@@ -73,7 +72,7 @@ class Timeout(RdzvError, TimeoutError):
 
 
 class Unreachable(RdzvError, ConnectionError):
-    """The server cannot be talked to."""
+    """The server cannot be reached."""
 
 
 class MalformedRequest(RdzvError):
@@ -83,7 +82,7 @@ class MalformedRequest(RdzvError):
 
 
 class Unsupported(RdzvError):
-    """Client and server are of versions that do not go together."""
+    """The versions of the client and the server are incompatible."""
 
     code = ErrorCode.UNSUPPORTED
 
@@ -95,14 +94,17 @@ class UnknownRun(RdzvError):
 
 
 class SessionLost(GenerationEnded):
-    """The server gave this node up, and its generation is over. A training process (`Client.from_env()`) may try again:
-    its generation may live on, and `g.ended` says when that is over; but what it had asked for may have been done."""
+    """The server has dropped this session. For a node, this ends the generation.
+
+    A training process (`Client.from_env()`) may retry unless `g.ended` is set. Its failed request
+    may still have been applied.
+    """
 
     code = ErrorCode.SESSION_LOST
 
 
 class UnknownEpoch(GenerationEnded):
-    """The server restarted without its memory."""
+    """The server restarted and lost its state."""
 
     code = ErrorCode.UNKNOWN_EPOCH
 
@@ -126,17 +128,17 @@ class JoinTimeout(Timeout):
 
 
 class LimitExceeded(RdzvError):
-    """A limit of the server would be passed."""
+    """The request would exceed a limit of the server."""
 
     code = ErrorCode.LIMIT_EXCEEDED
 
 
 class RequestTooLarge(LimitExceeded, ValueError):
-    """A value or a whole request is larger than any server takes. Nothing was sent."""
+    """A value or request is larger than any server accepts. Nothing was sent."""
 
 
 class ShuttingDown(Unreachable):
-    """The server is going away."""
+    """The server is shutting down."""
 
     code = ErrorCode.SHUTTING_DOWN
 
@@ -148,7 +150,7 @@ class ServerBusy(Unreachable):
 
 
 class NotLeader(Unreachable):
-    """The server stands by for another one, and nobody who leads could be reached."""
+    """The server is a standby, and no leader could be reached."""
 
     code = ErrorCode.NOT_LEADER
 
@@ -172,13 +174,13 @@ class NotPermitted(Final):
 
 
 class PolicyMismatch(Final):
-    """This node disagrees with what the run's first node fixed."""
+    """This node's settings differ from those of the run's first node."""
 
     code = ErrorCode.POLICY_MISMATCH
 
 
 class DuplicateRank(Final):
-    """Somebody else has that rank."""
+    """Another member already has that rank."""
 
     code = ErrorCode.DUPLICATE_RANK
 
@@ -189,7 +191,7 @@ class RunFinished(Final):
     code = ErrorCode.RUN_FINISHED
 
     same_launch = False
-    """The launch that finished was certainly this node's own."""
+    """True if this node is known to belong to the launch that finished."""
 
 
 class RunFailed(Final):
@@ -205,13 +207,13 @@ class WaitTimeout(Timeout):
 
 
 class NotAMember(RdzvError):
-    """The operation is for members."""
+    """Only members may do this."""
 
     code = ErrorCode.NOT_A_MEMBER
 
 
 class Superseded(Unreachable):
-    """A newer request or connection of this process took the place."""
+    """A newer request or connection of this process replaced this one."""
 
     code = ErrorCode.SUPERSEDED
 
@@ -223,25 +225,25 @@ class FrameTooLarge(RdzvError):
 
 
 class NotANumber(RdzvError):
-    """The value of a key is no counter."""
+    """The key does not hold a counter."""
 
     code = ErrorCode.NOT_A_NUMBER
 
 
 class BarrierTimeout(Timeout):
-    """Not all members of a barrier round came in time."""
+    """Some members did not reach the barrier in time."""
 
     code = ErrorCode.BARRIER_TIMEOUT
 
 
 class BarrierBroken(RdzvError):
-    """A member that a barrier round needs cannot come any more."""
+    """A member that the barrier needs can no longer arrive."""
 
     code = ErrorCode.BARRIER_BROKEN
 
 
 class BarrierMismatch(RdzvError):
-    """The members of a barrier round disagree on what it is."""
+    """The members of a barrier passed conflicting arguments."""
 
     code = ErrorCode.BARRIER_MISMATCH
 
@@ -253,11 +255,11 @@ class BadRound(RdzvError):
 
 
 class NcclError(RdzvError):
-    """The ids of a communicator cannot be had."""
+    """The unique ids of a communicator are not available."""
 
 
 class IdMismatch(NcclError):
-    """The ranks of a communicator disagree on what it is."""
+    """The ranks of a communicator passed conflicting arguments."""
 
     code = ErrorCode.ID_MISMATCH
 
@@ -269,7 +271,7 @@ class NcclVersionMismatch(NcclError):
 
 
 class DuplicateId(NcclError):
-    """A unique id was offered twice, or another one is there already."""
+    """A unique id was offered twice, or the communicator already has a different one."""
 
     code = ErrorCode.DUPLICATE_ID
 
@@ -293,13 +295,13 @@ class IdFailed(NcclError):
 
 
 class IdTimeout(NcclError, Timeout):
-    """Not all ranks asked for the id, or not all got ready, in time."""
+    """Some ranks did not request the id, or did not become ready, in time."""
 
     code = ErrorCode.ID_TIMEOUT
 
 
 class AlreadyUsed(NcclError):
-    """The unique id of this attempt has served its communicator."""
+    """The unique id of this attempt has already been used."""
 
     code = ErrorCode.ALREADY_USED
 
@@ -323,7 +325,7 @@ class RequestTimeout(Timeout):
 
 
 def from_reply(error: Error) -> RdzvError:
-    """The exception for an error reply; a code of a newer server reads as its nearest kind."""
+    """Convert an error reply to an exception. An unknown code becomes InternalServerError."""
     kind = _CLASSES[info(error.code).code]
     made = kind(visible(error.message), visible(error.action))
     if isinstance(made, RunFinished):

@@ -1,4 +1,4 @@
-"""Tells a program that has finished from one that exits because it is preempted."""
+"""Distinguishes a program that has finished from one that exits because it was preempted."""
 
 import inspect
 import traceback
@@ -8,9 +8,9 @@ from types import FrameType
 
 
 def in_signal_handler(frames: Iterable[FrameType]) -> bool:
-    """Whether one of these frames, outermost first, belongs to a signal handler.
+    """Return True if one of these frames, outermost first, belongs to a signal handler.
 
-    Python passes the interrupted frame to a handler, however that is wrapped or installed.
+    Python passes the interrupted frame to the handler, however it is wrapped or installed.
     """
     for caller, frame in pairwise(frames):
         names, rest, _, values = inspect.getargvalues(frame)
@@ -23,10 +23,10 @@ def in_signal_handler(frames: Iterable[FrameType]) -> bool:
 
 
 def raised_by_signal(error: BaseException) -> bool:
-    """Whether a signal handler raised the error."""
+    """Return True if a signal handler raised the error."""
     return in_signal_handler(frame for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def is_success(error: BaseException | None) -> bool:
-    """Whether the error is an exit with code 0 that no signal handler asked for."""
+    """Return True for an exit with code 0 that did not come from a signal handler."""
     return isinstance(error, SystemExit) and error.code in (None, 0) and not raised_by_signal(error)

@@ -1,4 +1,4 @@
-"""What a member knows of a generation, shared by both client classes."""
+"""A member's view of its generation, shared by the blocking and the asyncio client."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rdzv import arguments
-from rdzv.engine import engine
-from rdzv.engine.dispatch import call_listener, start_listener
+from rdzv.engine import forks
+from rdzv.engine.background import call_listener, start_listener
 from rdzv.engine.latch import Latch
 from rdzv.operations import BarrierKind
 from rdzv_proto.messages import Address, Ended, Fence, Joined, MemberStatus, View
@@ -15,14 +15,10 @@ from rdzv_proto.text import visible
 
 
 class Lifetime:
-    """What the server has said about one generation.
+    """Tracks whether a generation has ended.
 
-    The engine's thread refers to this and not to the generation, so a client that the program has dropped
-    can be collected.
-
-    Args:
-        fence: of the generation.
-        joins: the member is a node. A worker cannot let newcomers in; its agent does that.
+    The engine's thread refers to this object instead of the generation, so that an unused client
+    can be garbage collected. `joins` is False for a worker, whose agent admits newcomers.
     """
 
     def __init__(self, fence: Fence, *, joins: bool) -> None:
@@ -30,10 +26,10 @@ class Lifetime:
         self.waiting = 0
         self.ended: Latch[Ended] = Latch()
         self.over: Latch[Ended] = Latch()
-        engine.tell(self)
+        forks.register(self)
 
-    def see(self, view: View) -> None:
-        """Take a view: of this generation, or of a later one (then this one has ended)."""
+    def apply(self, view: View) -> None:
+        """Apply a view. A view of a later generation means that this one has ended."""
         if view.fence is None or view.fence < self._fence:
             return
         if view.fence > self._fence:
@@ -44,81 +40,77 @@ class Lifetime:
         if view.ended is not None:
             self.end(replace(view.ended, reason=visible(view.ended.reason)))
         elif view.waiting and self._joins:
-            reason = visible(view.reason) or "more nodes want in"
+            reason = visible(view.reason) or "more nodes are waiting to join"
             self.ended.set(Ended(kind="scale_up", reason=reason))
 
     def end(self, ended: Ended) -> None:
-        """The generation is over. The first reason stays."""
+        """Mark the generation as over. The first reason wins."""
         self.ended.set(ended)
         self.over.set(ended)
 
     def forked(self) -> None:
-        """A child hears nothing from the server, so it must not wait. Listeners belong to the parent."""
+        """End the generation in a child, which gets no updates. Listeners belong to the parent."""
         self.ended.cancel_all()
         self.over.cancel_all()
-        self.end(Ended(kind="disconnected", reason=engine.reason()))
+        self.end(Ended(kind="disconnected", reason=forks.reason()))
 
 
-class Follower:
+class ViewRouter:
     """Passes the views of an engine to the client's newest generation."""
 
     def __init__(self) -> None:
         self.lifetime: Lifetime | None = None
         self.keep_open: object = None
-        """Keeps a participant's client from being collected, which would end the generation for all."""
+        """Keeps a participant's client alive. Collecting it would end the generation for all."""
 
-    def see(self, view: View) -> None:
-        """Take a view."""
+    def apply(self, view: View) -> None:
+        """Apply a view, and release the client once the generation is over."""
         lifetime = self.lifetime
         if lifetime is not None:
-            lifetime.see(view)
+            lifetime.apply(view)
             if lifetime.over.is_set() and lifetime is self.lifetime:
                 self.keep_open = None
 
 
 class EndedFlag:
-    """Is set when the generation ends, with the one reason for it.
+    """A flag that is set when the generation ends.
 
-    Waiting blocks the calling thread; in asyncio code use `AsyncGeneration.wait_ended`.
-
-    Args:
-        end: the state behind the flag.
-        owner: stays alive as long as the flag is in use, and keeps the client open.
+    `wait` blocks the calling thread. In asyncio code, use `AsyncGeneration.wait_ended`.
     """
 
     def __init__(self, end: Latch[Ended] | None = None, owner: object = None) -> None:
         self._end: Latch[Ended] = end or Latch()
-        self._owner = owner
+        self._owner = owner  # This keeps the client open while the flag is in use.
 
     def __bool__(self) -> bool:
         return self._end.is_set()
 
     def is_set(self) -> bool:
-        """True once the generation has ended."""
+        """Return True if the generation has ended."""
         return self._end.is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Block until it has ended, or for `timeout` seconds; True if it has."""
+        """Wait up to `timeout` seconds for the end. Return True if the generation has ended."""
         return self._end.wait(None if timeout is None else arguments.seconds(timeout))
 
     @property
     def kind(self) -> str:
-        """`lost`, `failed`, `scale_up`, …; empty while the generation lives."""
+        """The kind of end, such as `lost`, `failed` or `scale_up`. It is empty until the end."""
         return "" if self._end.value is None else self._end.value.kind
 
     @property
     def reason(self) -> str:
-        """One sentence: who, why, when; empty while the generation lives."""
+        """A sentence that explains the end. It is empty until the end."""
         return "" if self._end.value is None else self._end.value.reason
 
     def set(self, ended: Ended) -> None:
-        """Set the flag in this process; the first reason stays."""
+        """Set the flag in this process only. The first reason wins."""
         self._end.set(ended)
 
     def when_set(self, listener: Callable[[], object]) -> None:
-        """Call a listener once the flag is set, on a thread of its own: it may block and use the client.
+        """Call `listener` on a new thread when the flag is set. It may block and use the client.
 
-        If the flag is set already, the listener is called here. What it raises is logged.
+        If the flag is already set, it runs on the calling thread. Its exceptions are logged.
         """
         arguments.function(listener, "listener")
         if self:
@@ -137,7 +129,7 @@ class Member:
     node_id: str
     name: str
     rank: int
-    """Group rank."""
+    """The group rank."""
     address: Address
 
 
@@ -147,22 +139,22 @@ class GenerationState:
 
     run: str
     rank: int
-    """Group rank of a node; global rank of a worker."""
+    """The group rank of a node, or the global rank of a worker."""
     world_size: int
-    """Nodes for a node; workers for a worker."""
+    """The number of nodes or, for a worker, the number of workers."""
     fence: Fence
     reason: str = ""
     """The quorum decision in one sentence."""
     digest: bytes = b""
-    """Of the member table: equal on all members."""
+    """A hash of the member table. It is the same on all members."""
     master: Address = field(default_factory=Address)
-    """Address of group rank 0."""
+    """The address of group rank 0."""
     master_reason: str = ""
     worker_token: bytes = field(default=b"", repr=False)
     store_port: int = 0
-    """Where the server serves the workers' store, on the address it was reached at; 0: it does not."""
+    """The server's port for the workers' store, or 0 if it serves none."""
     barrier_kind: BarrierKind = "nodes"
-    """Whom this member meets at barriers: other nodes, or other workers."""
+    """At barriers, nodes meet nodes and workers meet workers."""
 
     def __post_init__(self) -> None:
         self.lifetime = Lifetime(self.fence, joins=self.barrier_kind == "nodes")
@@ -170,28 +162,27 @@ class GenerationState:
 
     @property
     def ended(self) -> EndedFlag:
-        """Is set when it is time to join again: the generation is `over`, or newcomers want in."""
+        """Set when it is time to join again: the generation is `over`, or new nodes are waiting."""
         return EndedFlag(self.lifetime.ended, self)
 
     @property
     def over(self) -> EndedFlag:
-        """Is set when the server has ended the generation. Newcomers who wait do not set it."""
+        """Set when the generation is no longer usable. Waiting nodes do not set it."""
         return EndedFlag(self.lifetime.over, self)
 
     @property
     def waiting(self) -> int:
-        """Nodes that would be admitted if the participants rejoined now; positive after an end."""
+        """The number of nodes that a rejoin would admit. It is at least 1 after the end."""
         return self.lifetime.waiting
 
     @property
     def number(self) -> int:
-        """Counts the run's generations."""
+        """The number of this generation within its run."""
         return self.fence.generation
 
 
 def fields_of(run: str, joined: Joined) -> dict[str, object]:
-    """The constructor arguments that an assignment gives; texts of the server are escaped, since
-    they go into logs."""
+    """Return a generation's fields. The server's texts are escaped, because they end up in logs."""
     return {
         "run": run,
         "rank": joined.group_rank,
@@ -207,7 +198,7 @@ def fields_of(run: str, joined: Joined) -> dict[str, object]:
 
 
 def participants(rows: list[MemberStatus]) -> list[Member]:
-    """The rows of a member page that have a rank."""
+    """Return the members that have a rank."""
     return [
         Member(row.node_id, row.name, row.group_rank, row.address)
         for row in rows

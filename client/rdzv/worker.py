@@ -1,7 +1,7 @@
-"""What a training process inherits from its agent: where the server is and which generation it is in.
+"""The settings that a training process inherits from its agent.
 
-The agent puts these variables into the environment of its workers; the token itself is in a file that
-only its user can read, since environments can be looked at by others.
+They are environment variables, except for the token. Other users may see the environment, so the
+token is in a private file.
 """
 
 import os
@@ -24,7 +24,7 @@ LEASE = "RDZV_LEASE_MS"
 
 @dataclass(frozen=True)
 class WorkerEnvironment:
-    """The inherited settings."""
+    """Identifies the server, the generation and this worker's place in it."""
 
     endpoints: list[Endpoint]
     run: str
@@ -37,12 +37,7 @@ class WorkerEnvironment:
 
     @classmethod
     def read(cls, environ: Mapping[str, str] | None = None) -> "WorkerEnvironment":
-        """Read it from the environment.
-
-        Raises:
-            ValueError: a variable is missing or wrong; it is named, with how to get it set.
-            GenerationEnded: the agent has gone on to a later generation.
-        """
+        """Raise ValueError for a bad variable, and GenerationEnded if the agent has moved on."""
         environ = os.environ if environ is None else environ
 
         def need(name: str) -> str:
@@ -69,10 +64,9 @@ class WorkerEnvironment:
                 token=token,
             )
         except ValueError as error:
-            raise ValueError(f"the environment of this worker is broken: {error}") from None
+            raise ValueError(f"this worker's environment is invalid: {error}") from None
 
     def hello(self) -> HelloWorker:
-        """The first frame."""
         return HelloWorker(
             run=self.run,
             node_id=self.node_id,
@@ -86,7 +80,7 @@ class WorkerEnvironment:
 
 
 def token_text(fence: Fence, token: bytes) -> bytes:
-    """The content of the token file: which generation, and the token."""
+    """Return the contents of the token file."""
     return f"{fence} {token.hex()}\n".encode()
 
 

@@ -57,6 +57,17 @@ def fit(value: T, *, request: bool = False) -> T:
     return value
 
 
+def encode_request(request: T) -> tuple[T, bytes]:
+    """Fit a request, and return it with its bytes. One that already fits is encoded only once."""
+    kind: Any = type(request)
+    try:
+        _decoder(kind).decode(payload := _encode(request))
+    except _NO_FIT:
+        request = fit(request, request=True)
+        payload = _encode(request)
+    return request, payload
+
+
 def load(data: bytes | msgspec.Raw, kind: Any) -> Any:
     """Decode stored bytes, and cut any text that an older server stored too long.
 

@@ -120,6 +120,13 @@ class Codec:
             return self.encode(request_id, _too_large(message, size))
         return size.to_bytes(LENGTH_BYTES, "big") + body
 
+    def wrap(self, request_id: int, request: msg.Message, payload: bytes) -> bytes:
+        """Like `encode`, but reuse the bytes from `bounds.encode_request` if this version can."""
+        if type(request) in self._down:
+            return self.encode(request_id, request)
+        begin = self._head + _encode(request_id) + self._ops[type(request)]
+        return (len(begin) + len(payload)).to_bytes(LENGTH_BYTES, "big") + begin + payload
+
     def encode_tail(self, message: msg.Message) -> bytes:
         """Encode the part after the request id, so that many requests can share one reply."""
         if type(message) in self._bounded:

@@ -104,7 +104,7 @@ def test_token_new_makes_a_master_token_and_a_run_token(cluster: Cluster) -> Non
     cluster.node(server, "job", token_file=str(folder / "job")).joined(1)
     other = cluster.node(server, "other", token_file=str(folder / "job"))
     other.wait()
-    assert "no token in it allows join for run other; there is: join for run job" in other.log
+    assert "no token in it allows join for run other; it contains: join for run job" in other.log
 
 
 @pytest.mark.parametrize(

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from rdzv.session.events import ViewCache
 from rdzv.session.inflight import InFlight
 from rdzv.session.reconnect import Reconnect
 from rdzv.session.session import ClientSession
+from rdzv.session.view import ViewCache
 from rdzv.session.wire import Wire
 from rdzv_proto import codec
 from rdzv_proto.messages import Error, View, Welcome

@@ -5,9 +5,9 @@ from typing import Any
 
 from rdzv import arguments, endpoint, operations, options
 from rdzv.credentials import Credentials
+from rdzv.engine.access import ClientAccess
 from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
-from rdzv.engine.tls import ClientAccess
 from rdzv.errors import Unsupported, from_reply
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope

@@ -1,25 +1,22 @@
-"""One request and its reply, for a thread that waits: beneath the calls that block, and the admin's."""
+"""Sends one request and waits for its reply, in a thread or in a coroutine."""
 
 import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
-from rdzv import operations
-from rdzv.engine.engine import Engine
+from rdzv.engine.engine import Call, Engine
 from rdzv.engine.latch import acquire
-from rdzv.operations import expect, overtime_s, unanswered
+from rdzv.errors import RequestTimeout
+from rdzv.operations import CONNECT_S, OPERATION_S, R, expect
 from rdzv_proto import messages as msg
-
-R = TypeVar("R", bound=msg.Message)
 
 
 class Waiter:
-    """Holds one thread until its reply is there.
+    """Blocks one thread until its reply arrives. Signals can interrupt the wait.
 
-    A bare lock: waking through an Event costs a second lock and often a second switch of threads.
-    Waiting can be interrupted by signals.
+    It uses a bare lock, because an Event costs a second lock and often a second thread switch.
     """
 
     __slots__ = ("_gate", "reply")
@@ -30,12 +27,11 @@ class Waiter:
         self._gate.acquire()
 
     def take(self, reply: msg.AnyReply) -> None:
-        """The reply is there. Called once, by whichever thread has it."""
+        """Deliver the reply. This is called once, from any thread."""
         self.reply = reply
         self._gate.release()
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Wait for it; False if it did not come in time. None waits for ever."""
         return acquire(self._gate, timeout_s)
 
 
@@ -46,36 +42,30 @@ class Calls:
         self.engine = engine
 
     def ask(
-        self, message: msg.AnyRequest, kind: type[R], timeout_s: float | None, slack_s: float = 0.0
+        self,
+        message: msg.AnyRequest,
+        kind: type[R],
+        timeout_s: float | None = OPERATION_S,
+        slack_s: float = 0.0,
     ) -> R:
-        """One request and its reply.
-
-        Args:
-            message: the request.
-            kind: the reply it must get.
-            timeout_s: patience; None waits as long as the server lets it wait.
-            slack_s: see `overtime_s`.
-
-        Raises:
-            RdzvError: the server refused, or no answer came in time.
-        """
+        """Return the reply, or raise an RdzvError. For `slack_s`, see `_overtime_s`."""
         self.engine.check_may_block()
         waiter = Waiter()
         call = self.engine.submit(message, waiter.take)
         try:
             answered = waiter.wait(timeout_s)
             if not answered and timeout_s is not None:
-                waiter.wait(overtime_s(self.engine.session, timeout_s, slack_s))
+                waiter.wait(_overtime_s(self.engine, timeout_s, slack_s))
             if waiter.reply is None:
-                raise unanswered(message, self.engine.session, timeout_s, call.request_id)
+                raise _timeout(self.engine, call, timeout_s)
         except BaseException:
             self.engine.forget(call)
             raise
         return expect(waiter.reply, kind)
 
 
-def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: Any) -> None:
-    """From the engine's thread; a loop that was closed meanwhile has nobody waiting."""
+def call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: Any) -> None:
+    """Schedule a call from another thread. If the loop is closed, nothing is waiting for it."""
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(call, *args)
 
@@ -87,13 +77,13 @@ class AsyncCalls:
         self.engine = engine
 
     async def ask(
-        self, message: msg.AnyRequest, kind: type[R], timeout_s: float | None, slack_s: float = 0.0
+        self,
+        message: msg.AnyRequest,
+        kind: type[R],
+        timeout_s: float | None = OPERATION_S,
+        slack_s: float = 0.0,
     ) -> R:
-        """One request and its reply; cancelling it is safe.
-
-        Raises:
-            RdzvError: the server refused, or no answer came in time.
-        """
+        """Like `Calls.ask`. It is safe to cancel."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[msg.AnyReply] = loop.create_future()
 
@@ -102,18 +92,17 @@ class AsyncCalls:
                 future.set_result(reply)
 
         def take(reply: msg.AnyReply) -> None:
-            _call_soon(loop, resolve, reply)
+            call_soon(loop, resolve, reply)
 
         def give_up() -> None:
             if not future.done():
-                error = operations.unanswered(message, session, timeout_s, call.request_id)
+                error = _timeout(self.engine, call, timeout_s)
                 future.set_exception(error)
 
         def expire(waited_s: float) -> None:
-            more_s = operations.overtime_s(session, waited_s, slack_s)
+            more_s = _overtime_s(self.engine, waited_s, slack_s)
             timers.append(loop.call_later(more_s, give_up))
 
-        session = self.engine.session
         call = self.engine.submit(message, take)
         timers = [] if timeout_s is None else [loop.call_later(timeout_s, expire, timeout_s)]
         try:
@@ -125,3 +114,23 @@ class AsyncCalls:
             for timer in timers:
                 timer.cancel()
         return expect(reply, kind)
+
+
+def _overtime_s(engine: Engine, timeout_s: float, slack_s: float) -> float:
+    """Return how long to keep waiting after a timeout that the server enforces too.
+
+    The server's error names what was missing, but it can only arrive over a connection. A timeout
+    of 0 means "do not wait for other clients", and still needs a reply.
+    """
+    if engine.connected or timeout_s == 0:
+        return slack_s
+    return min(slack_s, max(0.0, CONNECT_S - timeout_s))
+
+
+def _timeout(engine: Engine, call: Call, timeout_s: float | None) -> RequestTimeout:
+    text = f"{call.message.op}: no answer from {engine.where} for {timeout_s:g} s"
+    if not engine.connected:
+        text += f"; there is no connection (last error: {engine.last_error})"
+    elif engine.session.queues(call.request_id):
+        text += "; it was never sent, because hundreds of earlier calls are still waiting"
+    return RequestTimeout(text)

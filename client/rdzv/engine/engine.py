@@ -1,11 +1,9 @@
-"""The one thread that owns the socket: it drives the sans-IO session for both client classes.
+"""The thread that owns the socket and drives the session.
 
-Heartbeats, reconnects and pushes happen here, so they do not depend on what the caller's thread or
-event loop is doing. Only this thread changes the session, and callers share no lock with it: they put
-their requests into a queue. A signal handler or a finalizer can run between any two steps of a caller.
-It may take minutes, raise, or use the client itself, and none of that may stop the heartbeats.
-
-Clients in a forked child: none of them works there, and none keeps a connection of its parent open.
+It handles heartbeats, reconnects and pushes, whatever the caller's thread or event loop is doing.
+Only this thread changes the session. Callers put their requests in a queue and share no lock with
+it. That is because a signal handler or finalizer can interrupt a caller anywhere. It may take
+minutes, raise, or use the client itself, and none of that may stop the heartbeats.
 """
 
 import contextlib
@@ -21,77 +19,45 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 from rdzv import endpoint
-from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint
-from rdzv.engine import epochs, tls, transport
-from rdzv.engine.dispatch import BackgroundLog, Callback, Handout
+from rdzv.engine import epochs, forks, tls, transport
+from rdzv.engine.access import ClientAccess
+from rdzv.engine.background import BackgroundLog
 from rdzv.engine.latch import Latch
 from rdzv.engine.reports import Reports
+from rdzv.engine.revocations import Key, Listener, Revocations
 from rdzv.engine.server_list import ServerList
-from rdzv.engine.tls import ClientAccess, DistrustError
+from rdzv.engine.tls import CertificateError
 from rdzv.engine.transport import Transport
-from rdzv.options import NodeOptions
-from rdzv.session.events import Event
+from rdzv.session.events import Answered, Event, SessionState, StateChanged
 from rdzv.session.session import ClientSession
 from rdzv.session.wire import Hello
-from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import AnyRequest, Error, HelloAdmin, HelloNode, View, Welcome
-
-ACTION = "Make a new client in this process."
-
-
-class Owned(Protocol):
-    """What belongs to the process that made it."""
-
-    def forked(self) -> None:
-        """This process is a child of the one that made it."""
-
-
-_owned: "weakref.WeakSet[Owned]" = weakref.WeakSet()
-_sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
-
-
-def tell(one: Owned) -> None:
-    """Let it know when this process is forked, in the child, as long as it lives."""
-    _owned.add(one)
-
-
-def close_in_child(sock: socket.socket) -> None:
-    """Have a forked child close its copy, which would otherwise hide the parent's death from the server."""
-    _sockets.add(sock)
-
-
-def reason() -> str:
-    """Why an inherited client does not work."""
-    return f"this client belongs to the process from which process {os.getpid()} was forked"
-
-
-def _after_fork() -> None:
-    for sock in list(_sockets):
-        sock.close()  # This sends nothing, so the parent's TLS goes on.
-    for one in list(_owned):
-        one.forked()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+from rdzv_proto.messages import (
+    AnyReply,
+    AnyRequest,
+    Error,
+    HelloAdmin,
+    HelloNode,
+    NcclRevoked,
+    View,
+    Welcome,
+)
+from rdzv_proto.text import visible
 
 IDLE_S = 5.0
-"""Longest sleep of the thread; only a bound on what a bug could cost."""
+"""The thread's longest sleep. It only limits the cost of a missed wake-up."""
 
 STOP_S = 2.0
-"""`stop` waits this long for the thread; it may sit in a name lookup."""
+"""Callers wait at most this long for the thread, which may be stuck in a name lookup."""
 
 INTERNAL = "internal error of the rdzv client library"
-"""Begins what is said of a fault of our own."""
-
-FAULT = f"rdzv[%s] {INTERNAL}; please report it"
 
 REPORT = "Please report it, with the traceback that is logged under the name rdzv."
+
+Callback = Callable[[AnyReply], None]
 
 
 @dataclass(slots=True)
@@ -99,6 +65,7 @@ class Call:
     """A request on its way from a caller to the engine's thread."""
 
     message: AnyRequest
+    payload: bytes
     callback: Callback
     request_id: int = 0
     """0 until the session has the request."""
@@ -106,16 +73,7 @@ class Call:
 
 
 class Engine:
-    """Connection and session of one client.
-
-    Args:
-        hello: how to introduce itself.
-        endpoints: servers, tried in turn; one that stands by names the one that leads.
-        access: what to show them, and what to demand of them.
-        connect_timeout_s: patience before the first contact.
-        reconnect_timeout_s: patience after a contact was lost.
-        on_view: called with each new view of the generation.
-    """
+    """The connection and session of one client. `on_view` gets each new view and must not block."""
 
     def __init__(
         self,
@@ -138,36 +96,42 @@ class Engine:
             where=endpoint.show(self.endpoints),
         )
         self.local_host = self.remote_host = ""
-        """Addresses of both ends of the present connection, or of the last one."""
+        """The addresses of the current or most recent connection."""
         self._access = access
         self._inbox: deque[Call | Callable[[], None]] = deque()
         self._connection: Transport | None = None
-        self._targets = ServerList(self.endpoints)
-        self._survey_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
+        self._servers = ServerList(self.endpoints)
+        self._epochs_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
         self._epochs: dict[Endpoint, int] = {}
-        """What the survey found."""
         self._closed: Latch[Error] = Latch()
-        """Why this process has closed the client."""
+        """The reason why this process closed the client."""
         self._ended = False
-        """The thread hands out nothing any more."""
+        """True once the thread delivers no more replies."""
         self._owner: Latch[threading.Thread | object] = Latch()
-        """Who drives the session: the first thread that was started, or a `stop` that came before it."""
+        """The first thread to start owns the session, unless a `stop` claims it earlier."""
         self._turned_at = self._due_at = float("inf")
         """When the last turn of the thread began, and when the next one must begin."""
         self.log = BackgroundLog()
-        reports = Reports(self.run, self.session.where, self.log.log)
-        self.handout = Handout(self._targets, on_view, reports)
+        self._reports = Reports(self.run, self.where, self.log.log)
+        self._revocations = Revocations()
+        self._on_view = on_view
+        self._callbacks: dict[int, Callback] = {}
+        self._contact: Latch[bool] = Latch()
+        """Set by the first welcome, or by the end of the session."""
         self._wake_out, self._wake_in = socket.socketpair()
         for end in (self._wake_out, self._wake_in):
             end.setblocking(False)
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wake_out, selectors.EVENT_READ)
         self._interest = 0
-        tell(self)
+        forks.register(self)
 
     def start(self) -> None:
-        """Begin to connect; what is asked of an engine first does it. Until then a program may add to its environment:
-        `getaddrinfo` reads that on our thread, and dies when it moves (setenv(3): MT-unsafe; glibc before 2.41)."""
+        """Start connecting. The first call on the engine does this.
+
+        Starting late lets a program set environment variables first. Before glibc 2.41,
+        `getaddrinfo` can crash if another thread calls `setenv` at the same time.
+        """
         if not self._owner.is_set():
             # Several callers may get here at once. All threads but the first end immediately.
             threading.Thread(target=self._main, name="rdzv", daemon=True).start()
@@ -175,33 +139,14 @@ class Engine:
 
     @property
     def running(self) -> bool:
-        """Whether the thread is alive."""
         owner = self._owner.value
         return isinstance(owner, threading.Thread) and owner.is_alive()
-
-    @classmethod
-    def of_node(
-        cls,
-        options: NodeOptions,
-        server: str | None,
-        credentials: Credentials,
-        on_view: Callable[[View], None],
-    ) -> "Engine":
-        """The engine of a node, with its settings."""
-        return cls(
-            options.hello(),
-            endpoint.find(server),
-            ClientAccess(credentials, Grant(Scope.JOIN, options.run)),
-            connect_timeout_s=options.connect_timeout_s,
-            reconnect_timeout_s=options.reconnect_timeout_s,
-            on_view=on_view,
-        )
 
     # --- for the clients ----------------------------------------------------------------------
 
     @property
     def view(self) -> View:
-        """The newest view; reading it costs nothing and never blocks."""
+        """The newest view. Reading it never blocks."""
         return self.session.cache.view
 
     @property
@@ -226,34 +171,39 @@ class Engine:
     def protocol_version(self) -> int:
         return self.session.wire.version
 
-    def tell_view(self) -> None:
-        """Call the listener with the newest view: for a generation that was made just now. Again, if there is a newer
-        one: the thread may have told that meanwhile, and what is told last is what holds."""
-        told: View | None = None
-        while told is not (newest := self.view):
-            told = newest
-            self.handout.on_view(told)
+    @property
+    def last_error(self) -> str:
+        """The last connection error, escaped for messages."""
+        return visible(self.session.last_error)
+
+    def replay_view(self) -> None:
+        """Pass the newest view to `on_view`, for a generation that was just created.
+
+        The thread may deliver a newer view meanwhile, so repeat until the newest one came last.
+        """
+        delivered: View | None = None
+        while delivered is not (newest := self.view):
+            delivered = newest
+            self._on_view(delivered)
 
     @property
     def failure(self) -> Error | None:
-        """Why the client does not work any more."""
+        """The error that ended this client, if any."""
         return self.session.failure or self._closed.value
 
     @property
     def closed(self) -> bool:
-        """Whether this process has closed the client."""
         return self._closed.is_set()
 
     def submit(self, message: AnyRequest, callback: Callback) -> Call:
-        """Send a request. The callback gets its reply exactly once, on any thread, and must not block.
+        """Send a request, or raise ValueError if it is outside the protocol's limits.
 
-        Raises:
-            ValueError: the request is too large for a frame.
+        The callback gets the reply exactly once, on any thread, and must not block.
         """
-        message = self.session.check(message)
+        message, payload = self.session.wire.prepare(message)
         if not self._owner.is_set():
             self.start()
-        call = Call(message, callback)
+        call = Call(message, payload, callback)
         try:
             self._post(call)
         except BaseException:  # A signal handler raised.
@@ -262,27 +212,40 @@ class Engine:
         return call
 
     def forget(self, call: Call) -> None:
-        """The caller does not wait for this reply any more. A request that was not sent yet is dropped."""
+        """Discard the reply to a call. If the request has not been sent yet, drop it."""
         call.forgotten = True
         self._post(call)
 
-    def tell(self, message: AnyRequest) -> None:
+    def notify(self, message: AnyRequest) -> None:
         """Send a request whose reply does not matter, unless the server never knew this client.
 
         The process may be about to exit, so this waits until a connection has taken the request.
         """
-        message = self.session.check(message)
+        message, payload = self.session.wire.prepare(message)
         written: Latch[bool] = Latch()
 
         def write() -> None:
             if self.session.welcome is not None:
-                self.session.enqueue(message)
+                self.session.enqueue(message, payload)
                 self._send()
             written.set(True)
 
         self._post(write)
         if self.session.connected_now and self.failure is None and not self._on_own_thread():
             written.wait(STOP_S)
+
+    def begin_join(self, join: AnyRequest, timeout_s: float | None) -> None:
+        """Validate a join, and let the progress lines count down to its own timeout."""
+        self.session.wire.prepare(join)
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        self._reports.progress.deadline = deadline
+
+    def end_join(self) -> None:
+        """Stop logging the progress of a join."""
+        self._reports.progress.stop()
+
+    def on_revoked(self, key: Key, listener: Listener) -> None:
+        self._revocations.listen(key, listener)
 
     def check_may_block(self) -> None:
         """Raise RuntimeError on the engine's own thread, which would wait for itself."""
@@ -293,10 +256,10 @@ class Engine:
             )
 
     def wait_connected(self, timeout_s: float | None) -> bool:
-        """Wait for the first welcome, or for the end of the session; True on one of them."""
+        """Wait for the first welcome or the end of the session. Return False on timeout."""
         self.check_may_block()
         self.start()
-        return self.handout.met.wait(timeout_s)
+        return self._contact.wait(timeout_s)
 
     def stop(self, reason: str = "closed by this process") -> None:
         """End the session and the thread. Safe to call twice and from any thread."""
@@ -305,11 +268,11 @@ class Engine:
             return
         if isinstance(thread := self._owner.value, threading.Thread):
             thread.join(STOP_S)
-        self._fail_the_rest()
+        self._fail_pending()
         self.log.join(STOP_S)
 
     def stop_with(self, user: object) -> None:
-        """Stop when `user` is garbage."""
+        """Stop when `user` is garbage collected."""
         finalizer = weakref.finalize(user, self._ask_to_stop, "the program dropped this client")
         finalizer.atexit = False  # The program's exit handlers may still want to leave the run.
 
@@ -324,12 +287,12 @@ class Engine:
     def _on_own_thread(self) -> bool:
         owner = self._owner.value
         mine = isinstance(owner, threading.Thread) and owner.ident == threading.get_ident()
-        return mine and not self._ended  # A later thread can get the same number.
+        return mine and not self._ended  # A later thread can get the same ident.
 
     def _post(self, item: Call | Callable[[], None]) -> None:
         self._inbox.append(item)
         if self._ended or (self._closed.is_set() and not self.running):
-            self._fail_the_rest()
+            self._fail_pending()
         else:
             self._wake()
 
@@ -354,7 +317,7 @@ class Engine:
         self.session.close(INTERNAL if closed is None else closed.message)
         self._close_socket()
         self._dispatch(self.session.events())
-        self._fail_the_rest()
+        self._fail_pending()
         self.log.close()
         for end in (self._selector, self._wake_out, self._wake_in):
             end.close()
@@ -370,11 +333,11 @@ class Engine:
         attempt_at = self.session.reconnect.attempt_at
         self._take_inbox()
         until = now + IDLE_S
-        for at in (self.session.next_deadline(), self.handout.reports.due_at):
+        for at in (self.session.next_deadline(), self._reports.progress.due_at):
             if at is not None and at < until:
                 until = at
         self._turned_at, self._due_at = now, until
-        # Handed out last: a caller that wakes up finds this thread asleep, not holding the GIL.
+        # Dispatch last, so that a waking caller finds this thread asleep and the GIL free.
         if not self._dispatch(self.session.events()):
             return
         if self._connection is None and attempt_at is not None and now >= attempt_at:
@@ -382,21 +345,21 @@ class Engine:
             self._connect()
         else:
             self._wait(until - now)
-            self.handout.reports.tick(time.monotonic())
+            self._reports.tick(time.monotonic())
 
     def _take_inbox(self) -> None:
         """Give the session what callers have posted so far, and send what it has."""
         for _ in range(len(self._inbox)):
             try:
                 item = self._inbox.popleft()
-            except IndexError:  # `stop` did not wait any longer and took the rest.
+            except IndexError:  # `stop` timed out and took the rest.
                 break
             if not isinstance(item, Call):
                 item()
             elif not item.forgotten:
-                item.request_id = self.session.enqueue(item.message)
-                self.handout.callbacks[item.request_id] = item.callback
-            elif self.handout.callbacks.pop(item.request_id, None) is not None:
+                item.request_id = self.session.enqueue(item.message, item.payload)
+                self._callbacks[item.request_id] = item.callback
+            elif self._callbacks.pop(item.request_id, None) is not None:
                 self.session.forget(item.request_id)
         self._send()
 
@@ -408,14 +371,14 @@ class Engine:
             self._selector.modify(connection.sock, self._interest)
         for key, mask in self._selector.select(min(max(0.0, pause_s), IDLE_S)):
             if key.fileobj is self._wake_out:
-                self._take_inbox()  # First: the server can work while this thread does the rest.
+                self._take_inbox()  # Send first, so that the server can start working.
                 with contextlib.suppress(BlockingIOError):
                     self._wake_out.recv(4096)
             elif connection is not None and connection.readable(mask):
                 self._read(connection)
 
     def _read(self, connection: Transport) -> None:
-        """Read before anything is judged: an answer may be waiting in the kernel."""
+        """Read before the next tick checks for timeouts. The reply may already be in the kernel."""
         try:
             data = connection.receive()
         except OSError as error:
@@ -424,37 +387,36 @@ class Engine:
             self.session.received(time.monotonic(), data)
 
     def _lost(self, reason: str, error: Exception) -> None:
-        """A connection, or an attempt at one, has ended."""
         session, now = self.session, time.monotonic()
         if session.wants_disconnect:
             reason = session.last_error
         elif self._connection is not None and not session.connected_now:
             reason = self._access.hint(reason, error)
         self._close_socket()
-        if isinstance(error, DistrustError):
-            session.distrusted(now, reason, tls.ACTION)
+        if isinstance(error, CertificateError):
+            session.certificate_rejected(now, reason, tls.ACTION)
         else:
             session.disconnected(now, reason)
 
     def _connect(self) -> None:
-        """One attempt: resolve the name afresh, try its addresses in turn."""
+        """Make one connection attempt, with a fresh name lookup."""
         if (welcome := self.session.welcome) is not None:
-            self._targets.related(
+            self._servers.related(
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch
             )
-        elif self._survey_due:
+        elif self._epochs_due:
             self._epochs = found = epochs.fetch(self.endpoints, self._access)
-            self._survey_due = not found
+            self._epochs_due = not found
             if conflict := epochs.conflict(found):
                 self.session.close(conflict, epochs.ACTION)
                 return
-        to = self._targets.next(self.session.reconnect)
-        patience_s = self.session.reconnect.attempt_s
+        to = self._servers.next(self.session.reconnect)
+        timeout_s = self.session.reconnect.attempt_s
         handshake_s = self.session.reconnect.handshake_s(time.monotonic(), self.session.lease_s)
         self.session.connecting()
         try:
-            token = self._access.token()  # before the server's patience for a hello begins
-            sock = transport.connect(to, patience_s, self._access.tls, handshake_s, self._targets)
+            token = self._access.token()  # Read it before the server's hello timeout starts.
+            sock = transport.connect(to, timeout_s, self._access.tls, handshake_s, self._servers)
         except (OSError, ValueError) as error:
             self._lost(f"{to}: {transport.reason(error)}", error)
             return
@@ -466,14 +428,13 @@ class Engine:
         self._selector.register(sock, self._interest)
         self.local_host, self.remote_host = transport.hosts(sock)
         prover = self._access.prover(token, sock)
-        doubtful = self._targets.doubtful
+        suspect = self._servers.suspect
         self.session.connected(
-            time.monotonic(), prover, doubtful=doubtful, familiar=self._targets.familiar
+            time.monotonic(), prover, suspect=suspect, same_cluster=self._servers.same_cluster
         )
         self._send()
 
     def _send(self) -> None:
-        """Write what the session has, as far as the socket takes it."""
         data = self.session.data_to_send()
         if self._connection is not None:
             self._connection.send(data)
@@ -491,53 +452,64 @@ class Engine:
     # --- events -------------------------------------------------------------------------------
 
     def _dispatch(self, events: list[Event]) -> bool:
-        """Hand out every one of them, whatever the handling of another does: there is a caller
-        waiting behind each. False: one failed, and the session is over."""
+        """Deliver all events even if one fails, because callers wait. Return False on a failure."""
         good = True
         for event in events:
             try:
-                self.handout.give(event)
+                self._deliver(event)
             except Exception as fault:  # noqa: BLE001 (it is logged, and every caller gets it)
                 self._give_up(fault)
                 good = False
         return good
 
+    def _deliver(self, event: Event) -> None:
+        if isinstance(event, Answered):
+            if (callback := self._callbacks.pop(event.request_id, None)) is not None:
+                callback(event.reply)
+            return
+        self._reports.take(time.monotonic(), event)
+        if isinstance(event, NcclRevoked):
+            self._revocations.take(event)
+        elif isinstance(event, View):
+            self._on_view(event)
+        elif isinstance(event, StateChanged) and event.state is not SessionState.SUSPENDED:
+            if event.state is SessionState.CONNECTED:
+                self._servers.welcomed()
+            self._contact.set(True)
+
     def _give_up(self, fault: Exception) -> None:
-        """Nothing that is kept here can be trusted any more. What it was is in the error too: many
-        programs show no log of their libraries."""
-        self.log.log(logging.ERROR, FAULT, self.run, exc_info=fault)
+        """End the session after a bug. The error describes it, since many programs hide our log."""
+        self.log.log(
+            logging.ERROR, "rdzv[%s] %s; please report it", self.run, INTERNAL, exc_info=fault
+        )
         last = traceback.extract_tb(fault.__traceback__)[-1]
         where = f"{os.path.basename(last.filename)}:{last.lineno}"
         what = f"{type(fault).__name__}: {fault} ({where})"
         self.session.close(f"{INTERNAL}: {what}", REPORT)
 
-    def _fail_the_rest(self) -> None:
-        """Answer all who still wait, without the thread. Several threads may do this at once."""
+    def _fail_pending(self) -> None:
+        """Fail all pending calls without the thread. Several threads may do this at once."""
         failure = self.failure
         assert failure is not None, "an engine ends for a reason"
         self._ended = True
-        self.handout.met.set(True)
+        self._contact.set(True)
         with contextlib.suppress(KeyError):
             while True:
-                self.handout.callbacks.popitem()[1](failure)
+                self._callbacks.popitem()[1](failure)
         with contextlib.suppress(IndexError):
             while True:
                 item = self._inbox.popleft()
                 if isinstance(item, Call) and not item.forgotten:
                     item.callback(failure)
 
-    def progress_over(self) -> None:
-        """Nobody waits any more."""
-        self.handout.reports.stop()
-
     def forked(self) -> None:
-        """In a forked child: fail every call. There is no thread here, and it
-        may have been in the middle of changing the session."""
-        self._closed.set(Error(code=ErrorCode.CONNECTION_LOST, message=reason(), action=ACTION))
+        """Fail all calls in a forked child. The session may be half updated, so leave it alone."""
+        error = Error(code=ErrorCode.CONNECTION_LOST, message=forks.reason(), action=forks.ACTION)
+        self._closed.set(error)
         self._owner.set(object())
         self._ended = True
         self._inbox.clear()
-        self.handout.callbacks.clear()
-        self.handout.met.set(True)
+        self._callbacks.clear()
+        self._contact.set(True)
         for end in (self._wake_in, self._wake_out, self._selector):
             end.close()

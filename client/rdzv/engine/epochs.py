@@ -1,7 +1,7 @@
-"""Checks that the servers of an endpoint list share their state, before a node opens a session at one of them.
+"""Checks that the listed servers share their state before a node opens a session.
 
-Servers that share state have one epoch. With unrelated servers each node would use the first one that it reaches,
-and one job would get several worlds, each with a rank 0.
+Servers that share state have the same epoch. With unrelated servers, each node would use the first
+one it reaches, and the job would split into several worlds.
 """
 
 import contextlib
@@ -13,13 +13,13 @@ from collections.abc import Sequence
 from rdzv import endpoint, options
 from rdzv.endpoint import Endpoint
 from rdzv.engine import transport
-from rdzv.engine.tls import ClientAccess
+from rdzv.engine.access import ClientAccess
 from rdzv.engine.transport import READ_BYTES
 from rdzv.session.session import ClientSession
 from rdzv_proto.messages import HelloAdmin
 
 TIMEOUT_S = 1.0
-"""For each server. A list exists because one may be down, and that one must not hold up the start for long."""
+"""The timeout per server. One of them may be down, and it must not delay the start for long."""
 
 ACTION = (
     "Name only one of them, or start all of them with the same --state etcd://HOST:PORT/PREFIX."
@@ -27,7 +27,7 @@ ACTION = (
 
 
 def fetch(endpoints: Sequence[Endpoint], access: ClientAccess) -> dict[Endpoint, int]:
-    """The epoch of each server that answers. A standby has the epoch of the leader that it names."""
+    """Return the epoch of each server that answers. A standby has its leader's epoch."""
     greet = functools.cache(lambda to: _greet(to, access))
     found = {}
     for one in endpoints:
@@ -41,7 +41,7 @@ def fetch(endpoints: Sequence[Endpoint], access: ClientAccess) -> dict[Endpoint,
 
 
 def conflict(found: dict[Endpoint, int]) -> str:
-    """Why these servers cannot stand in one list; empty if they can."""
+    """Return an error message if the epochs differ, or else an empty string."""
     if len(set(found.values())) < 2:
         return ""
     servers = " and ".join(f"{one} (epoch {epoch})" for one, epoch in found.items())
@@ -50,7 +50,8 @@ def conflict(found: dict[Endpoint, int]) -> str:
 
 def _greet(to: Endpoint, access: ClientAccess) -> ClientSession:
     began = time.monotonic()
-    session = ClientSession(HelloAdmin(client=options.CLIENT), random.Random(0), began)  # nosec B311 (no retries)
+    rng = random.Random(0)  # nosec B311 (no retries)
+    session = ClientSession(HelloAdmin(client=options.CLIENT), rng, began)
     # The real attempt meets the same errors, and reports them.
     with (
         contextlib.suppress(OSError, ValueError),

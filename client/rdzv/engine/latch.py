@@ -1,10 +1,10 @@
 """A value that is set once, and that threads can wait for without sharing a lock.
 
-`threading.Event` takes a lock in `set` and in `wait`. A signal handler can run while the main thread holds that
-lock, and a forked child inherits it locked. Here every change is one operation on a list or a dict.
+`threading.Event` takes a lock in `set` and `wait`. A signal handler can run while the main thread
+holds that lock, and a forked child can inherit it locked. Here every change is a single operation
+on a list or a dict.
 """
 
-import contextlib
 import threading
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -28,11 +28,9 @@ class Latch(Generic[T]):
 
     @property
     def value(self) -> T | None:
-        """The value, or None if there is none yet."""
         return self._values[0] if self._values else None
 
     def is_set(self) -> bool:
-        """Whether there is a value."""
         return bool(self._values)
 
     def set(self, value: T) -> None:
@@ -43,7 +41,7 @@ class Latch(Generic[T]):
             self._run(key)
 
     def then(self, callback: Callable[[], object]) -> object:
-        """Run a callback when there is a value. It must not block. Returns a key for `cancel`."""
+        """Run a non-blocking callback once there is a value. Return a key for `cancel`."""
         key = object()
         self._callbacks[key] = callback
         if self._values:
@@ -51,16 +49,13 @@ class Latch(Generic[T]):
         return key
 
     def cancel(self, key: object) -> None:
-        """Remove a callback."""
-        with contextlib.suppress(KeyError):
-            del self._callbacks[key]
+        self._callbacks.pop(key, None)
 
     def cancel_all(self) -> None:
-        """Remove all callbacks."""
         self._callbacks.clear()
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Wait for the value. Returns whether it is there."""
+        """Wait for the value. Return False on timeout."""
         gate = threading.Lock()
         gate.acquire()
         key = self.then(gate.release)

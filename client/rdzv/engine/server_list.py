@@ -1,4 +1,4 @@
-"""Which of the servers is tried next: those that were named, in turn, and the one that leads."""
+"""Chooses the server for the next connection attempt."""
 
 from collections.abc import Iterable, Sequence
 
@@ -7,55 +7,56 @@ from rdzv.endpoint import Endpoint
 from rdzv.session.reconnect import Reconnect
 
 Address = tuple[str, int]
-"""Of a server: numeric host and port."""
+"""A numeric host and a port."""
 
 
 class ServerList:
-    """The servers of one client. Pure.
-
-    Args:
-        endpoints: as they were named; at least one.
-    """
+    """Rotates through a client's endpoints and follows redirects to the leader. It does no IO."""
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._endpoints = list(endpoints)
         self._turn = 0
         self._at = self._endpoints[0]
         self._tried: Endpoint | None = None
-        """The one that came to nothing last: it is another one's turn now, if there is another."""
+        """The endpoint that failed last. It is skipped if there is another one."""
         self._first: Endpoint | None = None
-        """Tried before it is anybody's turn."""
+        """An endpoint to try before the rotation continues."""
         self._reached: Address = ("", 0)
         self._fell_silent: Address | None = None
-        """The one that said nothing any more; until one lets us in."""
-        self._way: set[tuple[str, int]] = set()
+        """The server that stopped answering, until the next welcome."""
+        self._route: set[tuple[str, int]] = set()
         """The server of this attempt, and the one that redirected us to it."""
         self._known: set[tuple[str, int]] = set()
-        """The same for all attempts that ended in a welcome, and the servers that share their state."""
+        """The routes that led to a welcome, and the servers that share their state."""
         self._several = len(self._endpoints) > 1
         """There is more than one server, in the list or behind a name."""
         self._good: Address | None = None
-        """The address that let us in, until it is tried again or falls silent."""
+        """The address of the last welcome, until it is tried again or stops answering."""
         self._used: list[Address] = []
         """Addresses that accepted a connection since the last welcome, the latest last."""
 
     @property
-    def familiar(self) -> bool:
-        """This attempt goes to a server of the cluster that let us in, or follows its redirect. Only there does
-        unknown state mean a restart. Elsewhere it means an unrelated server."""
-        return len(self._endpoints) == 1 or not self._way.isdisjoint(self._known)
+    def same_cluster(self) -> bool:
+        """True if this attempt goes to the cluster that admitted us, or follows its redirect.
+
+        Only then does unknown state mean a restart. Otherwise it means an unrelated server.
+        """
+        return len(self._endpoints) == 1 or not self._route.isdisjoint(self._known)
 
     @property
-    def doubtful(self) -> bool:
-        """What `reached` returned last."""
+    def suspect(self) -> bool:
+        """True if we have reached the server that stopped answering, and there are others.
+
+        A standby may not have noticed that its leader is frozen, so do not wait long.
+        """
         return self._reached == self._fell_silent and self._several
 
     def related(self, servers: Iterable[Endpoint]) -> None:
-        """These servers share their state with the one that let us in."""
+        """Record servers that share their state with the one that admitted us."""
         self._known.update(server[:2] for server in servers)
 
     def order(self, hosts: Sequence[str]) -> list[str]:
-        """The numeric addresses of this attempt's name, in the order to try them.
+        """Sort the numeric addresses of this attempt's host name.
 
         They take turns, because a frozen server and one without etcd still accept connections.
         """
@@ -67,69 +68,56 @@ class ServerList:
         return sorted(hosts, key=lambda host: ranks.get((host, self._at.port), 0))
 
     def reached(self, host: str) -> bool:
-        """The attempt has led to a connection.
+        """Record a connection, and return `suspect`.
 
-        Args:
-            host: the address at the other end. The server that fell silent may be named otherwise by another
-                one than by the user.
-
-        Returns:
-            True if this server has just fallen silent, and another one says that it leads: that one may not
-            have noticed yet, and there is no time to wait long.
+        `host` is numeric, because a redirect may use a different name than the user did.
         """
         self._reached = host, self._at.port
         self._used = [*(one for one in self._used if one != self._reached), self._reached]
         self._good = None
-        return self.doubtful
+        return self.suspect
 
-    def next(self, again: Reconnect) -> Endpoint:
-        """The server for the attempt that begins now.
-
-        Args:
-            again: knows how the last connection ended; what it says of that is used up.
-        """
-        self._way = set()
-        if again.leader:
-            self._redirected(again.leader)
+    def next(self, plan: Reconnect) -> Endpoint:
+        """Return the next server. This consumes `plan.leader` and `plan.silent`."""
+        self._route = set()
+        if plan.leader:
+            self._redirected(plan.leader)
             if self._first is not None:
-                self._way.add(self._at[:2])
+                self._route.add(self._at[:2])
                 self._several = True
                 if self._first[:2] in self._known:
                     self.related([self._at])
-        elif again.silent:
+        elif plan.silent:
             self._silent()
-        again.leader, again.silent = "", False
+        plan.leader, plan.silent = "", False
         to, self._first = self._first, None
         if to is None:
-            self._pass_by(self._tried)
+            self._skip(self._tried)
             to = self._endpoints[self._turn % len(self._endpoints)]
             self._turn += 1
         self._at = self._tried = to
-        self._way.add(to[:2])
+        self._route.add(to[:2])
         return to
 
     def welcomed(self) -> None:
-        """The last one let us in. When contact to it breaks it is asked first: mostly only the connection
-        has gone, and the others would send us back to it."""
+        """Try this server first after a disconnect. Usually only the connection has failed."""
         self._first, self._tried, self._fell_silent = self._at, None, None
-        self._known |= self._way
+        self._known |= self._route
         self._good, self._used = self._reached, [self._reached]
 
     def _silent(self) -> None:
-        """The last one says nothing any more: it is the others' turn before its own."""
+        """Try the other servers before the one that stopped answering."""
         self._first, self._tried, self._fell_silent = None, self._at, self._reached
         self._good = None
 
     def _redirected(self, leader: str) -> None:
-        """The last one stands by, and named who leads (HOST:PORT). That one is asked once; if it does not
-        answer, it is the others' turn again, who will know its successor."""
+        """Try the leader once. If it does not answer, the others will know its successor."""
         try:
             self._first = endpoint.parse(leader)[0]
         except ValueError:
-            self._first = None  # a name that cannot be one; the turn goes on
+            self._first = None  # Ignore an invalid address.
 
-    def _pass_by(self, one: Endpoint | None) -> None:
-        """If it is the turn of this one, it is the next one's."""
-        whose = self._endpoints[self._turn % len(self._endpoints)]
-        if one is not None and whose[:2] == one[:2]:  # a port is one, whether it was written or not
+    def _skip(self, one: Endpoint | None) -> None:
+        due = self._endpoints[self._turn % len(self._endpoints)]
+        if one is not None and due[:2] == one[:2]:  # Ignore `port_given`.
             self._turn += 1

@@ -1,52 +1,42 @@
-"""Unique ids of NCCL communicators, from the server, for both client classes.
+"""The objects that a generation's `nccl_unique_id` and `nccl_comm` return.
 
-    with g.nccl_comm("dp", rank=r, nranks=n) as h:
-        comm = init(h.id)
-
-One rank mints, everybody gets the same bytes, and whoever waits for a rank that will not come is told so.
-An id is a secret that lets its holder into the communicator: no repr here shows one.
+An id is a secret that admits its holder to the communicator, so no repr shows one.
 """
 
 import asyncio
-import contextlib
+import functools
 import sys
-from collections.abc import Callable
-from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Generic, TypeVar
 
 from rdzv import arguments
+from rdzv.engine.background import call_listener
+from rdzv.engine.calls import AsyncCalls, Calls, call_soon
 from rdzv.engine.latch import Latch
-from rdzv.engine.revocations import Listener, RevokedFlag, on_a_thread
+from rdzv.engine.revocations import Listener, RevokedFlag
 from rdzv.generation import GenerationState
-from rdzv.nccl import flow as nccl_flow
-from rdzv.nccl.flow import Ask, Flow, Tell, Wanted
-from rdzv.operations import OPERATION_S
-from rdzv_proto.messages import Done, Fence, NcclIds, NcclReady
+from rdzv.nccl.flow import Ask, IdRequest, Notify, failure, obtain
+from rdzv_proto.messages import Done, Fence, NcclFail, NcclIds, NcclReady
 
-if TYPE_CHECKING:
-    from rdzv.engine.calls import AsyncCalls, Calls
-    from rdzv.engine.engine import Engine
+CallsT = TypeVar("CallsT", bound=Calls | AsyncCalls)
+IdsT = TypeVar("IdsT", bound="UniqueIds | AsyncUniqueIds")
 
 
-class _Ids:
-    """The ids of one attempt to make one communicator.
+class _Ids(Generic[CallsT]):
+    """The ids of one attempt to create a communicator.
 
     Attributes:
-        raw: the ids, 128 bytes each.
-        nccl_version: of the ranks, as `ncclGetVersion` numbers it; 0: not known.
-        generation: number of the generation that they are good for.
-        attempt: counts the communicators of this name in the generation.
+        raw: The ids, 128 bytes each.
+        nccl_version: The ranks' `ncclGetVersion`, or 0 if it is unknown.
+        generation: The number of the generation in which the ids are valid.
+        attempt: Counts the communicators of this name within the generation.
     """
 
-    def __init__(self, wanted: Wanted, fence: Fence, got: NcclIds) -> None:
-        self._wanted, self._fence = wanted, fence
+    def __init__(self, calls: CallsT, request: IdRequest, fence: Fence, got: NcclIds) -> None:
+        self._calls, self._request, self._fence = calls, request, fence
+        self.generation = fence.generation
         self.raw: list[bytes] = list(got.ids)
         self.nccl_version = got.version
         self.attempt = got.attempt
-
-    @property
-    def generation(self) -> int:
-        return self._fence.generation
 
     def __bytes__(self) -> bytes:
         if len(self.raw) != 1:
@@ -54,8 +44,7 @@ class _Ids:
         return self.raw[0]
 
     def for_cupy(self) -> bytes | tuple[int, ...]:
-        """The id as `cupy.cuda.nccl.NcclCommunicator` takes it: bytes from cupy 14 on, before that a
-        tuple of signed numbers."""
+        """Return the id for cupy's `NcclCommunicator`: bytes, or signed ints before cupy 14."""
         raw = bytes(self)
         version = str(getattr(sys.modules.get("cupy"), "__version__", ""))
         major = version.partition(".")[0]
@@ -64,300 +53,173 @@ class _Ids:
         return raw
 
     def __repr__(self) -> str:
-        w = self._wanted
+        r = self._request
         return (
-            f"<{type(self).__name__} {w.group!r} rank {w.rank} of {w.nranks}, "
+            f"<{type(self).__name__} {r.group!r} rank {r.rank} of {r.nranks}, "
             f"{len(self.raw)} ids, generation {self._fence}, attempt {self.attempt}>"
         )
 
     def _ready(self) -> NcclReady:
-        w = self._wanted
-        return NcclReady(fence=self._fence, group=w.group, attempt=self.attempt, rank=w.rank)
+        r = self._request
+        return NcclReady(fence=self._fence, group=r.group, attempt=self.attempt, rank=r.rank)
+
+    def _failure(self, why: BaseException | str) -> NcclFail:
+        return failure(self._request, self._fence, self.attempt, why)
 
 
-class UniqueIds(_Ids):
-    """What `Generation.nccl_unique_id` returns."""
+class UniqueIds(_Ids[Calls]):
+    """The result of `Generation.nccl_unique_id`. Use `bytes(ids)` to get a single id."""
 
-    _calls: "Calls"
+    @classmethod
+    def fetch(cls, calls: Calls, request: IdRequest, fence: Fence) -> "UniqueIds":
+        """Run the steps that get the ids."""
+        flow = obtain(request, fence)
+        step = next(flow)
+        while True:
+            result = None
+            try:
+                if isinstance(step, Ask):
+                    result = calls.ask(step.message, step.kind, step.timeout_s, step.slack_s)
+                elif isinstance(step, Notify):
+                    calls.engine.notify(step.message)
+                else:
+                    result = step.call()
+            except BaseException as error:  # noqa: BLE001 (the flow raises it again)
+                step = flow.throw(error)
+                continue
+            try:
+                step = flow.send(result)
+            except StopIteration as stop:
+                return cls(calls, request, fence, stop.value)
 
     def ready(self) -> None:
-        """This rank's communicator stands. The id is not given out again: the next call for this
-        communicator is for the next one.
+        """Report that this rank has created its communicator. Its next request gets new ids.
 
         Raises:
-            IdFailed, IdTimeout: another rank was lost or failed meanwhile.
-            GenerationEnded.
+            IdFailed, IdTimeout: Another rank has failed, was lost, or is late.
+            GenerationEnded: The generation ended first.
         """
-        self._calls.ask(self._ready(), Done, OPERATION_S)
+        self._calls.ask(self._ready(), Done)
 
     def fail(self, reason: str) -> None:
-        """This rank could not make its communicator: the others are told, with the reason."""
-        ask = nccl_flow.failure(self._wanted, self._fence, self.attempt, reason)
-        self._calls.ask(ask, Done, OPERATION_S)
+        """Report to the other ranks that this one could not create its communicator."""
+        self._calls.ask(self._failure(reason), Done)
 
 
-class AsyncUniqueIds(_Ids):
-    """What `AsyncGeneration.nccl_unique_id` returns; see `UniqueIds`."""
+class AsyncUniqueIds(_Ids[AsyncCalls]):
+    """The asyncio version of `UniqueIds`."""
 
-    _calls: "AsyncCalls"
+    @classmethod
+    async def fetch(cls, calls: AsyncCalls, request: IdRequest, fence: Fence) -> "AsyncUniqueIds":
+        """Run the steps that get the ids."""
+        flow = obtain(request, fence)
+        step = next(flow)
+        while True:
+            result = None
+            try:
+                if isinstance(step, Ask):
+                    result = await calls.ask(step.message, step.kind, step.timeout_s, step.slack_s)
+                elif isinstance(step, Notify):
+                    calls.engine.notify(step.message)
+                else:
+                    result = await asyncio.to_thread(step.call)
+            except BaseException as error:  # noqa: BLE001 (the flow raises it again)
+                step = flow.throw(error)
+                continue
+            try:
+                step = flow.send(result)
+            except StopIteration as stop:
+                return cls(calls, request, fence, stop.value)
 
     async def ready(self) -> None:
-        """This rank's communicator stands."""
-        await self._calls.ask(self._ready(), Done, OPERATION_S)
+        """Report that this rank has created its communicator."""
+        await self._calls.ask(self._ready(), Done)
 
     async def fail(self, reason: str) -> None:
-        """This rank could not make its communicator: the others are told, with the reason."""
-        ask = nccl_flow.failure(self._wanted, self._fence, self.attempt, reason)
-        await self._calls.ask(ask, Done, OPERATION_S)
+        """Report to the other ranks that this one could not create its communicator."""
+        await self._calls.ask(self._failure(reason), Done)
 
 
-class _Comm:
-    """A communicator in the making."""
+class _Comm(Generic[CallsT, IdsT]):
+    """A communicator that is being created."""
 
-    def __init__(self, generation: GenerationState, engine: "Engine", wanted: Wanted) -> None:
-        self._generation, self._engine, self._wanted = generation, engine, wanted
-        self._made: Latch[bool] = Latch()
-        self.revoked = RevokedFlag(on_a_thread)
-        """True once the ids lead nowhere; `revoked.reason` says why."""
+    def __init__(self, generation: GenerationState, calls: CallsT, request: IdRequest) -> None:
+        self._generation, self._calls, self._request = generation, calls, request
+        self._ids: IdsT | None = None
+        self._exited: Latch[bool] = Latch()
+        self.revoked = RevokedFlag()
+        """True once the ids can no longer work. `revoked.reason` explains why."""
+
+    @property
+    def unique_ids(self) -> IdsT:
+        """The ids, with their attempt and NCCL version."""
+        if self._ids is None:
+            raise ValueError("the ids are only available inside the `with` block")
+        return self._ids
+
+    @property
+    def id(self) -> bytes:
+        """The id, if there is only one."""
+        return bytes(self.unique_ids)
+
+    @property
+    def ids(self) -> list[bytes]:
+        """All ids, for `ncclCommInitRankScalable`."""
+        return self.unique_ids.raw
 
     def on_revoked(self, callback: Listener) -> None:
-        """Call `callback(why)` once if the ids lead nowhere: a rank failed, was lost or did not come,
-        or the generation ended before this rank was ready. Abort the communicator there.
+        """Call `callback(reason)` once if the ids are revoked. It should abort the communicator.
 
-        It runs on a thread of its own, or on the event loop of the asyncio client.
+        That happens if a rank fails, is lost or is late, or if the generation ends before this rank
+        is ready. The callback runs on a new thread, or on the asyncio client's event loop.
         """
         arguments.function(callback, "callback")
         self.revoked.when_set(callback)
 
-    def _watch(self, ids: _Ids) -> None:
-        key = (self._generation.fence, self._wanted.group, ids.attempt)
-        self._engine.handout.revocations.listen(key, self.revoked.set)
+    def _watch(self, ids: IdsT) -> None:
+        self._ids = ids
+        key = (self._generation.fence, self._request.group, ids.attempt)
+        self._calls.engine.on_revoked(key, self.revoked.set)
         over = self._generation.lifetime.over
-
-        def revoke() -> None:
-            if over.value is not None:
-                self.revoked.set(over.value.reason)
-
-        waiting = over.then(revoke)
-        self._made.then(lambda: over.cancel(waiting))
+        waiting = over.then(lambda: self.revoked.set(self._generation.over.reason))
+        self._exited.then(lambda: over.cancel(waiting))
 
     def __repr__(self) -> str:
-        w = self._wanted
-        return f"<{type(self).__name__} {w.group!r} rank {w.rank} of {w.nranks}>"
+        r = self._request
+        return f"<{type(self).__name__} {r.group!r} rank {r.rank} of {r.nranks}>"
 
 
-class NcclComm(_Comm):
-    """What `Generation.nccl_comm` returns: a context that has the ids, and tells how it went."""
-
-    def __init__(self, generation: "NcclGeneration", wanted: Wanted) -> None:
-        super().__init__(generation, generation._calls.engine, wanted)
-        self._calls = generation._calls
-        self._ids: UniqueIds | None = None
-
-    @property
-    def unique_ids(self) -> UniqueIds:
-        """The ids, inside the block."""
-        if self._ids is None:
-            raise ValueError("the ids are there inside of the `with` block")
-        return self._ids
-
-    @property
-    def id(self) -> bytes:
-        """The only id."""
-        return bytes(self.unique_ids)
-
-    @property
-    def ids(self) -> list[bytes]:
-        """All ids, for `ncclCommInitRankScalable`."""
-        return self.unique_ids.raw
+class NcclComm(_Comm[Calls, UniqueIds]):
+    """A context that fetches the ids on entry, and reports success or failure on exit."""
 
     def __enter__(self) -> "NcclComm":
-        self._ids = _get(self._calls, self._wanted, self._generation.fence)
-        self._watch(self._ids)
+        self._watch(UniqueIds.fetch(self._calls, self._request, self._generation.fence))
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        ids = self.unique_ids
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             if error is None:
-                ids.ready()
+                self.unique_ids.ready()
             else:
-                fence = self._generation.fence
-                message = nccl_flow.failure(self._wanted, fence, ids.attempt, error)
-                self._engine.tell(message)
+                self._calls.engine.notify(self.unique_ids._failure(error))
         finally:
-            self._made.set(True)
+            self._exited.set(True)
 
 
-class AsyncNcclComm(_Comm):
-    """What `AsyncGeneration.nccl_comm` returns; see `NcclComm`."""
-
-    def __init__(self, generation: "AsyncNcclGeneration", wanted: Wanted) -> None:
-        super().__init__(generation, generation._calls.engine, wanted)
-        self._calls = generation._calls
-        self._ids: AsyncUniqueIds | None = None
-
-    @property
-    def unique_ids(self) -> AsyncUniqueIds:
-        """The ids, inside the block."""
-        if self._ids is None:
-            raise ValueError("the ids are there inside of the `async with` block")
-        return self._ids
-
-    @property
-    def id(self) -> bytes:
-        """The only id."""
-        return bytes(self.unique_ids)
-
-    @property
-    def ids(self) -> list[bytes]:
-        """All ids, for `ncclCommInitRankScalable`."""
-        return self.unique_ids.raw
+class AsyncNcclComm(_Comm[AsyncCalls, AsyncUniqueIds]):
+    """The asyncio version of `NcclComm`."""
 
     async def __aenter__(self) -> "AsyncNcclComm":
         loop = asyncio.get_running_loop()
-        self.revoked = RevokedFlag(_on_loop(loop))
-        self._ids = await _get_async(self._calls, self._wanted, self._generation.fence)
-        self._watch(self._ids)
+        self.revoked = RevokedFlag(functools.partial(call_soon, loop, call_listener))
+        self._watch(await AsyncUniqueIds.fetch(self._calls, self._request, self._generation.fence))
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        ids = self.unique_ids
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             if error is None:
-                await ids.ready()
+                await self.unique_ids.ready()
             else:
-                fence = self._generation.fence
-                message = nccl_flow.failure(self._wanted, fence, ids.attempt, error)
-                self._engine.tell(message)
+                self._calls.engine.notify(self.unique_ids._failure(error))
         finally:
-            self._made.set(True)
-
-
-class NcclGeneration(GenerationState):
-    """A generation that hands out unique ids."""
-
-    _calls: "Calls"
-
-    def nccl_unique_id(self, group: str, **wanted: Any) -> UniqueIds:
-        """The ids of a communicator; the same bytes on all its ranks.
-
-        The ranks that have to mint do so here: with NCCL's own library, found where the process has it,
-        or with `mint`. Call `ready()` on the result once the communicator stands, or `fail(reason)`;
-        until then this returns the same ids again. `nccl_comm` does both by itself.
-
-        Args:
-            group: names the communicator within its generation.
-            **wanted: `rank` and `nranks` in the communicator; `n_ids` (1, or "auto" for one per 128
-                ranks), `minter` (a rank that mints all ids), `mint` (a function that returns an id),
-                `nccl_library` (a path), `attempt` (from 0; by itself the next one), `timeout`
-                (seconds to wait for the ids), `init_timeout` (seconds until all ranks must be
-                ready; the first caller's counts), `allow_comm_id` (use NCCL although NCCL_COMM_ID
-                is set).
-
-        Raises:
-            IdMismatch, NcclVersionMismatch, DuplicateRank: this rank disagrees with the others.
-            IdTimeout: the minter did not give the ids in time; the text says how it is.
-            MinterLost, MintFailed, IdFailed: a rank that is needed is lost, or failed.
-            UnroutableRoot, AlreadyUsed, DuplicateId.
-            GenerationEnded: join again.
-        """
-        return _get(self._calls, Wanted(group=group, **wanted), self.fence)
-
-    def nccl_comm(self, group: str, **wanted: Any) -> NcclComm:
-        """A block in which a communicator is made; arguments as for `nccl_unique_id`.
-
-        Leaving it tells the server that this rank is ready; an exception tells all other ranks that it
-        failed.
-        """
-        return NcclComm(self, Wanted(group=group, **wanted))
-
-
-class AsyncNcclGeneration(GenerationState):
-    """A generation that hands out unique ids, for asyncio; see `NcclGeneration`."""
-
-    _calls: "AsyncCalls"
-
-    async def nccl_unique_id(self, group: str, **wanted: Any) -> AsyncUniqueIds:
-        """The ids of a communicator; minting happens on another thread."""
-        return await _get_async(self._calls, Wanted(group=group, **wanted), self.fence)
-
-    def nccl_comm(self, group: str, **wanted: Any) -> AsyncNcclComm:
-        """An `async with` block in which a communicator is made."""
-        return AsyncNcclComm(self, Wanted(group=group, **wanted))
-
-
-def _get(calls: "Calls", wanted: Wanted, fence: Fence) -> UniqueIds:
-    flow = nccl_flow.obtain(wanted, fence)
-    ids = UniqueIds(wanted, fence, _drive(calls, flow))
-    ids._calls = calls
-    return ids
-
-
-async def _get_async(calls: "AsyncCalls", wanted: Wanted, fence: Fence) -> AsyncUniqueIds:
-    flow = nccl_flow.obtain(wanted, fence)
-    ids = AsyncUniqueIds(wanted, fence, await _drive_async(calls, flow))
-    ids._calls = calls
-    return ids
-
-
-def _drive(calls: "Calls", flow: Flow) -> NcclIds:
-    try:
-        step = next(flow)
-        while True:
-            try:
-                if isinstance(step, Ask):
-                    result: object = calls.ask(
-                        step.message, step.kind, step.timeout_s, step.slack_s
-                    )
-                elif isinstance(step, Tell):
-                    calls.engine.tell(step.message)
-                    result = None
-                else:
-                    result = step.call()
-            except BaseException as error:  # noqa: BLE001  (the flow raises it again)
-                step = flow.throw(error)
-            else:
-                step = flow.send(result)
-    except StopIteration as stop:
-        return stop.value  # type: ignore[no-any-return]
-
-
-async def _drive_async(calls: "AsyncCalls", flow: Flow) -> NcclIds:
-    step = next(flow)
-    while True:
-        try:
-            if isinstance(step, Ask):
-                result: object = await calls.ask(
-                    step.message, step.kind, step.timeout_s, step.slack_s
-                )
-            elif isinstance(step, Tell):
-                calls.engine.tell(step.message)
-                result = None
-            else:
-                result = await asyncio.to_thread(step.call)
-        except BaseException as error:  # noqa: BLE001  (the flow raises it again)
-            step = flow.throw(error)
-            continue
-        try:
-            step = flow.send(result)
-        except StopIteration as stop:
-            return stop.value  # type: ignore[no-any-return]
-
-
-def _on_loop(loop: asyncio.AbstractEventLoop) -> Callable[[Callable[[], None]], None]:
-    def run(call: Callable[[], None]) -> None:
-        with contextlib.suppress(RuntimeError):  # a loop that was closed has nobody waiting
-            loop.call_soon_threadsafe(call)
-
-    return run
+            self._exited.set(True)

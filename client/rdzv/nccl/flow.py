@@ -1,8 +1,8 @@
-"""How a rank gets the ids of a communicator, as a flow of steps without any waiting in it.
+"""The steps by which a rank gets the ids of a communicator.
 
-The blocking and the asyncio client drive the same generator: it yields what to do and is sent what came
-of it. Whatever goes wrong between "mint" and the id being there is told to the server before it is
-raised, since all other ranks wait for this one.
+The blocking and the asyncio client drive the same generator. It yields steps and receives their
+results. A minting failure is reported to the server before it is raised, because all other ranks
+are waiting for this one.
 """
 
 import time
@@ -12,28 +12,24 @@ from typing import Any, Literal
 
 from rdzv import arguments, options
 from rdzv.errors import DuplicateId, MintFailed, RdzvError, UnroutableRoot
-from rdzv.nccl import library as nccl_library
+from rdzv.nccl import library
 from rdzv.nccl.library import Source
 from rdzv.operations import OPERATION_S, SLACK_S, printable
 from rdzv_proto import messages as msg
 
 RANKS_PER_ROOT = 128
-"""With `n_ids="auto"`: as many ranks for each root as torch gives it."""
+"""`n_ids="auto"` uses as many ranks per root as torch does."""
 
 GET_S = 120.0
-"""Default patience for the ids."""
+"""The default timeout for getting the ids."""
 
 INIT_S = 300.0
-"""Default time from the ids being there until all ranks are ready."""
+"""The default time from when the ids exist until all ranks must be ready."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Wanted:
-    """What a rank asks for. All ranks must say the same but for `rank`.
-
-    Raises:
-        ValueError: the numbers cannot be those of a communicator.
-    """
+class IdRequest:
+    """The validated arguments of `Generation.nccl_unique_id`."""
 
     group: str
     rank: int
@@ -71,12 +67,12 @@ class Wanted:
 
     @property
     def count(self) -> int:
-        """Number of ids."""
+        """The number of ids."""
         return -(-self.nranks // RANKS_PER_ROOT) if self.n_ids == "auto" else self.n_ids
 
     @property
     def elected(self) -> bool:
-        """This rank will be told to mint: it was named, or is the first of a root's block of ranks."""
+        """True if this rank will mint: it is the `minter`, or the first in a root's block."""
         if self.minter is not None:
             return self.rank == self.minter
         size, larger = divmod(self.nranks, self.count)
@@ -85,7 +81,7 @@ class Wanted:
 
 @dataclass(frozen=True)
 class Ask:
-    """Send a request; the result is its reply."""
+    """Send a request and wait for its reply."""
 
     message: msg.AnyRequest
     kind: type[Any]
@@ -94,68 +90,61 @@ class Ask:
 
 
 @dataclass(frozen=True)
-class Tell:
-    """Send a request and go on."""
+class Notify:
+    """Send a request without waiting for its reply."""
 
     message: msg.AnyRequest
 
 
 @dataclass(frozen=True)
 class Mint:
-    """Call this, where it may take its time; the result is what it returns."""
+    """Call a function that may block."""
 
     call: Callable[[], object]
 
 
-Step = Ask | Tell | Mint
+Step = Ask | Notify | Mint
 Flow = Generator[Step, Any, msg.NcclIds]
 
 
-def obtain(wanted: Wanted, fence: msg.Fence) -> Flow:
-    """Get the ids, minting some of them if this rank is told to.
-
-    Returns:
-        The answer that holds them.
-
-    Raises:
-        NcclError, GenerationEnded, DuplicateRank, RequestTimeout.
-    """
-    if not wanted.elected and not wanted.allow_comm_id and nccl_library.comm_id_set():
-        raise _comm_id(wanted)
-    ends_at = time.monotonic() + wanted.timeout
-    source, problem = _source(wanted) if wanted.elected else (None, None)
-    version = nccl_library.version_here() if source is None else source.version
-    attempt = wanted.attempt
+def obtain(request: IdRequest, fence: msg.Fence) -> Flow:
+    """Get the ids, and mint some of them if the server asks this rank to."""
+    if not request.elected and not request.allow_comm_id and library.comm_id_set():
+        raise _comm_id(request)
+    ends_at = time.monotonic() + request.timeout
+    source, problem = _source(request) if request.elected else (None, None)
+    version = library.version_here() if source is None else source.version
+    attempt = request.attempt
     while True:
         left_s = max(0.0, ends_at - time.monotonic())
-        ask = _get(wanted, fence, attempt, version, left_s)
+        ask = _get(request, fence, attempt, version, left_s)
         reply: msg.AnyReply = yield Ask(ask, msg.NcclIds, left_s, SLACK_S)
         assert isinstance(reply, msg.NcclIds), "the driver checks the kind of a reply"
         if reply.ids:
             return reply
         attempt = reply.attempt
         if source is None and problem is None:
-            source, problem = _source(wanted)
+            source, problem = _source(request)
         for index in reply.mint:
-            yield from _mint(wanted, fence, attempt, index, source, problem)
+            yield from _mint(request, fence, attempt, index, source, problem)
 
 
 def failure(
-    wanted: Wanted, fence: msg.Fence, attempt: int, why: BaseException | str
+    request: IdRequest, fence: msg.Fence, attempt: int, why: BaseException | str
 ) -> msg.NcclFail:
-    """Tell the others that this rank will not be there."""
+    """Build the request that reports this rank's failure to the others."""
     text = why if isinstance(why, str) else f"{type(why).__name__}: {why}"
     return msg.NcclFail(
         fence=fence,
-        group=wanted.group,
+        group=request.group,
         attempt=attempt,
-        rank=wanted.rank,
+        rank=request.rank,
         reason=printable(text),
     )
 
 
 def _mint(
-    wanted: Wanted,
+    request: IdRequest,
     fence: msg.Fence,
     attempt: int,
     index: int,
@@ -165,71 +154,71 @@ def _mint(
     try:
         if problem is not None or source is None:
             raise problem or MintFailed("nothing to mint with")
-        raw = nccl_library.to_raw((yield Mint(source.mint)))
+        raw = library.to_raw((yield Mint(source.mint)))
     except RdzvError as error:
-        yield Tell(failure(wanted, fence, attempt, error.message))
+        yield Notify(failure(request, fence, attempt, error.message))
         raise
     except Exception as error:
-        yield Tell(failure(wanted, fence, attempt, error))
+        yield Notify(failure(request, fence, attempt, error))
         raise MintFailed(
-            f"rank {wanted.rank} could not mint an id of communicator {wanted.group!r}: "
+            f"rank {request.rank} could not mint an id of communicator {request.group!r}: "
             f"{type(error).__name__}: {error}"
         ) from error
     except BaseException as error:
-        yield Tell(failure(wanted, fence, attempt, error))
+        yield Notify(failure(request, fence, attempt, error))
         raise
     put = msg.NcclPut(
-        fence=fence, group=wanted.group, attempt=attempt, rank=wanted.rank, index=index, id=raw
+        fence=fence, group=request.group, attempt=attempt, rank=request.rank, index=index, id=raw
     )
     try:
         yield Ask(put, msg.Done, OPERATION_S)
     except DuplicateId as error:
-        # Either another id is there, and the others have it; or nobody has one.
-        again = yield Ask(_get(wanted, fence, attempt, 0, 0.0), msg.NcclIds, OPERATION_S)
+        # If the slot already holds another id, the other ranks can still use that one.
+        again = yield Ask(_get(request, fence, attempt, 0, 0.0), msg.NcclIds, OPERATION_S)
         if index in again.mint:
-            yield Tell(failure(wanted, fence, attempt, error.message))
+            yield Notify(failure(request, fence, attempt, error.message))
         raise
     except BaseException as error:
-        yield Tell(failure(wanted, fence, attempt, getattr(error, "message", error)))
+        yield Notify(failure(request, fence, attempt, getattr(error, "message", error)))
         raise
 
 
 def _get(
-    wanted: Wanted, fence: msg.Fence, attempt: int | None, version: int, timeout_s: float
+    request: IdRequest, fence: msg.Fence, attempt: int | None, version: int, timeout_s: float
 ) -> msg.NcclGet:
     return msg.NcclGet(
         fence=fence,
-        group=wanted.group,
-        rank=wanted.rank,
-        nranks=wanted.nranks,
-        n_ids=wanted.count,
-        minter=wanted.minter,
+        group=request.group,
+        rank=request.rank,
+        nranks=request.nranks,
+        n_ids=request.count,
+        minter=request.minter,
         attempt=attempt,
         version=version,
         timeout_ms=round(timeout_s * 1000),
-        init_timeout_ms=round(wanted.init_timeout * 1000),
+        init_timeout_ms=round(request.init_timeout * 1000),
     )
 
 
-def _source(wanted: Wanted) -> tuple[Source | None, RdzvError | None]:
-    """What to mint with, or why there is nothing. The others are told when it is asked for."""
-    if not wanted.allow_comm_id and nccl_library.comm_id_set():
-        return None, _comm_id(wanted)
-    if wanted.mint is not None:
-        return Source(_as_bytes(wanted.mint), nccl_library.version_here(), "mint="), None
+def _source(request: IdRequest) -> tuple[Source | None, RdzvError | None]:
+    """Return a source of ids, or the error to report once the server asks for an id."""
+    if not request.allow_comm_id and library.comm_id_set():
+        return None, _comm_id(request)
+    if request.mint is not None:
+        return Source(_as_bytes(request.mint), library.version_here(), "mint="), None
     try:
-        return nccl_library.find(wanted.nccl_library), None
+        return library.find(request.nccl_library), None
     except MintFailed as error:
         return None, error
 
 
 def _as_bytes(mint: Callable[[], object]) -> Callable[[], bytes]:
-    return lambda: nccl_library.to_raw(mint())
+    return lambda: library.to_raw(mint())
 
 
-def _comm_id(wanted: Wanted) -> UnroutableRoot:
+def _comm_id(request: IdRequest) -> UnroutableRoot:
     return UnroutableRoot(
-        f"NCCL_COMM_ID is set for rank {wanted.rank} of communicator {wanted.group!r}: NCCL would use "
-        "that address and not the id that the ranks agree on",
-        "Unset NCCL_COMM_ID (also in nccl.conf), or pass allow_comm_id=True if it is meant.",
+        f"NCCL_COMM_ID is set for rank {request.rank} of communicator {request.group!r}: "
+        "NCCL would use that address instead of the id that the ranks agree on",
+        "Unset NCCL_COMM_ID (also in nccl.conf), or pass allow_comm_id=True if it is intended.",
     )

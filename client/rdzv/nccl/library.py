@@ -1,7 +1,7 @@
-"""Finding NCCL and minting unique ids with it. Only ranks that were elected to mint come here.
+"""Finds the NCCL library and mints unique ids with it.
 
-A copy that the process uses already is taken before any other: a second one under the same name would
-be picked up by whatever loads NCCL later, and the ids of one version may hang the ranks of another.
+A copy that the process has already loaded is preferred. A second copy could be picked up by code
+that loads NCCL later, and ids from one version can hang the ranks of another.
 """
 
 import ctypes
@@ -19,7 +19,7 @@ from rdzv_proto import limits
 NAMES = ("libnccl.so", "librccl.so")
 
 VARIABLES = ("RDZV_NCCL_LIB", "VLLM_NCCL_SO_PATH")
-"""Paths of a library that somebody chose for this process."""
+"""These variables hold the path of a library that the user chose."""
 
 COMM_ID = "NCCL_COMM_ID"
 
@@ -34,22 +34,18 @@ class _UniqueId(ctypes.Structure):
 
 @dataclass(frozen=True)
 class Source:
-    """Something that mints."""
+    """A function that mints ids, and its origin."""
 
     mint: Callable[[], bytes]
     version: int
-    """As `ncclGetVersion` numbers it; 0: not known."""
+    """The result of `ncclGetVersion`, or 0 if it is unknown."""
     where: str
 
 
 def to_raw(minted: object) -> bytes:
-    """What a `mint=` function returned, as 128 bytes.
+    """Convert the result of a `mint` function to 128 bytes. Errors never show the id.
 
-    Args:
-        minted: bytes, a list or tuple of (signed) numbers, or an object with `as_bytes` or `bytes()`.
-
-    Raises:
-        ValueError: it is none of these, has another size, or is all zero. The text holds no byte of it.
+    It may be bytes, a list or tuple of ints, or an object that supports `as_bytes` or `bytes()`.
     """
     as_bytes = getattr(minted, "as_bytes", None)
     if as_bytes is not None:
@@ -57,30 +53,23 @@ def to_raw(minted: object) -> bytes:
     if isinstance(minted, list | tuple):
         raw = bytes(int(number) & 0xFF for number in minted)
     elif isinstance(minted, int | str) or minted is None:
-        raise ValueError(f"mint returned {type(minted).__name__}, which is no unique id")
+        raise ValueError(f"mint returned {type(minted).__name__}, which is not a unique id")
     else:
         raw = bytes(minted)  # type: ignore[call-overload]
     if len(raw) != limits.NCCL_ID_BYTES:
         raise ValueError(f"mint returned {len(raw)} bytes; a unique id has {limits.NCCL_ID_BYTES}")
     if not any(raw):
-        raise ValueError("mint returned zeros only; look at the return code of ncclGetUniqueId")
+        raise ValueError("mint returned only zeros; check the return code of ncclGetUniqueId")
     return raw
 
 
 def comm_id_set(environ: Mapping[str, str] | None = None) -> bool:
-    """NCCL would not mint but return the address that the variable names."""
+    """Return True if NCCL would use the address in NCCL_COMM_ID instead of minting."""
     return bool((os.environ if environ is None else environ).get(COMM_ID))
 
 
 def find(path: str | None = None) -> Source:
-    """The library that this process uses or would use.
-
-    Args:
-        path: of a library, if the caller chose one; no other is tried then.
-
-    Raises:
-        MintFailed: there is none; everything that was tried is named.
-    """
+    """Load the library at `path`, or else the best candidate. Raise MintFailed if none loads."""
     tried: list[str] = []
     for how, candidate in [("nccl_library", path)] if path is not None else candidates():
         if isinstance(candidate, Source):
@@ -97,7 +86,7 @@ def find(path: str | None = None) -> Source:
 
 
 def version_here() -> int:
-    """NCCL's version, if a library is mapped in this process; nothing is loaded."""
+    """Return the version of the NCCL that is already loaded, or 0."""
     for path in mapped():
         try:
             return load(path, os.RTLD_NOLOAD).version
@@ -107,12 +96,7 @@ def version_here() -> int:
 
 
 def load(path: str, more_flags: int = 0) -> Source:
-    """One library.
-
-    Raises:
-        OSError: it cannot be loaded.
-        AttributeError: it is not NCCL.
-    """
+    """Load a library. Raise OSError if that fails, and AttributeError if it is not NCCL."""
     library = ctypes.CDLL(path, mode=os.RTLD_NOW | os.RTLD_LOCAL | more_flags)
     get_id, get_version = library.ncclGetUniqueId, library.ncclGetVersion
     number = ctypes.c_int()
@@ -131,7 +115,7 @@ def load(path: str, more_flags: int = 0) -> Source:
 def candidates(
     environ: Mapping[str, str] | None = None, modules: Mapping[str, Any] | None = None
 ) -> Iterator[tuple[str, Any]]:
-    """Where a library may be, best first: (how it was found, path or `Source`)."""
+    """Yield pairs of an origin and a path or `Source`, best first."""
     environ = os.environ if environ is None else environ
     modules = sys.modules if modules is None else modules
     for variable in VARIABLES:
@@ -158,7 +142,7 @@ def candidates(
 
 
 def mapped(maps: str = "/proc/self/maps") -> list[str]:
-    """NCCL libraries that this process has loaded already."""
+    """Return the NCCL libraries that this process has already loaded."""
     try:
         with open(maps) as file:
             paths = [line.split(maxsplit=5)[5].strip() for line in file if line.count("/")]
@@ -168,7 +152,7 @@ def mapped(maps: str = "/proc/self/maps") -> list[str]:
 
 
 def _of_torch(modules: Mapping[str, Any]) -> Source | None:
-    """A torch with NCCL linked into it."""
+    """Use the NCCL that is linked into torch, if any."""
     torch = modules.get("torch")
     if not hasattr(getattr(torch, "_C", None), "_nccl_unique_id"):
         return None
@@ -180,7 +164,7 @@ def _of_torch(modules: Mapping[str, Any]) -> Source | None:
 
 
 def _package_folders(name: str) -> list[str]:
-    """Where a package is, without importing it (its parents are, when it has any)."""
+    """Locate a package without importing it. Its parents do get imported."""
     try:
         spec = find_spec(name)
     except (ImportError, ValueError, AttributeError):
@@ -197,7 +181,7 @@ def _in_folder(how: str, folder: str) -> Iterator[tuple[str, str]]:
 def _reason(library: ctypes.CDLL, code: int) -> str:
     text = f"code {code}"
     for name, arguments in (("ncclGetErrorString", (code,)), ("ncclGetLastError", (None,))):
-        function = getattr(library, name, None)  # the second came with 2.13
+        function = getattr(library, name, None)  # NCCL 2.13 added ncclGetLastError.
         if function is not None:
             function.restype = ctypes.c_char_p
             said = function(*arguments)

@@ -1,13 +1,13 @@
-"""The client without IO: what to send, what arrived, when to reconnect. Time comes as `now`.
+"""The client's state machine. It does no IO, and the time is passed in as `now`.
 
-A shell owns the socket and a clock. Its contract: call `connecting` when it starts a connection
-attempt (due at `reconnect.attempt_at`), then `connected` or `disconnected`; pass received bytes to `received`;
-after every call send `data_to_send()`, act on `events()`, close the socket if `wants_disconnect`,
-and call `tick` at `next_deadline()`.
+A driver owns the socket and the clock. When `reconnect.attempt_at` is due, it calls `connecting`
+and then `connected` or `disconnected`. It passes incoming bytes to `received` and calls `tick` at
+`next_deadline()`. After every call it sends `data_to_send()`, handles `events()`, and closes the
+socket if `wants_disconnect` is set.
 
-A session outlives its connections. Requests that are not answered yet are sent again under the same
-request id after a reconnect, and the server does each of them once. When the server lost the session
-(or its memory), waiting joins go on in a new session and everything else ends with an error.
+A session outlives its connections. After a reconnect, unanswered requests are sent again with the
+same id, and the server applies each of them once. If the server has lost the session, pending joins
+continue in a new one, leaves succeed, and other requests fail.
 """
 
 import math
@@ -16,16 +16,11 @@ import random
 from msgspec.structs import replace
 
 from rdzv.session.auth import Prover, unauthenticated
-from rdzv.session.events import (
-    Answered,
-    Event,
-    ServerUnreachable,
-    SessionState,
-    StateChanged,
-    ViewCache,
-)
-from rdzv.session.inflight import Heartbeats, InFlight
+from rdzv.session.events import Answered, Event, ServerUnreachable, SessionState, StateChanged
+from rdzv.session.heartbeat import Heartbeats
+from rdzv.session.inflight import InFlight
 from rdzv.session.reconnect import Reconnect, hello_s
+from rdzv.session.view import ViewCache
 from rdzv.session.wire import Hello, Wire
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import MalformedError, SupportedVersions
@@ -33,23 +28,22 @@ from rdzv_proto.errors import ErrorCode, Retry, info
 from rdzv_proto.framing import LENGTH_BYTES, FrameTooLargeError
 
 UNPROVABLE = (ErrorCode.UNAUTHENTICATED, ErrorCode.UNSUPPORTED)
-"""The real server cannot prove these refusals either: it shares no token, or no version, with the client."""
+"""Even the real server cannot prove these refusals, since it shares no token or version with us."""
 
 QUOTED_CHARS_MAX = 400
-"""Of a text from an unproved server. Real refusals are shorter."""
+"""The limit for quoting an unauthenticated server. Real refusals are shorter."""
 
 
 class ClientSession:
-    """One client's standing with the server.
+    """One client's session with the server.
 
     Args:
-        hello: how to introduce itself; `attempt` and `resume` are filled in here.
-        rng: source of jitter.
-        now: monotonic seconds.
-        connect_timeout_s: how long to try before the first contact.
-        reconnect_timeout_s: how long to try after a contact was lost.
-        where: the endpoint, for texts.
-        spoken: versions of the protocol that it may speak; None: all that there are.
+        hello: The first message. The session fills in `attempt` and `resume`.
+        rng: The source of jitter.
+        connect_timeout_s: How long to keep trying before the first contact.
+        reconnect_timeout_s: How long to keep trying after contact is lost.
+        where: The endpoint, for messages.
+        spoken: The protocol versions to offer, by default all.
     """
 
     def __init__(
@@ -70,7 +64,7 @@ class ClientSession:
         self.welcome: msg.Welcome | None = None
         self.last_error = "no attempt yet"
         self.failure: msg.Error | None = None
-        """Why the session is over."""
+        """The error that ended the session."""
         self.wants_disconnect = False
         self._in_flight = InFlight()
         self._out: list[bytes] = []
@@ -80,7 +74,7 @@ class ClientSession:
         self._hello_id = 0
         self._prover = Prover()
         self._hello_s = self._hello_at = 0.0
-        self._familiar = True
+        self._same_cluster = True
         self._hello_failed = False
         """The last attempt got a connection, but no welcome."""
         self._hello_until: float | None = None
@@ -88,9 +82,9 @@ class ClientSession:
         self._beats = Heartbeats()
         self._pause_s = 0.0
         self._stall: tuple[float, str] | None = None
-        """When this process last missed its heartbeats, and the sentence that says so."""
+        """The time and description of the last stall that delayed heartbeats."""
 
-    # --- what the user of the session does ----------------------------------------------------
+    # --- calls from the client ----------------------------------------------------------------
 
     @property
     def connected_now(self) -> bool:
@@ -99,38 +93,28 @@ class ClientSession:
 
     @property
     def over(self) -> bool:
-        """Nothing comes any more."""
         return self.state is SessionState.OVER
 
     def request(self, message: msg.AnyRequest) -> int:
-        """Send a request, now or as soon as there is a connection; returns its id.
+        """Send a request as soon as possible and return its id. For errors, see `Wire.prepare`."""
+        return self.enqueue(*self.wire.prepare(message))
 
-        Raises:
-            ValueError: the request is outside the protocol's limits (see `Wire.encode`).
-        """
-        return self.enqueue(self.check(message))
-
-    def check(self, message: msg.AnyRequest) -> msg.AnyRequest:
-        """The message as it will be sent. Raises what `request` raises. Any thread may call this."""
-        return self.wire.fit(message)
-
-    def enqueue(self, message: msg.AnyRequest) -> int:
-        """Like `request`, for a message that `check` has returned."""
+    def enqueue(self, message: msg.AnyRequest, payload: bytes) -> int:
+        """Like `request`, for the result of `Wire.prepare`."""
         request_id = self._in_flight.next_id()
-        frame = self.wire.frame(request_id, message)
         if self.state is SessionState.OVER:
             failure = self.failure or msg.Error(code=ErrorCode.CONNECTION_LOST, message="closed")
             self._events.append(Answered(request_id, failure))
             return request_id
         if (
-            self._in_flight.add(request_id, message, len(frame))
+            self._in_flight.add(request_id, message, len(payload))
             and self.state is SessionState.CONNECTED
         ):
-            self._send(request_id, message, frame)
+            self._send(request_id, message, payload)
         return request_id
 
     def forget(self, request_id: int) -> None:
-        """The caller does not want the answer any more."""
+        """Discard the reply to a request."""
         self._in_flight.abandon(request_id)
         if self.state is SessionState.CONNECTED:
             if self._in_flight.acknowledgement_due:
@@ -138,36 +122,32 @@ class ClientSession:
             self._send_queued()
 
     def queues(self, request_id: int) -> bool:
-        """Whether a request waits behind others that are at the server. Any thread may ask."""
+        """Return True if the request is queued behind others. Any thread may call this."""
         return self._in_flight.queues(request_id)
 
     def close(self, reason: str = "closed by this process", action: str = "") -> None:
-        """End the session from this side; no events follow but the answers that fail."""
+        """End the session and fail all pending requests."""
         if self.state is not SessionState.OVER:
             self._over(msg.Error(code=ErrorCode.CONNECTION_LOST, message=reason, action=action))
 
     def data_to_send(self) -> bytes:
-        """Bytes for the socket; each is returned once."""
         out, self._out = self._out, []
         return b"".join(out)
 
     def events(self) -> list[Event]:
-        """What happened since the last call."""
         events, self._events = self._events, []
         return events
 
     def next_deadline(self) -> float | None:
-        """When `tick` is due, in monotonic seconds."""
         if self.state is not SessionState.SUSPENDED:
             return self._beats.next_at
-        again = self.reconnect
-        times = (self._hello_until, again.attempt_at, again.complain_at, again.give_up_at)
+        plan = self.reconnect
+        times = (self._hello_until, plan.attempt_at, plan.warn_at, plan.give_up_at)
         return min(t for t in times if t is not None)
 
-    # --- what the shell reports ---------------------------------------------------------------
+    # --- calls from the driver ----------------------------------------------------------------
 
     def connecting(self) -> None:
-        """A connection attempt starts."""
         self.reconnect.attempt_at = None
         self.wants_disconnect = False
 
@@ -176,24 +156,19 @@ class ClientSession:
         now: float,
         prover: Prover | None = None,
         *,
-        doubtful: bool = False,
-        familiar: bool = True,
+        suspect: bool = False,
+        same_cluster: bool = True,
     ) -> None:
-        """The connection stands: introduce ourselves, with proof if that is asked for.
-
-        Args:
-            doubtful: see `hello_s`.
-            familiar: see `Targets.familiar`.
-        """
-        self._familiar = familiar
+        """Send the hello on a new connection. `ServerList` explains the two flags."""
+        self._same_cluster = same_cluster
         self._prover = prover or Prover()
-        self._hello_s = hello_s(self.lease_s, doubtful=doubtful)
+        self._hello_s = hello_s(self.lease_s, suspect=suspect)
         self._out = [self.wire.opened()]
-        if not self._hello_failed:  # otherwise the last reason says more
+        if not self._hello_failed:  # Otherwise the previous error is more useful.
             self.last_error = (
                 f"{self.where} accepted the connection but does not answer: is it rdzv?"
             )
-        self._say_hello(now)
+        self._send_hello(now)
 
     def disconnected(self, now: float, reason: str) -> None:
         """The connection is gone, or the attempt failed."""
@@ -214,60 +189,58 @@ class ClientSession:
         pause_s, self._pause_s = self._pause_s, 0.0
         self.reconnect.hold_off(now, pause_s)
 
-    def distrusted(self, now: float, reason: str, action: str) -> None:
-        """A certificate was refused. Nothing mends that before the first contact; after it, one side
-        may have its new certificate a little later than the other."""
+    def certificate_rejected(self, now: float, reason: str, action: str) -> None:
+        """Handle a rejected certificate. Before the first contact this is final. Later it may be a
+        rotation that has not reached both sides yet.
+        """
         if self.welcome is None and self.state is not SessionState.OVER:
             self._over(unauthenticated(reason, action))
         self.disconnected(now, reason)
 
     def received(self, now: float, data: bytes) -> None:
-        """Bytes came."""
         self.wire.feed(data)
         try:
-            while not self.wants_disconnect and (came := self.wire.pop()) is not None:
-                self._in_flight.received(came[0])
-                self._message(now, *came[1:])
+            while not self.wants_disconnect and (frame := self.wire.pop()) is not None:
+                self._in_flight.received(frame[0])
+                self._message(now, *frame[1:])
         except (FrameTooLargeError, MalformedError) as error:
-            self.last_error = self.wire.strange(self.where, error)
+            self.last_error = self.wire.describe_peer(self.where, error)
             self.wants_disconnect = True
 
     def ran_late(self, now: float, late_s: float, silent_s: float) -> None:
-        """The shell woke up `late_s` after its deadline, and `silent_s` after it last ran."""
+        """The driver woke `late_s` after its deadline and `silent_s` after it last ran."""
         if late_s < self.lease_s / 3 or self._resume is None or self.over:
             return
         text = (
             f"this process could not send heartbeats for {silent_s:.1f} s, and its lease is "
-            f"{self.lease_s:g} s: a call held the GIL, or the process was stopped or got no CPU. If "
-            f"such pauses are normal, set lease_s={math.ceil(2 * silent_s)} (with torchrun or rdzv://: "
-            f"keep_alive_interval={math.ceil(2 * silent_s / 3)})"
+            f"{self.lease_s:g} s: a call held the GIL, or the process was stopped or got no CPU. "
+            f"If such pauses are normal, set lease_s={math.ceil(2 * silent_s)} "
+            f"(with torchrun or rdzv://: keep_alive_interval={math.ceil(2 * silent_s / 3)})"
         )
         self._stall = (now, text)
         self._events.append(msg.Notice(message=text))
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
         if self._hello_until is not None and now >= self._hello_until and not self.wants_disconnect:
             self.last_error = f"no answer to the hello within {self._hello_s:g} s"
             self.wants_disconnect = True
         if self.state is SessionState.CONNECTED:
             self._tick_connected(now)
         elif self.state is SessionState.SUSPENDED:
-            again = self.reconnect
-            if now >= again.give_up_at:
-                self._over(again.given_up(now, self.where, self.last_error))
-            elif now >= again.complain_at:
-                again.complained(now)
-                elapsed = now - again.away_since
+            plan = self.reconnect
+            if now >= plan.give_up_at:
+                self._over(plan.timeout_error(now, self.where, self.last_error))
+            elif now >= plan.warn_at:
+                plan.warned(now)
+                elapsed = now - plan.away_since
                 self._events.append(
-                    ServerUnreachable(elapsed, again.timeout_s, again.explained(self.last_error))
+                    ServerUnreachable(elapsed, plan.timeout_s, plan.explain(self.last_error))
                 )
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     @property
     def lease_s(self) -> float:
-        """In force for this session."""
         return self.welcome.lease_ms / 1000 if self.welcome is not None else 15.0
 
     def _tick_connected(self, now: float) -> None:
@@ -289,7 +262,7 @@ class ClientSession:
         self._beats.sent(now, request_id)
         self._out.append(self.wire.encode(request_id, heartbeat))
 
-    def _say_hello(self, now: float) -> None:
+    def _send_hello(self, now: float) -> None:
         self._attempts += 1
         self._hello_id = self._in_flight.next_id()
         self._hello_at, self._hello_until = now, now + self._hello_s
@@ -318,19 +291,19 @@ class ClientSession:
             case _ if self._in_flight.take(request_id) is not None:
                 self._answered(now, request_id, message)
             case _:
-                pass  # answer to a request that was forgotten, or to an extra heartbeat
+                pass  # This answers a forgotten request or an extra heartbeat.
 
     def _trusted(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> bool:
-        """Whether a message that comes before the welcome may be acted on. Answers a challenge."""
+        """Answer a challenge. Return True if a message before the welcome may be acted on."""
         prover, to_hello = self._prover, request_id == self._hello_id
         if isinstance(message, msg.Welcome) and to_hello:
             if (answer := prover.answer(message)) is not None:
                 self._hello_id = self._in_flight.next_id()
                 self._out.append(self.wire.encode(self._hello_id, answer))
                 return False
-            if (doubt := prover.doubt(message, self.where)) is not None:
-                self._unproved(doubt, doubt.message)
-            return doubt is None
+            if (error := prover.verify(message, self.where)) is not None:
+                self._unproved(error, error.message)
+            return error is None
         if not prover.required:
             return True
         if isinstance(message, msg.Goodbye) or (isinstance(message, msg.Error) and to_hello):
@@ -342,8 +315,10 @@ class ClientSession:
         return False
 
     def _unproved(self, refusal: msg.Error, reason: str) -> None:
-        """Anybody could have sent this refusal, so it counts as a closed connection. Only a client that never
-        had a session gives up: its token or version is probably wrong, and its user should not wait."""
+        """Treat an unauthenticated refusal as a closed connection, since it could be forged.
+
+        A client that never had a session gives up, because its token or version is probably wrong.
+        """
         self.last_error = reason
         self.wants_disconnect = True
         first = self.welcome is None and refusal.code in UNPROVABLE
@@ -360,17 +335,17 @@ class ClientSession:
             self._send_queued()
 
     def _acknowledge(self) -> None:
-        """Send an extra heartbeat, whose answer nobody waits for."""
+        """Send an extra heartbeat and ignore its reply."""
         heartbeat = self._heartbeat()
         self._out.append(self.wire.encode(self._in_flight.next_id(), heartbeat))
 
     def _send_queued(self) -> None:
         while admitted := self._in_flight.admit():
             for request_id, message in admitted:
-                self._send(request_id, message, self.wire.frame(request_id, message))
+                self._send(request_id, message)
 
-    def _other_state(self, reply: msg.AnyReply) -> bool:
-        """Whether the answer to a hello comes from other state than the last welcome did."""
+    def _other_epoch(self, reply: msg.AnyReply) -> bool:
+        """Return True if the reply to a hello comes from another epoch than the last welcome."""
         if self.welcome is None:
             return False
         if isinstance(reply, msg.Welcome):
@@ -378,11 +353,11 @@ class ClientSession:
         return isinstance(reply, msg.Error) and reply.code == ErrorCode.UNKNOWN_EPOCH
 
     def _hello_answered(self, now: float, reply: msg.AnyReply) -> None:
-        if not self._familiar and self._other_state(reply):
-            # Our server may still run the job. Joining here would start a second world beside it.
+        if not self._same_cluster and self._other_epoch(reply):
+            # Our server may still be running the job. Joining here would start a second world.
             self.last_error = self.reconnect.remark = (
-                f"another server of {self.where} answers, but shares no state with the one that this "
-                "client was at; list only servers with the same --state etcd://"
+                f"another server of {self.where} answers, but shares no state with the one that "
+                "this client used before; list only servers with the same --state etcd://"
             )
             self.wants_disconnect = True
             return
@@ -398,7 +373,7 @@ class ClientSession:
         self._pause_s = reply.retry_after_ms / 1000
         if reply.code in (ErrorCode.SESSION_LOST, ErrorCode.UNKNOWN_EPOCH) and self._resume:
             self._session_gone(reply)
-            self._say_hello(now)
+            self._send_hello(now)
         elif reply.code == ErrorCode.SUPERSEDED or info(reply.code).retry is Retry.LATER:
             self.wants_disconnect = True
         else:
@@ -416,7 +391,7 @@ class ClientSession:
                 self._beats.due_at = now
         self.state = SessionState.CONNECTED
         away_s = 0.0 if before is None else now - self.reconnect.away_since
-        self.reconnect.met()
+        self.reconnect.welcomed()
         self._events.append(StateChanged(SessionState.CONNECTED, welcome.server, away_s))
         if welcome.view is not None:
             self._note(self.cache.catch_up(welcome.view))
@@ -424,19 +399,21 @@ class ClientSession:
             self._acknowledge()
         for request_id, message in self._in_flight:
             if not self._in_flight.queues(request_id):
-                self._send(request_id, message, self.wire.frame(request_id, message))
+                self._send(request_id, message)
         self._send_queued()
 
-    def _send(self, request_id: int, message: msg.AnyRequest, frame: bytes) -> None:
-        if (lacking := self.wire.lacking(message, self.where)) is None:
+    def _send(self, request_id: int, message: msg.AnyRequest, payload: bytes = b"") -> None:
+        if (unsupported := self.wire.unsupported(message, self.where)) is None:
             self._in_flight.sent(request_id)
-            self._out.append(frame)
+            self._out.append(self.wire.frame(request_id, message, payload))
         else:
-            self._settle(request_id, self._in_flight.without_answer(request_id, lacking))
+            self._settle(request_id, self._in_flight.without_answer(request_id, unsupported))
 
     def _session_gone(self, why: msg.Error) -> None:
-        """The server knows this session no more: joins go on, everything else has ended. The generation of a worker
-        does not end with its session; how it stands, the next welcome tells."""
+        """Handle a session that the server has lost. Only joins carry over to the next one.
+
+        A worker's generation can outlive its session. The next welcome reports its state.
+        """
         self._resume = None
         stall, self._stall = self._stall, None
         if stall is not None and why.code == ErrorCode.SESSION_LOST:
@@ -466,7 +443,7 @@ class ClientSession:
         self.wants_disconnect = True
         if goodbye.code == ErrorCode.NOT_LEADER:
             waits = self._resume is not None and not self.connected_now
-            self.reconnect.sent_on(now, goodbye, has_session=waits)
+            self.reconnect.redirected(now, goodbye, has_session=waits)
         row = info(goodbye.code)
         if row.retry is Retry.NO and row.code is not ErrorCode.SUPERSEDED:
             self._over(msg.Error(code=goodbye.code, message=goodbye.message, action=row.action))

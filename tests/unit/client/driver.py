@@ -52,10 +52,10 @@ class Driver:
 
     # --- the network --------------------------------------------------------------------------
 
-    def connect(self, *, doubtful: bool = False) -> list[tuple[int, msg.AnyRequest]]:
+    def connect(self, *, suspect: bool = False) -> list[tuple[int, msg.AnyRequest]]:
         """A connection comes about; returns the frames behind the preamble."""
         self.session.connecting()
-        self.session.connected(self.now, self.prover, doubtful=doubtful)
+        self.session.connected(self.now, self.prover, suspect=suspect)
         data = self.session.data_to_send()
         assert data.startswith(PREAMBLE), "a connection starts with the preamble"
         return self._read(data[len(PREAMBLE) :])

@@ -10,9 +10,9 @@ import pytest
 
 from rdzv.credentials import Credentials
 from rdzv.endpoint import parse
+from rdzv.engine.access import ClientAccess
 from rdzv.engine.calls import Waiter
 from rdzv.engine.engine import Engine
-from rdzv.engine.tls import ClientAccess
 from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.messages import AnyReply, Join, View
 from tests.unit.client.driver import HELLO

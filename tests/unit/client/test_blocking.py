@@ -41,11 +41,16 @@ def test_the_next_join_names_the_generation_the_node_comes_from(
 
 
 def test_a_refused_join_says_which_server_refused_it(server: FakeServer, client: Client) -> None:
-    server.on(msg.Join, lambda m: msg.Error(code=ErrorCode.RUN_CLOSED, message="closed by bob"))
+    server.on(
+        msg.Join,
+        lambda m: msg.Error(
+            code=ErrorCode.RUN_CLOSED, message="closed by bob", action="Use another."
+        ),
+    )
     with pytest.raises(errors.RunClosed) as caught:
         client.join()
     expected = f"closed by bob (server {server.address}, instance fake)"
-    assert caught.value.message == expected
+    assert (caught.value.message, caught.value.action) == (expected, "Use another.")
     assert client.generation is None
 
 
@@ -151,6 +156,8 @@ def test_connect_raises_what_the_server_refused_with(server: FakeServer) -> None
     try:
         with pytest.raises(errors.Unauthenticated, match="no token"):
             client.connect()
+        with pytest.raises(errors.Unauthenticated, match=rf"\(server {server.address}\)"):
+            client.join()
     finally:
         client.close()
 

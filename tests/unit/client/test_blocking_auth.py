@@ -59,7 +59,7 @@ async def test_an_async_client_takes_them_too(server: FakeServer, token_file: st
 def test_a_token_for_another_run_is_refused_before_anything_is_sent(
     server: FakeServer, token_file: str
 ) -> None:
-    with pytest.raises(ValueError, match="join for run bert; there is: join for run llama"):
+    with pytest.raises(ValueError, match="join for run bert; it contains: join for run llama"):
         Client(server.address, run="bert", token_file=token_file)
     assert server.peers == []
 

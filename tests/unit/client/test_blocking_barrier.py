@@ -112,7 +112,7 @@ def test_wrong_ranks_never_reach_the_server(
     g = client.join()
     with pytest.raises(ValueError, match=says):
         g.barrier("b", members=members)
-    with pytest.raises(ValueError, match="count is 0; nobody would meet"):
+    with pytest.raises(ValueError, match="count is 0; it must be at least 1"):
         client.barrier("b", 0)
     with pytest.raises(ValueError, match="count 2000000 is not between"):
         client.barrier("b", 2_000_000)

@@ -72,9 +72,9 @@ def test_tls_is_on_as_soon_as_a_certificate_is_spoken_of(given: dict[str, str], 
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        ({"tls_key": "/k", "tls_ca": "/ca"}, "tls_key is given, but not the certificate"),
-        ({"tls_server_name": "n"}, "nothing that turns TLS on"),
-        ({"tls_server_name": "n", "token_file": "/t"}, "nothing that turns TLS on"),
+        ({"tls_key": "/k", "tls_ca": "/ca"}, "tls_key is given, but its certificate"),
+        ({"tls_server_name": "n"}, "TLS is off"),
+        ({"tls_server_name": "n", "token_file": "/t"}, "TLS is off"),
     ],
 )
 def test_half_of_something_is_refused(given: dict[str, str], words: str) -> None:
@@ -95,7 +95,7 @@ def test_ready_ones_are_taken_as_they_are(monkeypatch: pytest.MonkeyPatch) -> No
     options: dict[str, Any] = {"credentials": ready, "min_nodes": 2}
     assert Credentials.take(options) is ready
     assert options == {"min_nodes": 2}
-    with pytest.raises(ValueError, match="credentials and tls_ca exclude each other"):
+    with pytest.raises(ValueError, match="credentials and tls_ca cannot be combined"):
         Credentials.take({"credentials": ready, "tls_ca": "/ca"})
 
 
@@ -136,8 +136,8 @@ def test_where_no_run_is_named_a_token_for_one_run_will_do(write: Write) -> None
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [
-        (Grant(Scope.JOIN, "bert"), "allows join for run bert; there is: join for run llama, read for all runs"),
-        (Grant(Scope.ADMIN), "allows admin; there is: join for run llama, read for all runs"),
+        (Grant(Scope.JOIN, "bert"), "allows join for run bert; it contains: join for run llama, read for all runs"),
+        (Grant(Scope.ADMIN), "allows admin; it contains: join for run llama, read for all runs"),
     ],
 )  # fmt: skip
 def test_what_no_token_allows_is_named_with_what_there_is(

@@ -90,10 +90,10 @@ def test_a_listener_that_raises_harms_neither_the_others_nor_the_library() -> No
 
 def test_a_view_of_this_generation_brings_the_waiting_count_and_the_end() -> None:
     g = generation()
-    g.lifetime.see(View(fence=FENCE, waiting=2))
+    g.lifetime.apply(View(fence=FENCE, waiting=2))
     assert g.waiting == 2
     assert not g.over
-    g.lifetime.see(View(fence=FENCE, waiting=1, ended=LOST))
+    g.lifetime.apply(View(fence=FENCE, waiting=1, ended=LOST))
     assert g.waiting == 1
     assert g.over.reason == "node b was lost"
 
@@ -101,7 +101,7 @@ def test_a_view_of_this_generation_brings_the_waiting_count_and_the_end() -> Non
 @pytest.mark.parametrize("fence", [None, Fence(7, 1), Fence(6, 99)])
 def test_views_of_older_generations_and_of_none_say_nothing(fence: Fence | None) -> None:
     g = generation()
-    g.lifetime.see(View(fence=fence, waiting=3, ended=LOST))
+    g.lifetime.apply(View(fence=fence, waiting=3, ended=LOST))
     assert g.waiting == 0
     assert not g.ended
 
@@ -109,7 +109,7 @@ def test_views_of_older_generations_and_of_none_say_nothing(fence: Fence | None)
 @pytest.mark.parametrize("later", [Fence(7, 3), Fence(8, 1)])
 def test_a_view_of_a_later_generation_means_that_this_one_is_over(later: Fence) -> None:
     g = generation()
-    g.lifetime.see(View(fence=later))
+    g.lifetime.apply(View(fence=later))
     assert g.ended.kind == "superseded"
     assert str(later) in g.ended.reason
     assert g.waiting >= 1, "who polls the waiting count must notice"
@@ -117,7 +117,7 @@ def test_a_view_of_a_later_generation_means_that_this_one_is_over(later: Fence) 
 
 def test_the_end_of_a_later_generation_is_not_taken_for_the_own_reason() -> None:
     g = generation()
-    g.lifetime.see(View(fence=Fence(7, 3), waiting=1, ended=LOST))
+    g.lifetime.apply(View(fence=Fence(7, 3), waiting=1, ended=LOST))
     assert g.ended.kind == "superseded"
 
 
@@ -158,7 +158,7 @@ def test_reasons_are_escaped_before_they_get_into_logs() -> None:
     fields = fields_of("llama", replace(joined(), reason="a\u202eb", master_reason="c\u202ed"))
     assert (fields["reason"], fields["master_reason"]) == ("a\\u202eb", "c\\u202ed")
     state = GenerationState(run="llama", rank=0, world_size=2, fence=FENCE)
-    state.lifetime.see(View(fence=FENCE, ended=Ended(kind="lost", reason="e\u202ef")))
+    state.lifetime.apply(View(fence=FENCE, ended=Ended(kind="lost", reason="e\u202ef")))
     assert state.ended.reason == "e\\u202ef"
 
 
@@ -166,7 +166,7 @@ def test_newcomers_end_the_loop_of_a_node_but_not_of_a_worker() -> None:
     node = generation()
     worker = GenerationState(run="llama", rank=0, world_size=2, fence=FENCE, barrier_kind="workers")
     for g in (node, worker):
-        g.lifetime.see(View(fence=FENCE, waiting=1, reason="c wants in"))
+        g.lifetime.apply(View(fence=FENCE, waiting=1, reason="c wants in"))
         assert not g.over
     assert (node.ended.kind, node.ended.reason) == ("scale_up", "c wants in")
     assert not worker.ended

@@ -1,19 +1,15 @@
 """Requests and how to read their replies, without any waiting."""
 
-import random
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from rdzv import operations
-from rdzv.errors import Fenced, InternalServerError, RunClosed
+from rdzv.errors import Fenced, InternalServerError
 from rdzv.operations import Data, expect
-from rdzv.session.session import ClientSession
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from tests.unit.client.driver import Driver
 from tests.unit.proto.strategies import often
 
 FENCE = msg.Fence(7, 1)
@@ -31,20 +27,6 @@ def test_an_error_reply_is_raised() -> None:
 def test_a_reply_of_another_kind_is_a_fault_of_the_server() -> None:
     with pytest.raises(InternalServerError, match="answered with done instead of kv_value"):
         expect(msg.Done(), msg.KvValue)
-
-
-def test_an_error_can_say_which_server_told_it() -> None:
-    driver = Driver()
-    driver.welcome()
-    error = operations.located(RunClosed("it is closed", "Use another."), driver.session)
-    assert type(error) is RunClosed
-    assert error.message == "it is closed (server host:29500, instance i1)"
-    assert error.action == "Use another."
-
-
-def test_before_any_contact_only_the_address_is_known() -> None:
-    session = ClientSession(msg.HelloAdmin(), random.Random(1), 0.0, where="host:1")
-    assert operations.located(RunClosed("x"), session).message == "x (server host:1)"
 
 
 @pytest.mark.parametrize(

@@ -93,7 +93,7 @@ def test_a_broken_variable_is_an_error_that_shows_its_value(
     environ: dict[str, str], name: str, value: str
 ) -> None:
     environ[name] = value
-    with pytest.raises(ValueError, match="environment of this worker is broken") as caught:
+    with pytest.raises(ValueError, match="this worker's environment is invalid") as caught:
         WorkerEnvironment.read(environ)
     assert value in str(caught.value)
 
@@ -102,7 +102,7 @@ def test_a_broken_variable_is_an_error_that_shows_its_value(
 def test_a_broken_fence_is_an_error(environ: dict[str, str], fence: str, tmp_path: Path) -> None:
     environ["RDZV_FENCE"] = fence
     Path(environ["RDZV_WORKER_TOKEN_FILE"]).write_text(f"{fence} {TOKEN.hex()}\n")
-    with pytest.raises(ValueError, match="broken"):
+    with pytest.raises(ValueError, match="invalid"):
         WorkerEnvironment.read(environ)
 
 

@@ -82,7 +82,7 @@ def test_a_token_for_one_run_is_enough_to_look_at_what_it_may(
         assert at(server, "--token-file", str(token_file), *words).exit_code == 0
     result = at(server, "--token-file", str(token_file), "status", "bert")
     assert result.exit_code == 2
-    assert "allows read for run bert; there is: join for run llama" in result.output
+    assert "allows read for run bert; it contains: join for run llama" in result.output
 
 
 def test_closing_needs_more_than_looking(server: FakeServer, token_file: Path) -> None:

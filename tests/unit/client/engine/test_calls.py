@@ -30,7 +30,7 @@ def test_who_gave_up_is_not_answered_any_more(server: FakeServer) -> None:
     with engine_to(server.address) as made:
         with pytest.raises(RequestTimeout, match="kv_get: no answer"):
             Calls(made).ask(GET, KvValue, 0.0)
-        until(lambda: not made.handout.callbacks, 30, "nothing is kept for it")
+        until(lambda: not made._callbacks, 30, "nothing is kept for it")
 
 
 def test_a_reply_that_came_before_its_thread_waits_is_there_at_once() -> None:

@@ -133,11 +133,11 @@ def test_a_reply_that_nobody_wants_any_more_is_not_delivered(server: FakeServer)
         call = made.submit(GET, unwanted)
         server.wait_for(msg.KvGet)
         made.forget(call)
-        until(lambda: not made.handout.callbacks, PATIENCE_S, "the thread has dropped it")
+        until(lambda: not made._callbacks, PATIENCE_S, "the thread has dropped it")
         server.peers[-1].send(call.request_id, msg.KvValue(value=b"late"))
         made.submit(JOIN, wanted)
         wanted.wait()
-        assert made.handout.callbacks == {}, "nothing is kept for it either"
+        assert made._callbacks == {}, "nothing is kept for it either"
     assert unwanted.replies == []
 
 

@@ -14,7 +14,7 @@ from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint
 from rdzv.engine import tls, transport
 from rdzv.engine.engine import Engine
-from rdzv.engine.tls import ClientTls, DistrustError
+from rdzv.engine.tls import CertificateError, ClientTls
 from rdzv.session import reconnect
 from rdzv.session.events import SessionState
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
@@ -118,7 +118,7 @@ def test_a_token_file_that_is_gone_for_a_moment_costs_attempts_only(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(reconnect, "COMPLAIN_S", 0.02)
+    monkeypatch.setattr(reconnect, "WARN_S", 0.02)
     with engine_to(server.address, credentials=Credentials(token_file=str(token_file))) as made:
         made.wait_connected(PATIENCE_S)
         token_file.unlink()
@@ -262,7 +262,7 @@ def test_a_certificate_that_is_refused_ends_the_first_contact_at_once(
 def test_after_the_first_contact_a_refused_certificate_is_tried_again(
     ca: Authority, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(reconnect, "COMPLAIN_S", 0.02)
+    monkeypatch.setattr(reconnect, "WARN_S", 0.02)
     good = server_context(ca.issue(*NAMES))
     with (
         FakeServer(tls=good) as server,
@@ -356,7 +356,7 @@ def test_a_refused_certificate_is_not_hidden_by_the_next_address(
                 for to in (server.port, 1)
             ],
         )
-        with pytest.raises(DistrustError):
+        with pytest.raises(CertificateError):
             transport.connect(
                 Endpoint("a.example", 1), PATIENCE_S, ClientTls(Credentials(tls_ca=ca.file))
             )

@@ -105,7 +105,7 @@ def test_nobody_there_ends_with_the_endpoint_and_the_reason(server: FakeServer) 
 def test_a_name_that_does_not_resolve_is_tried_again_until_it_does(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(reconnect, "COMPLAIN_S", 0.02)
+    monkeypatch.setattr(reconnect, "WARN_S", 0.02)
     resolve, lookups = socket.getaddrinfo, []
 
     def getaddrinfo(host: str, port: int, **more: int) -> object:
@@ -219,7 +219,7 @@ def test_a_frozen_tls_leader_keeps_nobody_from_the_other_server(
     endpoint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reconnect, "HANDSHAKE_S", 10 * PATIENCE_S)
-    monkeypatch.setattr(reconnect, "DOUBTFUL_HELLO_S", 0.2)
+    monkeypatch.setattr(reconnect, "SUSPECT_HELLO_S", 0.2)
     ca = Authority(tmp_path)
     context = server_context(ca.issue(*NAMES))
     with (

@@ -25,8 +25,8 @@ def test_notices_and_progress_are_logged(
         server.push(msg.Notice(message="give each job its own id"))
         server.push(msg.Progress(joined=1, min_nodes=2, max_nodes=2, left_ms=30_000))
         until(lambda: len(caplog.records) == 2, PATIENCE_S, "two lines")
-        made.progress_over()
-        assert made.handout.reports.due_at is None
+        made.end_join()
+        assert made._reports.progress.due_at is None
     notice, line = caplog.records[:2]
     assert (notice.levelname, notice.getMessage()) == (
         "WARNING", "rdzv[llama] give each job its own id",
@@ -135,5 +135,5 @@ def test_a_view_that_is_told_again_comes_last_only_if_it_is_the_newest(server: F
 
     with engine_to(server.address, on_view=listener) as made:
         made.wait_connected(PATIENCE_S)
-        made.tell_view()
+        made.replay_view()
         assert seen == [newer, msg.View(), newer]

@@ -8,8 +8,8 @@ import pytest
 from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint, parse
 from rdzv.engine import epochs
+from rdzv.engine.access import ClientAccess
 from rdzv.engine.server_list import ServerList
-from rdzv.engine.tls import ClientAccess
 from rdzv.session.reconnect import Reconnect
 from rdzv_proto.auth import EVERYTHING
 
@@ -30,11 +30,11 @@ def test_a_silent_server_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_server_is_familiar_if_it_let_us_in_or_that_one_redirects_to_it() -> None:
-    targets, again = ServerList(parse("a,b")), Reconnect(0, random.Random(1), 1, 1)
-    targets.next(again)
-    targets.welcomed()
+    servers, again = ServerList(parse("a,b")), Reconnect(0, random.Random(1), 1, 1)
+    servers.next(again)
+    servers.welcomed()
     seen = []
     for leader in ("", "", "c", "", "b"):
         again.leader = leader
-        seen.append((targets.next(again).host, targets.familiar))
+        seen.append((servers.next(again).host, servers.same_cluster))
     assert seen == [("a", True), ("b", False), ("c", False), ("a", True), ("b", True)]

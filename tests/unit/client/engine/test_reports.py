@@ -50,7 +50,7 @@ def said(lines: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
 def test_what_people_want_to_know_is_a_line(
     lines: pytest.LogCaptureFixture, event: Event, line: tuple[str, str]
 ) -> None:
-    Reports("llama", "host:1").take(0.0, event)
+    Reports("llama", "host:1", logging.getLogger("rdzv").log).take(0.0, event)
     assert said(lines) == [line]
 
 
@@ -65,7 +65,7 @@ def test_what_people_want_to_know_is_a_line(
     ],
 )
 def test_what_is_told_elsewhere_is_none(lines: pytest.LogCaptureFixture, event: Event) -> None:
-    Reports("llama", "host:1").take(0.0, event)
+    Reports("llama", "host:1", logging.getLogger("rdzv").log).take(0.0, event)
     assert said(lines) == []
 
 
@@ -80,20 +80,20 @@ def test_what_is_told_elsewhere_is_none(lines: pytest.LogCaptureFixture, event: 
     ],
 )
 def test_what_others_wrote_is_escaped(lines: pytest.LogCaptureFixture, event: Event) -> None:
-    Reports("llama", "host:1").take(0.0, event)
+    Reports("llama", "host:1", logging.getLogger("rdzv").log).take(0.0, event)
     ((_, line),) = said(lines)
     assert "a\\u202eb" in line
 
 
 def test_a_wait_is_told_again_until_nobody_waits(lines: pytest.LogCaptureFixture) -> None:
-    reports = Reports("llama", "host:1")
-    dues = [reports.due_at]
+    reports = Reports("llama", "host:1", logging.getLogger("rdzv").log)
+    dues = [reports.progress.due_at]
     reports.take(0.0, PROGRESS)
-    dues.append(reports.due_at)
+    dues.append(reports.progress.due_at)
     reports.tick(REPEAT_S - 1)
     reports.tick(REPEAT_S)
-    reports.stop()
-    dues.append(reports.due_at)
+    reports.progress.stop()
+    dues.append(reports.progress.due_at)
     reports.tick(REPEAT_S + 1000)
     assert dues == [None, REPEAT_S, None]
     assert said(lines) == [("INFO", "rdzv[llama] 1/2 nodes joined")] * 2

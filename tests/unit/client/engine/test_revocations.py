@@ -1,10 +1,9 @@
 """Ids that were taken back, and who hears of it."""
 
-import threading
-
 import pytest
 
-from rdzv.engine.revocations import KEPT_MAX, Revocations, RevokedFlag, on_a_thread
+from rdzv.engine.background import call_listener
+from rdzv.engine.revocations import KEPT_MAX, Revocations, RevokedFlag
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Fence, NcclRevoked
 
@@ -44,19 +43,8 @@ def test_what_nobody_asks_for_is_kept_within_a_bound() -> None:
     assert heard == ["rank 1 failed"]
 
 
-def test_one_who_forgot_hears_nothing() -> None:
-    revocations, heard, other = Revocations(), list[str](), list[str]()
-    first, second = heard.append, other.append
-    revocations.listen(KEY, first)
-    revocations.listen(KEY, second)
-    revocations.forget(KEY, first)
-    revocations.take(push())
-    assert heard == []
-    assert other == ["rank 1 failed"]
-
-
 def test_the_first_reason_stays_and_late_listeners_get_it() -> None:
-    flag, heard = RevokedFlag(lambda call: call()), list[str]()
+    flag, heard = RevokedFlag(call_listener), list[str]()
     assert not flag
     flag.when_set(heard.append)
     flag.set("first")
@@ -69,7 +57,7 @@ def test_the_first_reason_stays_and_late_listeners_get_it() -> None:
 def test_a_listener_that_raises_is_logged_and_harms_no_other(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    flag, heard = RevokedFlag(lambda call: call()), list[str]()
+    flag, heard = RevokedFlag(call_listener), list[str]()
 
     def broken(why: str) -> None:
         raise ValueError("my callback")
@@ -79,17 +67,3 @@ def test_a_listener_that_raises_is_logged_and_harms_no_other(
     flag.set("why")
     assert heard == ["why"]
     assert "my callback" in caplog.text
-
-
-def test_a_listener_runs_on_a_thread_of_its_own() -> None:
-    done, names = threading.Event(), list[str]()
-
-    def listener(why: str) -> None:
-        names.append(threading.current_thread().name)
-        done.set()
-
-    flag = RevokedFlag(on_a_thread)
-    flag.when_set(listener)
-    flag.set("why")
-    assert done.wait(10)
-    assert names == ["rdzv-revoked"]

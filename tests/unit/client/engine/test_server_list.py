@@ -14,9 +14,9 @@ def ended(leader: str = "", silent: bool = False) -> Reconnect:
     return again
 
 
-def order(targets: ServerList, count: int, again: Reconnect | None = None) -> list[str]:
+def order(servers: ServerList, count: int, again: Reconnect | None = None) -> list[str]:
     again = again or ended()
-    return [targets.next(again).host for _ in range(count)]
+    return [servers.next(again).host for _ in range(count)]
 
 
 def test_all_are_tried_in_turn() -> None:
@@ -24,105 +24,105 @@ def test_all_are_tried_in_turn() -> None:
 
 
 def test_the_one_that_let_us_in_is_asked_first_and_then_the_others() -> None:
-    targets = ServerList(parse("a,b"))
-    assert order(targets, 2) == ["a", "b"]
-    targets.welcomed()
-    assert order(targets, 3) == ["b", "a", "b"]
+    servers = ServerList(parse("a,b"))
+    assert order(servers, 2) == ["a", "b"]
+    servers.welcomed()
+    assert order(servers, 3) == ["b", "a", "b"]
 
 
 def test_a_leader_is_asked_once_and_need_not_be_among_those_that_were_named() -> None:
-    targets = ServerList(parse("a,b"))
-    assert order(targets, 1) == ["a"]
+    servers = ServerList(parse("a,b"))
+    assert order(servers, 1) == ["a"]
     again = ended(leader="[::1]:7")
-    assert targets.next(again) == parse("[::1]:7")[0]
-    assert order(targets, 2, again) == ["b", "a"]
+    assert servers.next(again) == parse("[::1]:7")[0]
+    assert order(servers, 2, again) == ["b", "a"]
 
 
 def test_a_leader_s_name_that_cannot_be_one_is_passed_over() -> None:
-    targets = ServerList(parse("a,b"))
-    order(targets, 1)
-    assert order(targets, 1, ended(leader="no leader: yet")) == ["b"]
+    servers = ServerList(parse("a,b"))
+    order(servers, 1)
+    assert order(servers, 1, ended(leader="no leader: yet")) == ["b"]
 
 
 def test_one_that_has_fallen_silent_is_asked_after_the_others() -> None:
-    targets = ServerList(parse("a,b"))
-    assert order(targets, 1) == ["a"]
-    targets.welcomed()
-    assert order(targets, 2, ended(silent=True)) == ["b", "a"]
-    targets.welcomed()
-    assert order(targets, 2, ended(silent=True)) == ["b", "a"]
+    servers = ServerList(parse("a,b"))
+    assert order(servers, 1) == ["a"]
+    servers.welcomed()
+    assert order(servers, 2, ended(silent=True)) == ["b", "a"]
+    servers.welcomed()
+    assert order(servers, 2, ended(silent=True)) == ["b", "a"]
 
 
 def test_one_alone_is_asked_again_however_silent_it_is() -> None:
-    targets = ServerList(parse("a"))
-    order(targets, 1)
-    assert order(targets, 2, ended(silent=True)) == ["a", "a"]
+    servers = ServerList(parse("a"))
+    order(servers, 1)
+    assert order(servers, 2, ended(silent=True)) == ["a", "a"]
 
 
 def test_after_the_one_that_let_us_in_has_failed_it_is_not_its_turn_at_once() -> None:
-    targets = ServerList(parse("a,b"))
-    assert order(targets, 2) == ["a", "b"]
-    targets.welcomed()  # by b; in turn it would be a, b, …
-    assert order(targets, 1) == ["b"]
-    assert order(targets, 2) == ["a", "b"]
-    targets = ServerList(parse("a,b"))
-    assert order(targets, 1) == ["a"]
-    assert order(targets, 1, ended(leader="b")) == ["b"]
-    targets.welcomed()
-    assert order(targets, 2) == ["b", "a"]
+    servers = ServerList(parse("a,b"))
+    assert order(servers, 2) == ["a", "b"]
+    servers.welcomed()  # by b; in turn it would be a, b, …
+    assert order(servers, 1) == ["b"]
+    assert order(servers, 2) == ["a", "b"]
+    servers = ServerList(parse("a,b"))
+    assert order(servers, 1) == ["a"]
+    assert order(servers, 1, ended(leader="b")) == ["b"]
+    servers.welcomed()
+    assert order(servers, 2) == ["b", "a"]
 
 
-def reached(targets: ServerList, again: Reconnect | None = None) -> tuple[str, bool]:
+def reached(servers: ServerList, again: Reconnect | None = None) -> tuple[str, bool]:
     """The next one, and whether it is doubted; a name stands for an address here."""
-    host = targets.next(again or ended()).host
-    return host, targets.reached({"a.example": "a"}.get(host, host))
+    host = servers.next(again or ended()).host
+    return host, servers.reached({"a.example": "a"}.get(host, host))
 
 
 def test_one_that_has_fallen_silent_is_doubtful_when_another_says_that_it_leads() -> None:
-    targets = ServerList(parse("a,b"))
-    assert reached(targets) == ("a", False)
-    targets.welcomed()
-    assert reached(targets, ended(silent=True)) == ("b", False)
-    assert reached(targets, ended(leader="a.example:29500")) == ("a.example", True)
-    assert reached(targets, ended(leader="a.example:29501")) == ("a.example", False)
-    assert reached(targets, ended(leader="b")) == ("b", False)
-    targets.welcomed()
-    assert reached(targets) == ("b", False)
-    assert reached(targets) == ("a", False), "what was before the last welcome is forgotten"
+    servers = ServerList(parse("a,b"))
+    assert reached(servers) == ("a", False)
+    servers.welcomed()
+    assert reached(servers, ended(silent=True)) == ("b", False)
+    assert reached(servers, ended(leader="a.example:29500")) == ("a.example", True)
+    assert reached(servers, ended(leader="a.example:29501")) == ("a.example", False)
+    assert reached(servers, ended(leader="b")) == ("b", False)
+    servers.welcomed()
+    assert reached(servers) == ("b", False)
+    assert reached(servers) == ("a", False), "what was before the last welcome is forgotten"
 
 
 def test_a_leader_s_port_is_the_one_that_was_left_out() -> None:
-    targets = ServerList(parse("a,b"))
-    assert order(targets, 1) == ["a"]
-    assert order(targets, 2, ended(leader="b:29500")) == ["b", "a"]
+    servers = ServerList(parse("a,b"))
+    assert order(servers, 1) == ["a"]
+    assert order(servers, 2, ended(leader="b:29500")) == ["b", "a"]
 
 
 def test_one_alone_is_not_doubted_there_is_nothing_to_hurry_to() -> None:
-    targets = ServerList(parse("a"))
-    reached(targets)
-    targets.welcomed()
-    assert reached(targets, ended(silent=True)) == ("a", False)
+    servers = ServerList(parse("a"))
+    reached(servers)
+    servers.welcomed()
+    assert reached(servers, ended(silent=True)) == ("a", False)
 
 
 def test_the_addresses_of_a_name_take_turns_until_one_lets_us_in() -> None:
-    targets = ServerList(parse("name"))
+    servers = ServerList(parse("name"))
 
     def attempt(silent: bool = False) -> tuple[str, bool]:
-        targets.next(ended(silent=silent))
-        host = targets.order(["a", "b", "c"])[0]
-        return host, targets.reached(host)
+        servers.next(ended(silent=silent))
+        host = servers.order(["a", "b", "c"])[0]
+        return host, servers.reached(host)
 
     assert [attempt()[0] for _ in range(5)] == list("abcab")
-    targets.welcomed()
+    servers.welcomed()
     assert attempt() == ("b", False)
-    targets.welcomed()
+    servers.welcomed()
     assert [attempt(silent=True), attempt(), attempt()] == [("a", False), ("c", False), ("b", True)]
 
 
 def test_a_standby_that_named_our_leader_stays_familiar() -> None:
-    targets = ServerList(parse("a,b"))
-    order(targets, 1)
-    targets.welcomed()
-    assert order(targets, 2) == ["a", "b"]
-    assert order(targets, 2, ended(leader="a")) == ["a", "b"]
-    assert targets.familiar
+    servers = ServerList(parse("a,b"))
+    order(servers, 1)
+    servers.welcomed()
+    assert order(servers, 2) == ["a", "b"]
+    assert order(servers, 2, ended(leader="a")) == ["a", "b"]
+    assert servers.same_cluster

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.credentials import Credentials
-from rdzv.engine.tls import ClientTls, DistrustError, context
+from rdzv.engine.tls import CertificateError, ClientTls, context
 from tests.unit.client.certificates import NAMES, Authority, server_context
 from tests.unit.client.fake_server import PATIENCE_S
 
@@ -68,8 +68,8 @@ def outcome(credentials: Credentials, made: ssl.SSLContext, host: str = "localho
                         spoken.sendall(b"hello")
                     return spoken.recv(100).decode()
                 except ssl.SSLError as error:
-                    raise tls.explained(error) from None
-        except DistrustError as error:
+                    raise tls.explain(error) from None
+        except CertificateError as error:
             return f"distrust: {error.strerror}"
         except OSError as error:
             return str(error.strerror)
@@ -209,7 +209,7 @@ def test_a_clients_certificate_that_has_expired_is_told_so(ca: Authority) -> Non
 def failure(ca: Authority, talk: Callable[[socket.socket], object]) -> str:
     with serving(talk) as sock, pytest.raises(OSError) as failed:
         ClientTls(Credentials(tls_ca=ca.file)).handshake(sock, "localhost")
-    assert not isinstance(failed.value, DistrustError)
+    assert not isinstance(failed.value, CertificateError)
     return str(failed.value.strerror)
 
 
@@ -240,10 +240,10 @@ def test_an_error_of_another_kind_keeps_its_own_words(ca: Authority) -> None:
     tls = ClientTls(Credentials(tls_ca=ca.file))
     error = ssl.SSLError(1, "[SSL] something (_ssl.c:1)")
     error.reason = "BAD_RECORD_TYPE"
-    assert tls.explained(error).strerror == "TLS: bad record type"
+    assert tls.explain(error).strerror == "TLS: bad record type"
     unknown = ssl.SSLCertVerificationError(1, "x")
     unknown.verify_code, unknown.verify_message = 99, "odd"
-    assert tls.explained(unknown).strerror == "the server's certificate is refused: odd"
+    assert tls.explain(unknown).strerror == "the server's certificate is refused: odd"
 
 
 # --- files ------------------------------------------------------------------------------------
@@ -254,7 +254,7 @@ def test_a_file_that_is_replaced_counts_at_the_next_connection(
 ) -> None:
     tls = ClientTls(Credentials(tls_ca=ca.file))
     made = server_context(other.issue(*NAMES))
-    with serving(echo(made)) as sock, pytest.raises(DistrustError):
+    with serving(echo(made)) as sock, pytest.raises(CertificateError):
         tls.handshake(sock, "localhost")
     os.replace(other.file, ca.file)
     with serving(echo(made)) as sock, tls.handshake(sock, "localhost") as spoken:
@@ -322,8 +322,8 @@ def locked_key(path: Path, key: str) -> str:
         ({"tls_cert": "cert", "tls_key": "other"}, "key does not belong to the certificate {cert}"),
         ({"tls_cert": "cert", "tls_key": "open"}, "chmod 600 {open}"),
         ({"tls_cert": "both"}, "chmod 600 {both}"),
-        ({"tls_cert": "cert", "tls_key": "text"}, "no key in the other"),
-        ({"tls_cert": "text", "tls_key": "key"}, "no pem certificate in the one"),
+        ({"tls_cert": "cert", "tls_key": "text"}, "certificate or the key is missing"),
+        ({"tls_cert": "text", "tls_key": "key"}, "certificate or the key is missing"),
         ({"tls_cert": "text"}, "must hold a pem certificate and its key"),
         ({"tls_cert": "cert", "tls_key": "locked"}, "{locked}: the key is encrypted"),
     ],

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from rdzv.credentials import Credentials
-from rdzv.engine.tls import ClientAccess, DistrustError
+from rdzv.engine.access import ClientAccess
+from rdzv.engine.tls import CertificateError
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.messages import Welcome
 from tests.unit.client.certificates import Authority
@@ -67,4 +68,4 @@ def test_what_may_be_wrong_is_guessed_from_what_is_given(tmp_path: Path) -> None
     assert f"accept the certificate {own.tls_cert}?" in ClientAccess(own, WANTED).hint(
         "it closed", end
     )
-    assert checked.hint("it has expired", DistrustError()) == "it has expired"
+    assert checked.hint("it has expired", CertificateError()) == "it has expired"

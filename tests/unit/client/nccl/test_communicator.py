@@ -153,7 +153,7 @@ def test_a_revocation_reaches_the_block_on_a_thread_of_its_own(
     assert h.revoked.reason == "rank 0 was lost"
     with pytest.raises(IdFailed):
         h.__exit__(None, None, None)
-    assert names == ["rank 0 was lost / rdzv-revoked"]
+    assert names == ["rank 0 was lost / rdzv-listener"]
 
 
 def test_a_revocation_that_overtakes_the_ids_is_not_lost(server: FakeServer, g: Generation) -> None:

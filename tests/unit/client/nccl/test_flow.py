@@ -8,7 +8,7 @@ import pytest
 from rdzv.errors import DuplicateId, IdTimeout, MintFailed, UnroutableRoot
 from rdzv.nccl import flow as nccl_flow
 from rdzv.nccl import library
-from rdzv.nccl.flow import Ask, Flow, Mint, Tell, Wanted
+from rdzv.nccl.flow import Ask, Flow, IdRequest, Mint, Notify
 from rdzv.nccl.library import Source
 from rdzv_proto.messages import Fence, NcclFail, NcclGet, NcclIds, NcclPut
 
@@ -29,11 +29,11 @@ def no_library(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(library, "find", none)
 
 
-def wanted(rank: int = 0, nranks: int = 2, **more: Any) -> Wanted:
-    return Wanted(group="dp", rank=rank, nranks=nranks, **more)
+def wanted(rank: int = 0, nranks: int = 2, **more: Any) -> IdRequest:
+    return IdRequest(group="dp", rank=rank, nranks=nranks, **more)
 
 
-def start(want: Wanted) -> tuple[Flow, NcclGet]:
+def start(want: IdRequest) -> tuple[Flow, NcclGet]:
     flow = nccl_flow.obtain(want, FENCE)
     return flow, asked(next(flow))
 
@@ -88,7 +88,7 @@ def test_a_rank_that_mints_several_puts_each() -> None:
 
 
 def told_the_others(step: object) -> NcclFail:
-    assert isinstance(step, Tell), step
+    assert isinstance(step, Notify), step
     assert isinstance(step.message, NcclFail)
     return step.message
 

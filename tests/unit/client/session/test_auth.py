@@ -53,7 +53,7 @@ def test_the_answer_proves_the_token_without_showing_it(certificate: bytes) -> N
 def test_a_server_that_proves_itself_is_believed() -> None:
     one = prover()
     proof = transcript(answer(one).nonce).server_proof(TOKEN.secret)
-    assert one.doubt(welcome(proof), "host:1") is None
+    assert one.verify(welcome(proof), "host:1") is None
 
 
 @pytest.mark.parametrize(
@@ -71,14 +71,14 @@ def test_a_server_that_cannot_prove_itself_is_not(kind: str) -> None:
         ),
         "challenge": ASKED,
     }
-    doubt = one.doubt(claims[kind], "host:1")
+    doubt = one.verify(claims[kind], "host:1")
     assert doubt is not None
     assert doubt.code == ErrorCode.UNAUTHENTICATED
     assert "host:1 could not prove that it knows the token in /run/token" in doubt.message
 
 
 def test_a_server_that_does_not_ask_is_not_the_one_the_token_belongs_to() -> None:
-    doubt = prover().doubt(welcome(), "host:1")
+    doubt = prover().verify(welcome(), "host:1")
     assert doubt is not None
     assert "host:1 did not ask for proof of the token in /run/token" in doubt.message
     assert "runs without --token-file" in doubt.message
@@ -97,7 +97,7 @@ def test_each_hello_is_proved_anew_with_another_nonce() -> None:
     second = answer(one)
     assert first.nonce != second.nonce
     old = transcript(first.nonce).server_proof(TOKEN.secret)
-    assert one.doubt(welcome(old), "host:1") is not None, "a proof of before counts no more"
+    assert one.verify(welcome(old), "host:1") is not None, "a proof of before counts no more"
 
 
 def test_a_challenge_alone_is_no_welcome_for_a_client_without_a_token() -> None:
@@ -105,11 +105,11 @@ def test_a_challenge_alone_is_no_welcome_for_a_client_without_a_token() -> None:
     nobody.hello(HELLO)
     assert not nobody.required
     assert nobody.answer(ASKED) is None
-    doubt = nobody.doubt(ASKED, "host:1")
+    doubt = nobody.verify(ASKED, "host:1")
     assert doubt is not None
     assert doubt.message == "host:1 demands authentication; this client has no token"
     assert "--rdzv-conf=token_file" in doubt.action
-    assert nobody.doubt(welcome(), "host:1") is None
+    assert nobody.verify(welcome(), "host:1") is None
 
 
 def test_no_secret_is_in_what_a_prover_shows() -> None:

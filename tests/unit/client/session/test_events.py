@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv.session.events import ViewCache
+from rdzv.session.view import ViewCache
 from rdzv_proto import limits
 from rdzv_proto.messages import Ended, Fence, View
 from tests.unit.proto.strategies import often

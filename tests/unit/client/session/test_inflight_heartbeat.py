@@ -5,7 +5,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv.session.inflight import Heartbeats
+from rdzv.session.heartbeat import Heartbeats
 from tests.unit.proto.strategies import often
 
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rdzv.session import reconnect as backoff
-from rdzv.session.reconnect import COMPLAIN_S, Reconnect
+from rdzv.session.reconnect import WARN_S, Reconnect
 from tests.unit.proto.strategies import often
 
 START = 1000.0
@@ -20,7 +20,7 @@ def new(seed: int = 1) -> Reconnect:
 def met(seed: int = 1) -> Reconnect:
     reconnect = new(seed)
     reconnect.attempt_at = None
-    reconnect.met()
+    reconnect.welcomed()
     return reconnect
 
 
@@ -40,7 +40,7 @@ def test_one_that_is_used_late_has_all_of_its_patience() -> None:
     reconnect.begin(START + 500)
     assert reconnect.attempt_at == START + 500
     assert reconnect.give_up_at == START + 560
-    assert reconnect.complain_at == START + 500 + COMPLAIN_S
+    assert reconnect.warn_at == START + 500 + WARN_S
 
 
 def test_after_a_break_the_quick_attempts_start_at_0_01_03_and_06_seconds() -> None:
@@ -104,7 +104,7 @@ def test_s33_after_a_hello_that_may_have_been_read_the_next_attempt_is_within_th
     for _ in range(4 + more):
         reconnect.failed(START)
     reconnect.failed(START, unanswered=True)
-    assert START <= due(reconnect) <= START + backoff.BACK_CAP_S < START + grace_s
+    assert START <= due(reconnect) <= START + backoff.GRACE_CAP_S < START + grace_s
 
 
 def test_l6_before_the_first_contact_there_is_nothing_to_lose_and_the_pause_is_as_long_as_ever() -> (
@@ -130,7 +130,7 @@ def test_a_new_contact_makes_the_next_break_quick_again() -> None:
     reconnect.broke(START)
     for _ in range(10):
         reconnect.failed(START + 5)
-    reconnect.met()
+    reconnect.welcomed()
     reconnect.broke(START + 60)
     assert due(reconnect) == START + 60
     assert reconnect.attempt_s == backoff.QUICK_CONNECT_S
@@ -152,18 +152,18 @@ def test_patience_is_that_for_reconnecting_after_it_counted_from_the_break() -> 
 
 
 def test_the_first_complaint_is_due_five_seconds_after_the_break() -> None:
-    assert new().complain_at == START + COMPLAIN_S == START + 5
+    assert new().warn_at == START + WARN_S == START + 5
     reconnect = met()
     reconnect.broke(START + 100)
-    assert reconnect.complain_at == START + 105
+    assert reconnect.warn_at == START + 105
 
 
 def test_the_next_complaint_is_due_five_seconds_after_the_last() -> None:
     reconnect = new()
     reconnect.failed(START + 5)
-    assert reconnect.complain_at == START + 5, "failures do not put it off"
-    reconnect.complained(START + 5.5)
-    assert reconnect.complain_at == START + 10.5
+    assert reconnect.warn_at == START + 5, "failures do not put it off"
+    reconnect.warned(START + 5.5)
+    assert reconnect.warn_at == START + 10.5
 
 
 @often

@@ -239,7 +239,7 @@ def test_a_certificate_that_is_refused_ends_a_session_only_before_the_first_cont
         driver.believed()
         driver.drop()
     driver.session.connecting()
-    driver.session.distrusted(driver.now, "host:1: it has expired", "renew it")
+    driver.session.certificate_rejected(driver.now, "host:1: it has expired", "renew it")
     if met:
         assert driver.session.state is SessionState.SUSPENDED
         assert driver.session.last_error == "host:1: it has expired"
@@ -255,7 +255,7 @@ def test_a_session_that_is_over_stays_so_whatever_a_certificate_is() -> None:
     driver = Guarded()
     driver.session.close("done")
     failure = driver.session.failure
-    driver.session.distrusted(driver.now, "it has expired", "renew it")
+    driver.session.certificate_rejected(driver.now, "it has expired", "renew it")
     assert driver.session.failure == failure
 
 
@@ -265,5 +265,6 @@ def test_a_tls_server_is_recognized_by_how_it_turns_a_plain_client_away() -> Non
     driver.session.received(driver.now, b"\x15\x03\x01\x00\x02\x02\x46")
     assert driver.wants_out()
     assert (
-        driver.session.last_error == "host:29500 speaks TLS; this client was not told to (tls_ca)"
+        driver.session.last_error
+        == "host:29500 speaks TLS; this client has TLS turned off (tls_ca)"
     )

@@ -93,7 +93,7 @@ def test_a_training_process_is_told_to_join_again_and_that_it_may_have_been_done
     told = answers[add]
     assert isinstance(told, msg.Error)
     assert told.code == ErrorCode.SESSION_LOST
-    assert told.message == f"{why.message}; `kv_add` had been sent before, and may have been done"
+    assert told.message == f"{why.message}; `kv_add` was already sent and may have been applied"
     assert told.action == info(ErrorCode.STALE_GENERATION).action
     assert answers[get] == why, "it changes nothing"
     assert answers[later] == why, "it was never sent"

@@ -255,16 +255,16 @@ def test_only_a_running_job_waits_on_and_only_while_no_server_can_lead(
     if running:
         driver.in_generation()
         driver.drop()
-    patience_s = driver.session.reconnect.timeout_s
+    timeout_s = driver.session.reconnect.timeout_s
     for _ in range(2):
         driver.connect()
         driver.say(
             0, Goodbye(code=ErrorCode.NOT_LEADER, message="etcd is full", leaderless=leaderless)
         )
         driver.hang_up()
-        driver.now += 0.6 * patience_s
+        driver.now += 0.6 * timeout_s
         driver.session.tick(driver.now)
     assert driver.session.over != (leaderless and running)
-    driver.session.tick(driver.now + patience_s)
+    driver.session.tick(driver.now + timeout_s)
     assert driver.session.failure is not None
     assert "etcd is full" in driver.session.failure.message

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.session.events import SessionState, StateChanged
-from rdzv.session.reconnect import BACK_CAP_S, HELLO_S
+from rdzv.session.reconnect import GRACE_CAP_S, HELLO_S
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -180,7 +180,7 @@ def test_s33_after_a_hello_that_had_no_answer_the_next_attempt_is_within_the_gra
             driver.hang_up()
         attempt_at = driver.session.reconnect.attempt_at
         assert attempt_at is not None
-        assert attempt_at - driver.now <= BACK_CAP_S
+        assert attempt_at - driver.now <= GRACE_CAP_S
 
 
 def test_a_hello_that_was_answered_does_not_shorten_the_pause() -> None:
@@ -251,19 +251,19 @@ def test_nothing_behind_rubbish_is_believed() -> None:
     assert hello_id == 1
 
 
-@pytest.mark.parametrize(("lease_ms", "patience_s"), [(3000, 1.0), (15_000, 2.5)])
+@pytest.mark.parametrize(("lease_ms", "timeout_s"), [(3000, 1.0), (15_000, 2.5)])
 def test_a_server_that_fell_silent_gets_a_sixth_of_the_lease_for_the_hello(
-    lease_ms: int, patience_s: float
+    lease_ms: int, timeout_s: float
 ) -> None:
     driver = Driver()
     driver.welcome(lease_ms=lease_ms)
     driver.drop()
-    driver.connect(doubtful=True)
-    driver.advance(patience_s - 0.01)
+    driver.connect(suspect=True)
+    driver.advance(timeout_s - 0.01)
     assert not driver.wants_out()
     driver.advance(0.01)
     assert driver.wants_out()
-    assert driver.session.last_error == f"no answer to the hello within {patience_s:g} s"
+    assert driver.session.last_error == f"no answer to the hello within {timeout_s:g} s"
     driver.hang_up()
     driver.connect()
     driver.advance(HELLO_S - 0.01)

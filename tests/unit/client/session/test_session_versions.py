@@ -116,7 +116,7 @@ def test_what_only_the_newer_version_has_is_answered_here_with_both_versions() -
     (error,) = line.answers()
     assert error.code == ErrorCode.UNSUPPORTED
     assert error.message == (
-        "ping is not in protocol version 1, which is spoken with host:1; this client speaks versions 1 to 2"
+        "ping is not in protocol version 1, which host:1 uses; this client speaks versions 1 to 2"
     )
     assert error.action
 

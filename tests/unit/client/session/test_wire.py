@@ -68,15 +68,18 @@ def test_t21_behind_the_welcome_a_frame_of_another_version_is_refused() -> None:
 
 
 def test_what_both_versions_have_is_never_lacking() -> None:
-    assert Wire(BOTH).lacking(KvGet(key="k"), "h:1") is None
+    assert Wire(BOTH).unsupported(KvGet(key="k"), "h:1") is None
 
 
 def test_a_tls_alert_is_told_from_other_rubbish() -> None:
     wire, error = Wire(), MalformedError("rubbish")
     wire.feed(TLS_ALERT + b"\0")
-    assert wire.strange("h:1", error) == "h:1 speaks TLS; this client was not told to (tls_ca)"
+    assert (
+        wire.describe_peer("h:1", error)
+        == "h:1 speaks TLS; this client has TLS turned off (tls_ca)"
+    )
     other = "h:1 does not speak the rdzv protocol (rubbish)"
     wire.opened()
     for data in (codec.encode(8, Alive()), TLS_ALERT):  # only the first bytes say what it is
         wire.feed(data)
-        assert wire.strange("h:1", error) == other
+        assert wire.describe_peer("h:1", error) == other

@@ -34,7 +34,7 @@ class LabCalls:
         self.asked: list[AnyRequest] = []
         self.failure: Exception | None = None
 
-    def ask(self, message: AnyRequest, kind: Any, timeout_s: float | None, slack_s: float) -> Any:
+    def ask(self, message: AnyRequest, kind: Any, *timeouts_s: float) -> Any:
         self.asked.append(message)
         if self.failure is not None:
             raise self.failure

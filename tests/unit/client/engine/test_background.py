@@ -5,8 +5,8 @@ import threading
 
 import pytest
 
-from rdzv.engine import dispatch
-from rdzv.engine.dispatch import LINES_MAX, BackgroundLog
+from rdzv.engine import background
+from rdzv.engine.background import LINES_MAX, BackgroundLog
 
 
 def test_a_blocked_log_keeps_the_first_lines_and_counts_the_rest(
@@ -18,7 +18,7 @@ def test_a_blocked_log_keeps_the_first_lines_and_counts_the_rest(
         blocked.set()
         return free.wait(30)
 
-    monkeypatch.setattr(dispatch.log, "filters", [block])
+    monkeypatch.setattr(background.log, "filters", [block])
     log = BackgroundLog()
     log.log(logging.WARNING, "first")
     assert blocked.wait(30)

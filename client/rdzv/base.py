@@ -1,0 +1,85 @@
+"""The logic that the blocking and the asyncio client share."""
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from rdzv import endpoint, operations
+from rdzv.credentials import Credentials
+from rdzv.engine.access import ClientAccess
+from rdzv.engine.engine import Engine
+from rdzv.errors import JoinTimeout, RdzvError, RequestTimeout
+from rdzv.generation import GenerationState, ViewRouter
+from rdzv.operations import OPERATION_S, SLACK_S, LeaveKind
+from rdzv.options import NodeOptions
+from rdzv_proto import messages as msg
+from rdzv_proto.auth import Grant, Scope
+
+
+class BaseClient:
+    """A node of a run. Subclasses decide how to wait for replies."""
+
+    def __init__(self, server: str | None, run: str, options: dict[str, Any]) -> None:
+        self.credentials = Credentials.take(options)
+        self.options = NodeOptions(run=run, **options)
+        self._router = ViewRouter()
+        self._engine = Engine(
+            self.options.hello(),
+            endpoint.find(server),
+            ClientAccess(self.credentials, Grant(Scope.JOIN, run)),
+            connect_timeout_s=self.options.connect_timeout_s,
+            reconnect_timeout_s=self.options.reconnect_timeout_s,
+            on_view=self._router.apply,
+        )
+
+    @contextlib.contextmanager
+    def _joining(self, timeout_s: float | None, address: msg.Address | None) -> Iterator[msg.Join]:
+        """Yield a join request, and withdraw it if the caller stops waiting for the reply."""
+        request = self.options.join(self._engine.view.fence, address or msg.Address(), timeout_s)
+        self._engine.begin_join(request, timeout_s)
+        try:
+            yield request
+        except RequestTimeout as error:
+            self._withdraw("its join timed out")
+            action = "Check that the server is running and reachable, then join again."
+            raise JoinTimeout(error.message, action) from None
+        except RdzvError as error:
+            raise self._with_server(error) from None
+        except asyncio.CancelledError:
+            self._withdraw("cancelled")
+            raise
+        except KeyboardInterrupt:
+            self._withdraw("interrupted")
+            raise
+        except (Exception, SystemExit) as error:  # A signal handler raised.
+            self._withdraw(f"{type(error).__name__}: {error}")
+            raise
+        finally:
+            self._engine.end_join()
+
+    def _withdraw(self, detail: str) -> None:
+        self._engine.notify(operations.leave("drained", detail))
+
+    def _with_server(self, error: RdzvError) -> RdzvError:
+        """Name the server in an error. This reveals nodes that wait at different servers."""
+        welcome = self._engine.welcome
+        instance = "" if welcome is None else f", instance {welcome.instance}"
+        copy = type(error)(f"{error.message} (server {self._engine.where}{instance})", error.action)
+        vars(copy).update(vars(error), message=copy.message)
+        return copy
+
+    def _track(self, generation: GenerationState, calls: object) -> None:
+        self._router.lifetime = generation.lifetime
+        self._router.keep_open = calls
+        self._engine.replay_view()
+
+    def _departure(self, error: BaseException | None) -> tuple[LeaveKind, str, float] | None:
+        """Return the kind, detail and timeout of the leave that ends a `with` block, if any."""
+        if self._engine.welcome is None or self._engine.closed:
+            return None
+        if error is None:
+            return "finished", "", OPERATION_S
+        if isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
+            return "drained", type(error).__name__, SLACK_S
+        return "failed", f"{type(error).__name__}: {error}", SLACK_S

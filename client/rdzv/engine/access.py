@@ -1,0 +1,46 @@
+"""Supplies the token and TLS context for each connection, so both can be rotated during a job."""
+
+import secrets
+import socket
+import ssl
+
+from rdzv.credentials import Credentials
+from rdzv.engine.tls import CertificateError, ClientTls
+from rdzv.session.auth import Prover
+from rdzv_proto import auth
+from rdzv_proto.auth import Grant, Token
+
+
+class ClientAccess:
+    """Loads a client's credentials. An unusable file or token raises ValueError."""
+
+    def __init__(self, credentials: Credentials, wanted: Grant) -> None:
+        self._credentials, self._wanted = credentials, wanted
+        self.tls = ClientTls(credentials) if credentials.tls else None
+        self.token()
+
+    def token(self) -> Token | None:
+        return self._credentials.token(self._wanted)
+
+    def prover(self, token: Token | None, sock: socket.socket) -> Prover:
+        certificate = sock.getpeercert(True) if isinstance(sock, ssl.SSLSocket) else None
+        return Prover(
+            token,
+            lambda: secrets.token_bytes(auth.NONCE_BYTES),
+            certificate=auth.certificate_digest(certificate),
+            source=self._credentials.token_file,
+        )
+
+    def hint(self, reason: str, error: Exception) -> str:
+        """Add the likely cause when a server hangs up before its welcome."""
+        if isinstance(error, CertificateError):
+            return reason
+        guess = "want TLS (tls_ca)"
+        if self.tls is not None:
+            own = self._credentials.tls_cert
+            guess = (
+                f"accept the certificate {own}"
+                if own
+                else "require a client certificate (tls_cert)"
+            )
+        return f"{reason} during the hello; does it {guess}?"

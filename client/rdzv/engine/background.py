@@ -1,0 +1,70 @@
+"""Runs log handlers and listeners away from the engine's thread, so they cannot stop heartbeats."""
+
+import contextlib
+import logging
+import queue
+import threading
+from collections.abc import Callable
+from typing import Any
+
+log = logging.getLogger("rdzv")
+
+LINES_MAX = 1_000
+"""The backlog of a blocked log. At one line every few seconds, this covers an hour."""
+
+
+class BackgroundLog:
+    """Passes lines to the logger `rdzv` on a thread that starts with the first line.
+
+    A handler blocks on a stopped terminal, on a full pipe, and on a lock that the program holds.
+    """
+
+    def __init__(self) -> None:
+        self._lines: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._write, name="rdzv-log", daemon=True)
+        self._started = threading.Lock()
+        self._dropped = 0
+
+    def log(self, level: int, text: str, *args: object, **more: Any) -> None:
+        """Like `Logger.log`, but it never blocks."""
+        if self._lines.qsize() >= LINES_MAX:
+            self._dropped += 1
+            return
+        self._lines.put(lambda: log.log(level, text, *args, **more))
+        if self._started.acquire(blocking=False):
+            try:
+                self._thread.start()
+            except RuntimeError:  # The process has too many threads. The next line tries again.
+                self._started.release()
+
+    def close(self) -> None:
+        """Let the thread exit once it has written the backlog."""
+        self._lines.put(None)
+
+    def join(self, timeout_s: float) -> None:
+        if self._thread.is_alive() and self._thread is not threading.current_thread():
+            self._thread.join(timeout_s)
+
+    def _write(self) -> None:
+        reported = 0
+        while (write := self._lines.get()) is not None:
+            with contextlib.suppress(Exception):  # A broken handler leaves no way to report it.
+                write()
+                if (new := self._dropped - reported) and self._lines.qsize() <= 1:
+                    reported += new
+                    log.warning("rdzv dropped %d lines because the log was blocked", new)
+
+
+def call_listener(listener: Callable[[], object]) -> None:
+    """Call a listener and log its exception, if any."""
+    try:
+        listener()
+    except Exception:
+        log.exception("rdzv: a listener failed")
+
+
+def start_listener(listener: Callable[[], object]) -> None:
+    """Call a listener on a new thread, where it may block and use the client."""
+    threading.Thread(
+        target=call_listener, args=(listener,), name="rdzv-listener", daemon=True
+    ).start()
