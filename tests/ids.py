@@ -6,8 +6,7 @@ import itertools
 from typing import Any
 
 from rdzv_proto import messages as msg
-from rdzv_proto.errors import ErrorCode
-from tests.lab import Lab, Node, Wire, policy
+from tests.lab import Lab, Node, Wire
 
 
 def unique_id(number: int = 1, host: str = "10.0.0.1", port: int = 4711) -> bytes:
@@ -84,11 +83,9 @@ class Process:
         return self.wire.all(msg.NcclRevoked)
 
 
-def processes(lab: Lab, count: int = 2, **more: object) -> tuple[list[Node], list[Process]]:
+def processes(lab: Lab, count: int = 2) -> tuple[list[Node], list[Process]]:
     """Form a world whose nodes take part in communicators under their group ranks."""
-    nodes = [lab.node(f"n{i}", rules=policy(count), **more) for i in range(count)]
-    for node in nodes:
-        node.join()
+    nodes = lab.world(*(f"n{i}" for i in range(count)))
     return nodes, [Process(lab, node.wire, node.live_fence(), node.rank) for node in nodes]
 
 
@@ -114,9 +111,3 @@ def publish(all_of: list[Process], number: int = 1, **more: Any) -> bytes:
     for process in all_of:
         assert process.answer == msg.NcclIds(attempt=attempt, ids=[raw]), process.answer
     return raw
-
-
-def error(reply: object, code: ErrorCode) -> msg.Error:
-    assert isinstance(reply, msg.Error), reply
-    assert reply.code == code, reply
-    return reply

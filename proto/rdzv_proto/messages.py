@@ -929,7 +929,7 @@ class CommunicatorStatus(msgspec.Struct, frozen=True, kw_only=True, omit_default
 
     name: Text
     via: OptionalName
-    """`broker` or `store`."""
+    """Always `broker`. Ids that pass through a TCPStore are not tracked."""
     state: OptionalName
     """`open`, `minting`, `published`, `spent` or `failed`."""
     attempt: Count = 0

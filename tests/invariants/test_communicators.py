@@ -1,4 +1,4 @@
-"""The checker of the rules about unique ids: a broken state must be found, and its rule named."""
+"""The checker must find misused and leaked unique ids."""
 
 from collections.abc import Callable
 
@@ -10,7 +10,7 @@ from rdzv_server.core.state.communicators import Attempt, AttemptState, Communic
 from rdzv_server.core.state.runs import Generation
 from tests.ids import processes, publish, unique_id
 from tests.invariants.core import check, check_effects
-from tests.lab import Lab
+from tests.lab import Lab, expect
 
 
 def _two_slots(ids: Communicators, record: Attempt) -> None:
@@ -95,6 +95,5 @@ def published() -> tuple[Lab, Generation, Attempt]:
     lab = Lab()
     _, all_of = processes(lab)
     publish(all_of)
-    generation = lab.run().generation
-    assert generation is not None
+    generation = expect(Generation, lab.run().generation)
     return lab, generation, generation.communicators.attempts()[0]

@@ -1,4 +1,4 @@
-"""The checker itself: a broken state must be found, and its rule named."""
+"""The checker must find a broken state and name the invariant."""
 
 from collections.abc import Callable
 
@@ -6,13 +6,13 @@ import pytest
 
 from rdzv_proto.messages import Ended, Fence, Joined
 from rdzv_server.core.events import Release, Send
-from rdzv_server.core.state.runs import Phase, Run
+from rdzv_server.core.state.runs import Generation, Phase, Run
 from tests.invariants.core import Monitor, check, check_effects
-from tests.lab import Lab, policy
+from tests.lab import Lab, expect
 
 
 def two_of_two(lab: Lab) -> Run:
-    lab.world("a", "b", rules=policy(2))
+    lab.world("a", "b")
     return lab.run()
 
 
@@ -70,8 +70,9 @@ def _lost_hint(lab: Lab, run: Run) -> None:
         (_lost_hint, "rank hint"),
     ],
 )
-def test_a_breach_is_found_and_named(breach: Callable[[Lab, Run], None], rule: str) -> None:
-    lab = Lab()
+def test_a_breach_is_found_and_named(
+    lab: Lab, breach: Callable[[Lab, Run], None], rule: str
+) -> None:
     run = two_of_two(lab)
     check(lab.core.tables)
     breach(lab, run)
@@ -79,19 +80,16 @@ def test_a_breach_is_found_and_named(breach: Callable[[Lab, Run], None], rule: s
         check(lab.core.tables)
 
 
-def test_a_breach_tells_the_story_of_the_run() -> None:
-    lab = Lab()
+def test_a_breach_shows_the_history_of_the_run(lab: Lab) -> None:
     run = two_of_two(lab)
     run.tally[0] += 1
     with pytest.raises(AssertionError, match="LAST_CALL -> LIVE"):
         check(lab.core.tables)
 
 
-def test_history_finds_a_fence_that_falls_and_a_table_that_changes() -> None:
-    lab = Lab()
+def test_history_finds_a_fence_that_falls_and_a_table_that_changes(lab: Lab) -> None:
     run = two_of_two(lab)
-    generation = run.generation
-    assert generation is not None
+    generation = expect(Generation, run.generation)
     monitor = Monitor()
     monitor.check(lab.core.tables)
     generation.digest = b"other"
@@ -102,29 +100,25 @@ def test_history_finds_a_fence_that_falls_and_a_table_that_changes() -> None:
         monitor.check(lab.core.tables)
 
 
-def test_history_finds_a_second_reason_for_an_end() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_history_finds_a_second_reason_for_an_end(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.leave("drained")
     monitor = Monitor()
     monitor.check(lab.core.tables)
-    generation = lab.run().generation
-    assert generation is not None
-    generation.ended = Ended(kind="lost", reason="no, it was lost")
+    expect(Generation, lab.run().generation).ended = Ended(kind="lost", reason="no, it was lost")
     with pytest.raises(AssertionError, match="S9"):
         monitor.check(lab.core.tables)
 
 
-def test_an_assignment_that_is_not_true_any_more_is_found() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
-    told = a.joined
-    assert isinstance(told, Joined)
-    check_effects(lab.core.tables, [Send(a.wire.conn, 1, told)])
+def test_an_assignment_that_is_not_true_any_more_is_found(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    sent = a.joined
+    assert isinstance(sent, Joined)
+    check_effects(lab.core.tables, [Send(a.wire.conn, 1, sent)])
     with pytest.raises(AssertionError, match="S4"):
-        check_effects(lab.core.tables, [Send(b.wire.conn, 1, told)])
+        check_effects(lab.core.tables, [Send(b.wire.conn, 1, sent)])
     with pytest.raises(AssertionError, match="S1"):
-        check_effects(lab.core.tables, [Release(((a.wire.conn, 1), (b.wire.conn, 1)), told)])
+        check_effects(lab.core.tables, [Release(((a.wire.conn, 1), (b.wire.conn, 1)), sent)])
     b.leave("drained")
     with pytest.raises(AssertionError, match="S8"):
-        check_effects(lab.core.tables, [Send(a.wire.conn, 1, told)])
+        check_effects(lab.core.tables, [Send(a.wire.conn, 1, sent)])

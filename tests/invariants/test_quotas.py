@@ -5,7 +5,7 @@ from operator import attrgetter
 import pytest
 
 from tests.invariants.core import check
-from tests.lab import RUN, Lab, policy
+from tests.lab import RUN, Lab
 
 
 @pytest.mark.parametrize(
@@ -21,9 +21,8 @@ from tests.lab import RUN, Lab, policy
         "reply_bytes",
     ],
 )
-def test_a_wrong_count_is_found(counter: str) -> None:
-    lab = Lab()
-    lab.world("a", rules=policy(1))
+def test_a_wrong_count_is_found(lab: Lab, counter: str) -> None:
+    lab.world("a")
     path, _, name = counter.rpartition(".")
     setattr(attrgetter(path)(lab.run()) if path else lab.core.tables.accounts[RUN], name, 1)
     with pytest.raises(AssertionError, match="S25"):

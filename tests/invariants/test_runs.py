@@ -1,16 +1,16 @@
-"""The checker itself: what is late, and what only the past shows, must be found, and its rule named."""
+"""The checker must find missed deadlines, and violations that only show over time."""
 
 import pytest
 
 from rdzv_proto.messages import Ended, KvGet
 from rdzv_server.core.rules import forming, generations
 from rdzv_server.core.state.keys import Entry
+from rdzv_server.core.state.runs import Generation
 from tests.invariants.core import Monitor, check
-from tests.lab import Lab, policy
+from tests.lab import Lab, expect, policy
 
 
-def test_l1_a_last_call_that_lasts_too_long() -> None:
-    lab = Lab()
+def test_l1_a_last_call_that_lasts_too_long(lab: Lab) -> None:
     lab.nodes("a", "b", rules=policy(2, 4, last_call_s=2))[0].join()
     lab.node("c", rules=policy(2, 4)).join()
     lab.core.tables.t += 2.0
@@ -20,21 +20,19 @@ def test_l1_a_last_call_that_lasts_too_long() -> None:
         check(lab.core.tables)
 
 
-def test_l2_a_session_that_should_be_lost() -> None:
-    lab = Lab()
+def test_l2_a_session_that_should_be_lost(lab: Lab) -> None:
     (a,) = lab.nodes("a", rules=policy(2))
     lab.core.tables.t += a.lease_s + 0.2
     check(lab.core.tables)
     lab.core.tables.t += 0.2
     with pytest.raises(AssertionError, match="L2: a is lost"):
         check(lab.core.tables)
-    lab.core.tables.read_only = "the disk is full"  # then nobody is
+    lab.core.tables.read_only = "the disk is full"  # no session expires in this state
     check(lab.core.tables)
 
 
-def test_l2_a_suspect_whose_grace_is_over() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_l2_a_suspect_whose_grace_is_over(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     session = lab.run().members["a"].session
     a.lose()
     session.recover_until = 0.0
@@ -44,9 +42,8 @@ def test_l2_a_suspect_whose_grace_is_over() -> None:
         check(lab.core.tables)
 
 
-def test_s17_a_round_whose_time_is_over() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_s17_a_round_whose_time_is_over(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.meet("step", timeout_s=3)
     lab.core.tables.t += 3.2
     check(lab.core.tables)
@@ -55,34 +52,26 @@ def test_s17_a_round_whose_time_is_over() -> None:
         check(lab.core.tables)
 
 
-def test_s24_a_wait_for_keys_that_are_there() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_s24_a_wait_for_keys_that_are_there(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.ask(KvGet(fence=a.live_fence(), key="k", timeout_ms=9_000))
-    generation = lab.run().generation
-    assert generation is not None
-    generation.kv.restore("k", Entry(b"", 1))  # it is there, and wakes nobody
+    expect(Generation, lab.run().generation).kv.restore("k", Entry(b"", 1))  # this wakes no waiter
     with pytest.raises(AssertionError, match="S24"):
         check(lab.core.tables)
 
 
-def test_s23_a_counter_that_says_something_else_than_its_digits() -> None:
-    lab = Lab()
-    (a,) = lab.world("a", rules=policy(1))
+def test_s23_a_counter_that_differs_from_its_digits(lab: Lab) -> None:
+    (a,) = lab.world("a")
     a.add("n")
     check(lab.core.tables)
-    generation = lab.run().generation
-    assert generation is not None
-    generation.kv.put("n", b"2", 3)
+    expect(Generation, lab.run().generation).kv.put("n", b"2", 3)
     with pytest.raises(AssertionError, match="S23: 'n' is b'2', and 3 was counted"):
         check(lab.core.tables)
 
 
-def test_s11_keys_of_a_generation_that_ended() -> None:
-    lab = Lab()
-    _, b = lab.world("a", "b", rules=policy(2))
-    generation = lab.run().generation
-    assert generation is not None
+def test_s11_keys_of_a_generation_that_ended(lab: Lab) -> None:
+    _, b = lab.world("a", "b")
+    generation = expect(Generation, lab.run().generation)
     b.leave("drained")
     check(lab.core.tables)
     generation.kv.set(("k",), (b"v",))
@@ -90,8 +79,7 @@ def test_s11_keys_of_a_generation_that_ended() -> None:
         check(lab.core.tables)
 
 
-def test_s5_an_attempt_that_falls() -> None:
-    lab = Lab()
+def test_s5_an_attempt_that_falls(lab: Lab) -> None:
     a = lab.node("a", rules=policy(2)).resume()
     monitor = Monitor()
     monitor.check(lab.core.tables)
@@ -100,22 +88,20 @@ def test_s5_an_attempt_that_falls() -> None:
         monitor.check(lab.core.tables)
 
 
-def test_s5_a_fenced_process_that_comes_back() -> None:
-    lab = Lab()
+def test_s5_a_fenced_process_that_comes_back(lab: Lab) -> None:
     monitor = Monitor()
     for incarnation in (1, 2):
         lab.node("a", rules=policy(2), incarnation=incarnation).join()
         monitor.check(lab.core.tables)
     lab.core.tables.superseded.clear()
-    lab.monitor = Monitor()  # that of the laboratory would find it first
+    lab.monitor = Monitor()  # the lab's own monitor would find it first
     lab.node("a", rules=policy(2), incarnation=1).join()
     with pytest.raises(AssertionError, match="S5: a: a fenced process is back"):
         monitor.check(lab.core.tables)
 
 
-def test_s12_an_end_by_somebody_outside() -> None:
-    lab = Lab()
-    lab.world("a", "b", rules=policy(2))
+def test_s12_an_end_caused_by_an_outsider(lab: Lab) -> None:
+    lab.world("a", "b")
     tables, run, monitor = lab.core.tables, lab.run(), Monitor()
     monitor.check(tables)
     generations.end(tables, run, Ended(kind="scale_up", reason="c came", node_id="c"))
@@ -133,16 +119,16 @@ def test_s12_an_end_by_somebody_outside() -> None:
         ({"a": 0}, {"c": 0}, "L8"),
     ],
 )
-def test_places_of_the_next_world(ranks: dict[str, int], order: dict[str, int], rule: str) -> None:
-    """`ranks` is who was in the world before, as the monitor remembers it."""
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_places_of_the_next_world(
+    lab: Lab, ranks: dict[str, int], order: dict[str, int], rule: str
+) -> None:
+    """`ranks` is the previous world, as the monitor remembers it."""
+    a, b = lab.world("a", "b")
     for node in (a, b):
         node.join()
     lab.node("c", rules=policy(2)).join()
     run = lab.run()
-    generation = run.generation
-    assert generation is not None
+    generation = expect(Generation, run.generation)
     monitor = Monitor()
     ids = {p.node_id: p.session_id for p in generation.participants}
     monitor._places[run.id] = (1, {ids[name]: rank for name, rank in ranks.items()})
@@ -155,23 +141,19 @@ def test_places_of_the_next_world(ranks: dict[str, int], order: dict[str, int], 
         monitor._check_places(run, generation)
 
 
-def test_s9_a_round_that_waits_for_a_node_whose_work_is_done() -> None:
-    lab = Lab()
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_s9_a_round_that_waits_for_a_node_whose_work_is_done(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.meet("step")
-    generation = lab.run().generation
-    assert generation is not None
+    generation = expect(Generation, lab.run().generation)
     generation.finished.add(generation.participants[b.rank].session_id)
     with pytest.raises(AssertionError, match="S9: a round waits"):
         check(lab.core.tables)
 
 
-def test_l3_a_request_that_waits_for_nothing() -> None:
-    lab = Lab()
-    a, _ = lab.world("a", "b", rules=policy(2))
+def test_l3_a_request_that_waits_for_nothing(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.ask(KvGet(fence=a.live_fence(), key="k", timeout_ms=9_000))
-    generation = lab.run().generation
-    assert generation is not None
+    generation = expect(Generation, lab.run().generation)
     generation.kv.drop(generation.kv.waiters()[0])
     with pytest.raises(AssertionError, match="L3: 1 requests wait, 0 of them"):
         check(lab.core.tables)

@@ -257,7 +257,7 @@ def test_a_refusal_is_raised(
     server: FakeServer, client: Side, code: ErrorCode, raised: type[Exception]
 ) -> None:
     for kind in (msg.KvGet, msg.KvWait, msg.KvMultiGet, msg.KvAdd):
-        server.on(kind, lambda m: msg.Error(code=code, message="nobody set 'k'"))
+        server.on(kind, lambda m: msg.Error(code=code, message="no client set 'k'"))
     calls: list[Callable[[], object]] = [
         lambda: client.kv.get("k", 0),
         lambda: client.kv.wait(["k"], 0),
@@ -265,7 +265,7 @@ def test_a_refusal_is_raised(
         lambda: client.run_kv.add("k"),
     ]
     for call in calls:
-        with pytest.raises(raised, match="nobody set 'k'"):
+        with pytest.raises(raised, match="no client set 'k'"):
             call()
 
 

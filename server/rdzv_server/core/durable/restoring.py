@@ -5,21 +5,21 @@ or longer if there are thousands. Waiting requests are not stored, because clien
 Records that make no sense raise `UnreadableError`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import AnyReply, Error, Released
+from rdzv_proto.messages import Error, Released
 from rdzv_server.core.durable import contents
 from rdzv_server.core.durable.saving import Saves
 from rdzv_server.core.rules import roster
 from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state import records as stored
-from rdzv_server.core.state.barriers import BarrierRounds, Barriers, RoundResult, Terms
+from rdzv_server.core.state.barriers import BarrierRounds, RoundResult, Terms
 from rdzv_server.core.state.communicators import Attempt, AttemptState, Group, Shape
 from rdzv_server.core.state.keys import Entry, KeySpace
 from rdzv_server.core.state.records import OF_RUN, Key, unpack
@@ -29,53 +29,7 @@ from rdzv_server.core.state.sessions import Member, Role, Session
 from rdzv_server.core.state.tables import Tables
 
 Changes = dict[bytes, bytes | None]
-
-
-def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list[str]]:
-    """Return the changes that let a server start despite bad records, and what was wrong with
-    those.
-
-    A bad record may have held a generation's number or members. The server therefore starts a new
-    epoch, as after a repair, so that no fence is issued twice. Bad records that a new epoch would
-    keep move to the kind `aside` for inspection, and the next new epoch removes them.
-
-    Raises `UnknownKindError` if a later version wrote the records. Those must not be touched.
-    """
-    bad: dict[bytes, bytes] = {}
-    reasons = []
-    for group in _groups(records):
-        try:
-            trial = Tables(Settings(), Identity("", "", epoch, b""))
-            restore(trial, Saves(), changed(group, in_new_epoch(group, epoch)))
-        except UnreadableError as error:
-            reasons.append(str(error))
-            bad |= group
-    changes: Changes = dict.fromkeys(bad)
-    changes |= in_new_epoch(changed(records, changes), epoch)
-    for raw, data in bad.items():
-        changes[stored.key_bytes(("aside", raw.decode("latin-1")))] = data
-    return changes, reasons
-
-
-def changed(records: Mapping[bytes, bytes], changes: Changes) -> dict[bytes, bytes]:
-    """Return the records with the changes applied."""
-    return {raw: data for raw, data in {**records, **changes}.items() if data is not None}
-
-
-def _groups(records: Mapping[bytes, bytes]) -> list[dict[bytes, bytes]]:
-    """A run is restored together with its keys. All other records of a new epoch stand alone."""
-    groups: dict[str | bytes, dict[bytes, bytes]] = {}
-    for raw, data in records.items():
-        try:
-            key = known_key(raw)
-        except UnknownKindError:
-            raise
-        except UnreadableError:
-            key = ()
-        of_run = key and key[0] in ("run", "key", "revision")
-        groups.setdefault(str(key[1]) if of_run else raw, {})[raw] = data
-    return list(groups.values())
-
+_ByKind = dict[str, list[tuple[Key, bytes]]]
 
 KINDS = frozenset(
     (
@@ -85,7 +39,7 @@ KINDS = frozenset(
 )  # fmt: skip
 
 
-_NOT_READ = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+_DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """Decoding arbitrary bytes can raise these."""
 
 
@@ -103,42 +57,11 @@ def epoch_of(records: Mapping[bytes, bytes]) -> int | None:
     return None if data is None else _unpack(("meta",), data, stored.StoredMeta).epoch
 
 
-def in_new_epoch(records: Mapping[bytes, bytes], epoch: int) -> dict[bytes, bytes | None]:
-    """Return the changes that end all sessions and generations, for when records may be missing.
-
-    Closed runs stay closed, runs keep their own keys, and no generation number is used twice.
-    """
-    changes: dict[bytes, bytes | None] = {}
-    keys = {raw: known_key(raw) for raw in records}
-    runs = {key[1] for key in keys.values() if key[0] == "run"}
-    for raw, data in records.items():
-        key = keys[raw]
-        match key:
-            case ("run", _):
-                run = _unpack(key, data, stored.StoredRun)
-                if run.phase != Phase.CLOSED.value:
-                    changes[raw] = stored.pack(replace(run, phase=Phase.ENDED.value, formed=0))
-            case (("tomb" | "seen"), _):
-                pass
-            case (("key" | "revision"), run_id, 0, *_) if run_id in runs:
-                pass
-            case _:
-                changes[raw] = None
-    meta_key = stored.key_bytes(("meta",))
-    reserved = floor = 0
-    if meta_key in records:
-        meta = _unpack(("meta",), records[meta_key], stored.StoredMeta)
-        epoch, reserved = max(epoch, meta.epoch + 1, meta.later_epoch + 1), meta.sessions_reserved
-        floor = meta.generation_floor
-    changes[meta_key] = stored.pack(stored.StoredMeta(epoch, reserved, floor))
-    return changes
-
-
 def restore(tables: Tables, saves: Saves, records: Mapping[bytes, bytes]) -> None:
     """Fill the empty tables of a server that has the same epoch as the records."""
-    by_kind: dict[str, list[tuple[Key, bytes]]] = {}
+    by_kind: _ByKind = {}
     for raw, data in sorted(records.items()):
-        key = known_key(raw)
+        key = _known_key(raw)
         by_kind.setdefault(str(key[0]), []).append((key, data))
         saves.remember(key, data)
     try:
@@ -149,26 +72,25 @@ def restore(tables: Tables, saves: Saves, records: Mapping[bytes, bytes]) -> Non
         raise UnreadableError(f"the records do not fit together: {error!r}") from None
 
 
-def known_key(raw: bytes) -> Key:
+def _known_key(raw: bytes) -> Key:
     """Decode and validate the key of a record."""
     try:
         key = stored.key_of(raw)
-    except _NOT_READ:
-        raise UnreadableError(f"record {raw[:64]!r} has no name that is known") from None
+    except _DECODE_ERRORS:
+        raise UnreadableError(f"record {raw[:64]!r} has an invalid name") from None
     if not key or key[0] not in KINDS:
-        raise UnknownKindError(f"record {key!r} is of a kind that is not known")
+        raise UnknownKindError(f"record {key!r} is of an unknown kind")
     if (len(key) == 1) != (key[0] == "meta") or not all(isinstance(p, str | int) for p in key):
-        raise UnreadableError(f"record {raw[:64]!r} has no name that is known")
+        raise UnreadableError(f"record {raw[:64]!r} has an invalid name")
     return key
 
 
-def _fill(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
-    for key, data in by_kind.get("meta", []):
-        meta = _unpack(key, data, stored.StoredMeta)
+def _fill(tables: Tables, by_kind: _ByKind) -> None:
+    for _, meta in _rows(by_kind, "meta", stored.StoredMeta):
         tables.session_last = tables.sessions_reserved = meta.sessions_reserved
         tables.generation_floor = meta.generation_floor
         tables.later_epoch = meta.later_epoch
-    _memories(tables, by_kind)
+    _past(tables, by_kind)
     for key, data in by_kind.get("tomb", []):
         tables.tombstones[str(key[1])] = _unpack(key, data, int)
     for key, data in by_kind.get("run", []):
@@ -176,8 +98,7 @@ def _fill(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
     for key, data in by_kind.get("generation", []):
         run = tables.runs[str(key[1])]
         run.generation = _generation(tables, run, _unpack(key, data, stored.StoredGeneration))
-    for key, data in by_kind.get("end", []):
-        end = _unpack(key, data, stored.StoredEnd)
+    for key, end in _rows(by_kind, "end", stored.StoredEnd):
         generation = _generation_of(tables, str(key[1]))
         generation.finished, generation.ended = set(end.finished), end.ended
     _sessions(tables, by_kind.get("session", []))
@@ -194,12 +115,11 @@ def _fill(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
             tables.deadlines.set(("forget", run.id, 0), tables.t + tables.settings.run_keep_s)
 
 
-def _memories(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
+def _past(tables: Tables, by_kind: _ByKind) -> None:
     """Restore what outlives runs: fenced and lost processes, and used ids."""
-    for key, data in by_kind.get("fenced", []):
-        old = _unpack(key, data, stored.StoredFenced)
+    for key, old in _rows(by_kind, "fenced", stored.StoredFenced):
         tables.fenced.add(old.run, int(key[1]), old)
-        tables.superseded[(old.run, old.node_id, old.incarnation)] = None
+        tables.superseded.add((old.run, old.node_id, old.incarnation))
     for key, data in by_kind.get("lost", []):
         run_id, node_id = str(key[1]), str(key[2])
         tables.lost.add(run_id, (run_id, node_id), _unpack(key, data, stored.StoredLost))
@@ -277,7 +197,7 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         run.seen[member.node_id] = None
 
 
-def _replies(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
+def _replies(tables: Tables, by_kind: _ByKind) -> None:
     shared = {key: codec.decode_tail(data) for key, data in by_kind.get("content", [])}
     for key, data in by_kind.get("reply", []):
         is_pointer = data.startswith(contents.POINTER)
@@ -288,34 +208,30 @@ def _replies(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> Non
             tables.save(*key)  # an older server stored a copy for each request
 
 
-def _spaces(tables: Tables, by_kind: dict[str, list[tuple[Key, bytes]]]) -> None:
-    for key, data in by_kind.get("key", []):
-        entry = _unpack(key, data, stored.StoredEntry)
-        kv, _ = _space(tables, key)
-        kv.restore(str(key[3]), Entry(entry.value, entry.revision))
+def _spaces(tables: Tables, by_kind: _ByKind) -> None:
+    for key, entry in _rows(by_kind, "key", stored.StoredEntry):
+        _owner(tables, key).kv.restore(str(key[3]), Entry(entry.value, entry.revision))
     for key, data in by_kind.get("revision", []):
-        kv, _ = _space(tables, key)
-        kv.revision = _unpack(key, data, int)
-    for key, data in by_kind.get("barrier", []):
-        record = _unpack(key, data, stored.StoredBarrier)
-        _, barriers = _space(tables, key)
+        _owner(tables, key).kv.revision = _unpack(key, data, int)
+    for key, record in _rows(by_kind, "barrier", stored.StoredBarrier):
         name = str(key[3])
         had = {} if key[2] == OF_RUN else dict(record.had)  # older servers stored every session
         if had != record.had:
             tables.save(*key)
-        barriers.add(BarrierRounds(name, record.where, round=record.round, had=had))
+        _owner(tables, key).barriers.add(
+            BarrierRounds(name, record.where, round=record.round, had=had)
+        )
     for key, data in by_kind.get("decision", []):
-        _, barriers = _space(tables, key)
-        barrier = barriers.find(str(key[3]))
-        assert barrier is not None, f"a decision of no barrier: {key}"
+        barrier = _owner(tables, key).barriers.find(str(key[3]))
+        assert barrier is not None, f"a decision without a barrier: {key}"
         _decision(tables, barrier, int(key[4]), _unpack(key, data, stored.StoredDecision))
 
 
 def _decision(
     tables: Tables, barrier: BarrierRounds, number: int, record: stored.StoredDecision
 ) -> None:
-    reply: AnyReply | object = codec.decode_tail(record.reply)
-    assert isinstance(reply, Released | Error), f"no decision of a barrier: {reply!r}"
+    reply = codec.decode_tail(record.reply)
+    assert isinstance(reply, Released | Error), f"not a barrier decision: {reply!r}"
     members = None if record.members is None else frozenset(record.members)
     answered = tuple((session, request) for session, request in record.answered)
     terms = Terms(record.of, record.needed, members)
@@ -354,10 +270,13 @@ def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
     return group
 
 
-def _space(tables: Tables, key: Key) -> tuple[KeySpace, Barriers]:
+def _rows(by_kind: _ByKind, kind: str, of: type[stored.T]) -> Iterator[tuple[Key, stored.T]]:
+    return ((key, _unpack(key, data, of)) for key, data in by_kind.get(kind, []))
+
+
+def _owner(tables: Tables, key: Key) -> Run | Generation:
     run_id, scope = str(key[1]), key[2]
-    owner = tables.runs[run_id] if scope == OF_RUN else _generation_of(tables, run_id)
-    return owner.kv, owner.barriers
+    return tables.runs[run_id] if scope == OF_RUN else _generation_of(tables, run_id)
 
 
 def _generation_of(tables: Tables, run_id: str) -> Generation:
@@ -369,5 +288,85 @@ def _generation_of(tables: Tables, run_id: str) -> Generation:
 def _unpack(key: Key, data: bytes, kind: type[stored.T]) -> stored.T:
     try:
         return unpack(data, kind)
-    except _NOT_READ as error:
+    except _DECODE_ERRORS as error:
         raise UnreadableError(f"record {key}: {error}") from None
+
+
+# --- starting a new epoch -----------------------------------------------------------------------
+
+
+def in_new_epoch(records: Mapping[bytes, bytes], epoch: int) -> Changes:
+    """Return the changes that end all sessions and generations, for when records may be missing.
+
+    Closed runs stay closed, runs keep their own keys, and no generation number is used twice.
+    """
+    changes: Changes = {}
+    keys = {raw: _known_key(raw) for raw in records}
+    runs = {key[1] for key in keys.values() if key[0] == "run"}
+    for raw, data in records.items():
+        key = keys[raw]
+        match key:
+            case ("run", _):
+                run = _unpack(key, data, stored.StoredRun)
+                if run.phase != Phase.CLOSED.value:
+                    changes[raw] = stored.pack(replace(run, phase=Phase.ENDED.value, formed=0))
+            case (("tomb" | "seen"), _):
+                pass
+            case (("key" | "revision"), run_id, 0, *_) if run_id in runs:
+                pass
+            case _:
+                changes[raw] = None
+    meta_key = stored.key_bytes(("meta",))
+    reserved = floor = 0
+    if meta_key in records:
+        meta = _unpack(("meta",), records[meta_key], stored.StoredMeta)
+        epoch, reserved = max(epoch, meta.epoch + 1, meta.later_epoch + 1), meta.sessions_reserved
+        floor = meta.generation_floor
+    changes[meta_key] = stored.pack(stored.StoredMeta(epoch, reserved, floor))
+    return changes
+
+
+def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list[str]]:
+    """Return the changes that let a server start despite bad records, and what was wrong with
+    those.
+
+    A bad record may have held a generation's number or members. The server therefore starts a new
+    epoch, as after a repair, so that no fence is issued twice. Bad records that a new epoch would
+    keep move to the kind `aside` for inspection, and the next new epoch removes them.
+
+    Raises `UnknownKindError` if a later version wrote the records. Those must not be touched.
+    """
+    bad: dict[bytes, bytes] = {}
+    reasons = []
+    for group in _groups(records):
+        try:
+            trial = Tables(Settings(), Identity("", "", epoch, b""))
+            restore(trial, Saves(), changed(group, in_new_epoch(group, epoch)))
+        except UnreadableError as error:
+            reasons.append(str(error))
+            bad |= group
+    changes: Changes = dict.fromkeys(bad)
+    changes |= in_new_epoch(changed(records, changes), epoch)
+    for raw, data in bad.items():
+        changes[stored.key_bytes(("aside", raw.decode("latin-1")))] = data
+    return changes, reasons
+
+
+def changed(records: Mapping[bytes, bytes], changes: Changes) -> dict[bytes, bytes]:
+    """Return the records with the changes applied."""
+    return {raw: data for raw, data in {**records, **changes}.items() if data is not None}
+
+
+def _groups(records: Mapping[bytes, bytes]) -> list[dict[bytes, bytes]]:
+    """A run is restored together with its keys. All other records of a new epoch stand alone."""
+    groups: dict[str | bytes, dict[bytes, bytes]] = {}
+    for raw, data in records.items():
+        try:
+            key = _known_key(raw)
+        except UnknownKindError:
+            raise
+        except UnreadableError:
+            key = ()
+        of_run = key and key[0] in ("run", "key", "revision")
+        groups.setdefault(str(key[1]) if of_run else raw, {})[raw] = data
+    return list(groups.values())

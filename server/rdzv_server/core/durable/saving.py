@@ -16,6 +16,11 @@ from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Marks, Tables
 
+_COMPARED = frozenset(
+    ("meta", "run", "session", "generation", "end", "barrier", "revision", "nccl")
+)
+"""These kinds are often marked without a change, so they are compared before a write."""
+
 
 class Saves:
     """Tracks what is stored, so that only changes are written."""
@@ -65,11 +70,6 @@ def _content(tables: Tables, key: Key, pointer: bytes) -> dict[bytes, bytes]:
     """Build the content record that a reply points to."""
     reply = tables.sessions[int(key[1])].replies[int(key[2])]
     return {records.key_bytes(contents.target(pointer)): codec.encode_tail(reply)}
-
-
-_COMPARED = frozenset(
-    ("meta", "run", "session", "generation", "end", "barrier", "revision", "nccl")
-)
 
 
 def image(tables: Tables) -> dict[bytes, bytes]:
@@ -253,23 +253,23 @@ def _end(generation: Generation) -> records.StoredEnd:
 def _group(group: Group) -> records.StoredGroup:
     attempts = [r for r in group.attempts.values() if r.state is not AttemptState.OPEN]
     return records.StoredGroup(
-        floor=group.floor, next=group.next, attempts=[_attempt(record) for record in attempts]
+        floor=group.floor, next=group.next, attempts=[_attempt(one) for one in attempts]
     )
 
 
-def _attempt(record: Attempt) -> records.StoredAttempt:
-    over = record.state.over
-    why = record.failure
-    ranks = [] if over else sorted(record.ranks.items())
+def _attempt(attempt: Attempt) -> records.StoredAttempt:
+    over = attempt.state.over
+    why = attempt.failure
+    ranks = [] if over else sorted(attempt.ranks.items())
     return records.StoredAttempt(
-        attempt=record.number,
-        nranks=record.shape.nranks,
-        n_ids=record.shape.n_ids,
-        minter=record.shape.minter,
-        by=record.by,
-        state=record.state.value if over else "begun",
+        attempt=attempt.number,
+        nranks=attempt.shape.nranks,
+        n_ids=attempt.shape.n_ids,
+        minter=attempt.shape.minter,
+        by=attempt.by,
+        state=attempt.state.value if over else "begun",
         code=0 if why is None else int(why.code),
         message="" if why is None else why.message,
         holders=[(number, rank.session_id, rank.who) for number, rank in ranks if rank.fetched],
-        revoked=sorted(record.revoked),
+        revoked=sorted(attempt.revoked),
     )

@@ -26,21 +26,22 @@ _PRINTABLE = re.compile(PRINTABLE)
 def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> AnyReply | None:
     """Handle an arrival. Returns None if the decision on the open round answers it."""
     session.account.check_room_for_reply(session.run_id)
-    run, generation, terms, member = _place(tables, session, ask)
+    run, generation, terms, member = _resolve(tables, session, ask)
     barrier = _barriers(run, generation).find(ask.name) or _new(tables, run, generation, ask.name)
     if terms.of != "count":
         known = _known_decision(barrier, member, ask.round)
         if known is not None:
-            tables.save("barrier", run.id, scope_of(generation), barrier.name)
+            tables.save("barrier", run.id, _scope_of(generation), barrier.name)
             _trim_history(tables, run, generation, barrier)
             return known
     elif ask.round not in (None, barrier.round):
-        raise bad_round(barrier, ask.round)
+        raise _bad_round(barrier, ask.round)
     if not barrier.arrivals:  # The first arrival sets the terms and the timeout for all.
         barrier.terms, barrier.began_at = terms, tables.t
         barrier.timeout_s = ask.timeout_ms / 1000
     elif barrier.terms is not None and not barrier.terms.includes(member):
-        raise stranger(session, barrier, barrier.terms)
+        text = f"{title(barrier)}: {words.node(session)} is not one of {barrier.terms}"
+        raise Refused(ErrorCode.NOT_A_MEMBER, text)
     arrival = Arrival(member, session, request_id, ask.payload, ask.vote)
     try:
         _enter(tables, run, generation, barrier, arrival)
@@ -49,18 +50,12 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
             barrier.terms = None
         raise
     if barrier.terms is not terms and barrier.terms != terms:
-        text = (
-            f"{title(barrier)}: {caller_name(session, member, terms)} came for {terms}, the others for "
-            f"{barrier.terms}"
-        )
+        who = caller_name(session, member, terms)
+        text = f"{title(barrier)}: {who} came for {terms}, the others for {barrier.terms}"
         _fail(tables, barrier, ErrorCode.BARRIER_MISMATCH, text)
-    elif (
-        generation is not None
-        and generation.finished
-        and _broken_by_finished(tables, generation, barrier)
-    ):
-        pass  # decided
-    elif barrier.complete:
+    elif generation is not None and generation.finished:
+        _break_if_finished(tables, generation, barrier)
+    if barrier.complete:
         _decide(tables, barrier, _release(barrier))
     return None
 
@@ -86,7 +81,7 @@ def expire_round(tables: Tables, serial: int) -> None:
 
 
 def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> None:
-    """Withdraw an ended session from `count` rounds, and break the other rounds that it waits in."""
+    """Withdraw an ended session from `count` rounds, and break other rounds that it is in."""
     for barrier in run.barriers.waiting():
         if session.id in barrier.arrivals:
             barrier.withdraw(session.id)
@@ -108,13 +103,13 @@ def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> No
 def node_finished(tables: Tables, generation: Generation) -> None:
     """Break the rounds that need a node that has finished."""
     for barrier in generation.barriers.waiting():
-        _broken_by_finished(tables, generation, barrier)
+        _break_if_finished(tables, generation, barrier)
 
 
-# --- who asks ---------------------------------------------------------------------------------
+# --- arrivals ---------------------------------------------------------------------------------
 
 
-def _place(
+def _resolve(
     tables: Tables, session: Session, ask: Barrier
 ) -> tuple[Run, Generation | None, Terms, int]:
     """Validate an arrival and return its run, generation, terms and member number."""
@@ -122,7 +117,7 @@ def _place(
         if ask.fence is not None or ask.members or not ask.count:
             raise Refused(
                 ErrorCode.MALFORMED,
-                "a barrier of so many belongs to the run and needs a count only",
+                "a count barrier needs a count, and takes no fence or members",
             )
         return tables.use_run(session.run_id), None, Terms("count", ask.count), session.id
     if ask.fence is None:
@@ -149,11 +144,9 @@ def _place(
     else:
         raise Refused(ErrorCode.MALFORMED, "a barrier of workers needs their count or their ranks")
     if not terms.includes(member):
-        where = scope_name(run, generation)
-        raise Refused(
-            ErrorCode.NOT_A_MEMBER,
-            f"barrier {ask.name!r} of {where}: {caller_name(session, member, terms)} is not one of {terms}",
-        )
+        where, who = _scope_name(run, generation), caller_name(session, member, terms)
+        text = f"barrier {ask.name!r} of {where}: {who} is not one of {terms}"
+        raise Refused(ErrorCode.NOT_A_MEMBER, text)
     return run, generation, terms, member
 
 
@@ -174,7 +167,7 @@ def _known_decision(barrier: BarrierRounds, member: int, number: int | None) -> 
     else:
         decision = barrier.decision(number)
         if decision is None or not decision.terms.includes(member):
-            raise bad_round(barrier, number)
+            raise _bad_round(barrier, number)
     barrier.note_had((member,), max(barrier.had.get(member, 0), decision.round))
     return decision.reply
 
@@ -186,22 +179,15 @@ def _barriers(run: Run, generation: Generation | None) -> Barriers:
 def _new(tables: Tables, run: Run, generation: Generation | None, name: str) -> BarrierRounds:
     if not _PRINTABLE.match(name):
         raise Refused(ErrorCode.MALFORMED, f"control characters in the name of a barrier: {name!r}")
-    barrier = BarrierRounds(name, scope_name(run, generation))
-    try:
-        gone = _barriers(run, generation).make_way()
-    except OverflowError:
-        raise Refused(
-            ErrorCode.LIMIT_EXCEEDED,
-            f"{limits.BARRIER_NAMES_MAX} barriers of {barrier.where} are in use",
-        ) from None
+    barrier = BarrierRounds(name, _scope_name(run, generation))
+    gone = _barriers(run, generation).make_room(barrier.where)
     _barriers(run, generation).add(barrier)
-    scope = scope_of(generation)
+    scope = _scope_of(generation)
     tables.save("barrier", run.id, scope, name)
     if gone is not None:
         tables.save("barrier", run.id, scope, gone.name)
         for decision in gone.decisions:
-            tables.save("decision", run.id, scope, gone.name, decision.round)
-            _store_apart(tables, decision)
+            _evicted(tables, run, scope, gone.name, decision)
     return barrier
 
 
@@ -210,15 +196,15 @@ def _trim_history(
 ) -> None:
     if current.usage.history_bytes <= limits.BARRIER_HISTORY_BYTES_MAX:
         return
-    scope = scope_of(generation)
+    scope = _scope_of(generation)
     for barrier, decision in _barriers(run, generation).trim(current):
         tables.save("barrier", run.id, scope, barrier.name)
-        tables.save("decision", run.id, scope, barrier.name, decision.round)
-        _store_apart(tables, decision)
+        _evicted(tables, run, scope, barrier.name, decision)
 
 
-def _store_apart(tables: Tables, decision: RoundResult) -> None:
-    """Store an evicted decision with each session that has not acknowledged it."""
+def _evicted(tables: Tables, run: Run, scope: int, name: str, decision: RoundResult) -> None:
+    """Delete the record of a decision, and store it with each session that may still retry."""
+    tables.save("decision", run.id, scope, name, decision.round)
     for session_id, request_id in decision.answered:
         session = tables.sessions.get(session_id)
         if session is not None and request_id in session.transient:
@@ -226,7 +212,7 @@ def _store_apart(tables: Tables, decision: RoundResult) -> None:
             tables.save("reply", session_id, request_id)
 
 
-def scope_of(generation: Generation | None) -> int:
+def _scope_of(generation: Generation | None) -> int:
     return OF_RUN if generation is None else OF_GENERATION
 
 
@@ -242,7 +228,7 @@ def _enter(
     if old is not None and old.session is not arrival.session and not old.session.suspect:
         raise Refused(
             ErrorCode.DUPLICATE_RANK,
-            f"{title(barrier)}: rank {arrival.member} is there already, from another process on "
+            f"{title(barrier)}: rank {arrival.member} has already arrived from another process on "
             f"{words.node(old.session)}",
         )
     grown = len(arrival.payload or b"")
@@ -315,23 +301,20 @@ def _decide(tables: Tables, barrier: BarrierRounds, reply: Released | Error) -> 
     oldest = kept[0] if kept and len(kept) == kept.maxlen else None
     arrivals = barrier.decide(reply)
     _barriers(run, generation).used(barrier)
-    scope = scope_of(generation)
+    scope = _scope_of(generation)
     tables.save("barrier", run.id, scope, barrier.name)
     tables.save("decision", run.id, scope, barrier.name, barrier.round - 1)
     if oldest is not None:
-        tables.save("decision", run.id, scope, barrier.name, oldest.round)
-        _store_apart(tables, oldest)
+        _evicted(tables, run, scope, barrier.name, oldest)
     tables.release([(a.session, a.request_id) for a in arrivals], reply, keep=True)
     _trim_history(tables, run, generation, barrier)
 
 
-def _broken_by_finished(tables: Tables, generation: Generation, barrier: BarrierRounds) -> bool:
-    """Fail the open round if it needs a finished node, and return True in that case."""
+def _break_if_finished(tables: Tables, generation: Generation, barrier: BarrierRounds) -> None:
     gone = _finished(generation, barrier)
     if gone is not None:
         text = f"{title(barrier)}: {gone} has finished its work and will not come"
         _fail(tables, barrier, ErrorCode.BARRIER_BROKEN, text)
-    return gone is not None
 
 
 def _finished(generation: Generation, barrier: BarrierRounds) -> str | None:
@@ -346,7 +329,10 @@ def _finished(generation: Generation, barrier: BarrierRounds) -> str | None:
     return None
 
 
-def scope_name(run: Run, generation: Generation | None) -> str:
+# --- messages -----------------------------------------------------------------------------------
+
+
+def _scope_name(run: Run, generation: Generation | None) -> str:
     return words.place(run.id, None if generation is None else generation.fence)
 
 
@@ -393,18 +379,12 @@ def member_name(
     return name, f"{state}, {words.heard(session, tables.t)}"
 
 
-def stranger(session: Session, barrier: BarrierRounds, terms: Terms) -> Refused:
-    return Refused(
-        ErrorCode.NOT_A_MEMBER, f"{title(barrier)}: {words.node(session)} is not one of {terms}"
-    )
-
-
-def bad_round(barrier: BarrierRounds, number: int | None) -> Refused:
+def _bad_round(barrier: BarrierRounds, number: int | None) -> Refused:
     kept = barrier.decisions[0].round if barrier.decisions else barrier.round
     return Refused(
         ErrorCode.BAD_ROUND,
         f"barrier {barrier.name!r} of {barrier.where}: round {number} is neither the open one "
-        f"({barrier.round}) nor one of those that are remembered (from {kept})",
+        f"({barrier.round}) nor a remembered one (these start at {kept})",
     )
 
 

@@ -16,6 +16,14 @@ from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
 
+SHOWN_MAX = 256
+"""A status reply lists at most this many communicators, the active ones first."""
+
+RANKS_COMPARED_MAX = 32
+"""The process of an absent minter is guessed from this many ranks. Every waiting rank gets that
+guess when it times out, so comparing all of them would take quadratic time.
+"""
+
 
 def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
     """Fail a wait for ids that has timed out. Returns False if the request is not such a wait."""
@@ -26,7 +34,7 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
     )
     if run is None or generation is None or dropped is None:
         return False
-    refusal = no_id(tables, run, generation, *dropped)
+    refusal = timeout_error(tables, run, generation, *dropped)
     tables.answer(session, request_id, refusal.reply(), keep=False)
     return True
 
@@ -38,7 +46,7 @@ def expire_attempt(tables: Tables, run: Run, serial: int) -> None:
     if generation is None or attempt is None or attempt.state is not AttemptState.PUBLISHED:
         return
     text = f"not all ranks got ready within {words.seconds(attempt.init_timeout_s)}; "
-    fail(tables, run, generation, attempt, ErrorCode.ID_TIMEOUT, text + three_lists(attempt))
+    fail(tables, run, generation, attempt, ErrorCode.ID_TIMEOUT, text + _progress(attempt))
 
 
 def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
@@ -48,12 +56,12 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
         return
     for attempt in list(generation.communicators.of_session(session.id)):
         numbers = attempt.of_session[session.id]
-        who = f"rank {numbers[0]} ({process(session)})"
+        who = f"rank {numbers[0]} ({process_name(session)})"
         if attempt.state is AttemptState.PUBLISHED:
             text = f"{who} was lost before all ranks were ready: {why}"
             fail(tables, run, generation, attempt, ErrorCode.ID_FAILED, text, but=session.id)
         elif any(attempt.shape.slots(number) for number in numbers):
-            text = f"{who}, which mints, was lost before all ids were there: {why}"
+            text = f"{who}, which mints, was lost before all ids were published: {why}"
             fail(tables, run, generation, attempt, ErrorCode.MINTER_LOST, text, but=session.id)
         else:
             for waiter in [w for w in attempt.waits if w[0] == session.id]:
@@ -109,15 +117,15 @@ def fail(
         "nccl_failed", level="warning", run=run.id, fence=generation.fence, group=attempt.group,
         attempt=attempt.number, code=code.name, told=len(waits) + len(holders), reason=text,
     )  # fmt: skip
-    told = [tables.sessions[i] for i in sorted(holders) if i in tables.sessions]
+    revoked = [tables.sessions[i] for i in sorted(holders) if i in tables.sessions]
     for number, rank in attempt.ranks.items():
         if rank.session_id in holders:
             generation.communicators.finish(attempt, number)
-    attempt.revoked = {session.id for session in told}
-    tables.broadcast(told, _revocation(generation, attempt))
+    attempt.revoked = {session.id for session in revoked}
+    tables.broadcast(revoked, _revocation(generation, attempt))
 
 
-def over(
+def refuse_late(
     tables: Tables, generation: Generation, attempt: Attempt, number: int, session: Session
 ) -> Refused:
     """Move a rank past an attempt that has ended, and return the refusal for it."""
@@ -145,20 +153,16 @@ def _revocation(generation: Generation, attempt: Attempt) -> NcclRevoked:
     )
 
 
-def no_id(
+def timeout_error(
     tables: Tables, run: Run, generation: Generation, attempt: Attempt, wait: IdWait
 ) -> Refused:
     """Build the timeout error, which names the minters and their state."""
-    state = minters(tables, run, generation, attempt)
+    state = _minters(tables, run, generation, attempt)
     return Refused(
         ErrorCode.ID_TIMEOUT,
         f"{communicator_name(run, generation, attempt)}: rank {wait.rank} has no id within "
         f"{words.seconds(wait.timeout_s)}: {state}",
     )
-
-
-def ids_of(attempt: Attempt) -> NcclIds:
-    return NcclIds(attempt=attempt.number, ids=list(attempt.ids), version=attempt.version)
 
 
 def answer(tables: Tables, waits: Sequence[IdWait], reply: NcclIds | Error) -> None:
@@ -171,16 +175,10 @@ def answer(tables: Tables, waits: Sequence[IdWait], reply: NcclIds | Error) -> N
     tables.release(waiting, reply, keep=False)
 
 
-SHOWN_MAX = 256
-"""A status reply lists at most this many communicators, the active ones first."""
-
-RANKS_COMPARED_MAX = 32
-"""The process of an absent minter is guessed from this many ranks. Every waiting rank gets that
-guess when it times out, so comparing all of them would take quadratic time.
-"""
+# --- messages -----------------------------------------------------------------------------------
 
 
-def process(session: Session) -> str:
+def process_name(session: Session) -> str:
     if session.role is Role.WORKER:
         return f"worker {session.rank} of {session.node_id}"
     return words.node(session)
@@ -193,27 +191,21 @@ def communicator_name(run: Run, generation: Generation, attempt: Attempt) -> str
     )
 
 
-def version(code: int) -> str:
-    """`2.28.9` for NCCL's 22809."""
-    major = 1000 if code < 10_000 else 10_000  # before 2.9: 2.8.4 is 2804
-    return f"{code // major}.{code % major // 100}.{code % 100}"
-
-
 def rank_name(attempt: Attempt, number: int) -> str:
     known = attempt.ranks.get(number)
     return f"rank {number}" if known is None else f"rank {number} ({known.who})"
 
 
-def minters(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> str:
+def _minters(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> str:
     """Describe the ranks that have not minted yet."""
     indices = attempt.to_mint
     leaders = list(dict.fromkeys(attempt.shape.leader(i) for i in indices))
-    told = [_minter(tables, run, generation, attempt, n) for n in leaders[: words.NAMES_SHOWN_MAX]]
-    more = attempt.unminted - len(told) if attempt.shape.minter is None else 0
-    return "; ".join(told) + (f"; and {more} more" if more > 0 else "")
+    shown = [_minter(tables, run, generation, attempt, n) for n in leaders[: words.NAMES_SHOWN_MAX]]
+    more = attempt.unminted - len(shown) if attempt.shape.minter is None else 0
+    return "; ".join(shown) + (f"; and {more} more" if more > 0 else "")
 
 
-def three_lists(attempt: Attempt) -> str:
+def _progress(attempt: Attempt) -> str:
     """List the ranks that fetched, that never asked and that are not ready."""
     fetched = [n for n, at in sorted(attempt.ranks.items()) if at.fetched]
     parts = [
@@ -270,17 +262,17 @@ def _ranks(attempt: Attempt, numbers: list[int], count: int) -> str:
 def _minter(tables: Tables, run: Run, generation: Generation, attempt: Attempt, number: int) -> str:
     known = attempt.ranks.get(number)
     if known is None:
-        likely = _likely(tables, run, generation, attempt, number)
+        likely = _guess_process(tables, run, generation, attempt, number)
         if likely is None:
             return f"{_missing(attempt, number)}, which mints, has not asked yet"
-        name = process(likely)
+        name = process_name(likely)
         return f"rank {number} ({name}), which mints, has not asked yet; {_health(tables, likely)}"
-    told = ""
-    if known.told_at is not None:
-        told = f" {words.seconds(tables.t - known.told_at)} ago"
+    ago = ""
+    if known.mint_asked_at is not None:
+        ago = f" {words.seconds(tables.t - known.mint_asked_at)} ago"
     session = tables.sessions.get(known.session_id)
     health = "it is gone" if session is None else _health(tables, session)
-    return f"{rank_name(attempt, number)} was told to mint{told} and has not; {health}"
+    return f"{rank_name(attempt, number)} was told to mint{ago} and has not; {health}"
 
 
 def _health(tables: Tables, session: Session) -> str:
@@ -288,7 +280,7 @@ def _health(tables: Tables, session: Session) -> str:
     return f"{state}, {words.heard(session, tables.t)}"
 
 
-def _likely(
+def _guess_process(
     tables: Tables, run: Run, generation: Generation, attempt: Attempt, number: int
 ) -> Session | None:
     """Guess the process of a rank, if the known ranks equal their ranks in the generation."""

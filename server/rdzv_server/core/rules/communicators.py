@@ -11,9 +11,9 @@ from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import communicator_ends, waits, words
+from rdzv_server.core.rules.communicator_ends import communicator_name, process_name, rank_name
 from rdzv_server.core.state import communicators
 from rdzv_server.core.state.communicators import Attempt, AttemptState, IdWait, Rank, Shape
-from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.records import StoredSeen
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
@@ -64,9 +64,6 @@ def _get(
 ) -> msg.AnyReply | None:
     """Ask a rank to mint, give it the ids, or let it wait for them."""
     ids = generation.communicators
-    waiter = (session.id, request_id)
-    if ids.waiting(waiter):
-        return None  # sent again after a reconnect
     shape = Shape.of(ask.nranks, ask.n_ids, ask.minter)
     if ask.rank >= ask.nranks:
         raise Refused(
@@ -74,103 +71,80 @@ def _get(
             f"rank {ask.rank} is not among the ranks 0 to {ask.nranks - 1} of communicator "
             f"{ask.group!r}",
         )
-    number = _attempt(generation, ask)
+    number = _attempt_number(generation, ask)
+    _check_kept(generation, ask.group, number)
     attempt = ids.find(ask.group, number)
-    if ids.forgotten(ask.group, number):
-        raise Refused(
-            ErrorCode.ALREADY_USED,
-            f"attempt {number} of communicator {ask.group!r} is over for long",
-        )
     if attempt is not None and attempt.state.over:
-        raise communicator_ends.over(tables, generation, attempt, ask.rank, session)
-    who = communicator_ends.process(session)
+        raise communicator_ends.refuse_late(tables, generation, attempt, ask.rank, session)
+    who = process_name(session)
+    by = f"rank {ask.rank} ({who})"
     if attempt is None:
-        attempt = ids.open(
-            Attempt(
-                ask.group,
-                number,
-                0,
-                shape,
-                f"rank {ask.rank} ({who})",
-                tables.t,
-                ask.init_timeout_ms / 1000,
-                since=tables.t,
-            )
-        )
+        timeout_s = ask.init_timeout_ms / 1000
+        attempt = Attempt(ask.group, number, 0, shape, by, tables.t, timeout_s, since=tables.t)
+        ids.open(attempt)
     _check_agreement(attempt, shape, ask, who)
-    rank = ids.enter(attempt, ask.rank, Rank(session.id, who, host_of(session), tables.t))
+    rank = ids.enter(attempt, ask.rank, Rank(session.id, who, _host_of(session), tables.t))
     if ask.version and not attempt.version:
-        attempt.version, attempt.version_by = ask.version, f"rank {ask.rank} ({who})"
+        attempt.version, attempt.version_by = ask.version, by
     mint = [i for i in shape.slots(ask.rank) if not attempt.digests[i]]
     if mint:
-        if rank.told_at is None:
-            rank.told_at = tables.t
+        if rank.mint_asked_at is None:
+            rank.mint_asked_at = tables.t
         if attempt.state is AttemptState.OPEN:
             attempt.state, attempt.since = AttemptState.MINTING, tables.t
         return msg.NcclIds(attempt=number, mint=mint, version=attempt.version)
     if rank.ready:
         raise Refused(
             ErrorCode.ALREADY_USED,
-            f"rank {ask.rank} of communicator {ask.group!r} is ready in attempt {number} already; the "
-            "next one needs a new id",
+            f"rank {ask.rank} of communicator {ask.group!r} is ready in attempt {number} already; "
+            f"the next one needs a new id",
         )
     if attempt.state is AttemptState.PUBLISHED:
         _check_reachable(tables, run, generation, attempt)
         rank.fetched = True
-        return communicator_ends.ids_of(attempt)
-    _park(tables, run, generation, session, attempt, waiter, ask)
-    return None
-
-
-def _park(
-    tables: Tables,
-    run: Run,
-    generation: Generation,
-    session: Session,
-    attempt: Attempt,
-    waiter: Waiter,
-    ask: msg.NcclGet,
-) -> None:
-    request_id = waiter[1]
+        return _ids_reply(attempt)
+    wait = IdWait((session.id, request_id), ask.rank, ask.timeout_ms / 1000)
     if ask.timeout_ms == 0:
-        wait = IdWait(waiter, ask.rank, 0.0)
-        raise communicator_ends.no_id(tables, run, generation, attempt, wait)
+        raise communicator_ends.timeout_error(tables, run, generation, attempt, wait)
     waits.park(session, request_id, msg.NcclGet)
-    generation.communicators.wait(attempt, IdWait(waiter, ask.rank, ask.timeout_ms / 1000))
-    tables.deadlines.set(("wait", *waiter), tables.t + ask.timeout_ms / 1000)
+    ids.wait(attempt, wait)
+    tables.deadlines.set(("wait", *wait.waiter), tables.t + wait.timeout_s)
+    return None
 
 
 def _put(
     tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclPut
 ) -> msg.AnyReply:
     """Accept an id from its minter, and publish the ids if it was the last one."""
-    attempt = _record(generation, ask.group, ask.attempt)
+    attempt = _find_attempt(generation, ask.group, ask.attempt)
     if ask.index >= attempt.shape.n_ids:
         raise Refused(
             ErrorCode.MALFORMED,
-            f"communicator {attempt.group!r} has the ids 0 to {attempt.shape.n_ids - 1}, not {ask.index}",
+            f"communicator {attempt.group!r} has the ids 0 to {attempt.shape.n_ids - 1}, not "
+            f"{ask.index}",
         )
     communicators.check(ask.id)
     digest = communicators.digest(ask.id)
     if attempt.digests[ask.index] == digest:
         return msg.Done()
+    name = communicator_name(run, generation, attempt)
     leader = attempt.shape.leader(ask.index)
     if attempt.digests[ask.index]:
         raise Refused(
             ErrorCode.DUPLICATE_ID,
-            f"{communicator_ends.communicator_name(run, generation, attempt)}: id {ask.index} is there already, from "
-            f"{communicator_ends.rank_name(attempt, leader)}; the first one counts, that of rank {ask.rank} "
-            "does not",
+            f"{name}: id {ask.index} was already provided by "
+            f"{rank_name(attempt, leader)}; the first one counts, so the id of rank {ask.rank} "
+            "is refused",
         )
     if attempt.state.over:
-        raise communicator_ends.over(tables, generation, attempt, ask.rank, session)
+        raise communicator_ends.refuse_late(tables, generation, attempt, ask.rank, session)
     holder = attempt.ranks.get(leader)
     if ask.rank != leader or holder is None or holder.session_id != session.id:
         raise Refused(
             ErrorCode.ID_MISMATCH,
-            f"{communicator_ends.communicator_name(run, generation, attempt)}: id {ask.index} is minted by "
-            f"{communicator_ends.rank_name(attempt, leader)}, not by rank {ask.rank} "
-            f"({communicator_ends.process(session)})",
+            f"{name}: id {ask.index} is minted by "
+            f"{rank_name(attempt, leader)}, not by rank {ask.rank} "
+            f"({process_name(session)})",
             "Put an id only after being told to mint it.",
         )
     seen = tables.ids_seen.find(digest)
@@ -178,14 +152,12 @@ def _put(
         place = seen.where if seen.run == run.id else "another run"
         raise Refused(
             ErrorCode.DUPLICATE_ID,
-            f"{communicator_ends.communicator_name(run, generation, attempt)}: the id of rank {ask.rank} was offered "
+            f"{name}: the id of rank {ask.rank} was offered "
             f"before, for {place}; a second use would hang",
         )
     root = communicators.root_of(ask.id)
-    _check_loopback(run, generation, attempt, str(root) if root.loopback else "")
-    tables.remember_id(
-        StoredSeen(digest, run.id, communicator_ends.communicator_name(run, generation, attempt))
-    )
+    _check_loopback(name, attempt, str(root) if root.loopback else "")
+    tables.remember_id(StoredSeen(digest, run.id, name))
     if generation.communicators.put(attempt, ask.index, ask.id, tables.t):
         _check_reachable(tables, run, generation, attempt)
         _published(tables, run, generation, attempt)
@@ -195,16 +167,17 @@ def _put(
 def _ready(
     tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclReady
 ) -> msg.AnyReply:
-    attempt = _record(generation, ask.group, ask.attempt)
+    attempt = _find_attempt(generation, ask.group, ask.attempt)
     if attempt.state is AttemptState.FAILED:
-        raise communicator_ends.over(tables, generation, attempt, ask.rank, session)
+        raise communicator_ends.refuse_late(tables, generation, attempt, ask.rank, session)
     rank = _own_rank(attempt, session, ask.rank)
     if attempt.state is AttemptState.SPENT:
         return msg.Done()
     if not rank.fetched:
         raise Refused(
             ErrorCode.MALFORMED,
-            f"rank {ask.rank} of communicator {attempt.group!r} is ready without having its ids",
+            f"rank {ask.rank} of communicator {attempt.group!r} reported ready before it fetched "
+            f"ids",
         )
     if generation.communicators.ready(attempt, ask.rank):
         tables.deadlines.cancel(("nccl", run.id, attempt.serial))
@@ -220,7 +193,7 @@ def _ready(
 def _fail_by_rank(
     tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclFail
 ) -> msg.AnyReply:
-    attempt = _record(generation, ask.group, ask.attempt)
+    attempt = _find_attempt(generation, ask.group, ask.attempt)
     attempt.revoked.discard(session.id)
     if attempt.state.over:
         return msg.Done()
@@ -232,7 +205,7 @@ def _fail_by_rank(
     else:
         code, what = ErrorCode.MINT_FAILED, "could not mint its id"
         if not attempt.shape.slots(ask.rank):
-            what = "gave up before the ids were there"
+            what = "gave up before the ids were published"
     text = f"rank {ask.rank} ({rank.who}) {what}: {reason}"
     alone = len(attempt.of_session[session.id]) == 1
     communicator_ends.fail(
@@ -241,7 +214,7 @@ def _fail_by_rank(
     return msg.Done()
 
 
-def host_of(session: Session) -> str:
+def _host_of(session: Session) -> str:
     """Return the address of a process, or an empty string if it is on the server's host."""
     peer = session.peer_host
     try:
@@ -256,15 +229,15 @@ def _check_agreement(attempt: Attempt, shape: Shape, ask: msg.NcclGet, who: str)
     if shape != attempt.shape:
         raise Refused(
             ErrorCode.ID_MISMATCH,
-            f"communicator {attempt.group!r}: rank {ask.rank} ({who}) says {shape}; {attempt.by}, which "
-            f"came first, says {attempt.shape}",
+            f"communicator {attempt.group!r}: rank {ask.rank} ({who}) says {shape}; {attempt.by}, "
+            f"which came first, says {attempt.shape}",
         )
     if ask.version and attempt.version and ask.version != attempt.version:
         raise Refused(
             ErrorCode.NCCL_VERSION_MISMATCH,
             f"communicator {attempt.group!r}: rank {ask.rank} ({who}) has NCCL "
-            f"{communicator_ends.version(ask.version)}, {attempt.version_by} has "
-            f"{communicator_ends.version(attempt.version)}",
+            f"{version_text(ask.version)}, {attempt.version_by} has "
+            f"{version_text(attempt.version)}",
         )
 
 
@@ -280,28 +253,28 @@ def _published(tables: Tables, run: Run, generation: Generation, attempt: Attemp
     for wait in waiting:
         generation.communicators.drop(wait.waiter)
         attempt.ranks[wait.rank].fetched = True
-    communicator_ends.answer(tables, waiting, communicator_ends.ids_of(attempt))
+    communicator_ends.answer(tables, waiting, _ids_reply(attempt))
 
 
-def _check_loopback(run: Run, generation: Generation, attempt: Attempt, root: str) -> None:
+def _check_loopback(name: str, attempt: Attempt, root: str) -> None:
     if root and len(attempt.hosts) > 1:
         raise Refused(
             ErrorCode.UNROUTABLE_ROOT,
-            f"{communicator_ends.communicator_name(run, generation, attempt)}: the unique id's root is at {root}, which "
+            f"{name}: the unique id's root is at {root}, which "
             f"only its own host can reach; the ranks are on {len(attempt.hosts)} hosts",
         )
 
 
 def _check_reachable(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> None:
-    """Fail the attempt if a rank on another host has appeared after a loopback root was accepted."""
+    """Fail the attempt if a rank on another host appeared after a loopback root was accepted."""
     try:
-        _check_loopback(run, generation, attempt, attempt.loopback)
+        _check_loopback(communicator_name(run, generation, attempt), attempt, attempt.loopback)
     except Refused as refused:
         communicator_ends.fail(tables, run, generation, attempt, refused.code, refused.message)
         raise
 
 
-def _attempt(generation: Generation, ask: msg.NcclGet) -> int:
+def _attempt_number(generation: Generation, ask: msg.NcclGet) -> int:
     ids = generation.communicators
     number = ids.attempt_of(ask.group, ask.rank) if ask.attempt is None else ask.attempt
     if number >= limits.GENERATION_MAX:  # the number of the next one would not fit a message
@@ -310,26 +283,38 @@ def _attempt(generation: Generation, ask: msg.NcclGet) -> int:
     return number
 
 
-def _record(generation: Generation, group: str, number: int) -> Attempt:
+def _check_kept(generation: Generation, group: str, number: int) -> None:
+    if generation.communicators.forgotten(group, number):
+        text = f"attempt {number} of communicator {group!r} ended long ago"
+        raise Refused(ErrorCode.ALREADY_USED, text)
+
+
+def _find_attempt(generation: Generation, group: str, number: int) -> Attempt:
     attempt = generation.communicators.find(group, number)
     if attempt is None:
-        over = generation.communicators.forgotten(group, number)
-        raise Refused(
-            ErrorCode.ALREADY_USED if over else ErrorCode.MALFORMED,
-            f"attempt {number} of communicator {group!r} is over for long"
-            if over
-            else f"nobody asked for the ids of communicator {group!r}, attempt {number}",
-        )
+        _check_kept(generation, group, number)
+        text = f"no rank has asked for the ids of communicator {group!r}, attempt {number}"
+        raise Refused(ErrorCode.MALFORMED, text)
     return attempt
 
 
 def _own_rank(attempt: Attempt, session: Session, number: int) -> Rank:
     rank = attempt.ranks.get(number)
     if rank is None or rank.session_id != session.id:
-        holder = "nobody" if rank is None else rank.who
+        holder = "unclaimed" if rank is None else rank.who
         raise Refused(
             ErrorCode.DUPLICATE_RANK,
             f"rank {number} of communicator {attempt.group!r} is {holder}, not "
-            f"{communicator_ends.process(session)}",
+            f"{process_name(session)}",
         )
     return rank
+
+
+def _ids_reply(attempt: Attempt) -> msg.NcclIds:
+    return msg.NcclIds(attempt=attempt.number, ids=list(attempt.ids), version=attempt.version)
+
+
+def version_text(code: int) -> str:
+    """`2.28.9` for NCCL's 22809."""
+    major = 1000 if code < 10_000 else 10_000  # before 2.9: 2.8.4 is 2804
+    return f"{code // major}.{code % major // 100}.{code % 100}"

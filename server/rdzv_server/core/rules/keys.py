@@ -13,7 +13,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import waits, words
 from rdzv_server.core.rules.waits import generation_of
-from rdzv_server.core.state.keys import Entry, KeySpace, KeyWait, Reading, keys_of
+from rdzv_server.core.state.keys import Entry, KeySpace, KeyWait, Read, keys_of
 from rdzv_server.core.state.records import OF_GENERATION, OF_RUN
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Run, keys_of_space
@@ -27,6 +27,9 @@ Query = msg.KvCheck | msg.KvCount | msg.KvList
 """Requests that are answered at once and change nothing."""
 
 _REPLY_BYTES_MAX = limits.FRAME_BYTES_MAX_CLIENT - limits.FRAME_BYTES_MAX_CONTROL
+
+
+# --- reads --------------------------------------------------------------------------------------
 
 
 def get(tables: Tables, session: Session, request_id: int, ask: msg.KvGet) -> msg.KvValue | None:
@@ -60,30 +63,6 @@ def query(tables: Tables, session: Session, _request_id: int, ask: Query) -> msg
             return msg.KvNumber(value=space.count(ask.prefix))
         case msg.KvList():
             return _page(space, ask)
-
-
-def drop_old(tables: Tables, run: Run) -> None:
-    """Delete the keys of a job that finished or was closed.
-
-    This runs before any use after its last node has left, and before the next job joins or writes.
-    """
-    if run.kv_over:
-        run.kv_over = run.kv_abandoned = False
-        tables.save("run", run.id)
-        tables.save_all(keys_of_space(run.id, OF_RUN, run.kv, run.barriers))
-        run.kv.clear()
-
-
-def claim(tables: Tables, run: Run, session: Session) -> None:
-    """Drop the keys of an abandoned job, unless this joining or writing process was part of it."""
-    if run.kv_abandoned and not run.kv_over:
-        last = () if run.generation is None else run.generation.participants
-        if all(one.incarnation != session.incarnation for one in last):
-            run.kv_over = True
-            if len(run.kv):
-                text = "all nodes of the last job are gone, and a new process uses its run id"
-                tables.report("keys_dropped", run=run.id, node=session.node_id, reason=text)
-    drop_old(tables, run)
 
 
 def expire_wait(tables: Tables, session: Session, request_id: int) -> None:
@@ -124,7 +103,7 @@ def _space_to_read(
 
 
 def _wait(
-    tables: Tables, session: Session, request_id: int, ask: Reading, run: Run, space: KeySpace
+    tables: Tables, session: Session, request_id: int, ask: Read, run: Run, space: KeySpace
 ) -> None:
     """Park a read, or refuse it if its timeout is 0."""
     if ask.timeout_ms == 0:
@@ -159,7 +138,7 @@ def _page(space: KeySpace, ask: msg.KvList) -> msg.KvPage:
     return msg.KvPage(entries=entries, more=len(entries) < len(found), revision=space.revision)
 
 
-def answer_woken(tables: Tables, space: KeySpace, woken: Iterable[KeyWait]) -> None:
+def _answer_woken(tables: Tables, space: KeySpace, woken: Iterable[KeyWait]) -> None:
     sent: Counter[int] = Counter()
     for wait in woken:
         entries = space.get(keys_of(wait.ask))
@@ -186,7 +165,7 @@ def _check_sent(session: Session, value_bytes: int) -> None:
         )
 
 
-def _found(ask: Reading, entries: list[Entry]) -> msg.AnyReply:
+def _found(ask: Read, entries: list[Entry]) -> msg.AnyReply:
     match ask:
         case msg.KvGet():
             return msg.KvValue(value=entries[0].value, revision=entries[0].revision)
@@ -205,13 +184,18 @@ def _found(ask: Reading, entries: list[Entry]) -> msg.AnyReply:
 def _timeout(run: Run, fence: msg.Fence | None, missing: Iterable[str], waited_s: float) -> Refused:
     shown = words.names([repr(key[:64]) for key in dict.fromkeys(missing)])
     where = words.place(run.id, fence)
-    text = f"{where}: nobody set {shown} within {words.seconds(waited_s)}"
+    text = f"{where}: no client set {shown} within {words.seconds(waited_s)}"
     return Refused(ErrorCode.WAIT_TIMEOUT, text if waited_s else f"{where} has no key {shown}")
+
+
+# --- writes -------------------------------------------------------------------------------------
 
 
 def put(tables: Tables, session: Session, _request_id: int, ask: msg.KvSet) -> msg.Done:
     fence = ask.fence
-    space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+    space = (
+        _of_run(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+    )
     woken = space.put(ask.key, ask.value)
     if woken or tables.marks is not None:
         _written(tables, session, fence, space, (ask.key,), woken)
@@ -220,7 +204,9 @@ def put(tables: Tables, session: Session, _request_id: int, ask: msg.KvSet) -> m
 
 def add(tables: Tables, session: Session, _request_id: int, ask: msg.KvAdd) -> msg.KvNumber:
     fence = ask.fence
-    space = _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+    space = (
+        _of_run(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+    )
     total, woken = space.add(ask.key, ask.delta)
     if woken or tables.marks is not None:
         _written(tables, session, fence, space, (ask.key,), woken)
@@ -265,10 +251,12 @@ def delete(tables: Tables, session: Session, _request_id: int, ask: msg.KvDelete
 
 def _space_to_write(tables: Tables, session: Session, fence: msg.Fence | None) -> KeySpace:
     """Find the key space for a write. `put` and `add` inline this, because they are hot."""
-    return _own(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+    return (
+        _of_run(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
+    )
 
 
-def _own(tables: Tables, session: Session) -> KeySpace:
+def _of_run(tables: Tables, session: Session) -> KeySpace:
     """Return the run's own keys for a write. An outsider first clears those of an ended job."""
     run = tables.use_run(session.run_id)
     of_the_job = session.member is not None or (session.role is Role.WORKER and bool(run.members))
@@ -309,4 +297,31 @@ def _written(
             tables.save("key", session.run_id, scope, key)
         tables.save("revision", session.run_id, scope)
     if woken:
-        answer_woken(tables, space, woken)
+        _answer_woken(tables, space, woken)
+
+
+# --- the end of a job ---------------------------------------------------------------------------
+
+
+def drop_old(tables: Tables, run: Run) -> None:
+    """Delete the keys of a job that finished or was closed.
+
+    This runs before any use after its last node has left, and before the next job joins or writes.
+    """
+    if run.kv_over:
+        run.kv_over = run.kv_abandoned = False
+        tables.save("run", run.id)
+        tables.save_all(keys_of_space(run.id, OF_RUN, run.kv, run.barriers))
+        run.kv.clear()
+
+
+def claim(tables: Tables, run: Run, session: Session) -> None:
+    """Drop the keys of an abandoned job, unless this joining or writing process was part of it."""
+    if run.kv_abandoned and not run.kv_over:
+        last = () if run.generation is None else run.generation.participants
+        if all(one.incarnation != session.incarnation for one in last):
+            run.kv_over = True
+            if len(run.kv):
+                text = "all nodes of the last job are gone, and a new process uses its run id"
+                tables.report("keys_dropped", run=run.id, node=session.node_id, reason=text)
+    drop_old(tables, run)

@@ -1,6 +1,8 @@
 """Read-only views for tools: the server, its runs, their members and their generations."""
 
-from collections.abc import Iterable
+from collections import defaultdict
+from contextlib import suppress
+from itertools import islice
 
 import msgspec
 
@@ -23,7 +25,13 @@ from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Member
 from rdzv_server.core.state.tables import Tables
-from rdzv_server.core.state.tcpstore import Exchange, StoreClient
+from rdzv_server.core.state.tcpstore import Store
+
+BARRIERS_SHOWN_MAX = 64
+"""A reply lists at most this many open rounds, the oldest first."""
+
+ASSIGNED_RANKS = "torchelastic/assigned_ranks/0"
+"""torch's agents publish `[first rank, world size, …]` for the first node under this key."""
 
 
 def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
@@ -150,10 +158,6 @@ def _ms(duration_s: float) -> int:
     return max(0, round(duration_s * 1000))
 
 
-BARRIERS_SHOWN_MAX = 64
-"""A reply lists at most this many open rounds, the oldest first."""
-
-
 def show_generation(tables: Tables, grant: Grant, ask: msg.ShowGeneration) -> msg.GenerationStatus:
     """Describe the live or last generation of a run. The reply never contains a value or an id."""
     run = rights.visible_run(tables, grant, ask.run)
@@ -165,18 +169,16 @@ def show_generation(tables: Tables, grant: Grant, ask: msg.ShowGeneration) -> ms
     )
     if generation is None:
         return reply
-    return msg.GenerationStatus(
+    return msgspec.structs.replace(
+        reply,
         fence=generation.fence,
         master=generation.master,
         master_reason=generation.master_reason,
-        barriers=reply.barriers,
-        store=show_store(tables, run),
+        store=_store_status(tables, run),
         store_lost=generation.served and generation.store is None and generation is run.live,
-        communicators=communicator_ends.show(tables, run) + communicators(tables, run),
+        communicators=communicator_ends.show(tables, run),
         probes=probes.show(generation),
         keys=len(generation.kv),
-        run_keys=reply.run_keys,
-        value_bytes=reply.value_bytes,
     )
 
 
@@ -195,7 +197,7 @@ def _barrier(
     tables: Tables, run: Run, generation: Generation | None, barrier: BarrierRounds
 ) -> msg.BarrierStatus:
     terms = barrier.terms
-    assert terms is not None, "a barrier that somebody waits at has terms"
+    assert terms is not None, "an open round has terms"
     waited_s = tables.t - barrier.began_at
     return msg.BarrierStatus(
         name=barrier.name,
@@ -204,152 +206,66 @@ def _barrier(
         arrived=len(barrier.arrivals),
         needed=terms.needed,
         missing=barriers.missing_names(tables, run, generation, barrier),
-        age_ms=max(0, round(waited_s * 1000)),
-        left_ms=max(0, round((barrier.timeout_s - waited_s) * 1000)),
+        age_ms=_ms(waited_s),
+        left_ms=_ms(barrier.timeout_s - waited_s),
     )
 
 
-COMMUNICATORS_SHOWN_MAX = 256
-"""Those that somebody waits for come first."""
-
-ASSIGNED_RANKS = "torchelastic/assigned_ranks/{}"
-"""torch's agents publish `[first rank, world size, …]` for each node under this key."""
-
-_ASSIGNED = msgspec.json.Decoder(list[int])
-
-
-def show_store(tables: Tables, run: Run) -> msg.StoreStatus | None:
-    """The store of the run's live generation; None if the server serves none."""
+def _store_status(tables: Tables, run: Run) -> msg.StoreStatus | None:
+    """Describe the store of the live generation, if the server provides one."""
     generation = run.live
-    store = None if generation is None else generation.store
-    if generation is None or store is None:
+    if generation is None or (store := generation.store) is None:
         return None
-    who = _Who(tables, generation)
-    ranks = {who.rank(client) for client in store.clients.values()}
-    known = sorted(rank for rank in ranks if rank is not None)
-    world = who.world_size
-    missing = []
-    if None not in ranks:  # one that is not known may be any of the others
-        missing = [who.shown(rank) for rank in _absent(world, set(known))]
+    ranks = _connected_ranks(tables, generation, store)
+    world = _world_size(generation)
+    node_of = {
+        rank: generation.participants[generation.rank_of[session_id]].name
+        for session_id, workers in generation.worker_pids.items()
+        for rank in workers.values()
+    }
+    # An unidentified client could be any rank, so then none is known to be missing.
+    missing = () if None in ranks else (rank for rank in range(world) if rank not in ranks)
     return msg.StoreStatus(
         port=store.port,
         clients=len(store.clients),
         world_size=world,
-        ranks=known,
-        missing=missing,
+        ranks=sorted(rank for rank in ranks if rank is not None),
+        missing=[
+            f"rank {rank} on {node_of[rank]}" if rank in node_of else f"rank {rank}"
+            for rank in islice(missing, words.NAMES_SHOWN_MAX)
+        ],
         keys=len(store.keys),
         value_bytes=store.keys.bytes_used,
     )
 
 
-def communicators(tables: Tables, run: Run) -> list[msg.CommunicatorStatus]:
-    """Unique ids that passed through the store of the live generation, unfinished ones first."""
-    generation = run.live
-    store = None if generation is None else generation.store
-    if generation is None or store is None:
-        return []
-    who = _Who(tables, generation)
-    rows = [_communicator(tables, who, exchange) for exchange in store.exchanges.by_key.values()]
-    rows.sort(key=lambda row: row.state == "spent")
-    return rows[:COMMUNICATORS_SHOWN_MAX]
+def _connected_ranks(tables: Tables, generation: Generation, store: Store) -> set[int | None]:
+    """Return the ranks of a store's clients, with None for those that cannot be identified.
 
-
-def _communicator(
-    tables: Tables, who: "_Who", exchange: Exchange[StoreClient]
-) -> msg.CommunicatorStatus:
-    needed = 2 if exchange.pair is not None else who.world_size if exchange.of_all else 0
-    have = [exchange.minter, *exchange.fetched]
-    ranks = {who.rank(client) for client in have}
-    missing = []
-    if exchange.of_all and None not in ranks:
-        missing = [who.shown(rank) for rank in _absent(needed, {r for r in ranks if r is not None})]
-    fetched = len({who.process(client) for client in exchange.fetched})
-    return msg.CommunicatorStatus(
-        name=_text(exchange.key),
-        via="store",
-        state="spent" if needed and fetched + 1 >= needed else "published",
-        attempt=exchange.attempt,
-        minter=who.of(exchange.minter),
-        fetched=fetched,
-        needed=needed,
-        missing=missing,
-        age_ms=max(0, round((tables.t - exchange.published_at) * 1000)),
-    )
-
-
-def _absent(world: int, here: set[int]) -> Iterable[int]:
-    """The first ranks of a world that are not here, as many as are shown."""
-    found = (rank for rank in range(world) if rank not in here)
-    return [rank for rank, _ in zip(found, range(words.NAMES_SHOWN_MAX), strict=False)]
-
-
-def _text(key: bytes) -> str:
-    """A key for people, without what a terminal would obey."""
-    text = key.decode("utf-8", "replace").removeprefix("/")
-    return "".join(c if c.isprintable() else "?" for c in text)
-
-
-class _Who:
-    """Which rank a client is, and on which node a rank runs, as far as that can be told."""
-
-    def __init__(self, tables: Tables, generation: Generation) -> None:
-        self._generation = generation
-        self._by_process: dict[tuple[str, int], set[int]] = {}
-        self._node_of: dict[int, str] = {}
-        for session_id, workers in generation.worker_pids.items():
-            place = generation.participants[generation.rank_of[session_id]]
-            session = tables.sessions.get(session_id)
+    A client is identified by its keys, or by a host and process id that only one rank claims.
+    """
+    claims: defaultdict[tuple[str, int | None], set[int]] = defaultdict(set)
+    for session_id, workers in generation.worker_pids.items():
+        if (session := tables.sessions.get(session_id)) is not None:
             for pid, rank in workers.items():
-                self._node_of[rank] = place.name
-                if session is not None:
-                    self._by_process.setdefault((session.peer_host, pid), set()).add(rank)
-        clients = generation.store.clients.values() if generation.store is not None else ()
-        for client in clients:
-            if client.rank is not None and client.pid is not None:
-                process = (client.peer_host, client.pid)
-                self._by_process.setdefault(process, set()).add(client.rank)
-        self.world_size = self._world_size()
+                claims[session.peer_host, pid].add(rank)
+    for client in store.clients.values():
+        if client.rank is not None and client.pid is not None:
+            claims[client.peer_host, client.pid].add(client.rank)
+    rank_of = {process: ranks.pop() for process, ranks in claims.items() if len(ranks) == 1}
+    return {
+        rank_of.get((client.peer_host, client.pid)) if client.rank is None else client.rank
+        for client in store.clients.values()
+    }
 
-    def rank(self, client: StoreClient) -> int | None:
-        """Global rank, or None."""
-        if client.rank is not None:
-            return client.rank
-        if client.pid is None:
-            return None
-        ranks = self._by_process.get((client.peer_host, client.pid), set())
-        return next(iter(ranks)) if len(ranks) == 1 else None
 
-    def process(self, client: StoreClient) -> object:
-        """The same for all connections of one process."""
-        rank = self.rank(client)
-        if rank is not None:
-            return rank
-        return (client.peer_host, client.conn if client.pid is None else client.pid, None)
-
-    def of(self, client: StoreClient) -> str:
-        """A client for people."""
-        rank = self.rank(client)
-        if rank is not None:
-            return self.shown(rank)
-        pid = "" if client.pid is None else f"process {client.pid} at "
-        return f"{pid}{client.peer_host}"
-
-    def shown(self, rank: int) -> str:
-        """`rank 3 on node-1`."""
-        node = self._node_of.get(rank)
-        return f"rank {rank}" if node is None else f"rank {rank} on {node}"
-
-    def _world_size(self) -> int:
-        """Workers of the generation; 0 if nobody has told yet."""
-        generation = self._generation
-        if generation.worker_world:
-            return generation.worker_world
-        value = generation.kv.get((ASSIGNED_RANKS.format(0),))
-        if value:
-            try:
-                return max(0, min(_ASSIGNED.decode(value[0].value)[1], limits.RANKS_MAX))
-            except (msgspec.DecodeError, IndexError):
-                pass  # somebody else's key of that name
-        if len(generation.worker_pids) < len(generation.participants):
-            return 0
-        return sum(len(workers) for workers in generation.worker_pids.values())
+def _world_size(generation: Generation) -> int:
+    """Return the number of workers, or 0 if it is not known yet."""
+    if generation.worker_world:
+        return generation.worker_world
+    if (entry := generation.kv.find(ASSIGNED_RANKS)) is not None:
+        with suppress(msgspec.DecodeError, IndexError):  # another program may use the same key
+            world = msgspec.json.decode(entry.value, type=list[int])[1]
+            return max(0, min(world, limits.RANKS_MAX))
+    all_reported = len(generation.worker_pids) == len(generation.participants)
+    return generation.workers_reported if all_reported else 0

@@ -10,16 +10,7 @@ goes to the log.
 
 from rdzv_proto import limits, tcpstore
 from rdzv_proto.messages import Fence, Notice
-from rdzv_proto.tcpstore import (
-    AnyRequest,
-    BadRequestError,
-    DeleteKey,
-    Get,
-    MultiGet,
-    MultiSet,
-    Ping,
-    Set,
-)
+from rdzv_proto.tcpstore import AnyRequest, BadRequestError, MultiSet, Ping, Set
 from rdzv_server.core import events
 from rdzv_server.core.rules import descriptors
 from rdzv_server.core.state.quotas import Quota
@@ -32,7 +23,7 @@ from rdzv_server.core.state.tcpstore import (
     StoreFullError,
     StoreKeys,
     StoreStage,
-    rank_told_by,
+    rank_in_key,
 )
 
 LINGER_S = 5.0
@@ -44,15 +35,27 @@ RETRY_S = 1.0
 WORKER_STORES = ("rank0", "server")
 """The valid values of `Policy.worker_store`."""
 
+REFUSAL_LOG_INTERVAL_S = 1.0
+"""A store logs at most one refusal in this time, so that a port scan cannot fill the disk."""
+
+HELD_FREE_BYTES = 64 * 1024
+"""An incomplete request of up to this size does not count against the quota."""
+
+KEYS_PER_MIB = 1_600
+"""The key limit for each MiB of quota. A key costs about 100 bytes besides its name and value."""
+
+
+# --- ports --------------------------------------------------------------------------------------
+
 
 def obstacle(tables: Tables, run: Run) -> str:
-    """Request the port of the next generation. Returns why it cannot form yet, or an empty string."""
+    """Request the port of the next generation. Returns why it cannot form yet, if so."""
     if run.policy is None or run.policy.worker_store != "server":
         return ""
     store = run.store
     if store is None:
         tables.listener_last += 1
-        quota = run.store_quota = run.store_quota or new_quota(tables)
+        quota = run.store_quota = run.store_quota or _new_quota(tables)
         store = Store(tables.listener_last, run.id, StoreKeys(quota), quota)
         run.store = tables.stores[store.listener] = store
         tables.effects.append(events.OpenListener(store.listener))
@@ -144,23 +147,7 @@ def linger_over(tables: Tables, listener: int) -> None:
     discard(tables, tables.stores[listener])
 
 
-def _touch(tables: Tables, store: Store) -> None:
-    run = tables.runs.get(store.run_id)
-    if run is not None and run.store is store:
-        tables.touch(run)
-
-
-REFUSALS_TOLD_S = 1.0
-"""A store logs at most one refusal in this time, so that a port scan cannot fill the disk."""
-
-HELD_FREE_BYTES = 64 * 1024
-"""An incomplete request of up to this size does not count against the quota."""
-
-KEYS_PER_MIB = 1_600
-"""The key limit for each MiB of quota. A key costs about 100 bytes besides its name and value."""
-
-
-def new_quota(tables: Tables) -> Quota:
+def _new_quota(tables: Tables) -> Quota:
     """Create the quota for a run's stores.
 
     It is separate from that of the run's keys, because a store grows with the square of the world
@@ -168,6 +155,15 @@ def new_quota(tables: Tables) -> Quota:
     """
     mib = tables.settings.store_mib
     return Quota(mib << 20, mib * KEYS_PER_MIB)
+
+
+def _touch(tables: Tables, store: Store) -> None:
+    run = tables.runs.get(store.run_id)
+    if run is not None and run.store is store:
+        tables.touch(run)
+
+
+# --- clients ------------------------------------------------------------------------------------
 
 
 def opened(tables: Tables, event: events.StoreOpened) -> None:
@@ -179,14 +175,12 @@ def opened(tables: Tables, event: events.StoreOpened) -> None:
         tables.effects.append(events.StoreClose(event.conn))  # came just before the listener closed
         return
     client = StoreClient(event.conn, event.peer_host, store)
-    if tables.settings.guarded and not _of_a_node(tables, store, event.peer_host):
+    if tables.settings.guarded and not _is_node_address(tables, store, event.peer_host):
         tables.denied += 1
-        _report_refusal(tables, client, "its address is none of this generation's nodes")
-        tables.effects.append(events.StoreClose(event.conn))
+        _refuse(tables, client, "no node of this generation has its address")
         return
     if why := descriptors.shortage(tables, store.run_id):
-        _report_refusal(tables, client, why)
-        tables.effects.append(events.StoreClose(event.conn))
+        _refuse(tables, client, why)
         return
     store.clients[event.conn] = tables.store_clients[event.conn] = client
     store.accepted += 1
@@ -203,11 +197,12 @@ def received(tables: Tables, event: events.StoreReceived) -> None:
         _hold(client, 0)
     client.parser.feed(event.data)
     answers: list[bytes] = []
-    wrong = _do_all(tables, client, answers)
+    error = _execute(tables, client, answers)
     if answers:
         tables.effects.append(events.StoreSend(client.conn, b"".join(answers)))
-    if wrong:
-        _refuse(tables, client, wrong)
+    if error:
+        _refuse(tables, client, error)
+        _forget(tables, client)
     elif client.parser.greeted and not greeted:
         tables.deadlines.cancel(("greet", client.conn, 0))
 
@@ -221,6 +216,7 @@ def lost(tables: Tables, event: events.StoreLost) -> None:
 def hello_timed_out(tables: Tables, conn: int) -> None:
     client = tables.store_clients[conn]
     _refuse(tables, client, f"no hello within {tables.settings.hello_timeout_s:g} s")
+    _forget(tables, client)
 
 
 def discard(tables: Tables, store: Store) -> None:
@@ -229,28 +225,27 @@ def discard(tables: Tables, store: Store) -> None:
         tables.effects.append(events.StoreClose(client.conn))
         _drop(tables, client)
     store.keys.clear()
-    store.exchanges.clear()
     tables.stores.pop(store.listener, None)
     tables.deadlines.cancel(("store", store.listener, 0))
 
 
 def _open_shared(tables: Tables) -> Store:
     """Open the store at the main port. It ends with its last client, so no job finds old keys."""
-    quota = new_quota(tables)
+    quota = _new_quota(tables)
     store = Store(SHARED, "-", StoreKeys(quota), quota, stage=StoreStage.OPEN)
     tables.stores[SHARED] = store
     tables.report("tcpstore_opened", text="first TCPStore client at the main port")
     return store
 
 
-def _do_all(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
+def _execute(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
     """Collect answers up to the first bad request. Returns the error, or an empty string."""
     store, parser = client.store, client.parser
     size = 0
     try:
         while (ask := parser.next()) is not None:
             answer = store.keys.do(client, ask)
-            _note(tables, client, ask)
+            _identify(client, ask)
             for other in store.keys.woken():
                 if other is client:  # It woke itself, and torch's server sends that first.
                     answers.append(tcpstore.YES)
@@ -265,44 +260,29 @@ def _do_all(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
             _hold(client, len(parser))
     except BadRequestError as error:
         if isinstance(error, StoreFullError):
-            _tell_full(tables, store, error)
+            _notify_full(tables, store, error)
         return str(error)
     return ""
 
 
-def _tell_full(tables: Tables, store: Store, error: StoreFullError) -> None:
+def _notify_full(tables: Tables, store: Store, error: StoreFullError) -> None:
     """Notify the agents that the store is full, since the worker sees only a connection reset."""
     run = tables.runs.get(store.run_id)
-    if run is not None and run.store_quota is store.quota and not store.told_full:
-        store.told_full = True
+    if run is not None and run.store_quota is store.quota and not store.notified_full:
+        store.notified_full = True
         notice = Notice(message=f"a worker of run {run.id!r} was cut off from its store: {error}")
         tables.broadcast([member.session for member in run.members.values()], notice)
 
 
-def _note(tables: Tables, client: StoreClient, ask: AnyRequest) -> None:
-    """What a request tells about its sender and about unique ids on their way."""
-    exchanges = client.store.exchanges
+def _identify(client: StoreClient, ask: AnyRequest) -> None:
+    """Learn a client's process id or rank, so that `rdzv status` can name missing ranks."""
     match ask:
-        case Get():
-            exchanges.fetched(ask.key, client)
-        case Set():
-            _note_set(tables, client, ask.key, ask.value)
-        case MultiSet():
-            for key, value in zip(ask.keys, ask.values, strict=True):
-                _note_set(tables, client, key, value)
-        case MultiGet() if exchanges.by_key:
-            for key in ask.keys:
-                exchanges.fetched(key, client)
-        case DeleteKey():
-            exchanges.deleted(ask.key)
+        case Set() if client.rank is None:
+            client.rank = rank_in_key(ask.key)
+        case MultiSet() if client.rank is None:
+            client.rank = next((r for r in map(rank_in_key, ask.keys) if r is not None), None)
         case Ping() if client.pid is None:
             client.pid = ask.nonce
-
-
-def _note_set(tables: Tables, client: StoreClient, key: bytes, value: bytes) -> None:
-    client.store.exchanges.published(key, len(value), client, tables.t)
-    if client.rank is None:
-        client.rank = rank_told_by(key)
 
 
 def _hold(client: StoreClient, held_bytes: int) -> None:
@@ -315,7 +295,7 @@ def _hold(client: StoreClient, held_bytes: int) -> None:
     client.held_bytes = held_bytes
 
 
-def _of_a_node(tables: Tables, store: Store, host: str) -> bool:
+def _is_node_address(tables: Tables, store: Store, host: str) -> bool:
     """True if a node of the store's generation has this address.
 
     The addresses are cached, because a large world connects within a second and nodes rarely move.
@@ -330,21 +310,16 @@ def _of_a_node(tables: Tables, store: Store, host: str) -> bool:
 
 
 def _refuse(tables: Tables, client: StoreClient, reason: str) -> None:
-    _report_refusal(tables, client, reason)
-    tables.effects.append(events.StoreClose(client.conn))
-    _forget(tables, client)
-
-
-def _report_refusal(tables: Tables, client: StoreClient, reason: str) -> None:
     store = client.store
     store.refusals += 1
-    told = store.refusal_told_at
-    if told is None or tables.t - told >= REFUSALS_TOLD_S:
+    logged_at = store.refusal_logged_at
+    if logged_at is None or tables.t - logged_at >= REFUSAL_LOG_INTERVAL_S:
         tables.report(
             "store_client_closed", level="warning", run=store.run_id, fence=store.fence,
             peer=client.peer_host, reason=reason, suppressed=store.refusals - 1,
         )  # fmt: skip
-        store.refusals, store.refusal_told_at = 0, tables.t
+        store.refusals, store.refusal_logged_at = 0, tables.t
+    tables.effects.append(events.StoreClose(client.conn))
 
 
 def _forget(tables: Tables, client: StoreClient) -> None:

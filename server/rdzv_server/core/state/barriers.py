@@ -13,8 +13,10 @@ from itertools import islice
 import msgspec
 
 from rdzv_proto import limits
+from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, Released
 from rdzv_server.core.state.quotas import bytes_of
+from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.sessions import Session
 
 ARRIVAL_BYTES = 400
@@ -127,7 +129,7 @@ class BarrierRounds:
         return self.terms is not None and len(self.arrivals) == self.terms.needed
 
     def missing(self, most: int) -> list[int]:
-        """Return the lowest missing ranks. One small request can name a million, hence the limit."""
+        """Return the lowest missing ranks. One small request can name a million."""
         ranks = () if self.terms is None else self.terms.ranks()
         return list(islice((rank for rank in ranks if rank not in self.arrivals), most))
 
@@ -226,16 +228,16 @@ class Barriers:
     def find(self, name: str) -> BarrierRounds | None:
         return self._by_name.get(name)
 
-    def make_way(self) -> BarrierRounds | None:
+    def make_room(self, where: str) -> BarrierRounds | None:
         """Evict and return the least recently used idle barrier if the table is full.
 
-        Raises OverflowError if it is full and no barrier is idle.
+        Raises `Refused` if it is full and no barrier is idle.
         """
         if len(self._by_name) < limits.BARRIER_NAMES_MAX:
             return None
         idle = next((b for b in self._by_name.values() if not b.arrivals), None)
         if idle is None:
-            raise OverflowError
+            raise Refused(ErrorCode.LIMIT_EXCEEDED, f"{len(self)} barriers of {where} are in use")
         self.usage.history_bytes -= idle.history_size()
         return self._by_name.pop(idle.name)
 

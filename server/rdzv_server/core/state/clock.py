@@ -18,6 +18,11 @@ reveal a stall of a fifth of a second.
 STALL_S = 2 * TICK_S
 """A longer gap than this is a stall."""
 
+K = TypeVar("K", bound=Hashable)
+
+STALE_MIN = 1_024
+"""The heap may always hold this many stale entries, so that a small heap is rarely rebuilt."""
+
 
 class RunClock:
     """Turns monotonic readings into running time, and counts the stalls."""
@@ -49,12 +54,6 @@ class RunClock:
     def monotonic(self, t: float) -> float:
         """Convert a running time to monotonic seconds, assuming no further stall."""
         return t + self.stalled_s
-
-
-K = TypeVar("K", bound=Hashable)
-
-STALE_MIN = 1_024
-"""The heap may always hold this many stale entries, so that a small heap is rarely rebuilt."""
 
 
 class Deadlines(Generic[K]):

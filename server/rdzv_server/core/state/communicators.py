@@ -22,6 +22,22 @@ from rdzv_server.core.state.quotas import BoundedTable
 from rdzv_server.core.state.records import StoredSeen
 from rdzv_server.core.state.refusal import Refused
 
+ATTEMPTS_KEPT = 4
+"""This many finished attempts of a communicator are kept. Older ones only raise `Group.floor`."""
+
+RECORD_BYTES = 3_000
+ID_BYTES = 250
+RANK_BYTES = 550
+WAIT_BYTES = 650
+NEXT_BYTES = 100
+"""The memory of an attempt, of each of its ids, ranks and waits, and of a `Group.next` entry."""
+
+SHOWN_MAX = 8
+"""Messages name at most this many ranks, because people do not read longer lists."""
+
+IDS_SEEN_MAX = 65_536
+"""This many fingerprints are kept for each run, which covers days of communicators."""
+
 COMM_ID_MAGIC = 0x0280028002800280
 """`ncclGetUniqueId` returns this magic if NCCL_COMM_ID is set. It starts no root in that case."""
 
@@ -79,42 +95,28 @@ def check(raw: bytes) -> None:
         raise Refused(
             ErrorCode.MALFORMED,
             f"a unique id has {limits.NCCL_ID_BYTES} bytes, this one has {len(raw)}",
-            "Hand over the whole ncclUniqueId, as raw bytes.",
+            "Pass the whole ncclUniqueId, as raw bytes.",
         )
     if not any(raw):
         raise Refused(
             ErrorCode.MALFORMED,
             f"the unique id is {limits.NCCL_ID_BYTES} zero bytes: it was never minted",
-            "Look at the return code of ncclGetUniqueId on the minter.",
+            "Check the return code of ncclGetUniqueId on the minter.",
         )
     if int.from_bytes(raw[:8], "little") == COMM_ID_MAGIC:
         raise Refused(
             ErrorCode.UNROUTABLE_ROOT,
-            "NCCL_COMM_ID is set on the minter: its unique id names that address and nobody "
+            "NCCL_COMM_ID is set on the minter: its unique id names that address and nothing "
             "listens there",
-            "Unset NCCL_COMM_ID on the minter (also look into nccl.conf).",
+            "Unset NCCL_COMM_ID on the minter (check nccl.conf too).",
         )
     root = root_of(raw)
     if root.known and root.port == 0:
         raise Refused(
             ErrorCode.UNROUTABLE_ROOT,
-            f"the unique id's root has port 0 (at {root.host}): nobody listens there",
+            f"the unique id's root has port 0 (at {root.host}): nothing listens there",
             "Mint the id with ncclGetUniqueId on the minter.",
         )
-
-
-ATTEMPTS_KEPT = 4
-"""This many finished attempts of a communicator are kept. Older ones only raise `Group.floor`."""
-
-RECORD_BYTES = 3_000
-ID_BYTES = 250
-RANK_BYTES = 550
-WAIT_BYTES = 650
-NEXT_BYTES = 100
-"""The memory of an attempt, of each of its ids, ranks and waits, and of an entry in `Group.next`."""
-
-SHOWN_MAX = 8
-"""Messages name at most this many ranks, because people do not read longer lists."""
 
 
 class AttemptState(enum.Enum):
@@ -185,7 +187,7 @@ class Rank:
     """The process, as messages name it."""
     host: str
     asked_at: float
-    told_at: float | None = None
+    mint_asked_at: float | None = None
     """The time at which it was asked to mint."""
     fetched: bool = False
     ready: bool = False
@@ -294,9 +296,6 @@ class Communicators:
         self._serial = 0
         self.bytes_used = 0
 
-    def __repr__(self) -> str:
-        return f"Ids({len(self.groups)} groups, {len(self._active)} active)"
-
     def attempts(self) -> list[Attempt]:
         """Return all attempts that are kept, oldest group first."""
         return [r for group in self.groups.values() for r in group.attempts.values()]
@@ -345,7 +344,7 @@ class Communicators:
         if len(self._active) >= limits.NCCL_GROUPS_MAX:
             raise Refused(
                 ErrorCode.LIMIT_EXCEEDED,
-                f"{limits.NCCL_GROUPS_MAX} communicators of this generation are in the making",
+                f"{limits.NCCL_GROUPS_MAX} communicators of this generation are being created",
             )
         group = self.groups.get(attempt.group)
         if group is None:
@@ -376,7 +375,7 @@ class Communicators:
         elif known.session_id != rank.session_id:
             raise Refused(
                 ErrorCode.DUPLICATE_RANK,
-                f"rank {number} of communicator {attempt.group!r} is {known.who} already; "
+                f"rank {number} of communicator {attempt.group!r} is already taken by {known.who}; "
                 f"{rank.who} asks for the same rank",
                 "Give each process its own rank in the communicator.",
             )
@@ -386,9 +385,6 @@ class Communicators:
         attempt.waits[wait.waiter] = wait
         self._waits[wait.waiter] = attempt
         self.bytes_used += WAIT_BYTES
-
-    def waiting(self, waiter: Waiter) -> bool:
-        return waiter in self._waits
 
     def waiters(self) -> list[Waiter]:
         return list(self._waits)
@@ -448,25 +444,21 @@ class Communicators:
         return waits
 
     def _make_room(self) -> None:
-        """Evict a finished communicator, so that names with a step number cannot fill the memory."""
+        """Evict a finished communicator, so that numbered names cannot fill the memory."""
         if len(self.groups) >= limits.NCCL_GROUPS_MAX and not self._drop_finished():
             raise Refused(
                 ErrorCode.LIMIT_EXCEEDED,
-                f"this generation has {limits.NCCL_GROUPS_MAX} communicators in the making",
+                f"this generation has {limits.NCCL_GROUPS_MAX} unfinished communicators",
             )
 
     def _drop_finished(self, but: str = "") -> bool:
-        """Evict the oldest communicator without an active attempt. Returns False if there is none."""
+        """Evict the oldest finished communicator. Returns False if there is none."""
         for name, group in self.groups.items():
             if name != but and all(attempt.state.over for attempt in group.attempts.values()):
                 self.bytes_used -= self.groups.pop(name).size()
                 self.dropped.append(name)
                 return True
         return False
-
-
-IDS_SEEN_MAX = 65_536
-"""This many fingerprints are kept for each run, which covers days of communicators."""
 
 
 class SeenIds:

@@ -31,7 +31,7 @@ Waiter = tuple[int, int]
 """(session id, request id)."""
 
 
-Reading = KvGet | KvWait | KvMultiGet
+Read = KvGet | KvWait | KvMultiGet
 """Requests that may wait for keys."""
 
 
@@ -49,19 +49,19 @@ class KeyWait:
     """A request that waits."""
 
     waiter: Waiter
-    ask: Reading
+    ask: Read
     serial: int
     """Waits that end together are answered in this order."""
     size: int
     at: int = 0
-    """The index of the one missing key that it watches. Watching all takes five times the memory."""
+    """The index of the missing key that it watches. Watching all takes five times the memory."""
 
     @property
     def key(self) -> str:
         return keys_of(self.ask)[self.at]
 
 
-def wait_bytes(ask: Reading) -> int:
+def wait_bytes(ask: Read) -> int:
     """The memory that a request takes while it waits."""
     keys = keys_of(ask)
     # Python takes up to four bytes for every character of a text that is not ASCII.
@@ -69,7 +69,7 @@ def wait_bytes(ask: Reading) -> int:
     return WAIT_BYTES + WAITED_KEY_BYTES * len(keys) + text
 
 
-def keys_of(ask: Reading) -> list[str]:
+def keys_of(ask: Read) -> list[str]:
     return [ask.key] if isinstance(ask, KvGet) else ask.keys
 
 
@@ -99,7 +99,7 @@ class KeySpace:
         """Each wait under the one missing key that it watches."""
         self._serial = 0
         self._order: list[str] | None = None
-        """The sorted keys as of the last listing. Writes pay nothing for it before the first one."""
+        """The sorted keys as of the last listing. Writes skip this until the first one."""
         self._moved: dict[str, None] = {}
         """Keys that were created or deleted since the last listing."""
 
@@ -190,10 +190,12 @@ class KeySpace:
         elif _DECIMAL.fullmatch(entry.value):
             old = int(entry.value)
         else:
-            raise Refused(ErrorCode.NOT_A_NUMBER, f"the value of key {key!r} is no decimal number")
+            raise Refused(
+                ErrorCode.NOT_A_NUMBER, f"the value of key {key!r} is not a decimal number"
+            )
         total = old + delta
         if not INT64_MIN <= total <= INT64_MAX:
-            raise Refused(ErrorCode.NOT_A_NUMBER, f"counter {key!r} would leave 64 bits")
+            raise Refused(ErrorCode.NOT_A_NUMBER, f"counter {key!r} would overflow 64 bits")
         return total, self.put(key, b"%d" % total, total)
 
     def append(self, key: str, value: bytes) -> tuple[int, Sequence[KeyWait]]:
@@ -230,7 +232,7 @@ class KeySpace:
 
     # --- waits --------------------------------------------------------------------------------
 
-    def wait(self, waiter: Waiter, ask: Reading) -> None:
+    def wait(self, waiter: Waiter, ask: Read) -> None:
         """Wait for all keys of a request. At least one of them must be missing."""
         size = wait_bytes(ask)
         if self._quota.wait_bytes + size > limits.WAIT_BYTES_PER_RUN_MAX:

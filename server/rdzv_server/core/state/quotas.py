@@ -9,6 +9,20 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, KvSwapped, Released
 from rdzv_server.core.state.refusal import RefusedUnread
 
+LargeReply = KvSwapped | Released
+"""Recorded replies that can carry values. The others are small, so only their count is limited."""
+
+LARGE_REPLIES = frozenset(LargeReply.__args__)
+
+ITEM_BYTES = 50
+"""Memory of one rank or payload in the lists of a reply, without the payload's own bytes."""
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+SHARES = 2
+"""A table holds this many times the limit of one run, so a run evicts at most the older half."""
+
 
 class Quota:
     """Counts the keys and bytes of several key spaces against one limit.
@@ -22,7 +36,7 @@ class Quota:
         self.bytes_max, self.keys_max = bytes_max, keys_max
         self.bytes_used = self.keys_used = 0
         self.wait_bytes = 0
-        """Waits for keys have their own limit, so that they never block the write that ends them."""
+        """Waits for keys have their own limit, so they never block the write that ends them."""
 
     def allows(self, grown_bytes: int, new_keys: int) -> bool:
         """True if a change fits. A change that adds nothing always fits."""
@@ -36,15 +50,6 @@ class Quota:
         self.keys_used += new_keys
         assert self.bytes_used >= 0, "more bytes given back than taken"
         assert self.keys_used >= 0, "more keys given back than taken"
-
-
-LargeReply = KvSwapped | Released
-"""Recorded replies that can carry values. The others are small, so limiting their number is enough."""
-
-LARGE_REPLIES = frozenset(LargeReply.__args__)
-
-ITEM_BYTES = 50
-"""Memory of one rank or payload in the lists of a reply, without the payload's own bytes."""
 
 
 def has_content(reply: LargeReply) -> bool:
@@ -95,7 +100,7 @@ class Account:
             self.pointers.pop(id(reply), None)
 
     def check_room_for_reply(self, run_id: str) -> None:
-        """Raise if the quota is used up. Call it before a request with a large reply has an effect."""
+        """Raise if the quota is used up. Call it before a request changes anything."""
         if self.reply_bytes >= limits.REPLY_BYTES_PER_RUN_MAX:
             raise RefusedUnread(
                 ErrorCode.LIMIT_EXCEEDED,
@@ -103,13 +108,6 @@ class Account:
                 f"replies; the limit is {limits.REPLY_BYTES_PER_RUN_MAX}",
                 "Try again after the next heartbeat, and have fewer large calls in flight.",
             )
-
-
-K = TypeVar("K")
-V = TypeVar("V")
-
-SHARES = 2
-"""A table holds this many times the limit of one run, so one run can evict at most the older half."""
 
 
 class BoundedTable(Mapping[K, V]):

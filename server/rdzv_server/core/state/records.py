@@ -15,12 +15,18 @@ from rdzv_proto.messages import Address, Ended, Fence, Launch, Policy
 Key = tuple[str | int, ...]
 """The kind of a record, followed by the values that identify it."""
 
+OF_RUN, OF_GENERATION = 0, 1
+"""The scope in the record key of a value or a barrier."""
+
+SESSIONS_RESERVED = 1_000
+"""Session ids are reserved in blocks, so only one new session in a thousand writes the counter."""
+
 
 class _Stored(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Base of all records."""
 
 
-class StoredMeta(_Stored, frozen=True, array_like=True):
+class StoredMeta(_Stored, frozen=True):
     """The counters of the server itself."""
 
     epoch: int
@@ -30,7 +36,7 @@ class StoredMeta(_Stored, frozen=True, array_like=True):
     later_epoch: int = 0
 
 
-class StoredSession(_Stored, frozen=True, array_like=True):
+class StoredSession(_Stored, frozen=True):
     """A session and its membership."""
 
     role: str
@@ -48,7 +54,7 @@ class StoredSession(_Stored, frozen=True, array_like=True):
     member: "StoredMember | None" = None
 
 
-class StoredMember(_Stored, frozen=True, array_like=True):
+class StoredMember(_Stored, frozen=True):
     """A node's part in its run."""
 
     order: int
@@ -58,7 +64,7 @@ class StoredMember(_Stored, frozen=True, array_like=True):
     successor: bool = False
 
 
-class StoredRun(_Stored, frozen=True, array_like=True):
+class StoredRun(_Stored, frozen=True):
     """A run, without its generation."""
 
     number: int
@@ -76,7 +82,7 @@ class StoredRun(_Stored, frozen=True, array_like=True):
     kv_abandoned: bool = False
 
 
-class StoredParticipant(_Stored, frozen=True, array_like=True):
+class StoredParticipant(_Stored, frozen=True):
     """A row of a member table."""
 
     node_id: str
@@ -86,7 +92,7 @@ class StoredParticipant(_Stored, frozen=True, array_like=True):
     address: Address
 
 
-class StoredGeneration(_Stored, frozen=True, array_like=True):
+class StoredGeneration(_Stored, frozen=True):
     """The part of a generation that is fixed when it forms."""
 
     fence: Fence
@@ -100,21 +106,21 @@ class StoredGeneration(_Stored, frozen=True, array_like=True):
     launches: tuple[Launch, ...] = ()
 
 
-class StoredEnd(_Stored, frozen=True, array_like=True):
+class StoredEnd(_Stored, frozen=True):
     """The part of a generation that changes after it has formed."""
 
     finished: list[int]
     ended: Ended | None
 
 
-class StoredEntry(_Stored, frozen=True, array_like=True):
+class StoredEntry(_Stored, frozen=True):
     """The value of a key."""
 
     revision: int
     value: bytes
 
 
-class StoredBarrier(_Stored, frozen=True, array_like=True):
+class StoredBarrier(_Stored, frozen=True):
     """The progress of a barrier."""
 
     where: str
@@ -122,7 +128,7 @@ class StoredBarrier(_Stored, frozen=True, array_like=True):
     had: dict[int, int]
 
 
-class StoredDecision(_Stored, frozen=True, array_like=True):
+class StoredDecision(_Stored, frozen=True):
     """The result of a barrier round, and the requests that it answered."""
 
     of: str
@@ -132,7 +138,7 @@ class StoredDecision(_Stored, frozen=True, array_like=True):
     answered: list[tuple[int, int]]
 
 
-class StoredAttempt(_Stored, frozen=True, array_like=True):
+class StoredAttempt(_Stored, frozen=True):
     """One attempt to create a communicator. It lists the holders of ids, but never an id."""
 
     attempt: int
@@ -150,7 +156,7 @@ class StoredAttempt(_Stored, frozen=True, array_like=True):
     revoked: list[int]
 
 
-class StoredGroup(_Stored, frozen=True, array_like=True):
+class StoredGroup(_Stored, frozen=True):
     """A communicator's attempts."""
 
     floor: int
@@ -158,7 +164,7 @@ class StoredGroup(_Stored, frozen=True, array_like=True):
     attempts: list[StoredAttempt]
 
 
-class StoredFenced(_Stored, frozen=True, array_like=True):
+class StoredFenced(_Stored, frozen=True):
     """A process that may never come back."""
 
     run: str
@@ -167,15 +173,15 @@ class StoredFenced(_Stored, frozen=True, array_like=True):
     token_hash: bytes
 
 
-class StoredLost(_Stored, frozen=True, array_like=True):
-    """The last process of a node that was lost. It may return until another one replaces it."""
+class StoredLost(_Stored, frozen=True):
+    """The last process of a node that was lost. It may return until it is replaced."""
 
     session: int
     incarnation: bytes
     token_hash: bytes
 
 
-class StoredSeen(_Stored, frozen=True, array_like=True):
+class StoredSeen(_Stored, frozen=True):
     """The fingerprint of a unique id that was used."""
 
     digest: bytes
@@ -212,10 +218,3 @@ def key_bytes(key: Key) -> bytes:
 def key_of(data: bytes) -> Key:
     kind, _, rest = data.partition(b"\0")
     return (kind.decode(), *unpack(rest, list))
-
-
-OF_RUN, OF_GENERATION = 0, 1
-"""The scope in the record key of a value or a barrier."""
-
-SESSIONS_RESERVED = 1_000
-"""Session ids are reserved in blocks, so only one new session in a thousand writes the counter."""

@@ -20,15 +20,28 @@ from rdzv_server.core.state.communicators import Communicators
 from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.quotas import Quota
 from rdzv_server.core.state.records import OF_GENERATION, OF_RUN, Key
-from rdzv_server.core.state.sessions import (
-    Kind,
-    Member,
-    Session,
-)
+from rdzv_server.core.state.sessions import Kind, Member, Session
 from rdzv_server.core.state.tcpstore import Store
 
 HISTORY_LINES_MAX = 64
 """This covers several generations. The memory of a run must not grow with its age."""
+
+BURST_S = 0.1
+"""Connections that break within this time of the first one have a common cause."""
+
+BURST_GAP_S = 0.03
+"""A burst goes on while each disconnect follows the last within this time. The server reads
+thousands of them one by one, between the hellos of nodes that are already back.
+"""
+
+BURST_MIN = 3
+"""Two broken connections are still more likely two dead nodes."""
+
+FLAPS_MAX = 3
+"""This many flaps within one window start a hold. One or two are ordinary bad luck."""
+
+HOLD_WINDOWS_MAX = 8
+"""The longest hold, in windows: 80 minutes by default. A repaired node must get in eventually."""
 
 
 class History:
@@ -44,18 +57,6 @@ class History:
 
     def __str__(self) -> str:
         return "\n".join(f"{t:12.3f}  {line}" for t, line in self._lines)
-
-
-TOGETHER_S = 0.1
-"""Connections that break within this time of the first one have a common cause."""
-
-NEXT_S = 0.03
-"""A burst goes on while each disconnect follows the last within this time. The server reads
-thousands of them one by one, between the hellos of nodes that are already back.
-"""
-
-TOGETHER_MIN = 3
-"""Two broken connections are still more likely two dead nodes."""
 
 
 @dataclass(slots=True)
@@ -83,7 +84,7 @@ class Disconnects:
 
     def add(self, session_id: int, now: float) -> None:
         """Count a broken connection. After a pause, it starts a new burst."""
-        if now - self._began > TOGETHER_S and now - self._last > NEXT_S:
+        if now - self._began > BURST_S and now - self._last > BURST_GAP_S:
             self._began, self.reported = now, False
             self._away.clear()
             self._new.clear()
@@ -103,14 +104,7 @@ class Disconnects:
 
     def is_network(self, members: int) -> bool:
         """True if the burst covers more than half of the members, and more than a few."""
-        return len(self._away) >= TOGETHER_MIN and 2 * len(self._away) > members
-
-
-FLAPS_MAX = 3
-"""Flaps within one window that start a hold. One or two are ordinary bad luck with a replacement."""
-
-HOLD_WINDOWS_MAX = 8
-"""The longest hold, in windows: 80 minutes by default. A repaired node must get in eventually."""
+        return len(self._away) >= BURST_MIN and 2 * len(self._away) > members
 
 
 @dataclass(slots=True)
@@ -156,11 +150,11 @@ class Flaps:
         return now < self.held_until
 
     def explain(self, now: float) -> str:
-        """Describe the hold in whole minutes, since every new text is pushed to all waiting nodes."""
+        """Describe the hold in whole minutes, since each new text is pushed to waiting nodes."""
         minutes = max(1, math.ceil(round(self.held_until - now) / 60))
         return (
-            f"newcomers are held back for up to {minutes} min: {self.count} times a node joined and "
-            f"was soon gone again, last {self._last_node}; see that node's log"
+            f"newcomers are held back for up to {minutes} min: {self.count} times a node joined "
+            f"and was soon gone again, last {self._last_node}; see that node's log"
         )
 
 

@@ -27,23 +27,11 @@ from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
 from rdzv_server.core.state.tcpstore import Store, StoreClient
 
-
-@dataclass(slots=True)
-class Totals:
-    """Counters since the start of the server. Only the metrics read them."""
-
-    generations_formed: int = 0
-    generations_ended: Counter[str] = field(default_factory=Counter)
-    """By kind (`Ended.kind`)."""
-    rounds_released: int = 0
-    rounds_failed: int = 0
-
-
 FENCED_KEPT_MAX = 10_000
-"""Fenced sessions that are kept for each run, so that their processes learn why they were cut off."""
+"""Each run keeps this many fenced sessions, so that their processes learn what happened."""
 
 TOMBSTONES_MAX = 10_000
-"""Forgotten runs whose last generation number is kept. Evicting one raises the floor for all."""
+"""This many forgotten runs keep their generation number. Evicting one raises the floor for all."""
 
 DeadlineKey = tuple[str, str | int, int]
 """One of ("session", id, 0), ("hello" or "idle", connection, 0), ("run" or "forget", run id, 0),
@@ -59,6 +47,17 @@ class Marks:
     pending: dict[records.Key, None] = field(default_factory=dict)
     deferred: dict[records.Key, None] = field(default_factory=dict)
     """These changes only free space, so they wait until something else must be written."""
+
+
+@dataclass(slots=True)
+class Totals:
+    """Counters since the start of the server. Only the metrics read them."""
+
+    generations_formed: int = 0
+    generations_ended: Counter[str] = field(default_factory=Counter)
+    """By kind (`Ended.kind`)."""
+    rounds_released: int = 0
+    rounds_failed: int = 0
 
 
 class Tables:
@@ -87,8 +86,8 @@ class Tables:
         self.fenced: BoundedTable[int, records.StoredFenced] = BoundedTable()
         """Superseded sessions by their id."""
         self.lost: BoundedTable[tuple[str, str], records.StoredLost] = BoundedTable()
-        """The last process of each (run, node) whose session ended and that has no successor yet."""
-        self.superseded: OrderedDict[tuple[str, str, bytes], None] = OrderedDict()
+        """The last process of each (run, node) whose session ended, until it has a successor."""
+        self.superseded: set[tuple[str, str, bytes]] = set()
         """The (run, node, incarnation) of each fenced session. It may never come back."""
         self.runs: dict[str, Run] = {}
         self.ids_seen = SeenIds()
@@ -141,6 +140,8 @@ class Tables:
             for other in run.rivals.values():
                 self.save("session", other.session.id)
 
+    # --- sessions -----------------------------------------------------------------------------
+
     def next_session(self) -> int:
         """Return a session id that is unique in this epoch, even across restarts."""
         self.session_last += 1
@@ -164,7 +165,7 @@ class Tables:
         if not session.account.sessions.total():
             del self.accounts[session.run_id]
 
-    # --- outbox -----------------------------------------------------------------------------
+    # --- effects ----------------------------------------------------------------------------
 
     def push(self, session: Session, message: AnyPush) -> None:
         """Send a push if the session has a connection; pushes are never kept."""
@@ -332,7 +333,7 @@ class Tables:
         if not unused:
             raise Refused(
                 ErrorCode.LIMIT_EXCEEDED,
-                f"run {for_run!r} has no place: this server already holds {limits.RUNS_MAX} runs "
+                f"no room for run {for_run!r}: this server already holds {limits.RUNS_MAX} runs "
                 "that are in use",
                 "Wait until a run ends, or use another server.",
             )
@@ -352,13 +353,15 @@ class Tables:
         self.dirty[run.id] = None
         self.save("run", run.id)
 
+    # --- what outlives a run ------------------------------------------------------------------
+
     def fence_session(self, session: Session) -> None:
         """Record that a process was superseded, so that its incarnation can never come back."""
         lost = records.StoredLost(session.id, session.incarnation, session.token_hash)
         self._fence(session.run_id, session.node_id, lost)
 
     def remember_lost(self, session: Session) -> None:
-        """Record that a node's session ended. Its process may return until another one replaces it."""
+        """Record that a node's session ended. Its process may return until it is replaced."""
         key = (session.run_id, session.node_id)
         lost = records.StoredLost(session.id, session.incarnation, session.token_hash)
         self.lost.add(session.run_id, key, lost)
@@ -377,10 +380,10 @@ class Tables:
     def _fence(self, run_id: str, node_id: str, old: records.StoredLost) -> None:
         fenced = records.StoredFenced(run_id, node_id, old.incarnation, old.token_hash)
         self.fenced.add(run_id, old.session, fenced)
-        self.superseded[(run_id, node_id, old.incarnation)] = None
+        self.superseded.add((run_id, node_id, old.incarnation))
         self.save("fenced", old.session)
         for number, first in self.fenced.trim(run_id, FENCED_KEPT_MAX):
-            self.superseded.pop((first.run, first.node_id, first.incarnation), None)
+            self.superseded.discard((first.run, first.node_id, first.incarnation))
             self.save("fenced", number)
 
     def remember_id(self, seen: records.StoredSeen) -> None:

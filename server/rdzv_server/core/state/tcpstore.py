@@ -13,37 +13,21 @@ from typing import Generic, TypeVar
 
 from rdzv_proto import limits, tcpstore
 from rdzv_proto.messages import Fence
-from rdzv_proto.tcpstore import (
-    Add,
-    AnyRequest,
-    Append,
-    BadRequestError,
-    Barrier,
-    CancelWait,
-    Check,
-    CompareSet,
-    DeleteKey,
-    Get,
-    GetNumKeys,
-    ListKeys,
-    MultiGet,
-    MultiSet,
-    Parser,
-    Ping,
-    QueueLen,
-    QueuePop,
-    QueuePush,
-    Set,
-    Wait,
-    blob,
-    number,
-)
+from rdzv_proto.tcpstore import AnyRequest, BadRequestError, Parser, blob, number
 from rdzv_server.core.state.quotas import Quota
 
 C = TypeVar("C", bound=Hashable)
 
-Reading = Get | MultiGet | Check | GetNumKeys | ListKeys | QueueLen
-Writing = Set | MultiSet | Add | CompareSet | Append | DeleteKey | QueuePush | QueuePop
+_Write = (
+    tcpstore.Set
+    | tcpstore.MultiSet
+    | tcpstore.Add
+    | tcpstore.CompareSet
+    | tcpstore.Append
+    | tcpstore.DeleteKey
+    | tcpstore.QueuePush
+    | tcpstore.QueuePop
+)
 
 _NUMBER_BYTES = 20
 """The longest decimal number of 64 bits."""
@@ -54,7 +38,7 @@ WAITER_BYTES = 110
 
 
 @dataclass(slots=True, eq=False)
-class Pending(Generic[C]):
+class StoreWait(Generic[C]):
     """A WAIT or BARRIER request that is blocked."""
 
     client: C
@@ -69,8 +53,8 @@ class StoreFullError(BadRequestError):
 
     def __init__(self, quota: Quota) -> None:
         super().__init__(
-            f"the run's stores would exceed {quota.bytes_max} bytes or {quota.keys_max} keys; start "
-            "rdzv-server with a larger --store-mib, or use worker_store=rank0"
+            f"the run's stores would exceed {quota.bytes_max} bytes or {quota.keys_max} keys; "
+            f"start rdzv-server with a larger --store-mib, or use worker_store=rank0"
         )
 
 
@@ -80,12 +64,12 @@ class StoreKeys(Generic[C]):
     __slots__ = (
         "_bytes",
         "_keys",
-        "_pending",
         "_queues",
         "_quota",
         "_values",
         "_wait_bytes",
         "_waiters",
+        "_waits",
         "_woken",
     )
 
@@ -93,8 +77,8 @@ class StoreKeys(Generic[C]):
         self._quota = quota
         self._values: dict[bytes, bytes | bytearray] = {}
         self._queues: dict[bytes, deque[bytes]] = {}
-        self._pending: dict[C, Pending[C]] = {}
-        self._waiters: dict[bytes, dict[Pending[C], None]] = {}
+        self._waits: dict[C, StoreWait[C]] = {}
+        self._waiters: dict[bytes, dict[StoreWait[C], None]] = {}
         """The waits for each key, oldest first."""
         self._woken: list[C] = []
         self._bytes = self._keys = self._wait_bytes = 0
@@ -111,7 +95,7 @@ class StoreKeys(Generic[C]):
     @property
     def waiting(self) -> int:
         """The number of blocked clients."""
-        return len(self._pending)
+        return len(self._waits)
 
     def do(self, client: C, ask: AnyRequest) -> bytes:
         """Execute a request and return its answer, which is empty if it blocks or has none.
@@ -120,16 +104,26 @@ class StoreKeys(Generic[C]):
         changes nothing.
         """
         match ask:
-            case Get() | MultiGet() | Check() | GetNumKeys() | ListKeys() | QueueLen():
-                return self._read(ask)
-            case Wait():
+            case tcpstore.Get():
+                return blob(self._values.get(ask.key, b""))
+            case tcpstore.MultiGet():
+                return self._multi_get(ask.keys)
+            case tcpstore.Check():
+                return tcpstore.YES if all(map(self._present, ask.keys)) else tcpstore.NO
+            case tcpstore.GetNumKeys():
+                return number(len(self._values))
+            case tcpstore.ListKeys():
+                return number(len(self._values)) + b"".join(map(blob, self._values))
+            case tcpstore.QueueLen():
+                return number(len(self._queues.get(ask.key, ())))
+            case tcpstore.Wait():
                 return self._wait(client, ask.keys)
-            case Barrier():
+            case tcpstore.Barrier():
                 return self._barrier(client, ask)
-            case CancelWait():
+            case tcpstore.CancelWait():
                 self.drop(client)
                 return tcpstore.NO
-            case Ping():
+            case tcpstore.Ping():
                 return tcpstore.nonce(ask.nonce)
             case _:
                 return self._write(ask)
@@ -143,13 +137,13 @@ class StoreKeys(Generic[C]):
 
     def drop(self, client: C) -> None:
         """Cancel the wait of a client. Its arrivals at barriers stay counted."""
-        pending = self._pending.pop(client, None)
-        if pending is None:
+        wait = self._waits.pop(client, None)
+        if wait is None:
             return
-        self._account(-pending.cost_bytes, 0)
-        self._account_waits(-pending.table_bytes)
-        for key in pending.missing:
-            self._unlist(pending, key)
+        self._account(-wait.cost_bytes, 0)
+        self._account_waits(-wait.table_bytes)
+        for key in wait.missing:
+            self._unlist(wait, key)
 
     def clear(self) -> None:
         """Forget everything and give its quota back."""
@@ -157,44 +151,29 @@ class StoreKeys(Generic[C]):
         self._account_waits(-self._wait_bytes)
         self._values.clear()
         self._queues.clear()
-        self._pending.clear()
+        self._waits.clear()
         self._waiters.clear()
         self._woken.clear()
 
     # --- values -------------------------------------------------------------------------------
 
-    def _read(self, ask: Reading) -> bytes:
+    def _write(self, ask: _Write) -> bytes:
         match ask:
-            case Get():
-                return blob(self._values.get(ask.key, b""))
-            case MultiGet():
-                return self._multi_get(ask.keys)
-            case Check():
-                return tcpstore.YES if all(map(self._present, ask.keys)) else tcpstore.NO
-            case GetNumKeys():
-                return number(len(self._values))
-            case ListKeys():
-                return number(len(self._values)) + b"".join(map(blob, self._values))
-            case QueueLen():
-                return number(len(self._queues.get(ask.key, ())))
-
-    def _write(self, ask: Writing) -> bytes:
-        match ask:
-            case Set():
+            case tcpstore.Set():
                 self._put({ask.key: ask.value})
-            case MultiSet():
+            case tcpstore.MultiSet():
                 self._put(dict(zip(ask.keys, ask.values, strict=True)))
-            case Add():
+            case tcpstore.Add():
                 return number(self._add(ask.key, ask.delta))
-            case CompareSet():
+            case tcpstore.CompareSet():
                 return self._compare_set(ask)
-            case Append():
+            case tcpstore.Append():
                 self._append(ask.key, ask.value)
-            case DeleteKey():
+            case tcpstore.DeleteKey():
                 return number(self._delete(ask.key))
-            case QueuePush():
+            case tcpstore.QueuePush():
                 self._push(ask.key, ask.value)
-            case QueuePop():
+            case tcpstore.QueuePop():
                 return self._pop(ask.key)
         return b""
 
@@ -219,17 +198,15 @@ class StoreKeys(Generic[C]):
         self._account(grown, added)
 
     def _add(self, key: bytes, delta: int) -> int:
-        total = delta
-        if key in self._values:
-            total = tcpstore.wrapped(self._number(key) + delta)
+        total = self._sum(key, delta)
         self._put({key: b"%d" % total})
         return total
 
-    def _number(self, key: bytes) -> int:
-        value = tcpstore.counter(self._values[key])
+    def _sum(self, key: bytes, delta: int) -> int:
+        value = tcpstore.counter(self._values.get(key, b"0"))
         if value is None:
-            raise BadRequestError("the value of a counter is no 64-bit number")
-        return value
+            raise BadRequestError("the value of a counter is not a 64-bit number")
+        return tcpstore.wrapped(value + delta)
 
     def _append(self, key: bytes, value: bytes) -> None:
         old = self._values.get(key)
@@ -243,7 +220,7 @@ class StoreKeys(Generic[C]):
         self._account(len(value), 0)
         self._wake(key)
 
-    def _compare_set(self, ask: CompareSet) -> bytes:
+    def _compare_set(self, ask: tcpstore.CompareSet) -> bytes:
         present = self._values.get(ask.key)
         if present is None and ask.expected:
             answer: bytes | bytearray = ask.expected  # c10d depends on it
@@ -277,8 +254,8 @@ class StoreKeys(Generic[C]):
         self._check(grown, 1)
         self._queues.setdefault(key, deque()).append(value)
         self._account(grown, 1)
-        for pending in list(self._waiters.get(key, ())):
-            if self._seen(pending, key):
+        for wait in list(self._waiters.get(key, ())):
+            if self._seen(wait, key):
                 break  # one value, one waiter
 
     def _pop(self, key: bytes) -> bytes:
@@ -304,11 +281,9 @@ class StoreKeys(Generic[C]):
         self._block(client, missing)
         return b""
 
-    def _barrier(self, client: C, ask: Barrier) -> bytes:
+    def _barrier(self, client: C, ask: tcpstore.Barrier) -> bytes:
         self.drop(client)
-        count = 1
-        if ask.key in self._values:
-            count = tcpstore.wrapped(self._number(ask.key) + 1)
+        count = self._sum(ask.key, 1)
         if count >= ask.world_size:
             self._put({ask.key: b"%d" % count})
             return tcpstore.YES
@@ -327,31 +302,29 @@ class StoreKeys(Generic[C]):
         if len(missing) > 1 and self._quota.wait_bytes + grown > room:
             raise StoreFullError(self._quota)
         self._account_waits(grown)
-        pending = self._pending[client] = Pending(client, missing, cost, own)
+        wait = self._waits[client] = StoreWait(client, missing, cost, own)
         self._account(cost, 0)
         for key in missing:
-            self._waiters.setdefault(key, {})[pending] = None
+            self._waiters.setdefault(key, {})[wait] = None
 
     def _wake(self, key: bytes) -> None:
         if key in self._waiters:
-            for pending in list(self._waiters[key]):
-                self._seen(pending, key)
+            for wait in list(self._waiters[key]):
+                self._seen(wait, key)
 
-    def _seen(self, pending: Pending[C], key: bytes) -> bool:
+    def _seen(self, wait: StoreWait[C], key: bytes) -> bool:
         """Tick off a key, even if it is deleted later. Returns True if the wait is complete."""
-        del pending.missing[key]
-        self._unlist(pending, key)
-        if pending.missing:
+        del wait.missing[key]
+        self._unlist(wait, key)
+        if wait.missing:
             return False
-        del self._pending[pending.client]
-        self._account(-pending.cost_bytes, 0)
-        self._account_waits(-pending.table_bytes)
-        self._woken.append(pending.client)
+        self.drop(wait.client)
+        self._woken.append(wait.client)
         return True
 
-    def _unlist(self, pending: Pending[C], key: bytes) -> None:
+    def _unlist(self, wait: StoreWait[C], key: bytes) -> None:
         waiters = self._waiters[key]
-        del waiters[pending]
+        del waiters[wait]
         if not waiters:
             del self._waiters[key]
             self._account_waits(-WAITED_KEY_BYTES)
@@ -370,105 +343,6 @@ class StoreKeys(Generic[C]):
         self._bytes += grown_bytes
         self._keys += new_keys
         self._quota.take(grown_bytes, new_keys)
-
-
-_UNIQUE_ID = re.compile(
-    rb"(?:.*//)?cuda//(?:(?P<count>\d{1,18})|(?P<low>\d{1,9}):(?P<high>\d{1,9})"
-    rb"|UniqueNCCLID:(?P<root>\d{1,9}))",
-    re.DOTALL,
-)
-"""A counter for each communicator of a group, a pair of ranks for a single send and receive, or one
-of several roots of a large communicator."""
-
-_DEFAULT_GROUP = re.compile(rb"/default_pg/\d+//(?:cpu|cuda)//")
-"""Only here are the ranks in keys those of the whole job."""
-
-_OWN_RANK = re.compile(rb"/default_pg/\d+//(?:cpu//\d+/|cuda//UniqueNCCLID:)(?P<rank>\d{1,9})")
-"""These keys contain the rank that sets them: gloo's addresses, and NCCL ids with several roots.
-Only the default process group uses global ranks.
-"""
-
-FETCHES_MAX = 1_000_000
-"""Noted (key, client) pairs of one store: the largest default group a few times over."""
-
-
-@dataclass(slots=True, eq=False)
-class Exchange(Generic[C]):
-    """One unique id."""
-
-    key: bytes
-    minter: C
-    published_at: float
-    attempt: int = 0
-    """How often the key was set before: a second id under one key is a stale one for somebody."""
-    fetched: dict[C, None] = field(default_factory=dict)
-    pair: tuple[int, int] | None = None
-    """The two ranks of its group that a send and receive is between."""
-
-    @property
-    def of_all(self) -> bool:
-        """All ranks of the job need this id."""
-        return self.pair is None and _DEFAULT_GROUP.match(self.key) is not None
-
-
-class Exchanges(Generic[C]):
-    """The unique ids that passed through one store, by key."""
-
-    __slots__ = ("_fetches", "by_key")
-
-    def __init__(self) -> None:
-        self.by_key: dict[bytes, Exchange[C]] = {}
-        self._fetches = 0
-
-    def published(self, key: bytes, size: int, client: C, t: float) -> None:
-        """A client set a key to a value of this size."""
-        if size != limits.NCCL_ID_BYTES:
-            self.deleted(key)
-            return
-        found = _UNIQUE_ID.fullmatch(key)
-        if found is None:
-            return
-        pair = None if found["low"] is None else (int(found["low"]), int(found["high"]))
-        old = self.by_key.pop(key, None)
-        if old is not None:
-            self._fetches -= len(old.fetched)
-        elif len(self.by_key) >= limits.NCCL_GROUPS_MAX:
-            oldest = self.by_key.pop(next(iter(self.by_key)))
-            self._fetches -= len(oldest.fetched)
-        attempt = 0 if old is None else old.attempt + 1
-        self.by_key[key] = Exchange(key, client, t, attempt, pair=pair)
-
-    def fetched(self, key: bytes, client: C) -> None:
-        """A client was given the value of a key."""
-        exchange = self.by_key.get(key)
-        if (
-            exchange is None
-            or client is exchange.minter
-            or client in exchange.fetched
-            or self._fetches >= FETCHES_MAX
-        ):
-            return
-        exchange.fetched[client] = None
-        self._fetches += 1
-
-    def clear(self) -> None:
-        """Forget everything."""
-        self.by_key.clear()
-        self._fetches = 0
-
-    def deleted(self, key: bytes) -> None:
-        """The key is gone, and its id with it."""
-        exchange = self.by_key.pop(key, None)
-        if exchange is not None:
-            self._fetches -= len(exchange.fetched)
-
-
-def rank_told_by(key: bytes) -> int | None:
-    """Return the global rank of the client that sets this key, if the key contains it."""
-    if not key.startswith(b"/default_pg/"):
-        return None
-    found = _OWN_RANK.fullmatch(key)
-    return None if found is None else int(found["rank"])
 
 
 SHARED = 0
@@ -526,9 +400,20 @@ class Store:
     """The number of clients that have ever connected."""
     hosts: frozenset[str] = frozenset()
     """A cache of the nodes' addresses. A server with authentication accepts only these."""
-    exchanges: Exchanges[StoreClient] = field(default_factory=Exchanges)
     refusals: int = 0
     """The number of refusals since the last one that was logged."""
-    refusal_told_at: float | None = None
-    told_full: bool = False
+    refusal_logged_at: float | None = None
+    notified_full: bool = False
     """The nodes were notified that the store is full."""
+
+
+_OWN_RANK = re.compile(rb"/default_pg/\d+//(?:cpu//\d+/|cuda//UniqueNCCLID:)(?P<rank>\d{1,9})")
+"""These keys contain the rank that sets them: gloo's addresses, and NCCL ids with several roots.
+Only the default process group uses global ranks.
+"""
+
+
+def rank_in_key(key: bytes) -> int | None:
+    """Return the global rank of the client that sets this key, if the key contains it."""
+    found = _OWN_RANK.fullmatch(key)
+    return None if found is None else int(found["rank"])

@@ -199,7 +199,7 @@ def test_a_timeout_set_through_cpp_is_the_patience_of_the_next_wait(
     began = calls.node.lab.now
     PrefixStore("p", store).set_timeout(timedelta(seconds=7))
     store.set_timeout(timedelta(seconds=7))
-    with pytest.raises(DistStoreError, match="nobody set 'store/nope' within 7"):
+    with pytest.raises(DistStoreError, match="no client set 'store/nope' within 7"):
         store.get("nope")
     assert 7 <= calls.node.lab.now - began < 9
 
@@ -239,7 +239,7 @@ def test_what_the_server_refuses_is_a_store_error_that_says_why(store: "RdzvStor
     from torch.distributed import DistStoreError
 
     store.set("a", "word")
-    with pytest.raises(DistStoreError, match="no decimal number"):
+    with pytest.raises(DistStoreError, match="not a decimal number"):
         store.add("a", 1)
 
 

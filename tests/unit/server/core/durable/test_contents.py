@@ -1,11 +1,11 @@
-"""A large reply is stored once, survives a restart, and goes with the last request that it answered."""
+"""A large reply is stored once, survives a restart, and is deleted with its last request."""
 
 import pytest
 
 from rdzv_proto import limits
 from rdzv_proto.messages import Barrier, Heartbeat, KvCas, KvSet, Released
 from rdzv_server.core.durable import contents
-from tests.lab import Lab, Node, policy
+from tests.lab import Lab, Node, expect
 
 LARGE = b"<" + b"x" * 5_000 + b">"
 GATHER = Barrier(name="b", of="count", count=4, timeout_ms=9_000, payload=b"")
@@ -28,13 +28,11 @@ def forgotten_gather(lab: Lab) -> list[Node]:
     return others
 
 
-def test_a_gather_that_left_the_history_is_stored_once_until_all_have_it() -> None:
-    lab = Lab()
+def test_a_gather_that_left_the_history_is_stored_once_until_all_have_it(lab: Lab) -> None:
     for node in forgotten_gather(lab):
         assert copies(lab) == 1
         lab.restart()
-        again = node.resume().ask(GATHER, 50)
-        assert isinstance(again, Released)
+        again = expect(Released, node.resume().ask(GATHER, 50))
         assert again.payloads == [LARGE, b"", b"", b""]
         node.ask(Heartbeat(acknowledged=50))
         node.ask(KvSet(key="k", value=b""), 60)
@@ -42,9 +40,8 @@ def test_a_gather_that_left_the_history_is_stored_once_until_all_have_it() -> No
 
 
 def test_the_copies_of_an_older_server_become_one_and_end_with_their_sessions(
-    monkeypatch: pytest.MonkeyPatch,
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lab = Lab()
     with monkeypatch.context() as older:
         older.setattr(contents, "INLINE_BYTES_MAX", 1 << 30)
         forgotten_gather(lab)
@@ -55,17 +52,15 @@ def test_the_copies_of_an_older_server_become_one_and_end_with_their_sessions(
     assert copies(lab) == 0
 
 
-def test_asking_for_a_past_round_again_and_again_stores_it_once_more() -> None:
-    lab = Lab()
-    (node,) = lab.world("a", rules=policy(1))
+def test_asking_for_a_past_round_again_and_again_stores_it_once_more(lab: Lab) -> None:
+    (node,) = lab.world("a")
     first = node.meet(payload=LARGE)
     for _ in range(10):
         assert node.meet(round=1) == first
     assert copies(lab) == 2
 
 
-def test_failed_swaps_store_the_value_once_more() -> None:
-    lab = Lab()
+def test_failed_swaps_store_the_value_once_more(lab: Lab) -> None:
     node = lab.node("a")
     node.ask(KvSet(key="k", value=LARGE))
     for _ in range(10):

@@ -1,4 +1,4 @@
-"""What is written after a step: what changed, once, and nothing else."""
+"""A step writes exactly the records that it changed."""
 
 import pytest
 
@@ -12,11 +12,11 @@ from rdzv_server.core.state import tables
 from rdzv_server.core.state.records import Key, StoredRun, StoredSession, key_bytes, key_of, unpack
 from rdzv_server.core.state.runs import keys_of_run
 from rdzv_server.core.state.tables import Marks
-from tests.lab import RUN, Lab, Node, beat_all, policy
+from tests.lab import RUN, Lab, beat_all, expect, policy
 
 
-class Watched(Lab):
-    """Notes what each step wrote."""
+class RecordingLab(Lab):
+    """Records what each step writes."""
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.written: list[dict[bytes, bytes | None]] = []
@@ -27,7 +27,7 @@ class Watched(Lab):
         super().apply(effects)
 
     def since(self) -> list[dict[bytes, bytes | None]]:
-        """Written since the last call."""
+        """Return the writes since the last call."""
         written, self.written = self.written, []
         return written
 
@@ -36,8 +36,8 @@ class Watched(Lab):
 
 
 @pytest.fixture
-def lab() -> Watched:
-    return Watched()
+def lab() -> RecordingLab:
+    return RecordingLab()
 
 
 def changes_of(lab: Lab) -> dict[bytes, bytes | None]:
@@ -45,28 +45,21 @@ def changes_of(lab: Lab) -> dict[bytes, bytes | None]:
 
 
 def marks_of(lab: Lab) -> Marks:
-    saves = lab.core.tables.marks
-    assert saves is not None
-    return saves
-
-
-def session_of(node: Node) -> int:
-    assert node.welcome is not None
-    return node.welcome.session
+    return expect(Marks, lab.core.tables.marks)
 
 
 # --- how much is written ----------------------------------------------------------------------
 
 
-def test_time_and_heartbeats_write_nothing(lab: Watched) -> None:
-    nodes = lab.world("a", "b", rules=policy(2))
+def test_time_and_heartbeats_write_nothing(lab: RecordingLab) -> None:
+    nodes = lab.world("a", "b")
     lab.since()
     beat_all(lab, nodes, 60)
     assert lab.since() == []
 
 
-def test_looking_writes_nothing(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
+def test_reads_write_nothing(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
     a.set("k")
     admin = lab.admin()
     lab.since()
@@ -81,8 +74,8 @@ def test_looking_writes_nothing(lab: Watched) -> None:
     assert lab.since() == []
 
 
-def test_a_write_to_a_key_writes_the_key_its_space_and_the_reply(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_write_to_a_key_writes_the_key_its_space_and_the_reply(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
     lab.since()
     a.set("k", b"v")
     assert [len(changes) for changes in lab.since()] == [3]
@@ -90,18 +83,18 @@ def test_a_write_to_a_key_writes_the_key_its_space_and_the_reply(lab: Watched) -
     assert lab.kinds() == {"key", "revision", "reply"}
 
 
-def test_a_repeated_request_writes_nothing(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_repeated_request_writes_nothing(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
     a.add("n", request_id=50)
-    told = len(lab.stored)
+    before = len(lab.stored)
     lab.since()
     a.add("n", request_id=50)
     assert lab.since() == []
-    assert len(lab.stored) == told
+    assert len(lab.stored) == before
 
 
-def test_a_connection_that_breaks_and_comes_back_writes_nothing(lab: Watched) -> None:
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_connection_that_breaks_and_comes_back_writes_nothing(lab: RecordingLab) -> None:
+    a, b = lab.world("a", "b")
     lab.since()
     a.lose()
     lab.advance(0.5)
@@ -110,8 +103,8 @@ def test_a_connection_that_breaks_and_comes_back_writes_nothing(lab: Watched) ->
     assert lab.since() == []
 
 
-def test_an_arrival_at_an_open_round_writes_at_most_its_barrier(lab: Watched) -> None:
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_an_arrival_at_an_open_round_writes_at_most_its_barrier(lab: RecordingLab) -> None:
+    a, b = lab.world("a", "b")
     lab.since()
     a.meet()
     assert lab.kinds() == {"barrier"}
@@ -119,7 +112,7 @@ def test_an_arrival_at_an_open_round_writes_at_most_its_barrier(lab: Watched) ->
     assert lab.kinds() == {"barrier", "decision"}
 
 
-def test_a_decision_is_written_once_for_all_and_not_with_each_reply(lab: Watched) -> None:
+def test_a_decision_is_written_once_for_all_and_not_with_each_reply(lab: RecordingLab) -> None:
     nodes = lab.world(*"abcdefgh", rules=policy(8))
     lab.since()
     for node in nodes:
@@ -127,7 +120,7 @@ def test_a_decision_is_written_once_for_all_and_not_with_each_reply(lab: Watched
     assert sum(len(d or b"") for changes in lab.since() for d in changes.values()) < 12_000
 
 
-def test_ids_of_sessions_are_reserved_in_large_pieces(lab: Watched) -> None:
+def test_session_ids_are_reserved_in_blocks(lab: RecordingLab) -> None:
     lab.node("first")
     lab.since()
     for n in range(100):
@@ -135,8 +128,8 @@ def test_ids_of_sessions_are_reserved_in_large_pieces(lab: Watched) -> None:
     assert not any(key_bytes(("meta",)) in changes for changes in lab.since())
 
 
-def test_what_a_step_wrote_comes_first_among_its_effects(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
+def test_the_write_comes_first_among_the_effects(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
     ask = msg.KvAdd(fence=a.live_fence(), key="n", delta=1)
     effects = lab.core.handle(lab.now, Received(a.wire.conn, 60, ask))
     assert isinstance(effects[0], Persist)
@@ -144,10 +137,9 @@ def test_what_a_step_wrote_comes_first_among_its_effects(lab: Watched) -> None:
     lab.apply(effects)
 
 
-def test_a_heartbeat_after_a_refusal_is_answered_at_once(lab: Watched) -> None:
-    """S28. On the shell's short way (`request`) nothing of an earlier request is left over that would make
-    a heartbeat wait for the disk."""
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_heartbeat_after_a_refusal_is_answered_at_once(lab: RecordingLab) -> None:
+    """On the fast path, an earlier request must not make a heartbeat wait for the disk (S28)."""
+    (a,) = lab.world("a")
     a.set("n", b"no number")
     core, conn = lab.core, a.wire.conn
     core.begin(lab.now)
@@ -159,13 +151,11 @@ def test_a_heartbeat_after_a_refusal_is_answered_at_once(lab: Watched) -> None:
     assert core.outcome() == []
 
 
-def test_what_is_recorded_is_written_before_it_is_told_on_the_short_way_too(
-    lab: Watched,
-) -> None:
-    """S23, S26: a refusal that was told is repeated to a retry, also after a crash right behind it."""
-    (a,) = lab.world("a", rules=policy(1))
+def test_the_fast_path_stores_a_recorded_reply_before_sending_it(lab: RecordingLab) -> None:
+    """A retry must get the same refusal, even after a crash (S23, S26)."""
+    (a,) = lab.world("a")
     a.set("n", b"no number")
-    core, session = lab.core, session_of(a)
+    core, session = lab.core, a.resume_proof.session
     core.begin(lab.now)
     reply = core.request(a.wire.conn, 60, msg.KvAdd(fence=a.live_fence(), key="n", delta=1))
     if reply is None:
@@ -175,9 +165,9 @@ def test_what_is_recorded_is_written_before_it_is_told_on_the_short_way_too(
     assert key_bytes(("reply", session, 60)) in lab.stored
 
 
-def test_a_server_without_a_store_notes_nothing() -> None:
+def test_a_server_without_storage_keeps_no_marks() -> None:
     lab = Lab(durable=False)
-    (a,) = lab.world("a", rules=policy(1))
+    (a,) = lab.world("a")
     a.set("k")
     a.leave()
     assert lab.core.tables.marks is None
@@ -187,19 +177,24 @@ def test_a_server_without_a_store_notes_nothing() -> None:
 # --- marks ------------------------------------------------------------------------------------
 
 
-def test_a_mark_without_a_change_writes_nothing(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
-    saves, state = marks_of(lab), lab.core.tables
-    keys: list[Key] = [("meta",), ("run", RUN), ("session", session_of(a)), ("generation", RUN)]
+def test_a_mark_without_a_change_writes_nothing(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
+    marks, state = marks_of(lab), lab.core.tables
+    keys: list[Key] = [
+        ("meta",),
+        ("run", RUN),
+        ("session", a.resume_proof.session),
+        ("generation", RUN),
+    ]
     for key in keys:
         state.save(*key)
     assert changes_of(lab) == {}
-    assert not saves.pending
+    assert not marks.pending
 
 
-def test_changes_are_given_out_once(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
-    _saves, state = marks_of(lab), lab.core.tables
+def test_changes_are_given_out_once(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
+    state = lab.core.tables
     lab.run().reason = "unlike"
     lab.run().formed += 1
     state.save("run", RUN)
@@ -211,20 +206,20 @@ def test_changes_are_given_out_once(lab: Watched) -> None:
     assert a.joined is not None
 
 
-def test_a_record_is_read_off_at_the_end_of_the_step(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
-    _saves, state = marks_of(lab), lab.core.tables
-    state.save("session", session_of(a))
-    state.sessions[session_of(a)].client = "changed after the mark"
-    record = changes_of(lab)[key_bytes(("session", session_of(a)))]
+def test_a_record_is_built_at_the_end_of_the_step(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
+    state = lab.core.tables
+    state.save("session", a.resume_proof.session)
+    state.sessions[a.resume_proof.session].client = "changed after the mark"
+    record = changes_of(lab)[key_bytes(("session", a.resume_proof.session))]
     assert record is not None
     assert unpack(record, StoredSession).client == "changed after the mark"
 
 
-def test_a_part_that_is_gone_becomes_none_once(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
-    _saves, state = marks_of(lab), lab.core.tables
-    number = session_of(a)
+def test_a_removed_session_is_deleted_once(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
+    state = lab.core.tables
+    number = a.resume_proof.session
     session = state.sessions.pop(number)
     state.save("session", number)
     assert changes_of(lab) == {key_bytes(("session", number)): None}
@@ -235,16 +230,16 @@ def test_a_part_that_is_gone_becomes_none_once(lab: Watched) -> None:
     assert list(changes_of(lab)) == [key_bytes(("session", number))]
 
 
-def test_what_came_and_went_within_a_step_leaves_nothing_behind(lab: Watched) -> None:
-    _saves, state = marks_of(lab), lab.core.tables
+def test_a_record_that_never_existed_is_not_deleted(lab: RecordingLab) -> None:
+    state = lab.core.tables
     state.save("session", 4_000)
     state.save("run", "never")
     state.save("barrier", "never", 0, "b")
     assert changes_of(lab) == {}
 
 
-def test_what_can_wait_goes_along_with_something_else_only(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_deferred_change_waits_for_the_next_write(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
     a.set("k")
     (raw,) = [r for r in lab.stored if r.startswith(b"reply\0")]
     _, session, request = key_of(raw)
@@ -262,22 +257,21 @@ def test_what_can_wait_goes_along_with_something_else_only(lab: Watched) -> None
     assert not marks_of(lab).deferred
 
 
-def test_a_record_that_is_marked_and_can_wait_is_written_once(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
-    saves, state = marks_of(lab), lab.core.tables
-    state.sessions[session_of(a)].client = "new"
-    state.save_later([("session", session_of(a))])
-    state.save("session", session_of(a))
-    assert list(changes_of(lab)) == [key_bytes(("session", session_of(a)))]
-    assert not saves.deferred
+def test_a_record_that_is_pending_and_deferred_is_written_once(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
+    marks, state = marks_of(lab), lab.core.tables
+    state.sessions[a.resume_proof.session].client = "new"
+    state.save_later([("session", a.resume_proof.session)])
+    state.save("session", a.resume_proof.session)
+    assert list(changes_of(lab)) == [key_bytes(("session", a.resume_proof.session))]
+    assert not marks.deferred
 
 
-def test_a_record_that_is_known_to_be_stored_is_not_written_again(lab: Watched) -> None:
-    lab.world("a", rules=policy(1))
+def test_a_record_that_is_known_to_be_stored_is_not_written_again(lab: RecordingLab) -> None:
+    lab.world("a")
     state = lab.core.tables
     lab.core._saves = Saves()
     state.save("meta")
-    marks_of(lab)
     for raw, record in lab.stored.items():
         lab.core._saves.remember(key_of(raw), record)
     for raw in lab.stored:
@@ -285,8 +279,8 @@ def test_a_record_that_is_known_to_be_stored_is_not_written_again(lab: Watched) 
     assert changes_of(lab) == {}
 
 
-def test_a_key_of_no_kind_is_a_fault_of_the_server(lab: Watched) -> None:
-    lab.world("a", rules=policy(1))
+def test_an_unknown_kind_of_key_is_an_internal_error(lab: RecordingLab) -> None:
+    lab.world("a")
     keys: list[Key] = [("nothing",), ("nothing", 3), ("nothing", RUN, 0, "x")]
     for key in keys:
         with pytest.raises(AssertionError, match="no such record"):
@@ -297,23 +291,23 @@ def test_a_key_of_no_kind_is_a_fault_of_the_server(lab: Watched) -> None:
 
 
 def everything(lab: Lab) -> None:
-    a, b = lab.world("a", "b", rules=policy(2))
+    a, b = lab.world("a", "b")
     a.set("k")
     a.ask(msg.KvSet(key="k", value=b"v"))
     a.meet()
     b.meet()
     a.worker(0)
     lab.node("a", incarnation=2)
-    c = lab.world("c", rules=policy(1), run="closed")[0]
+    c = lab.world("c", run="closed")[0]
     c.ask(msg.CloseRun(run="closed"))
 
 
-def test_the_whole_image_is_what_was_written_piece_by_piece(lab: Watched) -> None:
+def test_the_whole_image_is_what_was_written_piece_by_piece(lab: RecordingLab) -> None:
     everything(lab)
     assert image(lab.core.tables) == lab.stored
 
 
-def test_every_record_of_an_image_can_be_read_off_by_its_name(lab: Watched) -> None:
+def test_every_record_of_an_image_can_be_built_from_its_key(lab: RecordingLab) -> None:
     everything(lab)
     found = image(lab.core.tables)
     for raw, record in found.items():
@@ -323,7 +317,7 @@ def test_every_record_of_an_image_can_be_read_off_by_its_name(lab: Watched) -> N
     }
 
 
-def test_a_run_in_its_last_call_is_stored_as_forming(lab: Watched) -> None:
+def test_a_run_in_its_last_call_is_stored_as_forming(lab: RecordingLab) -> None:
     a, b = lab.nodes("a", "b", rules=policy(2, 3))
     a.join()
     b.join()
@@ -331,8 +325,8 @@ def test_a_run_in_its_last_call_is_stored_as_forming(lab: Watched) -> None:
     assert unpack(lab.stored[key_bytes(("run", RUN))], StoredRun).phase == "forming"
 
 
-def test_assignments_are_made_anew_and_not_stored(lab: Watched) -> None:
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_assignments_and_decisions_are_not_stored_as_replies(lab: RecordingLab) -> None:
+    a, b = lab.world("a", "b")
     a.meet()
     b.meet()
     assert a.joined is not None
@@ -340,8 +334,8 @@ def test_assignments_are_made_anew_and_not_stored(lab: Watched) -> None:
     assert not [raw for raw in lab.stored if raw.startswith(b"reply\0")]
 
 
-def test_a_generation_that_made_way_leaves_no_record(lab: Watched) -> None:
-    a, b = lab.world("a", "b", rules=policy(2))
+def test_a_replaced_generation_leaves_no_record(lab: RecordingLab) -> None:
+    a, b = lab.world("a", "b")
     a.set("old")
     a.meet("old")
     b.meet("old")
@@ -352,7 +346,9 @@ def test_a_generation_that_made_way_leaves_no_record(lab: Watched) -> None:
     assert ("generation", RUN) in names
 
 
-def test_keys_of_a_generation_go_when_it_ends_and_not_when_it_is_replaced(lab: Watched) -> None:
+def test_keys_of_a_generation_go_when_it_ends_and_not_when_it_is_replaced(
+    lab: RecordingLab,
+) -> None:
     a, b = lab.world("a", "b", rules=policy(1, 2))
     a.set("k")
     raw = key_bytes(("key", RUN, 1, "k"))
@@ -361,10 +357,8 @@ def test_keys_of_a_generation_go_when_it_ends_and_not_when_it_is_replaced(lab: W
     assert raw not in lab.stored
 
 
-def test_a_deleted_key_is_removed_and_one_that_was_never_there_writes_no_value(
-    lab: Watched,
-) -> None:
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_delete_removes_the_record_and_writes_no_value(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
     a.set("k")
     lab.since()
     a.ask(msg.KvDelete(fence=a.live_fence(), keys=["k", "never"]))
@@ -373,55 +367,54 @@ def test_a_deleted_key_is_removed_and_one_that_was_never_there_writes_no_value(
     assert changes.get(key_bytes(("key", RUN, 1, "never"))) is None
 
 
-def test_a_forgotten_run_leaves_its_number_and_who_was_there_last_and_nothing_else() -> None:
-    lab = Watched(Settings(run_keep_s=2))
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_forgotten_run_leaves_only_its_number_and_its_last_processes() -> None:
+    lab = RecordingLab(Settings(run_keep_s=2))
+    (a,) = lab.world("a")
     a.set("k")
     a.ask(msg.KvSet(key="k", value=b"v"))
     a.leave()
     lab.advance(10)
     assert {key_of(raw) for raw in lab.stored} == {("meta",), ("tomb", RUN), ("lost", RUN, "a")}
-    b = lab.node("b", rules=policy(1))
-    b.join()
+    lab.node("b", rules=policy(1)).join()
     assert key_bytes(("tomb", RUN)) not in lab.stored
 
 
-def test_a_barrier_that_makes_way_takes_its_records_along(
-    lab: Watched, monkeypatch: pytest.MonkeyPatch
+def test_an_evicted_barrier_loses_its_records(
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "BARRIER_NAMES_MAX", 2)
-    (a,) = lab.world("a", rules=policy(1))
+    (a,) = lab.world("a")
     for name in ("one", "two", "three"):
         a.meet(name)
     names = {key_of(raw)[3] for raw in lab.stored if raw.startswith((b"barrier", b"decision"))}
     assert names == {"two", "three"}
 
 
-def test_only_as_many_decisions_are_stored_as_are_kept(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
+def test_only_as_many_decisions_are_stored_as_are_kept(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
     for _ in range(20):
         a.meet()
     kept = [key_of(raw)[4] for raw in lab.stored if raw.startswith(b"decision")]
     assert sorted(map(int, kept)) == list(range(13, 21))
 
 
-def test_a_lost_session_takes_its_replies_along(lab: Watched) -> None:
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_lost_session_takes_its_replies_along(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
     a.set("k")
     a.lose()
     lab.advance(3)
     assert not [raw for raw in lab.stored if raw.startswith((b"reply", b"session"))]
 
 
-def test_a_superseded_process_is_written_down(lab: Watched) -> None:
+def test_a_superseded_process_is_written_down(lab: RecordingLab) -> None:
     a = lab.node("a")
     lab.node("a", incarnation=2)
-    assert key_bytes(("fenced", session_of(a))) in lab.stored
-    assert key_bytes(("session", session_of(a))) not in lab.stored
+    assert key_bytes(("fenced", a.resume_proof.session)) in lab.stored
+    assert key_bytes(("session", a.resume_proof.session)) not in lab.stored
 
 
-def test_a_process_that_is_remembered_no_longer_is_removed(
-    lab: Watched, monkeypatch: pytest.MonkeyPatch
+def test_an_evicted_fence_loses_its_record(
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tables, "FENCED_KEPT_MAX", 2)
     for incarnation in range(1, 6):
@@ -429,36 +422,30 @@ def test_a_process_that_is_remembered_no_longer_is_removed(
     assert len([raw for raw in lab.stored if raw.startswith(b"fenced")]) == 2
 
 
-def test_no_record_changes_because_the_clock_does(lab: Watched) -> None:
-    """No times are stored: two servers that saw the same at other times store the same."""
-    other = Watched()
+def test_no_record_changes_because_the_clock_does(lab: RecordingLab) -> None:
+    """Two servers that see the same events at different times store the same bytes."""
+    other = RecordingLab()
     other.advance(500)
     for one in (lab, other):
         everything(one)
     assert lab.stored == other.stored
 
 
-def test_records_of_all_kinds_are_compared_but_large_and_final_ones() -> None:
-    """A value, a decision or a reply is written when it is set; hashing it again would save nothing."""
+def test_large_and_immutable_records_are_not_hashed() -> None:
+    """They are marked only when they change, so a comparison would save nothing."""
     kinds = {"key", "decision", "reply", "fenced", "tomb"}
     assert not kinds & saving._COMPARED
 
 
-def test_joins_that_only_wait_write_their_members_once(lab: Watched) -> None:
-    a = lab.node("a", rules=policy(2))
-    a.join()
+def test_joins_that_only_wait_write_their_members_once(lab: RecordingLab) -> None:
+    a = lab.node("a", rules=policy(2)).join()
     lab.since()
     a.ask(msg.Join(policy=a.rules), a.join_id)
     lab.advance(5)
     assert lab.since() == []
 
 
-def test_a_pack_of_the_same_state_is_the_same_bytes(lab: Watched) -> None:
-    everything(lab)
-    assert image(lab.core.tables) == image(lab.core.tables)
-
-
-def test_a_write_that_changes_no_key_stores_only_its_reply(lab: Watched) -> None:
+def test_a_write_that_changes_no_key_stores_only_its_reply(lab: RecordingLab) -> None:
     node = lab.node("a")
     node.ask(msg.KvSet(key="k", value=b"v"))
     lab.since()

@@ -1,6 +1,5 @@
-"""Barrier rounds over the whole core: S13 to S17, L3, L5, and what other systems promise of theirs."""
+"""Barrier rounds through the whole core (S13 to S17, L3, L5)."""
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -8,36 +7,22 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from rdzv_server.core.rules import barriers
 from rdzv_server.core.settings import Settings
-from tests.lab import RUN, Lab, Node, Wire, beat_all, policy
-
-
-def world(lab: Lab, *names: str) -> list[Node]:
-    return lab.world(*names, rules=policy(len(names)))
-
-
-def answers(node: Node, request_id: int) -> list[object]:
-    return [m for wire in node.wires for m in wire.replies(request_id)]
+from rdzv_server.core.state.barriers import BarrierRounds, Terms
+from rdzv_server.core.state.runs import Generation
+from tests.lab import RUN, Lab, Node, Wire, beat_all, code, expect, policy, refused
 
 
 def answer(node: Node, request_id: int) -> object:
-    (only,) = answers(node, request_id)
+    (only,) = node.replies(request_id)
     return only
-
-
-def refused(reply: object) -> msg.Error:
-    assert isinstance(reply, msg.Error), reply
-    return reply
-
-
-def code(reply: object) -> ErrorCode:
-    return ErrorCode(refused(reply).code)
 
 
 def visit(
     node: Node, name: str = "b", count: int = 2, timeout_s: float = 10, request_id: int = 900
 ) -> object:
-    """Arrive at a barrier of so many clients of the run."""
+    """Arrive at a `count` barrier."""
     timeout_ms = round(timeout_s * 1000)
     return node.ask(
         msg.Barrier(name=name, of="count", count=count, timeout_ms=timeout_ms), request_id
@@ -45,7 +30,7 @@ def visit(
 
 
 class Workers:
-    """Training processes of a world, one a node."""
+    """One worker on each node of a world."""
 
     def __init__(self, lab: Lab, nodes: list[Node]) -> None:
         self.lab, self.nodes = lab, nodes
@@ -70,54 +55,48 @@ class Workers:
 # --- S13: all members, once each, in this generation --------------------------------------------
 
 
-def test_s13_a_round_is_released_when_every_member_is_there_and_not_before() -> None:
-    lab = Lab()
-    a, b, c = world(lab, "a", "b", "c")
+def test_s13_a_round_is_released_when_every_member_is_there_and_not_before(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     assert a.meet(request_id=900) is None
     assert b.meet(request_id=900) is None
     lab.advance(2)
-    assert answers(a, 900) == []
+    assert a.replies(900) == []
     c.meet(request_id=900)
     assert [answer(n, 900) for n in (a, b, c)] == [msg.Released(round=1)] * 3
 
 
-def test_s13_a_member_that_comes_twice_counts_once_and_its_older_call_is_told() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s13_a_second_arrival_supersedes_the_first(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.meet(request_id=900)
     a.meet(request_id=901)
     assert code(answer(a, 900)) is ErrorCode.SUPERSEDED
-    assert answers(a, 901) == []
+    assert a.replies(901) == []
     b.meet(request_id=900)
     assert answer(a, 901) == answer(b, 900) == msg.Released(round=1)
 
 
-def test_s13_a_request_sent_again_on_a_new_connection_counts_once() -> None:
-    lab = Lab()
-    a, b, c = world(lab, "a", "b", "c")
+def test_s13_a_request_sent_again_on_a_new_connection_counts_once(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     a.meet(request_id=900)
     a.lose()
     a.resume()
     assert a.meet(request_id=900) is None
     b.meet(request_id=900)
-    assert answers(a, 900) == []
+    assert a.replies(900) == []
     c.meet(request_id=900)
     assert answer(a, 900) == msg.Released(round=1)
 
 
-def test_s13_an_arrival_of_an_earlier_generation_is_refused() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s13_an_arrival_of_an_earlier_generation_is_refused(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     old = a.live_fence()
     a.join()
     b.join()
-    reply = a.ask(msg.Barrier(fence=old, name="b", timeout_ms=1000))
-    assert code(reply) is ErrorCode.STALE_GENERATION
+    refused(a.ask(msg.Barrier(fence=old, name="b", timeout_ms=1000)), ErrorCode.STALE_GENERATION)
 
 
-def test_s13_every_generation_counts_its_rounds_from_1() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s13_every_generation_counts_its_rounds_from_1(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.meet()
     b.meet()
     a.meet()
@@ -128,9 +107,8 @@ def test_s13_every_generation_counts_its_rounds_from_1() -> None:
     assert answer(a, 900) == msg.Released(round=1)
 
 
-def test_s13_a_subset_meets_without_the_others() -> None:
-    lab = Lab()
-    a, b, c = world(lab, "a", "b", "c")
+def test_s13_a_subset_meets_without_the_others(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     a.meet(members=[0, 2], request_id=900, payload=b"A")
     c.meet(members=[2, 0], request_id=900, payload=b"C")
     assert answer(a, 900) == msg.Released(round=1, members=[0, 2], payloads=[b"A", b"C"])
@@ -140,9 +118,8 @@ def test_s13_a_subset_meets_without_the_others() -> None:
 # --- S14: one decision ---------------------------------------------------------------------------
 
 
-def test_s14_a_retry_after_the_release_gets_the_recorded_decision() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s14_a_retry_after_the_release_gets_the_recorded_decision(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.meet(request_id=900, payload=b"A")
     a.lose()
     b.meet(request_id=900, payload=b"B")
@@ -152,9 +129,8 @@ def test_s14_a_retry_after_the_release_gets_the_recorded_decision() -> None:
     assert again == answer(b, 900) == msg.Released(round=1, payloads=[b"A", b"B"])
 
 
-def test_s14_everybody_gets_the_same_error() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b", "c")
+def test_s14_all_members_get_the_same_error(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c")
     nodes[0].meet(timeout_s=2, request_id=900)
     nodes[1].meet(timeout_s=60, request_id=900)
     beat_all(lab, nodes, 3)
@@ -163,9 +139,8 @@ def test_s14_everybody_gets_the_same_error() -> None:
     assert code(late) is ErrorCode.BARRIER_TIMEOUT
 
 
-def test_s14_the_decision_is_asked_for_by_its_number() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s14_the_decision_is_asked_for_by_its_number(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.meet(payload=b"1")
     b.meet()
     reply = a.meet(round=1, request_id=900)
@@ -175,21 +150,21 @@ def test_s14_the_decision_is_asked_for_by_its_number() -> None:
 # --- S15: rounds ---------------------------------------------------------------------------------
 
 
-def test_s15_a_fast_member_counts_for_the_next_round_before_others_have_read_the_release() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s15_a_fast_member_counts_for_the_next_round_before_others_have_read_the_release(
+    lab: Lab,
+) -> None:
+    a, b = lab.world("a", "b")
     b.meet(request_id=900)
     a.meet(request_id=900)
     a.meet(request_id=901)
-    assert answers(a, 901) == []
-    assert answers(b, 900) == [msg.Released(round=1)]
+    assert a.replies(901) == []
+    assert b.replies(900) == [msg.Released(round=1)]
     b.meet(request_id=901)
     assert answer(a, 901) == answer(b, 901) == msg.Released(round=2)
 
 
-def test_s15_a_hundred_rounds_are_numbered_without_gaps() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s15_a_hundred_rounds_are_numbered_without_gaps(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     for number in range(1, 101):
         first, second = (a, b) if number % 3 else (b, a)
         first.meet(request_id=1000 + number)
@@ -198,9 +173,8 @@ def test_s15_a_hundred_rounds_are_numbered_without_gaps() -> None:
 
 
 @pytest.mark.parametrize("number", [0, 3, 99])
-def test_s15_a_round_that_is_neither_open_nor_remembered_is_refused(number: int) -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s15_a_round_that_is_neither_open_nor_remembered_is_refused(lab: Lab, number: int) -> None:
+    a, b = lab.world("a", "b")
     a.meet()
     b.meet()
     assert code(a.meet(round=number)) is ErrorCode.BAD_ROUND
@@ -209,9 +183,8 @@ def test_s15_a_round_that_is_neither_open_nor_remembered_is_refused(number: int)
     assert answer(a, 900) == msg.Released(round=2)
 
 
-def test_s15_old_decisions_are_forgotten() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s15_old_decisions_are_forgotten(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     for _ in range(limits.BARRIER_ROUNDS_KEPT + 1):
         a.meet()
         b.meet()
@@ -224,21 +197,21 @@ def test_s15_old_decisions_are_forgotten() -> None:
 
 @pytest.mark.parametrize("other", [{"members": [0, 1]}, {"members": [0, 1, 2]}])
 def test_s16_members_that_disagree_on_who_takes_part_fail_the_round_for_all(
-    other: dict[str, Any],
+    lab: Lab, other: dict[str, Any]
 ) -> None:
-    lab = Lab()
-    a, b, c = world(lab, "a", "b", "c")
+    a, b, c = lab.world("a", "b", "c")
     a.meet(request_id=900)
     b.meet(request_id=900, **other)
     for node in (a, b):
-        assert code(answer(node, 900)) is ErrorCode.BARRIER_MISMATCH
-        assert "b (group rank 1) came for nodes" in refused(answer(node, 900)).message
+        assert (
+            "b (group rank 1) came for nodes"
+            in refused(answer(node, 900), ErrorCode.BARRIER_MISMATCH).message
+        )
     assert code(c.meet()) is ErrorCode.BARRIER_MISMATCH
 
 
-def test_s16_a_stranger_to_the_subset_is_refused_and_harms_nobody() -> None:
-    lab = Lab()
-    a, b, c = world(lab, "a", "b", "c")
+def test_s16_a_rank_outside_the_subset_is_refused_without_effect(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     a.meet(members=[0, 1], request_id=900)
     for members in ([0, 1], [0, 1, 2], []):
         reply = refused(c.meet(members=members))
@@ -248,9 +221,8 @@ def test_s16_a_stranger_to_the_subset_is_refused_and_harms_nobody() -> None:
     assert answer(a, 900) == msg.Released(round=1, members=[0, 1])
 
 
-def test_s16_a_node_that_is_not_in_the_generation_is_refused_and_harms_nobody() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_s16_a_node_outside_the_generation_is_refused_without_effect(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     stranger = lab.node("x", rules=policy(2))
     a.meet(request_id=900)
     reply = stranger.ask(msg.Barrier(fence=a.live_fence(), name="b", timeout_ms=1000))
@@ -260,8 +232,7 @@ def test_s16_a_node_that_is_not_in_the_generation_is_refused_and_harms_nobody() 
     assert answer(a, 900) == msg.Released(round=1)
 
 
-def test_s16_clients_that_disagree_on_the_count_fail_the_round_for_all() -> None:
-    lab = Lab()
+def test_s16_clients_that_disagree_on_the_count_fail_the_round_for_all(lab: Lab) -> None:
     a, b = lab.nodes("a", "b")
     visit(a, count=3)
     visit(b, count=2)
@@ -278,18 +249,17 @@ def test_s16_clients_that_disagree_on_the_count_fail_the_round_for_all() -> None
     ],
 )
 def test_a_barrier_that_makes_no_sense_is_refused(ask: msg.Barrier) -> None:
-    a, _ = world(Lab(), "a", "b")
+    a, _ = Lab().world("a", "b")
     assert code(a.ask(ask)) is ErrorCode.MALFORMED
 
 
 def test_a_rank_outside_the_world_is_refused() -> None:
-    a, _ = world(Lab(), "a", "b")
+    a, _ = Lab().world("a", "b")
     assert code(a.meet(members=[0, 2])) is ErrorCode.MALFORMED
 
 
-def test_agents_and_workers_do_not_meet_each_other() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b")
+def test_agents_and_workers_do_not_meet_each_other(lab: Lab) -> None:
+    nodes = lab.world("a", "b")
     workers = Workers(lab, nodes)
     fence = nodes[0].live_fence()
     as_worker = nodes[0].ask(
@@ -302,9 +272,8 @@ def test_agents_and_workers_do_not_meet_each_other() -> None:
 # --- S17, L5: time -------------------------------------------------------------------------------
 
 
-def test_s17_the_time_counts_from_the_first_arrival_and_the_missing_are_named() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b", "c", "d")
+def test_s17_the_time_counts_from_the_first_arrival_and_the_missing_are_named(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c", "d")
     nodes[0].meet("ckpt", timeout_s=3, request_id=900)
     beat_all(lab, nodes, 2)
     nodes[1].meet("ckpt", timeout_s=3, request_id=900)
@@ -318,19 +287,17 @@ def test_s17_the_time_counts_from_the_first_arrival_and_the_missing_are_named() 
     assert "d (group" not in text
 
 
-def test_l5_a_round_ends_one_tick_after_its_time_at_the_latest() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b")
+def test_l5_a_round_ends_one_tick_after_its_time_at_the_latest(lab: Lab) -> None:
+    nodes = lab.world("a", "b")
     nodes[0].meet(timeout_s=3, request_id=900)
     beat_all(lab, nodes, 2.9, 0.1)
-    assert answers(nodes[0], 900) == []
+    assert nodes[0].replies(900) == []
     beat_all(lab, nodes, 0.2, 0.1)
     assert code(answer(nodes[0], 900)) is ErrorCode.BARRIER_TIMEOUT
 
 
-def test_s17_a_late_member_gets_the_recorded_error_and_then_the_next_round() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b")
+def test_s17_a_late_member_gets_the_recorded_error_and_then_the_next_round(lab: Lab) -> None:
+    nodes = lab.world("a", "b")
     nodes[0].meet(timeout_s=1, request_id=900)
     beat_all(lab, nodes, 2)
     assert nodes[1].meet(request_id=900) == answer(nodes[0], 900)
@@ -339,9 +306,8 @@ def test_s17_a_late_member_gets_the_recorded_error_and_then_the_next_round() -> 
     assert answer(nodes[1], 901) == msg.Released(round=2)
 
 
-def test_s17_the_servers_own_stall_is_not_charged_to_a_round() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b")
+def test_s17_the_servers_own_stall_is_not_charged_to_a_round(lab: Lab) -> None:
+    nodes = lab.world("a", "b")
     nodes[0].meet(timeout_s=3, request_id=900)
     lab.stall(8)
     nodes[1].meet(request_id=900)
@@ -351,44 +317,43 @@ def test_s17_the_servers_own_stall_is_not_charged_to_a_round() -> None:
 # --- L3: everything that waits comes to an end ----------------------------------------------------
 
 
-def test_l3_a_lost_member_ends_the_round_for_all_with_the_reason() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b", "c")
+def test_l3_a_lost_member_ends_the_round_for_all_with_the_reason(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c")
     nodes[0].meet(timeout_s=60, request_id=900)
     nodes[1].meet(timeout_s=60, request_id=900)
     nodes[2].lose()
     beat_all(lab, nodes[:2], 1.2, 0.2)
     for node in nodes[:2]:
-        assert code(answer(node, 900)) is ErrorCode.STALE_GENERATION
-        assert "c (group rank 2) was lost" in refused(answer(node, 900)).message
-    assert answers(nodes[2], 900) == []
+        assert (
+            "c (group rank 2) was lost"
+            in refused(answer(node, 900), ErrorCode.STALE_GENERATION).message
+        )
+    assert nodes[2].replies(900) == []
 
 
-def test_l3_a_member_that_was_there_and_is_lost_is_answered_once() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b", "c")
+def test_l3_a_member_that_was_there_and_is_lost_is_answered_once(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c")
     nodes[2].meet(timeout_s=60, request_id=900)
     nodes[2].ask(msg.KvSet(fence=nodes[2].live_fence(), key="x", value=b""))
     nodes[2].leave("drained")
-    assert len(answers(nodes[2], 900)) == 1
+    assert len(nodes[2].replies(900)) == 1
 
 
-def test_l3_a_node_that_has_finished_breaks_the_rounds_that_need_it() -> None:
-    lab = Lab()
-    a, b, c = world(lab, "a", "b", "c")
+def test_l3_a_node_that_has_finished_breaks_the_rounds_that_need_it(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     a.meet(timeout_s=60, request_id=900)
     a.meet("pair", timeout_s=60, request_id=901, members=[0, 1])
     c.finish()
-    assert code(answer(a, 900)) is ErrorCode.BARRIER_BROKEN
-    assert "c (group rank 2) has finished" in refused(answer(a, 900)).message
-    assert answers(a, 901) == []
+    assert (
+        "c (group rank 2) has finished" in refused(answer(a, 900), ErrorCode.BARRIER_BROKEN).message
+    )
+    assert a.replies(901) == []
     b.meet("late", request_id=900)
     assert code(answer(b, 900)) is ErrorCode.BARRIER_BROKEN
 
 
-def test_l3_a_rejoin_ends_the_round_of_those_who_wait() -> None:
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_l3_a_rejoin_ends_the_round_of_those_who_wait(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.meet(timeout_s=60, request_id=900)
     b.join()
     assert code(answer(a, 900)) is ErrorCode.STALE_GENERATION
@@ -397,25 +362,22 @@ def test_l3_a_rejoin_ends_the_round_of_those_who_wait() -> None:
 # --- payloads and votes --------------------------------------------------------------------------
 
 
-def test_payloads_come_back_by_rank_and_absent_ones_are_told_from_empty_ones() -> None:
-    lab = Lab()
-    a, b, c = world(lab, "a", "b", "c")
+def test_payloads_come_back_by_rank_and_absent_ones_differ_from_empty_ones(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c")
     c.meet(payload=b"", request_id=900)
     b.meet(request_id=900)
     a.meet(payload=b"\x00\xff", request_id=900)
     assert answer(b, 900) == msg.Released(round=1, payloads=[b"\x00\xff", None, b""])
 
 
-def test_payloads_are_bounded_together_and_the_one_too_many_harms_nobody() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b", "c", "d", "e")
+def test_a_payload_above_the_total_limit_is_refused_without_effect(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c", "d", "e")
     big = b"x" * (limits.BARRIER_PAYLOADS_BYTES_MAX // 4)
     for node in nodes[:4]:
         node.meet(payload=big, request_id=900)
     assert code(nodes[4].meet(payload=b"y", request_id=900)) is ErrorCode.LIMIT_EXCEEDED
     nodes[4].meet(request_id=901)
-    released = answer(nodes[0], 900)
-    assert isinstance(released, msg.Released)
+    released = expect(msg.Released, answer(nodes[0], 900))
     assert released.payloads == [big] * 4 + [None]
 
 
@@ -429,10 +391,9 @@ def test_payloads_are_bounded_together_and_the_one_too_many_harms_nobody() -> No
     ],
 )
 def test_a_vote_commits_only_if_all_say_yes(
-    votes: tuple[bool | None, ...], committed: bool | None, against: list[int]
+    lab: Lab, votes: tuple[bool | None, ...], committed: bool | None, against: list[int]
 ) -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b")
+    nodes = lab.world("a", "b")
     for node, vote in zip(nodes, votes, strict=True):
         node.meet(vote=vote, request_id=900)
     assert answer(nodes[0], 900) == msg.Released(round=1, committed=committed, against=against)
@@ -441,17 +402,15 @@ def test_a_vote_commits_only_if_all_say_yes(
 # --- workers -------------------------------------------------------------------------------------
 
 
-def test_workers_meet_by_their_global_rank() -> None:
-    lab = Lab()
-    workers = Workers(lab, world(lab, "a", "b"))
+def test_workers_meet_by_their_global_rank(lab: Lab) -> None:
+    workers = Workers(lab, lab.world("a", "b"))
     assert workers.meet(1, payload=b"1") is None
     workers.meet(0, payload=b"0")
     assert workers.answer(0) == workers.answer(1) == msg.Released(round=1, payloads=[b"0", b"1"])
 
 
-def test_a_worker_that_is_lost_while_it_waits_breaks_the_round() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b", "c")
+def test_a_worker_that_is_lost_while_it_waits_breaks_the_round(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c")
     workers = Workers(lab, nodes)
     workers.meet(0)
     workers.meet(2)
@@ -462,9 +421,8 @@ def test_a_worker_that_is_lost_while_it_waits_breaks_the_round() -> None:
     assert "rank 2 on c was lost" in reply.message
 
 
-def test_a_timeout_names_missing_workers_by_node_if_they_were_ever_there() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b")
+def test_a_timeout_names_missing_workers_by_node_if_they_were_ever_there(lab: Lab) -> None:
+    nodes = lab.world("a", "b")
     workers = Workers(lab, nodes)
     workers.meet(0, count=3, timeout_ms=1000)
     beat_all(lab, nodes, 1.2, 0.2)
@@ -473,9 +431,8 @@ def test_a_timeout_names_missing_workers_by_node_if_they_were_ever_there() -> No
     assert "rank 2, not connected to the server" in text
 
 
-def test_two_processes_with_one_rank_are_not_two_members() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b")
+def test_two_processes_with_one_rank_are_not_two_members(lab: Lab) -> None:
+    nodes = lab.world("a", "b")
     workers = Workers(lab, nodes)
     workers.meet(0)
     joined = nodes[1].joined
@@ -494,11 +451,10 @@ def test_two_processes_with_one_rank_are_not_two_members() -> None:
     assert workers.answer(0) == msg.Released(round=1)
 
 
-# --- so many of anybody --------------------------------------------------------------------------
+# --- count barriers ------------------------------------------------------------------------------
 
 
-def test_any_so_many_clients_of_a_run_meet_without_joining_it() -> None:
-    lab = Lab()
+def test_clients_meet_at_a_count_barrier_without_joining(lab: Lab) -> None:
     a, b = lab.nodes("a", "b")
     assert visit(a) is None
     assert lab.status().phase == "idle"
@@ -506,27 +462,25 @@ def test_any_so_many_clients_of_a_run_meet_without_joining_it() -> None:
     assert answer(a, 900) == answer(b, 900) == msg.Released(round=1)
 
 
-def test_a_client_that_goes_while_it_waits_is_not_counted_any_more() -> None:
-    lab = Lab()
+def test_a_client_that_goes_while_it_waits_is_not_counted_any_more(lab: Lab) -> None:
     a, b, c = lab.nodes("a", "b", "c")
     visit(a)
     a.lose()
     beat_all(lab, [b, c], 1.4, 0.2)
     visit(b)
-    assert answers(b, 900) == []
+    assert b.replies(900) == []
     visit(c)
     assert answer(b, 900) == msg.Released(round=1)
 
 
-def test_a_timeout_of_so_many_says_who_is_there() -> None:
-    lab = Lab()
+def test_a_count_barrier_that_times_out_names_its_arrivals(lab: Lab) -> None:
     (a,) = lab.nodes("a")
     visit(a, count=2, timeout_s=1)
     beat_all(lab, [a], 1.2, 0.2)
     assert "1 of 2 came within 1.0 s. Here: a." in refused(answer(a, 900)).message
 
 
-def test_a_run_is_not_forgotten_while_somebody_waits_in_it() -> None:
+def test_a_run_is_not_forgotten_while_a_client_waits_in_it() -> None:
     lab = Lab(Settings(run_keep_s=2))
     a, b = lab.nodes("a", "b")
     visit(a, timeout_s=30)
@@ -537,22 +491,21 @@ def test_a_run_is_not_forgotten_while_somebody_waits_in_it() -> None:
     assert RUN not in lab.core.tables.runs
 
 
-def test_two_runs_and_two_names_never_meet() -> None:
-    lab = Lab()
+def test_two_runs_and_two_names_never_meet(lab: Lab) -> None:
     a, b = lab.node("a", run="one"), lab.node("b", run="two")
     visit(a)
     visit(b)
     visit(b, name="other", request_id=901)
-    assert answers(a, 900) == answers(b, 900) == answers(b, 901) == []
+    assert a.replies(900) == b.replies(900) == b.replies(901) == []
 
 
 # --- limits and status ---------------------------------------------------------------------------
 
 
-def test_names_that_are_not_in_use_make_way_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_barriers_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "BARRIER_NAMES_MAX", 3)
     lab = Lab()
-    a, b = world(lab, "a", "b")
+    a, b = lab.world("a", "b")
     for step in range(10):
         a.meet(f"step-{step}", request_id=900 + step)
         b.meet(f"step-{step}", request_id=900 + step)
@@ -563,98 +516,37 @@ def test_names_that_are_not_in_use_make_way_for_new_ones(monkeypatch: pytest.Mon
     assert code(a.meet("one-too-many")) is ErrorCode.LIMIT_EXCEEDED
 
 
-def test_status_shows_who_is_waited_for() -> None:
-    lab = Lab()
-    nodes = world(lab, "a", "b", "c")
+def test_status_shows_the_missing_members(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c")
     nodes[0].meet("ckpt", timeout_s=30)
     nodes[0].meet("ckpt", timeout_s=30)
     beat_all(lab, nodes, 2)
-    reply = lab.send(lab.admin(), 2, msg.ShowGeneration(run=RUN))
-    assert isinstance(reply, msg.GenerationStatus)
+    reply = expect(msg.GenerationStatus, lab.send(lab.admin(), 2, msg.ShowGeneration(run=RUN)))
     (row,) = reply.barriers
     assert (row.name, row.round, row.arrived, row.needed) == ("ckpt", 1, 1, 3)
     assert row.missing == ["b (group rank 1)", "c (group rank 2)"]
     assert (round(row.age_ms, -2), round(row.left_ms, -2)) == (2000, 28_000)
 
 
-# --- what other systems promise (PEERS.md) --------------------------------------------------------
+# --- edge cases ---------------------------------------------------------------------------------
 
 
-def _jax_first_caller_fixes_the_deadline(lab: Lab) -> None:
-    nodes = world(lab, "a", "b", "c")
-    nodes[0].meet(timeout_s=1, request_id=900)
-    nodes[1].meet(timeout_s=500, request_id=900)
-    beat_all(lab, nodes, 1.2, 0.2)
-    assert code(answer(nodes[1], 900)) is ErrorCode.BARRIER_TIMEOUT
-
-
-def _jax_other_arguments_fail_everyone(lab: Lab) -> None:
-    a, b = world(lab, "a", "b")
-    a.meet(request_id=900)
-    b.meet(members=[1, 0], request_id=900)
-    assert code(answer(a, 900)) is code(answer(b, 900)) is ErrorCode.BARRIER_MISMATCH
-
-
-def _jax_a_result_is_replayed(lab: Lab) -> None:
-    a, b = world(lab, "a", "b")
+def test_a_release_is_replayed_to_all_members(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     a.meet(request_id=900)
     b.meet(request_id=900)
     assert a.meet(request_id=900) == b.meet(request_id=900) == msg.Released(round=1)
 
 
-def _jax_a_dead_member_fails_it(lab: Lab) -> None:
-    nodes = world(lab, "a", "b")
-    nodes[0].meet(timeout_s=600, request_id=900)
-    nodes[1].lose()
-    beat_all(lab, nodes[:1], 1.4, 0.2)
-    assert isinstance(answer(nodes[0], 900), msg.Error)
-
-
-def _jax_a_member_that_restarted_is_no_arrival(lab: Lab) -> None:
-    nodes = world(lab, "a", "b", "c")
+def test_the_arrival_of_a_replaced_process_does_not_count(lab: Lab) -> None:
+    nodes = lab.world("a", "b", "c")
     nodes[2].meet(timeout_s=600, request_id=900)
     lab.node("c", rules=policy(3), incarnation=2)
     nodes[0].ask(msg.Barrier(fence=nodes[0].live_fence(), name="b", timeout_ms=1), 900)
     assert code(answer(nodes[0], 900)) is ErrorCode.STALE_GENERATION
 
 
-def _jax_stragglers_are_named_and_cut(lab: Lab) -> None:
-    nodes = world(lab, *(f"n{i:02}" for i in range(12)))
-    nodes[0].meet(timeout_s=1, request_id=900)
-    beat_all(lab, nodes, 1.2, 0.2)
-    text = refused(answer(nodes[0], 900)).message
-    assert "n01 (group rank 1)" in text
-    assert "and 3 more" in text
-
-
-def _not_jax_a_stranger_fails_nobody(lab: Lab) -> None:
-    a, b, c = world(lab, "a", "b", "c")
-    a.meet(members=[0, 1], request_id=900)
-    c.meet(members=[0, 1])
-    b.meet(members=[0, 1], request_id=900)
-    assert isinstance(answer(a, 900), msg.Released)
-
-
-def _not_xla_outcomes_do_not_pile_up(lab: Lab) -> None:
-    a, b = world(lab, "a", "b")
-    for _ in range(50):
-        a.meet()
-        b.meet()
-    barrier = lab.run().generation.barriers.find("b")  # type: ignore[union-attr]
-    assert barrier is not None
-    assert len(barrier.decisions) == limits.BARRIER_ROUNDS_KEPT
-
-
-def _kazoo_a_lost_client_leaves_the_double_barrier(lab: Lab) -> None:
-    a, b = lab.nodes("a", "b")
-    visit(a)
-    a.lose()
-    beat_all(lab, [b], 1.4, 0.2)
-    visit(b)
-    assert answers(b, 900) == []
-
-
-def _kazoo_a_barrier_is_left_as_it_was_entered(lab: Lab) -> None:
+def test_a_count_barrier_can_be_used_again(lab: Lab) -> None:
     a, b = lab.nodes("a", "b")
     for request_id in (900, 901):  # enter and leave are two rounds
         visit(a, request_id=request_id)
@@ -662,114 +554,97 @@ def _kazoo_a_barrier_is_left_as_it_was_entered(lab: Lab) -> None:
     assert answer(a, 901) == msg.Released(round=2)
 
 
-def _etcd_create_if_absent(lab: Lab) -> None:
-    a, b = world(lab, "a", "b")
-    mine = a.ask(msg.KvCas(fence=a.live_fence(), key="leader", value=b"a", revision=0))
-    theirs = b.ask(msg.KvCas(fence=b.live_fence(), key="leader", value=b"b", revision=0))
-    assert mine == msg.KvSwapped(swapped=True, value=b"a", revision=1)
-    assert theirs == msg.KvSwapped(swapped=False, value=b"a", revision=1)
-
-
-def _etcd_compare_on_the_revision_sees_a_value_that_came_back(lab: Lab) -> None:
-    a, b = world(lab, "a", "b")
-    a.set("k", b"1")
-    b.set("k", b"2")
-    b.set("k", b"1")
-    stale = msg.KvCas(fence=a.live_fence(), key="k", value=b"3", revision=1)
-    assert a.ask(stale) == msg.KvSwapped(swapped=False, value=b"1", revision=3)
-
-
-def _etcd_a_deleted_key_starts_anew_with_a_later_revision(lab: Lab) -> None:
-    a, _ = world(lab, "a", "b")
-    a.set("k", b"1")
-    a.ask(msg.KvDelete(fence=a.live_fence(), keys=["k"]))
-    again = a.ask(msg.KvCas(fence=a.live_fence(), key="k", value=b"2"))
-    assert again == msg.KvSwapped(swapped=True, value=b"2", revision=3)
-
-
-def _etcd_a_range_is_in_order(lab: Lab) -> None:
-    a, _ = world(lab, "a", "b")
-    for key in ("n/2", "n/10", "m", "n/1"):
-        a.set(key)
-    page = a.ask(msg.KvList(fence=a.live_fence(), prefix="n/"))
-    assert isinstance(page, msg.KvPage)
-    assert [entry.key for entry in page.entries] == ["n/1", "n/10", "n/2"]
-    assert page.revision == 4
-
-
-PROMISES: list[Callable[[Lab], None]] = [
-    _jax_first_caller_fixes_the_deadline,
-    _jax_other_arguments_fail_everyone,
-    _jax_a_result_is_replayed,
-    _jax_a_dead_member_fails_it,
-    _jax_a_member_that_restarted_is_no_arrival,
-    _jax_stragglers_are_named_and_cut,
-    _not_jax_a_stranger_fails_nobody,
-    _not_xla_outcomes_do_not_pile_up,
-    _kazoo_a_lost_client_leaves_the_double_barrier,
-    _kazoo_a_barrier_is_left_as_it_was_entered,
-    _etcd_create_if_absent,
-    _etcd_compare_on_the_revision_sees_a_value_that_came_back,
-    _etcd_a_deleted_key_starts_anew_with_a_later_revision,
-    _etcd_a_range_is_in_order,
-]
-
-
-@pytest.mark.parametrize("promise", PROMISES, ids=[p.__name__.strip("_") for p in PROMISES])
-def test_promises_of_other_systems(promise: Callable[[Lab], None]) -> None:
-    promise(Lab())
-
-
-def test_a_round_whose_member_is_lost_in_the_moment_in_which_its_time_is_up_is_decided_once() -> (
-    None
-):
-    lab = Lab()
-    a, b = world(lab, "a", "b")
+def test_a_loss_and_a_timeout_in_the_same_tick_decide_a_round_once(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     b.lose()
     a.meet(timeout_s=1.0, request_id=900)
     lab.stall(0.19)
     for _ in range(5):
-        lab.stall(0.19)  # each look at the clock finds more than one thing due
+        lab.stall(0.19)  # several deadlines fall into each tick
     lab.advance(1)
-    assert len(answers(a, 900)) == 1
+    assert len(a.replies(900)) == 1
 
 
-def test_a_barrier_of_workers_needs_to_know_how_many() -> None:
-    lab = Lab()
-    (a,) = world(lab, "a")
+def test_a_barrier_of_workers_needs_a_count(lab: Lab) -> None:
+    (a,) = lab.world("a")
     wire, _ = a.worker()
     ask = msg.Barrier(fence=a.live_fence(), name="b", of="workers", timeout_ms=1000)
     reply = lab.send(wire, 2, ask)
-    assert isinstance(reply, msg.Error)
-    assert reply.code == ErrorCode.MALFORMED
+    refused(reply, ErrorCode.MALFORMED)
     assert lab.send(
         wire, 3, msg.Barrier(fence=a.live_fence(), name="b", of="workers", count=1, timeout_ms=1)
     )
 
 
-def test_a_client_that_goes_while_it_waits_takes_its_payload_along() -> None:
-    lab = Lab()
+def test_a_client_that_goes_while_it_waits_takes_its_payload_along(lab: Lab) -> None:
     big = b"x" * (limits.BARRIER_PAYLOADS_BYTES_MAX // 2)
     keeper, *others = lab.nodes("keeper", "a", "b", "c")
     ask = msg.Barrier(name="b", of="count", count=3, timeout_ms=60_000)
     keeper.ask(ask, 900)
     for node in others:
         node.ask(msg.Barrier(name="b", of="count", count=3, timeout_ms=60_000, payload=big), 900)
-        assert answers(node, 900) == []
+        assert node.replies(900) == []
         node.leave("drained")
-    assert answers(keeper, 900) == []
+    assert keeper.replies(900) == []
 
 
 @pytest.mark.parametrize("name", ["a\nb", "\x1b[31m", "x\x7f", "\u2028", "ends\n"])
-def test_t16_a_name_with_control_characters_is_refused_and_makes_no_barrier(name: str) -> None:
-    lab = Lab()
-    a, _ = world(lab, "a", "b")
+def test_t16_a_name_with_control_characters_is_refused_and_makes_no_barrier(
+    lab: Lab, name: str
+) -> None:
+    a, _ = lab.world("a", "b")
     error = refused(a.meet(name))
     assert error.code == ErrorCode.MALFORMED
     assert error.message.isprintable()
     assert code(visit(a, name)) == ErrorCode.MALFORMED
-    generation = lab.run().live
-    assert generation is not None
+    generation = expect(Generation, lab.run().live)
     assert not len(generation.barriers)
     assert not len(lab.run().barriers)
     assert a.waiting == 0
+
+
+# --- messages -----------------------------------------------------------------------------------
+
+
+def gather(lab: Lab, *names: str) -> tuple[list[Node], BarrierRounds]:
+    """Form a world whose first node waits at a barrier."""
+    nodes = lab.world(*names)
+    nodes[0].meet("step")
+    generation = expect(Generation, lab.run().live)
+    barrier = generation.barriers.find("step")
+    assert barrier is not None
+    return nodes, barrier
+
+
+def describe(lab: Lab, barrier: BarrierRounds) -> str:
+    run = lab.run()
+    return barriers.describe(lab.core.tables, run, run.live, barrier)
+
+
+@pytest.mark.parametrize(
+    ("of", "shown"),
+    [("nodes", "a (group rank 3)"), ("workers", "rank 3 on a"), ("count", "a")],
+)
+def test_a_caller_is_named_by_its_role_in_the_barrier(lab: Lab, of: str, shown: str) -> None:
+    lab.world("a")
+    session = lab.core.tables.nodes[("llama", "a")]
+    assert barriers.caller_name(session, 3, Terms(of, 4)) == shown
+
+
+def test_missing_members_are_listed_with_their_state(lab: Lab) -> None:
+    (_, b, _), barrier = gather(lab, "a", "b", "c")
+    lab.advance(0.4)
+    b.lose()
+    assert describe(lab, barrier) == (
+        "b (group rank 1), connection lost, last heard 0.4 s ago; "
+        "c (group rank 2), alive, last heard 0.4 s ago"
+    )
+
+
+def test_a_long_list_of_missing_members_is_cut(lab: Lab) -> None:
+    _, barrier = gather(lab, *(f"n{i:02}" for i in range(12)))
+    text = describe(lab, barrier)
+    assert text.startswith("n01 (group rank 1)")
+    assert text.count("group rank") == 8
+    assert text.endswith("; and 3 more")
+    assert len(barriers.missing_names(lab.core.tables, lab.run(), lab.run().live, barrier)) == 8

@@ -1,4 +1,4 @@
-"""What happens to unique ids by themselves: losses, deadlines, the end of a generation."""
+"""Attempts fail when a process is lost, a deadline passes or the generation ends."""
 
 import hashlib
 from typing import Any
@@ -10,14 +10,15 @@ from rdzv_proto.messages import Done, Heartbeat, HelloWorker, NcclIds
 from rdzv_server.core.events import Report
 from rdzv_server.core.rules import communicator_ends
 from rdzv_server.core.state.communicators import AttemptState
-from tests.ids import Process, error, processes, publish, unique_id, workers
-from tests.lab import Lab, Node, beat_all
+from rdzv_server.core.state.runs import Generation
+from tests.ids import Process, processes, publish, unique_id, workers
+from tests.lab import Lab, Node, beat_all, expect, refused
 
 ID = unique_id()
 
 
 def team(lab: Lab, count: int = 2) -> tuple[list[Node], list[Process]]:
-    """Workers, whose end does not end the generation."""
+    """Use workers as ranks, because their loss does not end the generation."""
     nodes, _ = processes(lab, count)
     return nodes, workers(lab, nodes)
 
@@ -27,7 +28,7 @@ def live(lab: Lab) -> bool:
 
 
 def pass_time(lab: Lab, nodes: list[Node], those: list[Process], seconds: float) -> None:
-    """Time passes, and nobody is silent."""
+    """Let time pass while all processes send heartbeats."""
     for _ in range(round(seconds)):
         for node in nodes:
             node.beat()
@@ -39,8 +40,7 @@ def pass_time(lab: Lab, nodes: list[Node], those: list[Process], seconds: float)
 # --- losses -----------------------------------------------------------------------------------
 
 
-def test_s21_a_minter_that_is_lost_before_its_put_frees_all_waiters() -> None:
-    lab = Lab()
+def test_s21_a_minter_that_is_lost_before_its_put_frees_all_waiters(lab: Lab) -> None:
     _, (a, b, c) = team(lab, 3)
     a.get(3)
     b.get(3)
@@ -48,25 +48,23 @@ def test_s21_a_minter_that_is_lost_before_its_put_frees_all_waiters() -> None:
     lab.lose(a.wire)
     lab.advance(1.2)
     for one in (b, c):
-        refused = error(one.answer, ErrorCode.MINTER_LOST)
-        assert "rank 0 (worker 0 of n0)" in refused.message
-        assert "its connection closed" in refused.message
+        error = refused(one.answer, ErrorCode.MINTER_LOST)
+        assert "rank 0 (worker 0 of n0)" in error.message
+        assert "its connection closed" in error.message
     assert live(lab), "a worker's end never changes the membership"
 
 
-def test_s21_a_lost_node_that_mints_is_told_before_its_generation_ends() -> None:
-    lab = Lab()
+def test_s21_a_lost_minter_is_reported_before_its_generation_ends(lab: Lab) -> None:
     nodes, (a, b) = processes(lab)
     a.get()
     b.get()
     nodes[0].lose()
     lab.advance(1.2)
-    error(b.answer, ErrorCode.MINTER_LOST)
+    refused(b.answer, ErrorCode.MINTER_LOST)
     assert not live(lab)
 
 
-def test_s21_a_root_is_poisoned_when_its_process_is_lost_before_all_are_ready() -> None:
-    lab = Lab()
+def test_s21_a_root_is_poisoned_when_its_process_is_lost_before_all_are_ready(lab: Lab) -> None:
     _, (a, b) = team(lab)
     publish([a, b])
     b.ready()
@@ -76,11 +74,10 @@ def test_s21_a_root_is_poisoned_when_its_process_is_lost_before_all_are_ready() 
     assert (push.group, push.attempt, push.code) == ("dp", 0, ErrorCode.ID_FAILED)
     assert "worker 0 of n0" in push.message
     assert live(lab)
-    error(b.get(attempt=0), ErrorCode.ID_FAILED)
+    refused(b.get(attempt=0), ErrorCode.ID_FAILED)
 
 
-def test_s21_any_lost_rank_revokes_the_ids_of_those_who_fetched_and_of_no_others() -> None:
-    lab = Lab()
+def test_s21_a_lost_rank_revokes_only_ids_that_were_fetched(lab: Lab) -> None:
     _, (a, b, c) = team(lab, 3)
     a.get(3)
     b.get(3)
@@ -89,12 +86,13 @@ def test_s21_any_lost_rank_revokes_the_ids_of_those_who_fetched_and_of_no_others
     lab.advance(1.2)
     assert a.revoked == [], "it minted and has not fetched"
     assert c.revoked == []
-    error(c.get(3), ErrorCode.ID_FAILED)
-    error(a.get(3, attempt=0), ErrorCode.ID_FAILED)
+    refused(c.get(3), ErrorCode.ID_FAILED)
+    refused(a.get(3, attempt=0), ErrorCode.ID_FAILED)
 
 
-def test_a_process_that_is_not_needed_yet_may_be_replaced_before_the_ids_are_there() -> None:
-    lab = Lab()
+def test_a_process_that_is_not_needed_yet_may_be_replaced_before_the_ids_are_there(
+    lab: Lab,
+) -> None:
     nodes, (a, b) = team(lab)
     b.get()
     lab.lose(b.wire)
@@ -120,8 +118,7 @@ def test_a_process_that_is_not_needed_yet_may_be_replaced_before_the_ids_are_the
     assert again.answer == NcclIds(attempt=0, ids=[ID])
 
 
-def test_nothing_is_revoked_after_all_were_ready() -> None:
-    lab = Lab()
+def test_nothing_is_revoked_after_all_were_ready(lab: Lab) -> None:
     _, (a, b) = team(lab)
     publish([a, b])
     a.ready()
@@ -131,8 +128,7 @@ def test_nothing_is_revoked_after_all_were_ready() -> None:
     assert b.revoked == []
 
 
-def test_s21_a_revocation_is_told_again_to_a_session_that_was_away() -> None:
-    lab = Lab()
+def test_s21_a_revocation_is_repeated_on_resume(lab: Lab) -> None:
     nodes, (a, b) = processes(lab)
     publish([a, b])
     nodes[1].lose()
@@ -150,22 +146,20 @@ def test_s21_a_revocation_is_told_again_to_a_session_that_was_away() -> None:
     assert Process(lab, nodes[1].wire, b.fence, 1).revoked == []
 
 
-# --- somebody says that it failed -------------------------------------------------------------
+# --- a rank reports a failure -----------------------------------------------------------------
 
 
-def test_a_minter_that_cannot_mint_tells_all() -> None:
-    lab = Lab()
+def test_a_failure_to_mint_reaches_all_ranks(lab: Lab) -> None:
     _, (a, b) = processes(lab)
     a.get()
     b.get()
     assert a.fail("no libnccl found") == Done()
-    refused = error(b.answer, ErrorCode.MINT_FAILED)
-    assert "rank 0 (n0) could not mint its id: no libnccl found" in refused.message
+    error = refused(b.answer, ErrorCode.MINT_FAILED)
+    assert "rank 0 (n0) could not mint its id: no libnccl found" in error.message
     assert a.fail("no libnccl found") == Done()
 
 
-def test_a_rank_whose_init_failed_revokes_the_ids_of_the_others() -> None:
-    lab = Lab()
+def test_a_rank_whose_init_failed_revokes_the_ids_of_the_others(lab: Lab) -> None:
     _, (a, b, c) = processes(lab, 3)
     publish([a, b, c])
     b.fail("out of memory")
@@ -174,44 +168,41 @@ def test_a_rank_whose_init_failed_revokes_the_ids_of_the_others() -> None:
         (push,) = one.revoked
         assert push.code == ErrorCode.ID_FAILED
         assert "rank 1 (n1) could not make its communicator: out of memory" in push.message
-    error(a.ready(), ErrorCode.ID_FAILED)
+    refused(a.ready(), ErrorCode.ID_FAILED)
 
 
 # --- deadlines --------------------------------------------------------------------------------
 
 
-def test_b35_a_get_that_ends_says_whose_id_it_waited_for_and_how_that_process_is() -> None:
-    lab = Lab()
+def test_b35_a_timeout_names_the_minter_and_its_state(lab: Lab) -> None:
     nodes, (a, b) = processes(lab)
     a.get()
     b.get(timeout_s=5)
     pass_time(lab, nodes, [a, b], 4)
     assert b.answer is None
     pass_time(lab, nodes, [a, b], 2)
-    refused = error(b.answer, ErrorCode.ID_TIMEOUT)
+    error = refused(b.answer, ErrorCode.ID_TIMEOUT)
     for part in (
         "run 'llama' generation 1000.1",
         "communicator 'dp'",
         "rank 1 has no id within 5.0 s",
     ):
-        assert part in refused.message
-    assert "rank 0 (n0) was told to mint 5.0 s ago and has not" in refused.message
-    assert "it is alive, last heard 1.0 s ago" in refused.message
+        assert part in error.message
+    assert "rank 0 (n0) was told to mint 5.0 s ago and has not" in error.message
+    assert "it is alive, last heard 1.0 s ago" in error.message
     a.put(ID)
     assert b.get() == NcclIds(attempt=0, ids=[ID]), "it is the same attempt"
 
 
-def test_b35_a_get_that_ends_names_the_likely_process_if_the_minter_never_asked() -> None:
-    lab = Lab()
+def test_b35_a_timeout_guesses_the_process_of_a_minter_that_never_asked(lab: Lab) -> None:
     _, (_, b) = team(lab)
     b.get(timeout_s=3)
     lab.advance(3.1)
-    refused = error(b.answer, ErrorCode.ID_TIMEOUT)
-    assert "rank 0 (worker 0 of n0), which mints, has not asked yet; it is alive" in refused.message
+    error = refused(b.answer, ErrorCode.ID_TIMEOUT)
+    assert "rank 0 (worker 0 of n0), which mints, has not asked yet; it is alive" in error.message
 
 
-def test_not_all_ready_in_time_is_told_with_three_lists() -> None:
-    lab = Lab()
+def test_an_init_timeout_lists_the_progress_of_the_ranks(lab: Lab) -> None:
     nodes, (a, b, c, d) = processes(lab, 4)
     more: dict[str, Any] = {"init_timeout_ms": 20_000}
     a.get(4, **more)
@@ -233,11 +224,10 @@ def test_not_all_ready_in_time_is_told_with_three_lists() -> None:
             "not ready: rank 1 (n1), rank 2 (n2), rank 3",
         ):
             assert part in push.message
-    error(d.get(4), ErrorCode.ID_TIMEOUT)
+    refused(d.get(4), ErrorCode.ID_TIMEOUT)
 
 
-def test_the_first_callers_init_timeout_counts_and_ready_ends_it() -> None:
-    lab = Lab()
+def test_the_first_callers_init_timeout_counts_and_ready_ends_it(lab: Lab) -> None:
     nodes, all_of = processes(lab)
     publish(all_of, init_timeout_ms=5000)
     for one in all_of:
@@ -247,8 +237,7 @@ def test_the_first_callers_init_timeout_counts_and_ready_ends_it() -> None:
     assert lab.reported("nccl_failed") == []
 
 
-def test_s33_a_stall_of_the_server_does_not_count() -> None:
-    lab = Lab()
+def test_s33_a_stall_of_the_server_does_not_count(lab: Lab) -> None:
     _, (a, b) = processes(lab)
     a.get()
     b.get(timeout_s=5)
@@ -259,15 +248,14 @@ def test_s33_a_stall_of_the_server_does_not_count() -> None:
 # --- generations ------------------------------------------------------------------------------
 
 
-def test_s20_a_new_generation_ends_all_waits_and_knows_nothing_of_the_old_ids() -> None:
-    lab = Lab()
+def test_s20_a_new_generation_ends_all_waits_and_knows_nothing_of_the_old_ids(lab: Lab) -> None:
     nodes, (a, b) = processes(lab)
     publish([a, b])
     a.ready()
     b.get(group="tp", rank=1)
     for node in nodes:
         node.join()
-    error(b.answer, ErrorCode.STALE_GENERATION)
+    refused(b.answer, ErrorCode.STALE_GENERATION)
     a, b = (Process(lab, node.wire, node.live_fence(), node.rank) for node in nodes)
     assert b.get() is None
     assert a.get() == NcclIds(attempt=0, mint=[0])
@@ -277,8 +265,7 @@ def test_s20_a_new_generation_ends_all_waits_and_knows_nothing_of_the_old_ids() 
 
 
 @pytest.mark.parametrize("kind", ["failed", "drained", "finished"])
-def test_s20_waits_end_with_the_generation_however_it_ends(kind: str) -> None:
-    lab = Lab()
+def test_s20_waits_end_with_the_generation_however_it_ends(lab: Lab, kind: str) -> None:
     nodes, (a, b) = processes(lab)
     a.get()
     b.get()
@@ -286,21 +273,16 @@ def test_s20_waits_end_with_the_generation_however_it_ends(kind: str) -> None:
         node.finish() if kind == "finished" else node.leave(kind)
     assert not live(lab)
     assert b.answer is not None
-    generation = lab.run().generation
-    assert generation is not None
-    assert generation.communicators.waiters() == []
+    assert expect(Generation, lab.run().generation).communicators.waiters() == []
 
 
-def test_a_session_that_goes_leaves_no_wait_behind() -> None:
-    lab = Lab()
+def test_a_session_that_goes_leaves_no_wait_behind(lab: Lab) -> None:
     _, (a, b, _) = team(lab, 3)
     a.get(3)
     b.get(3, timeout_s=30)
     lab.lose(b.wire)
     lab.advance(2)
-    generation = lab.run().generation
-    assert generation is not None
-    assert generation.communicators.waiters() == []
+    assert expect(Generation, lab.run().generation).communicators.waiters() == []
     (shown,) = communicator_ends.show(lab.core.tables, lab.run())
     assert shown.missing[0].startswith("rank 1 (lost: worker 1 of n1: its connection closed")
 
@@ -308,32 +290,29 @@ def test_a_session_that_goes_leaves_no_wait_behind() -> None:
 # --- secrets and what is shown ----------------------------------------------------------------
 
 
-def everything_said(lab: Lab) -> str:
-    told = [repr(m) for w in lab.wires.values() for _, m in w.got if not isinstance(m, NcclIds)]
+def all_output(lab: Lab) -> str:
+    sent = [repr(m) for w in lab.wires.values() for _, m in w.got if not isinstance(m, NcclIds)]
     reports = [repr(r) for r in lab.reports if isinstance(r, Report)]
-    return "\n".join([*told, *reports, str(lab.run().history), repr(lab.run())])
+    return "\n".join([*sent, *reports, str(lab.run().history), repr(lab.run())])
 
 
-def test_s22_no_id_is_in_a_report_a_story_an_error_or_a_repr() -> None:
-    lab = Lab()
+def test_s22_no_id_appears_in_a_report_a_history_an_error_or_a_repr(lab: Lab) -> None:
     nodes, (a, b) = processes(lab)
     raw = publish([a, b])
     a.put(unique_id(5))
-    generation = lab.run().generation
-    assert generation is not None
+    generation = expect(Generation, lab.run().generation)
     shown = communicator_ends.show(lab.core.tables, lab.run())
-    said = everything_said(lab) + repr(shown) + repr(generation)
+    output = all_output(lab) + repr(shown) + repr(generation)
     for form in (raw[:8].hex(), repr(raw)[2:18], str(int.from_bytes(raw[:8], "little"))):
-        assert form not in said
+        assert form not in output
     (report,) = lab.reported("nccl_published")
     assert "at 10.0.0.1:4711" in str(report.fields["roots"])
     b.fail("x")
     beat_all(lab, nodes, 1)
-    assert raw[:8].hex() not in everything_said(lab)
+    assert raw[:8].hex() not in all_output(lab)
 
 
-def test_the_status_shows_states_and_who_is_missing() -> None:
-    lab = Lab()
+def test_the_status_shows_states_and_who_is_missing(lab: Lab) -> None:
     _, (a, b, _) = processes(lab, 3)
     a.get(3)
     (shown,) = communicator_ends.show(lab.core.tables, lab.run())
@@ -348,3 +327,39 @@ def test_the_status_shows_states_and_who_is_missing() -> None:
     (shown,) = communicator_ends.show(lab.core.tables, lab.run())
     assert shown.state == AttemptState.FAILED.value
     assert "could not make its communicator: no" in shown.reason
+
+
+def test_all_minters_that_are_missing_are_named(lab: Lab) -> None:
+    _, all_of = processes(lab, 4)
+    all_of[2].get(4, n_ids=2)
+    error = refused(all_of[3].get(4, n_ids=2, timeout_s=0), ErrorCode.ID_TIMEOUT)
+    assert "rank 0 (n0), which mints, has not asked yet" in error.message
+    assert "rank 2 (n2) was told to mint 0.0 s ago and has not; it is alive" in error.message
+
+
+def test_no_process_is_guessed_where_the_ranks_are_numbered_otherwise(lab: Lab) -> None:
+    nodes, _ = processes(lab, 3)
+    _, b, c = workers(lab, nodes)
+    b.get(2, rank=0, minter=1)
+    error = refused(b.get(2, rank=0, minter=1, timeout_s=0), ErrorCode.ID_TIMEOUT)
+    assert "rank 1, which mints, has not asked yet" in error.message
+    assert c.get(2, rank=1, minter=1) == NcclIds(attempt=0, mint=[0])
+
+
+def test_a_timeout_mentions_the_closed_connection_of_the_minter(lab: Lab) -> None:
+    nodes, _ = processes(lab)
+    a, b = workers(lab, nodes)
+    a.get()
+    lab.lose(a.wire)
+    error = refused(b.get(timeout_s=0), ErrorCode.ID_TIMEOUT)
+    assert "its connection is closed, last heard" in error.message
+
+
+def test_the_newest_active_communicator_is_shown_first(lab: Lab) -> None:
+    _, (a, b) = processes(lab)
+    for name in ("one", "two", "three"):
+        a.get(group=name)
+        b.get(group=name)
+    shown = communicator_ends.show(lab.core.tables, lab.run())
+    assert [c.name for c in shown] == ["three", "two", "one"]
+    assert {c.via for c in shown} == {"broker"}

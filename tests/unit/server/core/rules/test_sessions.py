@@ -8,7 +8,7 @@ from rdzv_server.core.events import AcceptBacklog, Lost, PeerActive, StorageTrou
 from rdzv_server.core.rules import sessions
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
-from rdzv_server.core.state.runs import TOGETHER_S
+from rdzv_server.core.state.runs import BURST_S
 from tests.lab import EPOCH, RUN, Lab, Node, beat_all, code, expect, policy, refused, some
 
 GRACE_S = 1.0
@@ -282,7 +282,7 @@ def test_l7_a_large_world_gets_more_time_to_return(monkeypatch: pytest.MonkeyPat
     assert lab.run().live is None
 
 
-@pytest.mark.parametrize(("names", "gap_s"), [("abc", 0), ("abcd", TOGETHER_S + 0.05)])
+@pytest.mark.parametrize(("names", "gap_s"), [("abc", 0), ("abcd", BURST_S + 0.05)])
 def test_few_or_gradual_disconnects_are_dead_nodes(lab: Lab, names: str, gap_s: float) -> None:
     *dead, survivor = lab.world(*names)
     for node in dead:

@@ -8,14 +8,15 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto.messages import Released
 from rdzv_server.core.state.barriers import Arrival, BarrierRounds, Barriers, Terms
+from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.sessions import Session
 
-NOBODY = cast("Session", SimpleNamespace(id=7))
+SESSION = cast("Session", SimpleNamespace(id=7))
 
 
 def arrive(barrier: BarrierRounds, *members: int) -> None:
     for member in members:
-        barrier.arrivals[member] = Arrival(member, NOBODY, 1, None, None)
+        barrier.arrivals[member] = Arrival(member, SESSION, 1, None, None)
 
 
 def opened(terms: Terms, *members: int) -> BarrierRounds:
@@ -32,7 +33,7 @@ def opened(terms: Terms, *members: int) -> BarrierRounds:
         (Terms("count", 2), [0, 99], [], [], "any 2"),
     ],
 )
-def test_terms_say_who_takes_part(
+def test_terms_define_the_members(
     terms: Terms, inside: list[int], outside: list[int], ranks: list[int], text: str
 ) -> None:
     assert all(terms.includes(member) for member in inside)
@@ -49,7 +50,7 @@ def test_s13_a_round_is_complete_when_as_many_members_as_needed_are_there() -> N
     assert barrier.missing(8) == []
 
 
-def test_s14_a_decision_is_owed_to_members_that_were_not_there_and_to_nobody_else() -> None:
+def test_s14_a_decision_is_owed_only_to_absent_members() -> None:
     barrier = opened(Terms("nodes", 3, frozenset({0, 1})), 0)
     reply = Released(round=1)
     assert [a.member for a in barrier.decide(reply)] == [0]
@@ -78,20 +79,20 @@ def test_an_emptied_round_keeps_its_number() -> None:
     assert (barrier.round, barrier.terms, barrier.missing(8)) == (1, None, [])
 
 
-def test_the_barrier_that_was_idle_longest_makes_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_least_recently_used_barrier_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "BARRIER_NAMES_MAX", 2)
     barriers = Barriers()
     first, second = BarrierRounds("1", ""), BarrierRounds("2", "")
     for barrier in (first, second):
-        assert barriers.make_way() is None
+        assert barriers.make_room("run") is None
         barriers.add(barrier)
     barriers.used(first)
-    assert barriers.make_way() is second
+    assert barriers.make_room("run") is second
     barriers.add(BarrierRounds("3", ""))
     assert barriers.find("2") is None
     assert barriers.find("1") is first
     for barrier in barriers.all():
         arrive(barrier, 0)
-    with pytest.raises(OverflowError):
-        barriers.make_way()
+    with pytest.raises(Refused, match="2 barriers of run are in use"):
+        barriers.make_room("run")
     assert {b.name for b in barriers.waiting()} == {"1", "3"}

@@ -1,8 +1,10 @@
-"""S31, S32: running time."""
+"""Running time and deadlines (S31, S32)."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from rdzv_server.core.state.clock import STALL_S, TICK_S, RunClock
+from rdzv_server.core.state.clock import STALL_S, TICK_S, Deadlines, RunClock
 
 
 def test_time_runs_as_the_monotonic_clock_does() -> None:
@@ -11,7 +13,7 @@ def test_time_runs_as_the_monotonic_clock_does() -> None:
     assert clock.advance(50.15) == (50.15, 0.0)
 
 
-def test_a_gap_of_two_ticks_is_no_stall() -> None:
+def test_a_gap_of_two_ticks_is_not_a_stall() -> None:
     clock = RunClock()
     clock.advance(0.0)
     assert clock.advance(STALL_S) == (STALL_S, 0.0)
@@ -40,3 +42,71 @@ def test_an_earlier_reading_does_not_turn_time_back() -> None:
     clock = RunClock()
     clock.advance(10.0)
     assert clock.advance(9.9995)[0] == 10.0
+
+
+# --- deadlines ----------------------------------------------------------------------------------
+
+
+_STEPS = st.lists(
+    st.one_of(
+        st.tuples(st.just("set"), st.integers(0, 5), st.integers(0, 20)),
+        st.tuples(st.just("cancel"), st.integers(0, 5), st.just(0)),
+        st.tuples(st.just("pop"), st.integers(0, 7), st.integers(0, 20)),
+    ),
+    max_size=60,
+)
+
+
+@given(_STEPS)
+def test_deadlines_behave_like_a_dict_of_times(steps: list[tuple[str, int, int]]) -> None:
+    deadlines: Deadlines[int] = Deadlines()
+    plain: dict[int, int] = {}
+    for action, key, at in steps:
+        if action == "set":
+            deadlines.set(key, at)
+            plain[key] = at
+        elif action == "cancel":
+            deadlines.cancel(key)
+            plain.pop(key, None)
+        else:
+            most = key
+            popped = deadlines.pop_due(at, most)
+            due = sorted(v for v in plain.values() if v <= at)
+            assert len(set(popped)) == len(popped)
+            assert [plain[k] for k in popped] == due[:most]
+            for k in popped:
+                del plain[k]
+        assert deadlines.next() == min(plain.values(), default=None)
+        assert len(deadlines) == len(plain)
+
+
+def test_moving_a_deadline_later_does_not_grow_the_heap() -> None:
+    deadlines: Deadlines[str] = Deadlines()
+    for at in range(1000):
+        deadlines.set("lease", at)
+    assert len(deadlines._heap) == 1
+    assert deadlines.next() == 999
+
+
+def test_none_before_is_certain_but_may_know_less_than_next() -> None:
+    deadlines: Deadlines[str] = Deadlines()
+    assert deadlines.none_before(1e9)
+    deadlines.set("a", 5.0)
+    assert deadlines.none_before(5.0)
+    assert not deadlines.none_before(5.1)
+    deadlines.set("a", 9.0)
+    assert not deadlines.none_before(6.0), "the old time is still in the heap"
+    assert deadlines.next() == 9.0
+    assert deadlines.none_before(6.0)
+
+
+def test_cancelled_deadlines_in_the_far_future_do_not_pile_up() -> None:
+    deadlines: Deadlines[int] = Deadlines()
+    deadlines.set(-1, 1.0)
+    deadlines.set(-2, 2.0)
+    deadlines.set(-1, 3.0)
+    for key in range(10_000):
+        deadlines.set(key, 1e9)
+        deadlines.cancel(key)
+    assert max(len(deadlines._heap), len(deadlines._queued)) < 2_000
+    assert deadlines.pop_due(2e9, 10) == [-2, -1]

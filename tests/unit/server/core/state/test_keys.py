@@ -1,6 +1,8 @@
 """One key space: keys, counters, revisions, and waits for keys."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
@@ -12,8 +14,9 @@ from rdzv_server.core.state.refusal import Refused
 FENCE = Fence(1, 1)
 
 
-def space(bytes_max: int = limits.KV_BYTES_PER_RUN_MAX, keys_max: int = 1000) -> KeySpace:
-    return KeySpace(Quota(bytes_max, keys_max))
+@pytest.fixture
+def kv() -> KeySpace:
+    return KeySpace(Quota(limits.KV_BYTES_PER_RUN_MAX, 1000))
 
 
 def values(kv: KeySpace, *keys: str) -> list[bytes]:
@@ -26,41 +29,38 @@ def wait_for(*keys: str) -> KvWait:
     return KvWait(fence=FENCE, keys=list(keys), timeout_ms=1000)
 
 
-def test_a_value_is_what_was_set_last() -> None:
-    kv = space()
+def test_a_value_is_what_was_set_last(kv: KeySpace) -> None:
     kv.set(("k",), (b"1",))
     kv.set(("k",), (b"22",))
     assert values(kv, "k") == [b"22"]
     assert kv.bytes_used == len("k") + 2
 
 
-def test_a_missing_key_is_missing() -> None:
-    kv = space()
+def test_a_missing_key_is_missing(kv: KeySpace) -> None:
     kv.set(("a",), (b"",))
     assert kv.get(("a", "b")) is None
     assert kv.missing(("a", "b")) == ["b"]
 
 
-def test_a_counter_starts_at_0_and_shows_as_decimal_text() -> None:
-    kv = space()
+def test_a_counter_starts_at_0_and_shows_as_decimal_text(kv: KeySpace) -> None:
     assert kv.add("n", 0)[0] == 0
     assert kv.add("n", -5)[0] == -5
     assert values(kv, "n") == [b"-5"]
 
 
 @pytest.mark.parametrize("value", [b"", b"x", b"1.5", b"1_0", b" 1", b"0x10", b"\xff"])
-def test_adding_to_something_else_is_refused_and_changes_nothing(value: bytes) -> None:
-    kv = space()
+def test_adding_to_something_else_is_refused_and_changes_nothing(
+    kv: KeySpace, value: bytes
+) -> None:
     kv.set(("n",), (value,))
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(Refused) as caught:
         kv.add("n", 1)
-    assert refused.value.code is ErrorCode.NOT_A_NUMBER
+    assert caught.value.code is ErrorCode.NOT_A_NUMBER
     assert values(kv, "n") == [value]
 
 
-def test_additions_and_other_writes_of_one_key_follow_each_other() -> None:
-    """What an addition knows of a counter ends with the next write that is none."""
-    kv = space()
+def test_additions_and_other_writes_of_one_key_follow_each_other(kv: KeySpace) -> None:
+    """Any other write invalidates the cached value of a counter."""
     kv.put("n", b"-007")
     assert kv.add("n", 1)[0] == -6
     assert kv.add("n", 1)[0] == -5
@@ -75,16 +75,14 @@ def test_additions_and_other_writes_of_one_key_follow_each_other() -> None:
     assert values(kv, "n", "m") == [b"1", b"8"]
 
 
-def test_a_counter_stays_within_64_bits() -> None:
-    kv = space()
+def test_a_counter_stays_within_64_bits(kv: KeySpace) -> None:
     kv.add("n", (1 << 63) - 1)
     with pytest.raises(Refused):
         kv.add("n", 1)
     assert kv.add("n", 0)[0] == (1 << 63) - 1
 
 
-def test_s24_a_wait_ends_with_the_write_that_completes_it() -> None:
-    kv = space()
+def test_s24_a_wait_ends_with_the_write_that_completes_it(kv: KeySpace) -> None:
     kv.wait((1, 7), wait_for("a", "b"))
     assert kv.set(("a",), (b"",)) == []
     (woken,) = kv.set(("b",), (b"",))
@@ -92,16 +90,14 @@ def test_s24_a_wait_ends_with_the_write_that_completes_it() -> None:
     assert kv.waiters() == []
 
 
-def test_s24_one_write_of_several_keys_wakes_each_waiter_once() -> None:
-    kv = space()
+def test_s24_one_write_of_several_keys_wakes_each_waiter_once(kv: KeySpace) -> None:
     kv.wait((1, 1), wait_for("a", "b"))
     kv.wait((2, 1), wait_for("b"))
     woken = kv.set(("a", "b"), (b"", b""))
     assert sorted(w.waiter for w in woken) == [(1, 1), (2, 1)]
 
 
-def test_a_dropped_wait_is_never_woken() -> None:
-    kv = space()
+def test_a_dropped_wait_is_never_woken(kv: KeySpace) -> None:
     kv.wait((1, 1), wait_for("a", "b"))
     dropped = kv.drop((1, 1))
     assert dropped is not None
@@ -110,20 +106,19 @@ def test_a_dropped_wait_is_never_woken() -> None:
     assert kv.set(("a", "b"), (b"", b"")) == []
 
 
-def test_the_same_key_twice_in_one_request_is_harmless() -> None:
-    kv = space()
+def test_the_same_key_twice_in_one_request_is_harmless(kv: KeySpace) -> None:
     kv.wait((1, 1), KvMultiGet(fence=FENCE, keys=["a", "a"], timeout_ms=1))
     (woken,) = kv.set(("a",), (b"v",))
     assert values(kv, *keys_of(woken.ask)) == [b"v", b"v"]
 
 
 def test_s25_limits_refuse_without_side_effect() -> None:
-    kv = space(bytes_max=10, keys_max=2)
+    kv = KeySpace(Quota(bytes_max=10, keys_max=2))
     kv.set(("a",), (b"123456789",))
     for keys, new in ((("b",), (b"",)), (("a",), (b"1234567890",))):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(Refused) as caught:
             kv.set(keys, new)
-        assert refused.value.code is ErrorCode.LIMIT_EXCEEDED
+        assert caught.value.code is ErrorCode.LIMIT_EXCEEDED
     kv.set(("a",), (b"",))
     kv.set(("b",), (b"",))
     with pytest.raises(Refused, match="or 2 keys"):
@@ -155,32 +150,28 @@ def test_clearing_gives_the_room_back_and_keeps_the_waits() -> None:
     assert [w.waiter for w in kv.set(("a",), (b"",))] == [(1, 1)]
 
 
-def test_s25_an_append_beyond_the_size_of_a_value_is_refused() -> None:
-    kv = space()
+def test_s25_an_append_beyond_the_size_of_a_value_is_refused(kv: KeySpace) -> None:
     kv.set(("a",), (b"x" * limits.VALUE_BYTES_MAX,))
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(Refused) as caught:
         kv.append("a", b"y")
-    assert refused.value.code is ErrorCode.LIMIT_EXCEEDED
+    assert caught.value.code is ErrorCode.LIMIT_EXCEEDED
     assert len(values(kv, "a")[0]) == limits.VALUE_BYTES_MAX
 
 
-def test_appending_begins_with_nothing() -> None:
-    kv = space()
+def test_appending_begins_with_nothing(kv: KeySpace) -> None:
     assert kv.append("a", b"12")[0] == 2
     assert kv.append("a", b"3")[0] == 3
     assert values(kv, "a") == [b"123"]
 
 
-def test_s24_appending_and_adding_wake_as_setting_does() -> None:
-    kv = space()
+def test_s24_appending_and_adding_wake_as_setting_does(kv: KeySpace) -> None:
     kv.wait((1, 1), wait_for("a"))
     kv.wait((1, 2), wait_for("n"))
     assert [w.waiter for w in kv.append("a", b"")[1]] == [(1, 1)]
     assert [w.waiter for w in kv.add("n", 1)[1]] == [(1, 2)]
 
 
-def test_s24_a_key_that_is_deleted_before_the_others_come_is_waited_for_again() -> None:
-    kv = space()
+def test_s24_a_key_that_is_deleted_before_the_others_come_is_waited_for_again(kv: KeySpace) -> None:
     kv.wait((1, 1), wait_for("a", "b"))
     kv.set(("a",), (b"",))
     assert kv.delete(["a"]) == 1
@@ -188,16 +179,14 @@ def test_s24_a_key_that_is_deleted_before_the_others_come_is_waited_for_again() 
     assert [w.waiter for w in kv.set(("a",), (b"",))] == [(1, 1)]
 
 
-def test_deleting_counts_each_key_once_and_missing_ones_not() -> None:
-    kv = space()
+def test_deleting_counts_each_key_once_and_missing_ones_not(kv: KeySpace) -> None:
     kv.set(("a", "b"), (b"12", b"34"))
     assert kv.delete(["a", "a", "c"]) == 1
     assert kv.get(("a",)) is None
     assert kv.bytes_used == len("b") + 2
 
 
-def test_every_change_has_a_number_and_a_key_that_of_its_last_one() -> None:
-    kv = space()
+def test_a_key_has_the_revision_of_its_last_change(kv: KeySpace) -> None:
     kv.set(("a", "b"), (b"", b""))
     kv.set(("a",), (b"",))
     kv.delete(["nothing"])
@@ -207,11 +196,57 @@ def test_every_change_has_a_number_and_a_key_that_of_its_last_one() -> None:
     assert (entry.revision, kv.revision) == (2, 3)
 
 
-def test_a_page_is_in_order_begins_behind_a_key_and_has_an_end() -> None:
-    kv = space()
+def test_a_page_is_in_order_begins_behind_a_key_and_has_an_end(kv: KeySpace) -> None:
     keys = [f"x/{i:02}" for i in range(9, -1, -1)] + ["y"]
     kv.set(keys, [b""] * len(keys))
     assert [key for key, _ in kv.page("x/", "x/03", 3)] == ["x/04", "x/05", "x/06"]
     assert [key for key, _ in kv.page("", "x/09", 3)] == ["y"]
     assert kv.count("x/") == 10
     assert kv.count("") == 11
+
+
+# --- listing ------------------------------------------------------------------------------------
+
+
+TEXTS = st.text("ab\U0010ffff", max_size=3)
+STEPS = st.tuples(st.sampled_from(("put", "set", "delete", "list")), TEXTS, TEXTS)
+
+
+@given(st.lists(STEPS, min_size=15, max_size=40))
+def test_pages_and_counts_follow_the_writes(steps: list[tuple[str, str, str]]) -> None:
+    kv = KeySpace(Quota(1 << 20, 1000))
+    for step, one, other in steps:
+        if step == "put":
+            kv.put(one, b"")
+        elif step == "set":
+            kv.set((one, other), (b"", b""))
+        elif step == "delete":
+            kv.delete((one, other))
+        else:
+            keys = sorted(key for key in kv.names() if key.startswith(one))
+            assert kv.count(one) == len(keys)
+            assert [k for k, _ in kv.page(one, other, 3)] == [k for k in keys if k > other][:3]
+
+
+def test_a_page_does_not_look_at_all_keys() -> None:
+    compared = []
+
+    class Key(str):
+        __slots__ = ()
+
+        def __lt__(self, other: str) -> bool:
+            compared.append(self)
+            return super().__lt__(other)
+
+        def __gt__(self, other: str) -> bool:
+            compared.append(self)
+            return super().__gt__(other)
+
+    kv = KeySpace(Quota(1 << 20, 20_000))
+    for i in range(10_000):
+        kv.put(Key(f"k{i}"), b"")
+    kv.page("k", "", 10)
+    compared.clear()
+    kv.put("k5+", b"")
+    assert [key for key, _ in kv.page("k", "k5", 2)] == ["k5+", "k50"]
+    assert len(compared) < 100

@@ -1,4 +1,4 @@
-"""Records as bytes: names that lead back, older files that can be read, and no secret in any of them."""
+"""Records and their keys round-trip, older records stay readable, and none holds a secret."""
 
 import base64
 
@@ -11,7 +11,7 @@ from rdzv_proto import codec
 from rdzv_proto.messages import Address, Ended, Fence, Joined, KvSet, Policy, Welcome
 from rdzv_server.core.state import records
 from rdzv_server.core.state.records import Key, key_bytes, key_of, pack, unpack
-from tests.lab import Lab, Node, policy
+from tests.lab import Lab, Node
 
 KEYS: list[Key] = [
     ("meta",),
@@ -90,9 +90,7 @@ def test_every_kind_of_record_is_tried_here() -> None:
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=RECORD_IDS)
-def test_a_field_that_a_later_version_adds_does_not_harm_older_records(
-    record: msgspec.Struct,
-) -> None:
+def test_a_new_field_does_not_break_older_records(record: msgspec.Struct) -> None:
     kind = type(record)
     later = msgspec.defstruct(
         "Later", [("added", str, "default")], bases=(kind,), frozen=True, array_like=True
@@ -104,7 +102,7 @@ def test_a_field_that_a_later_version_adds_does_not_harm_older_records(
     ]
 
 
-def test_a_session_of_before_it_had_a_last_field_is_read_with_its_default() -> None:
+def test_a_missing_last_field_gets_its_default() -> None:
     row = ["node", "r", "n", "name", b"i" * 16, b"h" * 32, 5.0, "", 0, None, 0, []]
     found = unpack(msgspec.msgpack.encode(row), records.StoredSession)
     assert found.member is None
@@ -126,9 +124,8 @@ def test_half_a_record_and_rubbish_are_refused(record: msgspec.Struct) -> None:
             unpack(bad, type(record))
 
 
-def test_a_stored_reply_is_the_one_that_was_sent() -> None:
-    lab = Lab()
-    (a,) = lab.world("a", rules=policy(1))
+def test_a_stored_reply_is_the_one_that_was_sent(lab: Lab) -> None:
+    (a,) = lab.world("a")
     sent = a.set("k", b"v")
     raw = [r for r in lab.stored if r.startswith(b"reply\0")]
     assert [codec.decode_tail(lab.stored[r]) for r in raw] == [sent]
@@ -138,7 +135,7 @@ def test_a_stored_reply_is_the_one_that_was_sent() -> None:
 
 
 def secrets_of(lab: Lab, nodes: list[Node]) -> list[bytes]:
-    """All that a server handed out to be proved later, and its own key."""
+    """Collect the server's key and all tokens that it has issued."""
     found = [lab.core.tables.identity.key]
     for wire in lab.wires.values():
         found += [w.token for w in wire.all(Welcome) if w.token]
@@ -147,9 +144,8 @@ def secrets_of(lab: Lab, nodes: list[Node]) -> list[bytes]:
     return found
 
 
-def test_no_record_holds_a_token_or_the_key_that_makes_them() -> None:
-    lab = Lab()
-    nodes = lab.world("a", "b", rules=policy(2))
+def test_no_record_holds_a_token_or_the_key_that_makes_them(lab: Lab) -> None:
+    nodes = lab.world("a", "b")
     a, b = nodes
     a.worker(0)
     a.set("k")
