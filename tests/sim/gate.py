@@ -15,7 +15,7 @@ class _Book(TokenBook):
 
     def __init__(self, tokens: list[Token]) -> None:
         self._tokens = tokens
-        self._nobodys = Token(auth.EVERYTHING, bytes(auth.SECRET_BYTES))
+        self._decoy = Token(auth.EVERYTHING, bytes(auth.SECRET_BYTES))
 
 
 class SimGate:
