@@ -10,7 +10,7 @@ from rdzv_server.core.state.communicators import Attempt, AttemptState, Communic
 from rdzv_server.core.state.runs import Generation
 from tests.ids import processes, publish, unique_id
 from tests.invariants.core import check, check_effects
-from tests.lab import Lab, expect
+from tests.lab import Lab, some
 
 
 def _two_slots(ids: Communicators, record: Attempt) -> None:
@@ -95,5 +95,5 @@ def published() -> tuple[Lab, Generation, Attempt]:
     lab = Lab()
     _, all_of = processes(lab)
     publish(all_of)
-    generation = expect(Generation, lab.run().generation)
+    generation = some(lab.run().generation)
     return lab, generation, generation.communicators.attempts()[0]

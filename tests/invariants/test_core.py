@@ -6,14 +6,9 @@ import pytest
 
 from rdzv_proto.messages import Ended, Fence, Joined
 from rdzv_server.core.events import Release, Send
-from rdzv_server.core.state.runs import Generation, Phase, Run
+from rdzv_server.core.state.runs import Phase, Run
 from tests.invariants.core import Monitor, check, check_effects
-from tests.lab import Lab, expect
-
-
-def two_of_two(lab: Lab) -> Run:
-    lab.world("a", "b")
-    return lab.run()
+from tests.lab import Lab, some
 
 
 def _drop_session(lab: Lab, run: Run) -> None:
@@ -21,8 +16,7 @@ def _drop_session(lab: Lab, run: Run) -> None:
 
 
 def _same_rank(lab: Lab, run: Run) -> None:
-    assert run.generation is not None
-    run.generation.rank_of = dict.fromkeys(run.generation.rank_of, 0)
+    some(run.generation).rank_of = dict.fromkeys(some(run.generation).rank_of, 0)
 
 
 def _wrong_tally(lab: Lab, run: Run) -> None:
@@ -38,8 +32,7 @@ def _announce(lab: Lab, run: Run) -> None:
 
 
 def _all_finished(lab: Lab, run: Run) -> None:
-    assert run.generation is not None
-    run.generation.finished = set(run.generation.rank_of)
+    some(run.generation).finished = set(some(run.generation).rank_of)
 
 
 def _future(lab: Lab, run: Run) -> None:
@@ -48,8 +41,7 @@ def _future(lab: Lab, run: Run) -> None:
 
 def _ghost_connection(lab: Lab, run: Run) -> None:
     session = run.members["a"].session
-    assert session.connection is not None
-    del lab.core.tables.connections[session.connection.id]
+    del lab.core.tables.connections[some(session.connection).id]
 
 
 def _lost_hint(lab: Lab, run: Run) -> None:
@@ -73,7 +65,8 @@ def _lost_hint(lab: Lab, run: Run) -> None:
 def test_a_breach_is_found_and_named(
     lab: Lab, breach: Callable[[Lab, Run], None], rule: str
 ) -> None:
-    run = two_of_two(lab)
+    lab.world("a", "b")
+    run = lab.run()
     check(lab.core.tables)
     breach(lab, run)
     with pytest.raises(AssertionError, match=rule):
@@ -81,15 +74,17 @@ def test_a_breach_is_found_and_named(
 
 
 def test_a_breach_shows_the_history_of_the_run(lab: Lab) -> None:
-    run = two_of_two(lab)
+    lab.world("a", "b")
+    run = lab.run()
     run.tally[0] += 1
     with pytest.raises(AssertionError, match="LAST_CALL -> LIVE"):
         check(lab.core.tables)
 
 
 def test_history_finds_a_fence_that_falls_and_a_table_that_changes(lab: Lab) -> None:
-    run = two_of_two(lab)
-    generation = expect(Generation, run.generation)
+    lab.world("a", "b")
+    run = lab.run()
+    generation = some(run.generation)
     monitor = Monitor()
     monitor.check(lab.core.tables)
     generation.digest = b"other"
@@ -105,7 +100,7 @@ def test_history_finds_a_second_reason_for_an_end(lab: Lab) -> None:
     a.leave("drained")
     monitor = Monitor()
     monitor.check(lab.core.tables)
-    expect(Generation, lab.run().generation).ended = Ended(kind="lost", reason="no, it was lost")
+    some(lab.run().generation).ended = Ended(kind="lost", reason="no, it was lost")
     with pytest.raises(AssertionError, match="S9"):
         monitor.check(lab.core.tables)
 

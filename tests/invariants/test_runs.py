@@ -5,9 +5,13 @@ import pytest
 from rdzv_proto.messages import Ended, KvGet
 from rdzv_server.core.rules import forming, generations
 from rdzv_server.core.state.keys import Entry
-from rdzv_server.core.state.runs import Generation
 from tests.invariants.core import Monitor, check
-from tests.lab import Lab, expect, policy
+from tests.lab import Lab, policy, some
+
+
+def assert_breaks(lab: Lab, invariant: str) -> None:
+    with pytest.raises(AssertionError, match=invariant):
+        check(lab.core.tables)
 
 
 def test_l1_a_last_call_that_lasts_too_long(lab: Lab) -> None:
@@ -16,8 +20,7 @@ def test_l1_a_last_call_that_lasts_too_long(lab: Lab) -> None:
     lab.core.tables.t += 2.0
     check(lab.core.tables)
     lab.core.tables.t += 0.2
-    with pytest.raises(AssertionError, match="L1: the last call lasts"):
-        check(lab.core.tables)
+    assert_breaks(lab, "L1: the last call lasts")
 
 
 def test_l2_a_session_that_should_be_lost(lab: Lab) -> None:
@@ -25,8 +28,7 @@ def test_l2_a_session_that_should_be_lost(lab: Lab) -> None:
     lab.core.tables.t += a.lease_s + 0.2
     check(lab.core.tables)
     lab.core.tables.t += 0.2
-    with pytest.raises(AssertionError, match="L2: a is lost"):
-        check(lab.core.tables)
+    assert_breaks(lab, "L2: a is lost")
     lab.core.tables.read_only = "the disk is full"  # no session expires in this state
     check(lab.core.tables)
 
@@ -38,8 +40,7 @@ def test_l2_a_suspect_whose_grace_is_over(lab: Lab) -> None:
     session.recover_until = 0.0
     session.heard_at -= a.lease_s
     lab.core.tables.t += 1.4
-    with pytest.raises(AssertionError, match="L2: a is lost"):
-        check(lab.core.tables)
+    assert_breaks(lab, "L2: a is lost")
 
 
 def test_s17_a_round_whose_time_is_over(lab: Lab) -> None:
@@ -48,35 +49,31 @@ def test_s17_a_round_whose_time_is_over(lab: Lab) -> None:
     lab.core.tables.t += 3.2
     check(lab.core.tables)
     lab.core.tables.t += 0.2
-    with pytest.raises(AssertionError, match="S17: a round lasts"):
-        check(lab.core.tables)
+    assert_breaks(lab, "S17: a round lasts")
 
 
 def test_s24_a_wait_for_keys_that_are_there(lab: Lab) -> None:
     a, _ = lab.world("a", "b")
     a.ask(KvGet(fence=a.live_fence(), key="k", timeout_ms=9_000))
-    expect(Generation, lab.run().generation).kv.restore("k", Entry(b"", 1))  # this wakes no waiter
-    with pytest.raises(AssertionError, match="S24"):
-        check(lab.core.tables)
+    some(lab.run().generation).kv.restore("k", Entry(b"", 1))  # this wakes no waiter
+    assert_breaks(lab, "S24")
 
 
 def test_s23_a_counter_that_differs_from_its_digits(lab: Lab) -> None:
     (a,) = lab.world("a")
     a.add("n")
     check(lab.core.tables)
-    expect(Generation, lab.run().generation).kv.put("n", b"2", 3)
-    with pytest.raises(AssertionError, match="S23: 'n' is b'2', and 3 was counted"):
-        check(lab.core.tables)
+    some(lab.run().generation).kv.put("n", b"2", 3)
+    assert_breaks(lab, "S23: 'n' is b'2', and 3 was counted")
 
 
 def test_s11_keys_of_a_generation_that_ended(lab: Lab) -> None:
     _, b = lab.world("a", "b")
-    generation = expect(Generation, lab.run().generation)
+    generation = some(lab.run().generation)
     b.leave("drained")
     check(lab.core.tables)
     generation.kv.set(("k",), (b"v",))
-    with pytest.raises(AssertionError, match="S11: keys of a dead generation"):
-        check(lab.core.tables)
+    assert_breaks(lab, "S11: keys of a dead generation")
 
 
 def test_s5_an_attempt_that_falls(lab: Lab) -> None:
@@ -128,7 +125,7 @@ def test_places_of_the_next_world(
         node.join()
     lab.node("c", rules=policy(2)).join()
     run = lab.run()
-    generation = expect(Generation, run.generation)
+    generation = some(run.generation)
     monitor = Monitor()
     ids = {p.node_id: p.session_id for p in generation.participants}
     monitor._places[run.id] = (1, {ids[name]: rank for name, rank in ranks.items()})
@@ -144,16 +141,14 @@ def test_places_of_the_next_world(
 def test_s9_a_round_that_waits_for_a_node_whose_work_is_done(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     a.meet("step")
-    generation = expect(Generation, lab.run().generation)
+    generation = some(lab.run().generation)
     generation.finished.add(generation.participants[b.rank].session_id)
-    with pytest.raises(AssertionError, match="S9: a round waits"):
-        check(lab.core.tables)
+    assert_breaks(lab, "S9: a round waits")
 
 
 def test_l3_a_request_that_waits_for_nothing(lab: Lab) -> None:
     a, _ = lab.world("a", "b")
     a.ask(KvGet(fence=a.live_fence(), key="k", timeout_ms=9_000))
-    generation = expect(Generation, lab.run().generation)
+    generation = some(lab.run().generation)
     generation.kv.drop(generation.kv.waiters()[0])
-    with pytest.raises(AssertionError, match="L3: 1 requests wait, 0 of them"):
-        check(lab.core.tables)
+    assert_breaks(lab, "L3: 1 requests wait, 0 of them")

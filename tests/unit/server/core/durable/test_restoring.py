@@ -5,6 +5,7 @@ This covers S2, S3, S5, S6, S10, S23, S26 and L7.
 
 import hashlib
 from collections.abc import Callable
+from operator import attrgetter
 
 import pytest
 from hypothesis import given, settings
@@ -18,7 +19,6 @@ from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state import communicators, tables
 from rdzv_server.core.state.communicators import digest
 from rdzv_server.core.state.records import SESSIONS_RESERVED, StoredMeta, key_bytes, unpack
-from rdzv_server.core.state.runs import Generation
 from tests.ids import Process, processes, publish, unique_id
 from tests.lab import (
     EPOCH,
@@ -30,6 +30,7 @@ from tests.lab import (
     expect,
     policy,
     refused,
+    some,
     value,
 )
 
@@ -53,10 +54,8 @@ def lab() -> Lab:
 
 def back(*nodes: Node) -> None:
     for node in nodes:
-        node.resume()
-        assert node.welcome is not None
-        assert node.refused is None, node.refused
-        assert node.welcome.resumed
+        assert node.resume().refused is None, node.refused
+        assert some(node.welcome).resumed
 
 
 def restart(lab: Lab, *returning: Node) -> None:
@@ -77,21 +76,13 @@ def retry_join(node: Node) -> None:
 
 def test_a_live_generation_goes_on_with_its_fence_ranks_digest_and_table(lab: Lab) -> None:
     nodes = lab.world("a", "b", "c")
-    before, table = [n.joined for n in nodes], lab.run().generation
-    assert table is not None
+    table = attrgetter("fence", "participants", "digest")
+    place = attrgetter("fence", "group_rank", "world_size", "digest", "master", "master_reason")
+    before = table(lab.run().live), [place(node.joined) for node in nodes]
     restart(lab, *nodes)
     for node in nodes:
         retry_join(node)
-    after = expect(Generation, lab.run().generation)
-    assert (after.fence, after.participants, after.digest) == (
-        table.fence, table.participants, table.digest,
-    )  # fmt: skip
-    for node, old in zip(nodes, before, strict=True):
-        new = node.joined
-        assert old is not None
-        assert new is not None
-        for name in ("fence", "group_rank", "world_size", "digest", "master", "master_reason"):
-            assert getattr(new, name) == getattr(old, name), name
+    assert (table(lab.run().live), [place(node.joined) for node in nodes]) == before
     assert not lab.reported("generation_ended")
     assert len(lab.reported("generation_formed")) == 1
     assert lab.status().phase == "live"
@@ -99,15 +90,12 @@ def test_a_live_generation_goes_on_with_its_fence_ranks_digest_and_table(lab: La
 
 def test_a_restart_keeps_the_epoch_and_changes_the_instance(lab: Lab) -> None:
     (a,) = lab.world("a")
-    old = a.welcome
+    old = some(a.welcome)
     restart(lab, a)
-    assert old is not None
-    assert a.welcome is not None
-    assert (a.welcome.epoch, a.welcome.session) == (old.epoch, old.session)
-    assert a.welcome.instance != old.instance
-    assert a.welcome.view is not None
-    assert a.welcome.view.fence == a.live_fence()
-    assert a.welcome.view.ended is None
+    new = some(a.welcome)
+    assert (new.epoch, new.session) == (old.epoch, old.session)
+    assert new.instance != old.instance
+    assert (some(new.view).fence, some(new.view).ended) == (a.live_fence(), None)
 
 
 def test_the_next_generation_after_a_restart_has_a_higher_number(lab: Lab) -> None:
@@ -148,12 +136,10 @@ def test_an_ended_generation_stays_ended_with_its_reason(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(1, 2))
     fence = a.live_fence()
     b.leave("failed", exit_code=3, detail="oom")
-    assert a.view.ended is not None
-    ended = a.view.ended
+    ended = a.ended
     restart(lab, a)
     assert a.welcome is not None
-    assert a.welcome.view is not None
-    assert a.welcome.view.ended == ended
+    assert some(a.welcome.view).ended == ended
     reply = a.ask(msg.KvGet(fence=fence, key="k"))
     assert "exit code 3" in refused(reply, ErrorCode.STALE_GENERATION).message
     assert lab.status().ended == ended
@@ -189,9 +175,7 @@ def test_a_restart_during_the_last_call_forms_when_the_joins_are_asked_again(lab
     assert a.answer is None
     lab.advance(2.2)
     assert [a.rank, b.rank] == [0, 1]
-    assert a.joined is not None
-    assert b.joined is not None
-    assert a.joined.digest == b.joined.digest
+    assert a.assignment.digest == b.assignment.digest
 
 
 def test_a_pending_join_forms_when_it_is_retried(lab: Lab) -> None:
@@ -206,8 +190,7 @@ def test_a_policy_that_was_fixed_before_a_restart_still_counts(lab: Lab) -> None
     a = lab.node("a", rules=policy(2, 3)).join()
     restart(lab, a)
     b = lab.node("b", rules=policy(2, 4)).join()
-    error = refused(b.answer, ErrorCode.POLICY_MISMATCH)
-    assert "from a" in error.message
+    assert "from a" in b.refusal(ErrorCode.POLICY_MISMATCH)
 
 
 def test_the_answer_to_a_join_that_was_lost_in_the_crash_comes_with_the_retry(lab: Lab) -> None:
@@ -229,11 +212,10 @@ def test_the_answer_to_a_join_that_was_lost_in_the_crash_comes_with_the_retry(la
 
 def test_a_session_resumes_with_its_token_again_and_again(lab: Lab) -> None:
     (a,) = lab.world("a")
-    assert a.welcome is not None
-    token = a.welcome.token
+    token = some(a.welcome).token
     for _ in range(3):
         restart(lab, a)
-        assert a.welcome.token == token
+        assert some(a.welcome).token == token
     a.lose()
     back(a)
 
@@ -242,8 +224,10 @@ def test_a_wrong_token_is_refused_without_ending_the_session(lab: Lab) -> None:
     (a,) = lab.world("a")
     proof = a.resume_proof
     lab.restart()
-    a.hello(msg.Resume(proof.epoch, proof.session, b"x" * 16))
-    assert code(a.refused) == ErrorCode.UNAUTHENTICATED
+    refused(
+        a.hello(msg.Resume(proof.epoch, proof.session, b"x" * 16)).refused,
+        ErrorCode.UNAUTHENTICATED,
+    )
     a.hello(proof)
     assert a.refused is None
 
@@ -254,8 +238,9 @@ def test_a_token_from_the_new_key_does_not_open_an_old_session(lab: Lab) -> None
     lab.restart()
     made = lab.core.tables.session_token(proof.session, RUN, "a")
     assert made != proof.token
-    a.hello(msg.Resume(proof.epoch, proof.session, made))
-    assert code(a.refused) == ErrorCode.UNAUTHENTICATED
+    refused(
+        a.hello(msg.Resume(proof.epoch, proof.session, made)).refused, ErrorCode.UNAUTHENTICATED
+    )
 
 
 def test_a_process_that_missed_its_token_resumes_with_a_plain_hello(lab: Lab) -> None:
@@ -273,33 +258,28 @@ def test_a_process_that_missed_its_token_resumes_with_a_plain_hello(lab: Lab) ->
 def test_a_session_token_is_of_no_use_for_another_node(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     lab.restart()
-    b.hello(a.resume_proof)
-    assert code(b.refused) == ErrorCode.UNAUTHENTICATED
+    refused(b.hello(a.resume_proof).refused, ErrorCode.UNAUTHENTICATED)
 
 
 def test_a_fenced_process_stays_fenced(lab: Lab) -> None:
     old = lab.node("a")
     lab.node("a", incarnation=2)
     lab.restart()
-    old.resume()
-    assert code(old.refused) == ErrorCode.FENCED
-    old.hello()
-    assert code(old.refused) == ErrorCode.FENCED
-    assert old.welcome is not None
-    old.hello(msg.Resume(EPOCH, old.welcome.session, b"x" * 16))
-    assert code(old.refused) == ErrorCode.FENCED
+    refused(old.resume().refused, ErrorCode.FENCED)
+    refused(old.hello().refused, ErrorCode.FENCED)
+    refused(
+        old.hello(msg.Resume(EPOCH, some(old.welcome).session, b"x" * 16)).refused, ErrorCode.FENCED
+    )
 
 
 def test_a_process_that_takes_over_after_a_restart_fences_the_one_before_it(lab: Lab) -> None:
     old, other = lab.world("a", "b")
     restart(lab, other)
     lab.node("a", incarnation=2)
-    old.resume()
-    assert code(old.refused) == ErrorCode.FENCED
+    refused(old.resume().refused, ErrorCode.FENCED)
     assert other.ended_kind == "replaced"
     lab.restart()
-    old.resume()
-    assert code(old.refused) == ErrorCode.FENCED
+    refused(old.resume().refused, ErrorCode.FENCED)
 
 
 def test_a_lost_session_stays_lost(lab: Lab) -> None:
@@ -307,8 +287,7 @@ def test_a_lost_session_stays_lost(lab: Lab) -> None:
     a.lose()
     lab.advance(2)
     lab.restart()
-    a.resume()
-    assert code(a.refused) == ErrorCode.SESSION_LOST
+    refused(a.resume().refused, ErrorCode.SESSION_LOST)
 
 
 def test_session_ids_are_never_given_out_twice(lab: Lab) -> None:
@@ -316,8 +295,7 @@ def test_session_ids_are_never_given_out_twice(lab: Lab) -> None:
     for turn in range(4):
         for n in range(3):
             node = lab.node(f"n{turn}-{n}")
-            assert node.welcome is not None
-            ids.append(node.welcome.session)
+            ids.append(some(node.welcome).session)
         lab.restart()
     assert ids == sorted(set(ids))
     assert ids[-1] < 5 * SESSIONS_RESERVED
@@ -328,8 +306,7 @@ def test_a_reservation_of_session_ids_is_written_before_it_is_used_up(lab: Lab) 
         lab.core.tables.session_last += SESSIONS_RESERVED - 1
         node = lab.node(f"n{n}")
         meta = unpack(lab.stored[key_bytes(("meta",))], StoredMeta)
-        assert node.welcome is not None
-        assert node.welcome.session <= meta.sessions_reserved
+        assert some(node.welcome).session <= meta.sessions_reserved
 
 
 # --- keys -------------------------------------------------------------------------------------
@@ -369,8 +346,7 @@ def test_a_run_may_hold_as_much_after_a_restart_as_before(
     a.ask(msg.KvDelete(keys=["b"]))
     assert isinstance(a.set("d", b"x" * 39), msg.Done)
     run = lab.run()
-    assert run.generation is not None
-    assert run.quota.bytes_used == run.kv.bytes_used + run.generation.kv.bytes_used
+    assert run.quota.bytes_used == run.kv.bytes_used + some(run.generation).kv.bytes_used
 
 
 Write = Callable[[msg.Fence | None], msg.AnyRequest]
@@ -393,43 +369,30 @@ WRITES: list[tuple[Write, object]] = [
 
 def contents(lab: Lab, of_run: bool) -> dict[str, tuple[bytes, int]]:
     run = lab.run()
-    assert run.generation is not None
-    space = run.kv if of_run else run.generation.kv
-    return {k: (e.value, e.revision) for k in space.names() if (e := space.find(k)) is not None}
+    space = run.kv if of_run else some(run.generation).kv
+    return {k: (e.value, e.revision) for k, e in space.entries()}
 
 
 @pytest.mark.parametrize("of_run", [False, True], ids=["of the generation", "of the run"])
 @pytest.mark.parametrize(("write", "expected"), WRITES)
-def test_an_acknowledged_write_is_not_repeated(
-    lab: Lab, write: Write, expected: object, of_run: bool
+@pytest.mark.parametrize("before_crash", [True, False])
+def test_a_retried_write_is_done_once(
+    lab: Lab, write: Write, expected: object, of_run: bool, before_crash: bool
 ) -> None:
     (a,) = lab.world("a")
     fence = None if of_run else a.live_fence()
     a.ask(msg.KvSet(fence=fence, key="n", value=b"7"))
     a.ask(msg.KvSet(fence=fence, key="o", value=b"7"))
+    if not before_crash:
+        restart(lab, a)
     assert a.ask(write(fence), 50) == expected
     there = contents(lab, of_run)
-    restart(lab, a)
+    if before_crash:
+        restart(lab, a)
     assert contents(lab, of_run) == there
     for _ in range(2):
         assert a.ask(write(fence), 50) == expected
         assert contents(lab, of_run) == there
-
-
-@pytest.mark.parametrize("of_run", [False, True], ids=["of the generation", "of the run"])
-@pytest.mark.parametrize(("write", "expected"), WRITES)
-def test_a_write_that_was_lost_in_the_crash_is_done_once(
-    lab: Lab, write: Write, expected: object, of_run: bool
-) -> None:
-    (a,) = lab.world("a")
-    fence = None if of_run else a.live_fence()
-    a.ask(msg.KvSet(fence=fence, key="n", value=b"7"))
-    a.ask(msg.KvSet(fence=fence, key="o", value=b"7"))
-    restart(lab, a)
-    assert a.ask(write(fence), 50) == expected
-    there = contents(lab, of_run)
-    assert a.ask(write(fence), 50) == expected
-    assert contents(lab, of_run) == there
 
 
 def test_a_retry_gets_the_recorded_error(lab: Lab) -> None:
@@ -622,15 +585,12 @@ def test_a_closed_run_stays_closed_and_its_keep_time_restarts() -> None:
     lab.advance(8)
     lab.restart()
     b = lab.node("b", rules=policy(1)).join()
-    error = refused(b.answer, ErrorCode.RUN_CLOSED)
-    assert "enough" in error.message
+    assert "enough" in b.refusal(ErrorCode.RUN_CLOSED)
     beat_all(lab, [b], 8)
-    b.join()
-    assert b.code == ErrorCode.RUN_CLOSED
+    assert b.join().code == ErrorCode.RUN_CLOSED
     beat_all(lab, [b], 3)
     b.join()
-    assert b.joined is not None
-    assert b.joined.fence == msg.Fence(EPOCH, 2)
+    assert b.assignment.fence == msg.Fence(EPOCH, 2)
 
 
 def test_an_ended_run_is_forgotten_after_its_keep_time() -> None:
@@ -687,8 +647,7 @@ def test_below_min_wait_waits_after_a_restart_too(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=rules)
     b.leave("failed")
     restart(lab, a)
-    a.join()
-    assert a.answer is None
+    assert a.join().answer is None
     c = lab.node("c", rules=rules).join()
     assert {a.rank, c.rank} == {0, 1}
 
@@ -709,8 +668,7 @@ def test_an_absent_node_is_lost_after_one_lease_and_not_before(lab: Lab) -> None
     (lost,) = lab.reported("node_lost")
     assert lost.node == "b"
     assert a.ended_kind == "lost"
-    b.resume()
-    assert code(b.refused) == ErrorCode.SESSION_LOST
+    refused(b.resume().refused, ErrorCode.SESSION_LOST)
 
 
 def test_a_whole_lease_is_given_to_a_node_that_had_almost_used_it_up(lab: Lab) -> None:
@@ -732,9 +690,11 @@ def test_a_suspect_gets_a_whole_lease_again(lab: Lab) -> None:
     assert lab.status().phase == "live"
 
 
-def test_thousands_get_two_milliseconds_each(lab: Lab) -> None:
-    for n in range(500):
-        lab.node(f"n{n}", lease_s=0.3)
+def test_thousands_get_two_milliseconds_each(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as setup:  # Checking all sessions after each hello is quadratic.
+        for name in ("check_stored", "check_restored", "Monitor.check"):
+            setup.setattr(f"tests.lab.{name}", lambda *args: None)
+        lab.nodes(*(f"n{n}" for n in range(500)), lease_s=0.3)
     lab.restart()
     lab.advance(0.9)
     assert len(lab.core.tables.sessions) == 500
@@ -750,19 +710,11 @@ def test_a_run_ends_if_no_node_comes_back(lab: Lab) -> None:
     assert lab.status().phase == "ended"
 
 
-def test_a_node_that_breaks_again_after_it_came_back_is_noticed_within_its_lease(lab: Lab) -> None:
+@pytest.mark.parametrize("back_s", [2, 10])
+def test_a_node_that_is_back_has_the_normal_grace_period(lab: Lab, back_s: float) -> None:
     a, b = lab.world("a", "b", rules=policy(1, 2))
     restart(lab, a, b)
-    beat_all(lab, [a, b], 2)
-    b.lose()
-    beat_all(lab, [a], 3.5)
-    assert a.ended_kind == "lost"
-
-
-def test_the_normal_grace_period_applies_after_the_recovery(lab: Lab) -> None:
-    a, b = lab.world("a", "b", rules=policy(1, 2))
-    restart(lab, a, b)
-    beat_all(lab, [a, b], 10)
+    beat_all(lab, [a, b], back_s)
     b.lose()
     beat_all(lab, [a], 1.5, every=0.5)
     assert a.ended_kind == "lost"
@@ -773,59 +725,46 @@ def test_the_normal_grace_period_applies_after_the_recovery(lab: Lab) -> None:
 
 def test_workers_resume_and_new_ones_attach_with_the_token_of_before(lab: Lab) -> None:
     (a,) = lab.world("a")
-    _, first = a.worker(0)
-    assert isinstance(first, msg.Welcome)
+    first = expect(msg.Welcome, a.worker(0)[1])
     restart(lab, a)
-    _, again = a.worker(0)
-    assert isinstance(again, msg.Welcome)
+    again = expect(msg.Welcome, a.worker(0)[1])
     assert (again.session, again.resumed) == (first.session, True)
-    _, new = a.worker(1)
-    assert isinstance(new, msg.Welcome)
+    new = expect(msg.Welcome, a.worker(1)[1])
     assert not new.resumed
 
 
 def test_a_worker_gets_in_before_its_agent_is_back(lab: Lab) -> None:
     (a,) = lab.world("a")
     lab.restart()
-    _, reply = a.worker(0)
-    assert isinstance(reply, msg.Welcome)
+    expect(msg.Welcome, a.worker(0)[1])
 
 
 def test_the_worker_tokens_of_before_and_after_a_restart_are_both_good(lab: Lab) -> None:
     (a,) = lab.world("a")
-    assert a.joined is not None
-    old = a.joined.worker_token
+    old = a.assignment.worker_token
     restart(lab, a)
     retry_join(a)
-    assert a.joined is not None
-    assert a.joined.worker_token != old
-    for rank, token in enumerate((old, a.joined.worker_token)):
-        _, reply = a.worker(rank, token)
-        assert isinstance(reply, msg.Welcome)
-    _, reply = a.worker(2, b"x" * 32)
-    assert code(reply) == ErrorCode.UNAUTHENTICATED
+    assert a.assignment.worker_token != old
+    for rank, token in enumerate((old, a.assignment.worker_token)):
+        expect(msg.Welcome, a.worker(rank, token)[1])
+    refused(a.worker(2, b"x" * 32)[1], ErrorCode.UNAUTHENTICATED)
 
 
 def test_a_worker_of_an_earlier_generation_is_stale(lab: Lab) -> None:
     """It gets the same answer as without a restart (S10)."""
     (a,) = lab.world("a")
-    assert a.joined is not None
-    old, ask = a.joined, a.worker
+    old = a.assignment
     restart(lab, a)
     a.join()
     assert a.live_fence() > old.fence
-    now = a.joined
-    a.wire.got = [(i, m) for i, m in a.wire.got if m is not now] + [(a.join_id, old)]
-    _, reply = ask(0, old.worker_token)
-    assert code(reply) == ErrorCode.STALE_GENERATION
+    refused(a.worker(0, old.worker_token, fence=old.fence)[1], ErrorCode.STALE_GENERATION)
 
 
 @pytest.mark.parametrize("how", ["lost", "replaced", "drained", "failed"])
 def test_s10_a_worker_that_outlived_its_node_is_stale(lab: Lab, how: str) -> None:
     """The server no longer has the hash of its token, but must not call the token wrong."""
     a = lab.world("a", "b")[0]
-    assert a.joined is not None
-    old, ask = a.joined, a.worker
+    old = a.assignment
     if how == "lost":
         a.lose()
         lab.advance(20)
@@ -834,7 +773,7 @@ def test_s10_a_worker_that_outlived_its_node_is_stale(lab: Lab, how: str) -> Non
     else:
         a.leave(how)
     lab.restart()
-    _, reply = ask(0, old.worker_token)
+    _, reply = a.worker(0, old.worker_token)
     assert "token" not in refused(reply, ErrorCode.STALE_GENERATION).message
 
 
@@ -870,13 +809,11 @@ def test_a_retried_join_ends_a_generation_that_has_lost_its_store(lab: Lab) -> N
     a.wire.got.clear()
     retry_join(a)
     assert b.ended_kind == "server_restarted"
-    assert b.view.ended is not None
-    assert str(first) in b.view.ended.reason
+    assert str(first) in b.ended.reason
     b.join()
-    assert a.joined is not None
-    assert a.joined.fence == b.live_fence()
-    assert a.joined.fence > first
-    assert a.joined.store_port in lab.listeners.values()
+    assert a.assignment.fence == b.live_fence()
+    assert a.assignment.fence > first
+    assert a.assignment.store_port in lab.listeners.values()
 
 
 def test_a_standby_stands_by_after_a_restart_and_takes_a_place_that_is_free(lab: Lab) -> None:
@@ -1090,15 +1027,14 @@ def test_s18_an_id_is_refused_after_a_repair_that_began_a_new_epoch(lab: Lab) ->
     assert lab.core.tables.ids_seen.find(digest(raw)) is not None
 
 
-def test_a_put_that_is_repeated_after_a_restart_learns_that_the_attempt_has_failed(
+def test_a_put_after_a_restart_learns_that_its_attempt_failed(
     lab: Lab,
 ) -> None:
     nodes, (minter, other) = processes(lab)
     assert isinstance(minter.get(), msg.NcclIds)
     assert other.get() is None
     again, _ = restarted_ranks(lab, nodes)
-    error = refused(again.put(unique_id(1)), ErrorCode.ID_FAILED)
-    assert "restarted" in error.message
+    assert "restarted" in refused(again.put(unique_id(1)), ErrorCode.ID_FAILED).message
 
 
 def test_an_evicted_fingerprint_stays_evicted_after_a_restart(

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from rdzv_proto import messages as msg
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.durable.restoring import changed, set_aside
+from rdzv_server.core.durable.restoring import UnreadableError, changed, set_aside
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state.records import key_bytes, pack
 from rdzv_server.core.state.runs import Phase
@@ -24,13 +24,13 @@ def resumed(records: dict[bytes, bytes], epoch: int = EPOCH) -> Coordinator:
     return core
 
 
-def test_an_empty_storage_has_no_epoch() -> None:
+def test_an_empty_storage_has_no_epoch(lab: Lab) -> None:
     assert restoring.epoch_of({}) is None
-    assert restoring.epoch_of(Lab().stored) == EPOCH
+    assert restoring.epoch_of(lab.stored) == EPOCH
 
 
 def test_a_corrupt_meta_record_is_named() -> None:
-    with pytest.raises(restoring.UnreadableError, match="meta"):
+    with pytest.raises(UnreadableError, match="meta"):
         restoring.epoch_of({key_bytes(("meta",)): b"\xc1"})
 
 
@@ -38,8 +38,10 @@ def test_a_corrupt_meta_record_is_named() -> None:
     "raw", [b"", b"run", b"run\0", b"run\0\xc1", b"\xff\0\x90", b"run\0" + b"\x91" * 5000]
 )
 def test_a_record_with_an_invalid_name_is_refused(lab: Lab, raw: bytes) -> None:
-    with pytest.raises(restoring.UnreadableError, match="name"):
+    with pytest.raises(UnreadableError, match="name"):
         resumed({**lab.stored, raw: b"\x01"})
+    with pytest.raises(UnreadableError, match="name"):
+        repaired({**lab.stored, raw: b"\x01"})
 
 
 def test_a_record_with_invalid_utf8_is_refused_and_named(lab: Lab) -> None:
@@ -49,15 +51,15 @@ def test_a_record_with_invalid_utf8_is_refused_and_named(lab: Lab) -> None:
     text = lab.run().policy_from.encode()
     made = lab.stored[name].replace(text, b"\xff" * len(text), 1)
     assert made != lab.stored[name]
-    with pytest.raises(restoring.UnreadableError, match="record"):
+    with pytest.raises(UnreadableError, match="record"):
         resumed({**lab.stored, name: made})
-    with pytest.raises(restoring.UnreadableError, match="record"):
+    with pytest.raises(UnreadableError, match="record"):
         restoring.in_new_epoch({**lab.stored, name: made}, EPOCH)
 
 
 def test_a_record_of_a_kind_that_is_not_known_is_refused_and_named(lab: Lab) -> None:
     """S27: a later version wrote it, and it is never silently skipped."""
-    with pytest.raises(restoring.UnreadableError, match="lease2"):
+    with pytest.raises(UnreadableError, match="lease2"):
         resumed({**lab.stored, key_bytes(("lease2", RUN)): pack(1)})
 
 
@@ -70,7 +72,7 @@ def test_a_record_that_cannot_be_read_is_refused_and_never_skipped(lab: Lab, kin
     a.meet()
     b.meet()
     raw = next(r for r in lab.stored if r.startswith(kind.encode() + b"\0"))
-    with pytest.raises(restoring.UnreadableError):
+    with pytest.raises(UnreadableError):
         resumed({**lab.stored, raw: b"\xc1"})
 
 
@@ -88,7 +90,7 @@ def test_orphaned_records_are_refused(lab: Lab) -> None:
     ):
         records = dict(lab.stored)
         del records[key_bytes(missing)]
-        with pytest.raises(restoring.UnreadableError):
+        with pytest.raises(UnreadableError):
             resumed(records)
 
 
@@ -107,7 +109,7 @@ def test_a_damaged_record_is_either_refused_or_restored(data: st.DataObject) -> 
     record[at] = data.draw(st.integers(0, 255))
     try:
         core = resumed({**lab.stored, raw: bytes(record)})
-    except restoring.UnreadableError:
+    except UnreadableError:
         return
     assert core.tables.identity.epoch == EPOCH
 
@@ -158,12 +160,6 @@ def test_a_new_epoch_can_begin_though_some_records_are_missing(lab: Lab, missing
     records = repaired(whole)
     core = resumed(records, EPOCH + 5)
     assert not core.tables.sessions
-
-
-@pytest.mark.parametrize("raw", [b"run\0\xc1", b"\xff\0\x90", b"run"])
-def test_an_invalid_name_is_refused_in_a_new_epoch_too(lab: Lab, raw: bytes) -> None:
-    with pytest.raises(restoring.UnreadableError):
-        restoring.in_new_epoch({**lab.stored, raw: b"\x01"}, EPOCH + 5)
 
 
 # --- setting records aside ----------------------------------------------------------------------

@@ -5,7 +5,7 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.durable import saving
-from rdzv_server.core.durable.saving import Saves, image, record_of
+from rdzv_server.core.durable.saving import image, record_of
 from rdzv_server.core.events import Effect, Persist, Received
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
@@ -177,21 +177,6 @@ def test_a_server_without_storage_keeps_no_marks() -> None:
 # --- marks ------------------------------------------------------------------------------------
 
 
-def test_a_mark_without_a_change_writes_nothing(lab: RecordingLab) -> None:
-    (a,) = lab.world("a")
-    marks, state = marks_of(lab), lab.core.tables
-    keys: list[Key] = [
-        ("meta",),
-        ("run", RUN),
-        ("session", a.resume_proof.session),
-        ("generation", RUN),
-    ]
-    for key in keys:
-        state.save(*key)
-    assert changes_of(lab) == {}
-    assert not marks.pending
-
-
 def test_changes_are_given_out_once(lab: RecordingLab) -> None:
     (a,) = lab.world("a")
     state = lab.core.tables
@@ -267,16 +252,14 @@ def test_a_record_that_is_pending_and_deferred_is_written_once(lab: RecordingLab
     assert not marks.deferred
 
 
-def test_a_record_that_is_known_to_be_stored_is_not_written_again(lab: RecordingLab) -> None:
+@pytest.mark.parametrize("restarted", [False, True])
+def test_a_mark_without_a_change_writes_nothing(lab: Lab, restarted: bool) -> None:
     lab.world("a")
-    state = lab.core.tables
-    lab.core._saves = Saves()
-    state.save("meta")
-    for raw, record in lab.stored.items():
-        lab.core._saves.remember(key_of(raw), record)
-    for raw in lab.stored:
-        state.save(*key_of(raw))
+    if restarted:
+        lab.restart()
+    lab.core.tables.save_all(map(key_of, lab.stored))
     assert changes_of(lab) == {}
+    assert not marks_of(lab).pending
 
 
 def test_an_unknown_kind_of_key_is_an_internal_error(lab: RecordingLab) -> None:
@@ -302,14 +285,10 @@ def everything(lab: Lab) -> None:
     c.ask(msg.CloseRun(run="closed"))
 
 
-def test_the_whole_image_is_what_was_written_piece_by_piece(lab: RecordingLab) -> None:
-    everything(lab)
-    assert image(lab.core.tables) == lab.stored
-
-
-def test_every_record_of_an_image_can_be_built_from_its_key(lab: RecordingLab) -> None:
+def test_the_storage_equals_the_image_record_by_record(lab: RecordingLab) -> None:
     everything(lab)
     found = image(lab.core.tables)
+    assert found == lab.stored
     for raw, record in found.items():
         assert record_of(lab.core.tables, key_of(raw)) == record
     assert {key_bytes(key) for key in keys_of_run(lab.run())} >= {

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
@@ -10,8 +11,8 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import barriers
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state.barriers import BarrierRounds, Terms
-from rdzv_server.core.state.runs import Generation
-from tests.lab import RUN, Lab, Node, Wire, beat_all, code, expect, policy, refused
+from tests import ids
+from tests.lab import RUN, Lab, Node, beat_all, code, expect, policy, refused, some
 
 
 def answer(node: Node, request_id: int) -> object:
@@ -34,11 +35,7 @@ class Workers:
 
     def __init__(self, lab: Lab, nodes: list[Node]) -> None:
         self.lab, self.nodes = lab, nodes
-        self.wires: list[Wire] = []
-        for rank, node in enumerate(nodes):
-            wire, reply = node.worker(rank)
-            assert isinstance(reply, msg.Welcome), reply
-            self.wires.append(wire)
+        self.wires = [process.wire for process in ids.workers(lab, nodes)]
 
     def meet(self, rank: int, request_id: int = 900, **more: object) -> object:
         options: dict[str, Any] = {
@@ -150,7 +147,7 @@ def test_s14_the_decision_is_asked_for_by_its_number(lab: Lab) -> None:
 # --- S15: rounds ---------------------------------------------------------------------------------
 
 
-def test_s15_a_fast_member_counts_for_the_next_round_before_others_have_read_the_release(
+def test_s15_a_fast_member_counts_for_the_next_round(
     lab: Lab,
 ) -> None:
     a, b = lab.world("a", "b")
@@ -253,8 +250,8 @@ def test_a_barrier_that_makes_no_sense_is_refused(ask: msg.Barrier) -> None:
     assert code(a.ask(ask)) is ErrorCode.MALFORMED
 
 
-def test_a_rank_outside_the_world_is_refused() -> None:
-    a, _ = Lab().world("a", "b")
+def test_a_rank_outside_the_world_is_refused(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     assert code(a.meet(members=[0, 2])) is ErrorCode.MALFORMED
 
 
@@ -435,19 +432,10 @@ def test_two_processes_with_one_rank_are_not_two_members(lab: Lab) -> None:
     nodes = lab.world("a", "b")
     workers = Workers(lab, nodes)
     workers.meet(0)
-    joined = nodes[1].joined
-    assert joined is not None
-    twin = lab.connect()
-    hello = msg.HelloWorker(
-        run=RUN, node_id="b", fence=joined.fence, rank=0, worker_token=joined.worker_token,
-        incarnation=b"t" * 16,
-    )  # fmt: skip
-    lab.send(twin, 1, hello)
-    reply = lab.send(
-        twin, 2, msg.Barrier(fence=joined.fence, name="b", of="workers", count=2, timeout_ms=1000)
-    )
-    assert code(reply) is ErrorCode.DUPLICATE_RANK
-    workers.meet(1)
+    twin, _ = nodes[1].worker(0, incarnation=b"t" * 16)
+    workers.wires.append(twin)
+    refused(workers.meet(2, count=2), ErrorCode.DUPLICATE_RANK)
+    workers.meet(1, count=2)
     assert workers.answer(0) == msg.Released(round=1)
 
 
@@ -569,11 +557,8 @@ def test_a_barrier_of_workers_needs_a_count(lab: Lab) -> None:
     (a,) = lab.world("a")
     wire, _ = a.worker()
     ask = msg.Barrier(fence=a.live_fence(), name="b", of="workers", timeout_ms=1000)
-    reply = lab.send(wire, 2, ask)
-    refused(reply, ErrorCode.MALFORMED)
-    assert lab.send(
-        wire, 3, msg.Barrier(fence=a.live_fence(), name="b", of="workers", count=1, timeout_ms=1)
-    )
+    refused(lab.send(wire, 2, ask), ErrorCode.MALFORMED)
+    assert lab.send(wire, 3, replace(ask, count=1)) == msg.Released(round=1)
 
 
 def test_a_client_that_goes_while_it_waits_takes_its_payload_along(lab: Lab) -> None:
@@ -597,7 +582,7 @@ def test_t16_a_name_with_control_characters_is_refused_and_makes_no_barrier(
     assert error.code == ErrorCode.MALFORMED
     assert error.message.isprintable()
     assert code(visit(a, name)) == ErrorCode.MALFORMED
-    generation = expect(Generation, lab.run().live)
+    generation = some(lab.run().live)
     assert not len(generation.barriers)
     assert not len(lab.run().barriers)
     assert a.waiting == 0
@@ -610,9 +595,8 @@ def gather(lab: Lab, *names: str) -> tuple[list[Node], BarrierRounds]:
     """Form a world whose first node waits at a barrier."""
     nodes = lab.world(*names)
     nodes[0].meet("step")
-    generation = expect(Generation, lab.run().live)
-    barrier = generation.barriers.find("step")
-    assert barrier is not None
+    generation = some(lab.run().live)
+    barrier = some(generation.barriers.find("step"))
     return nodes, barrier
 
 

@@ -1,18 +1,16 @@
 """Attempts fail when a process is lost, a deadline passes or the generation ends."""
 
-import hashlib
 from typing import Any
 
 import pytest
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Done, Heartbeat, HelloWorker, NcclIds
+from rdzv_proto.messages import Done, Heartbeat, NcclIds
 from rdzv_server.core.events import Report
 from rdzv_server.core.rules import communicator_ends
 from rdzv_server.core.state.communicators import AttemptState
-from rdzv_server.core.state.runs import Generation
 from tests.ids import Process, processes, publish, unique_id, workers
-from tests.lab import Lab, Node, beat_all, expect, refused
+from tests.lab import Lab, Node, beat_all, refused, some
 
 ID = unique_id()
 
@@ -21,6 +19,12 @@ def team(lab: Lab, count: int = 2) -> tuple[list[Node], list[Process]]:
     """Use workers as ranks, because their loss does not end the generation."""
     nodes, _ = processes(lab, count)
     return nodes, workers(lab, nodes)
+
+
+def kill(process: Process) -> None:
+    """Close its connection and wait for the end of the grace period."""
+    process.lab.lose(process.wire)
+    process.lab.advance(1.2)
 
 
 def live(lab: Lab) -> bool:
@@ -45,8 +49,7 @@ def test_s21_a_minter_that_is_lost_before_its_put_frees_all_waiters(lab: Lab) ->
     a.get(3)
     b.get(3)
     c.get(3)
-    lab.lose(a.wire)
-    lab.advance(1.2)
+    kill(a)
     for one in (b, c):
         error = refused(one.answer, ErrorCode.MINTER_LOST)
         assert "rank 0 (worker 0 of n0)" in error.message
@@ -68,8 +71,7 @@ def test_s21_a_root_is_poisoned_when_its_process_is_lost_before_all_are_ready(la
     _, (a, b) = team(lab)
     publish([a, b])
     b.ready()
-    lab.lose(a.wire)
-    lab.advance(1.2)
+    kill(a)
     (push,) = b.revoked
     assert (push.group, push.attempt, push.code) == ("dp", 0, ErrorCode.ID_FAILED)
     assert "worker 0 of n0" in push.message
@@ -82,8 +84,7 @@ def test_s21_a_lost_rank_revokes_only_ids_that_were_fetched(lab: Lab) -> None:
     a.get(3)
     b.get(3)
     a.put(ID)
-    lab.lose(b.wire)
-    lab.advance(1.2)
+    kill(b)
     assert a.revoked == [], "it minted and has not fetched"
     assert c.revoked == []
     refused(c.get(3), ErrorCode.ID_FAILED)
@@ -95,22 +96,8 @@ def test_a_process_that_is_not_needed_yet_may_be_replaced_before_the_ids_are_the
 ) -> None:
     nodes, (a, b) = team(lab)
     b.get()
-    lab.lose(b.wire)
-    lab.advance(1.2)
-    wire = lab.connect()
-    assert nodes[1].joined is not None
-    lab.send(
-        wire,
-        1,
-        HelloWorker(
-            run=nodes[1].run,
-            node_id="n1",
-            fence=b.fence,
-            rank=1,
-            worker_token=nodes[1].joined.worker_token,
-            incarnation=hashlib.sha256(b"again").digest()[:16],
-        ),
-    )
+    kill(b)
+    wire, _ = nodes[1].worker(1, incarnation=b"n" * 16)
     again = Process(lab, wire, b.fence, 1)
     assert again.get() is None
     a.get()
@@ -123,8 +110,7 @@ def test_nothing_is_revoked_after_all_were_ready(lab: Lab) -> None:
     publish([a, b])
     a.ready()
     b.ready()
-    lab.lose(a.wire)
-    lab.advance(1.2)
+    kill(a)
     assert b.revoked == []
 
 
@@ -273,7 +259,7 @@ def test_s20_waits_end_with_the_generation_however_it_ends(lab: Lab, kind: str) 
         node.finish() if kind == "finished" else node.leave(kind)
     assert not live(lab)
     assert b.answer is not None
-    assert expect(Generation, lab.run().generation).communicators.waiters() == []
+    assert some(lab.run().generation).communicators.waiters() == []
 
 
 def test_a_session_that_goes_leaves_no_wait_behind(lab: Lab) -> None:
@@ -282,7 +268,7 @@ def test_a_session_that_goes_leaves_no_wait_behind(lab: Lab) -> None:
     b.get(3, timeout_s=30)
     lab.lose(b.wire)
     lab.advance(2)
-    assert expect(Generation, lab.run().generation).communicators.waiters() == []
+    assert some(lab.run().generation).communicators.waiters() == []
     (shown,) = communicator_ends.show(lab.core.tables, lab.run())
     assert shown.missing[0].startswith("rank 1 (lost: worker 1 of n1: its connection closed")
 
@@ -300,7 +286,7 @@ def test_s22_no_id_appears_in_a_report_a_history_an_error_or_a_repr(lab: Lab) ->
     nodes, (a, b) = processes(lab)
     raw = publish([a, b])
     a.put(unique_id(5))
-    generation = expect(Generation, lab.run().generation)
+    generation = some(lab.run().generation)
     shown = communicator_ends.show(lab.core.tables, lab.run())
     output = all_output(lab) + repr(shown) + repr(generation)
     for form in (raw[:8].hex(), repr(raw)[2:18], str(int.from_bytes(raw[:8], "little"))):

@@ -10,9 +10,9 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Done, Heartbeat, NcclIds
 from rdzv_server.core.rules.communicators import version_text
 from rdzv_server.core.state import communicators
-from rdzv_server.core.state.runs import Generation
+from rdzv_server.core.state.communicators import AttemptState
 from tests.ids import Process, processes, publish, unique_id, workers
-from tests.lab import Lab, expect, policy, refused
+from tests.lab import Lab, policy, refused, some
 
 ID = unique_id()
 
@@ -32,8 +32,8 @@ def test_s18_the_elected_rank_mints_and_all_get_the_same_bytes(lab: Lab) -> None
     assert a.get() == NcclIds(attempt=0, ids=[ID])
 
 
-def test_an_attempt_whose_successor_would_not_fit_a_message_is_refused() -> None:
-    _, (a, _) = processes(Lab())
+def test_an_attempt_whose_successor_would_not_fit_a_message_is_refused(lab: Lab) -> None:
+    _, (a, _) = processes(lab)
     refused(a.get(attempt=(1 << 63) - 1), ErrorCode.LIMIT_EXCEEDED)
 
 
@@ -54,8 +54,8 @@ def test_several_ids_come_in_order_from_the_first_rank_of_each_block(lab: Lab) -
     assert all(all_of[i].answer == NcclIds(attempt=0, ids=ids) for i in (1, 2, 4))
 
 
-def test_a_named_minter_is_asked_for_all_ids() -> None:
-    _, (a, b) = processes(Lab())
+def test_a_named_minter_is_asked_for_all_ids(lab: Lab) -> None:
+    _, (a, b) = processes(lab)
     assert a.get(n_ids=2, minter=1) is None
     assert to_mint(b.get(n_ids=2, minter=1)) == [0, 1]
 
@@ -76,8 +76,8 @@ def test_a_wait_that_is_sent_again_is_answered_once(lab: Lab) -> None:
     assert len(b.wire.replies(900)) == 1
 
 
-def test_a_minter_that_asks_again_gets_the_same_order() -> None:
-    _, (a, _) = processes(Lab())
+def test_a_minter_that_asks_again_gets_the_same_order(lab: Lab) -> None:
+    _, (a, _) = processes(lab)
     assert to_mint(a.get()) == to_mint(a.get()) == [0]
 
 
@@ -113,15 +113,15 @@ def test_another_nccl_version_is_refused_with_both(lab: Lab) -> None:
     assert c.get(3) is None, "an unknown version is not compared"
 
 
-def test_the_first_known_version_counts_also_when_it_comes_late() -> None:
-    _, (a, b, c) = processes(Lab(), 3)
+def test_the_first_known_version_counts_also_when_it_comes_late(lab: Lab) -> None:
+    _, (a, b, c) = processes(lab, 3)
     a.get(3)
     b.get(3, version=22809)
     refused(c.get(3, version=2804), ErrorCode.NCCL_VERSION_MISMATCH)
 
 
-def test_a_rank_that_another_process_has_is_refused_naming_both() -> None:
-    _, (a, b) = processes(Lab())
+def test_a_rank_that_another_process_has_is_refused_naming_both(lab: Lab) -> None:
+    _, (a, b) = processes(lab)
     a.get()
     error = refused(b.get(rank=0), ErrorCode.DUPLICATE_RANK)
     assert "n0" in error.message
@@ -132,15 +132,15 @@ def test_a_rank_outside_the_communicator_is_refused_and_opens_nothing(lab: Lab) 
     _, (a, _) = processes(lab)
     refused(a.get(rank=2), ErrorCode.DUPLICATE_RANK)
     refused(a.get(n_ids=3), ErrorCode.MALFORMED)
-    refused(a.get(minter=9), ErrorCode.MALFORMED)
-    assert expect(Generation, lab.run().generation).communicators.attempts() == []
+    refused(a.get(minter=2), ErrorCode.MALFORMED)
+    assert some(lab.run().generation).communicators.attempts() == []
 
 
 # --- put --------------------------------------------------------------------------------------
 
 
-def test_s19_only_the_elected_process_may_put() -> None:
-    _, (a, b) = processes(Lab())
+def test_s19_only_the_elected_process_may_put(lab: Lab) -> None:
+    _, (a, b) = processes(lab)
     a.get()
     b.get()
     for rank in (0, 1):
@@ -149,8 +149,8 @@ def test_s19_only_the_elected_process_may_put() -> None:
     assert a.put(ID) == Done()
 
 
-def test_s19_a_put_may_be_repeated_but_not_changed() -> None:
-    _, (a, b) = processes(Lab())
+def test_s19_a_put_may_be_repeated_but_not_changed(lab: Lab) -> None:
+    _, (a, b) = processes(lab)
     publish([a, b])
     assert a.put(ID) == Done()
     for process in (a, b):
@@ -159,8 +159,8 @@ def test_s19_a_put_may_be_repeated_but_not_changed() -> None:
     assert b.get() == NcclIds(attempt=0, ids=[ID])
 
 
-def test_s19_an_equal_put_after_the_end_is_still_fine() -> None:
-    _, (a, b) = processes(Lab())
+def test_s19_an_equal_put_after_the_end_is_still_fine(lab: Lab) -> None:
+    _, (a, b) = processes(lab)
     raw = publish([a, b])
     a.ready()
     b.ready()
@@ -193,17 +193,17 @@ def test_s19_an_invalid_id_is_refused_and_can_be_corrected(
     assert b.answer == NcclIds(attempt=0, ids=[ID])
 
 
-def test_b35_any_128_bytes_arrive_as_they_are() -> None:
+def test_b35_any_128_bytes_arrive_as_they_are(lab: Lab) -> None:
     raw = bytes([7, 0, 255, 0] * 32)
-    _, (a, b) = processes(Lab())
+    _, (a, b) = processes(lab)
     a.get()
     b.get()
     assert a.put(raw) == Done()
     assert b.answer == NcclIds(attempt=0, ids=[raw])
 
 
-def test_an_id_that_does_not_exist_is_refused() -> None:
-    _, (a, _) = processes(Lab())
+def test_an_id_that_does_not_exist_is_refused(lab: Lab) -> None:
+    _, (a, _) = processes(lab)
     refused(a.put(ID), ErrorCode.MALFORMED)
     a.get()
     refused(a.put(ID, index=1), ErrorCode.MALFORMED)
@@ -216,8 +216,7 @@ def test_s18_the_same_bytes_for_a_second_communicator_are_refused(lab: Lab) -> N
     a.ready()
     b.ready()
     assert to_mint(a.get()) == [0]
-    error = refused(a.put(ID, attempt=1), ErrorCode.DUPLICATE_ID)
-    assert "communicator 'dp'" in error.message
+    assert "communicator 'dp'" in refused(a.put(ID, attempt=1), ErrorCode.DUPLICATE_ID).message
 
 
 def test_s18_the_same_bytes_are_refused_in_a_later_generation_too(lab: Lab) -> None:
@@ -235,14 +234,12 @@ def test_s18_the_same_bytes_are_refused_in_a_later_generation_too(lab: Lab) -> N
 
 def hosts(lab: Lab, *peers: str) -> list[Process]:
     rules = policy(len(peers))
-    nodes = [lab.node(f"n{i}", rules=rules, peer=peer) for i, peer in enumerate(peers)]
-    for node in nodes:
-        node.join()
+    nodes = [lab.node(f"n{i}", rules=rules, peer=peer).join() for i, peer in enumerate(peers)]
     return [Process(lab, node.wire, node.live_fence(), node.rank) for node in nodes]
 
 
-def test_a_loopback_root_is_refused_when_the_ranks_are_on_several_hosts() -> None:
-    a, b = hosts(Lab(), "10.0.0.2", "10.0.0.3")
+def test_a_loopback_root_is_refused_when_the_ranks_are_on_several_hosts(lab: Lab) -> None:
+    a, b = hosts(lab, "10.0.0.2", "10.0.0.3")
     a.get()
     b.get()
     error = refused(a.put(unique_id(1, "127.0.0.1")), ErrorCode.UNROUTABLE_ROOT)
@@ -251,15 +248,15 @@ def test_a_loopback_root_is_refused_when_the_ranks_are_on_several_hosts() -> Non
     assert a.put(ID) == Done()
 
 
-def test_a_loopback_root_is_good_on_one_host_however_it_reaches_the_server() -> None:
-    a, b = hosts(Lab(), "127.0.0.1", "10.0.0.1")  # the server's own address is 10.0.0.1
+def test_a_loopback_root_is_good_on_one_host_however_it_reaches_the_server(lab: Lab) -> None:
+    a, b = hosts(lab, "127.0.0.1", "10.0.0.1")  # the server's own address is 10.0.0.1
     a.get()
     b.get()
     assert a.put(unique_id(1, "127.0.0.1")) == Done()
 
 
-def test_a_late_rank_on_another_host_revokes_a_loopback_root() -> None:
-    a, b, c = hosts(Lab(), "10.0.0.2", "10.0.0.2", "10.0.0.3")
+def test_a_late_rank_on_another_host_revokes_a_loopback_root(lab: Lab) -> None:
+    a, b, c = hosts(lab, "10.0.0.2", "10.0.0.2", "10.0.0.3")
     a.get(3)
     assert a.put(unique_id(1, "::1")) == Done()
     assert isinstance(b.get(3), NcclIds)
@@ -296,16 +293,16 @@ def test_the_next_get_is_the_next_attempt_and_all_ranks_stay_in_step(lab: Lab) -
             process.ready(attempt=number)
 
 
-def test_a_fast_rank_starts_the_next_attempt_before_the_others_are_ready() -> None:
-    _, (a, b) = processes(Lab())
+def test_a_fast_rank_starts_the_next_attempt_before_the_others_are_ready(lab: Lab) -> None:
+    _, (a, b) = processes(lab)
     publish([a, b])
     a.ready()
     assert a.get() == NcclIds(attempt=1, mint=[0])
     assert b.ready() == Done()
 
 
-def test_each_rank_learns_of_a_failure_once_and_then_moves_on() -> None:
-    _, (a, b, c) = processes(Lab(), 3)
+def test_each_rank_learns_of_a_failure_once_and_then_moves_on(lab: Lab) -> None:
+    _, (a, b, c) = processes(lab, 3)
     a.get(3)
     b.get(3)
     a.fail()
@@ -318,8 +315,8 @@ def test_each_rank_learns_of_a_failure_once_and_then_moves_on() -> None:
     assert b.answer == c.answer == NcclIds(attempt=1, ids=[ID])
 
 
-def test_ready_without_ids_or_for_another_rank_is_refused() -> None:
-    _, (a, b) = processes(Lab())
+def test_ready_without_ids_or_for_another_rank_is_refused(lab: Lab) -> None:
+    _, (a, b) = processes(lab)
     a.get()
     refused(a.ready(), ErrorCode.MALFORMED)
     a.put(ID)
@@ -343,10 +340,9 @@ def test_a_standby_has_no_ids(lab: Lab) -> None:
     refused(stranger.get(), ErrorCode.NOT_A_MEMBER)
 
 
-def test_a_get_with_a_zero_timeout_is_refused_at_once() -> None:
-    _, (_, b) = processes(Lab())
-    error = refused(b.get(timeout_s=0))
-    assert "rank 0 (n0), which mints, has not asked yet" in error.message
+def test_a_get_with_a_zero_timeout_is_refused_at_once(lab: Lab) -> None:
+    _, (_, b) = processes(lab)
+    assert "rank 0 (n0), which mints, has not asked yet" in refused(b.get(timeout_s=0)).message
 
 
 @pytest.mark.parametrize(
@@ -427,7 +423,7 @@ class Play:
             for process in self.processes:
                 if not process.wire.closed:
                     self.lab.send(process.wire, next(process.request_ids), Heartbeat())
-            self.lab.advance(min(1.0, ends_at - self.lab.now))
+            self.lab.advance(min(3.0, ends_at - self.lab.now))
 
 
 @settings(max_examples=150, deadline=None)
@@ -438,9 +434,11 @@ def test_l3_s18_s20_whatever_happens_ids_agree_and_waits_end(
     play = Play()
     for what, number, more in steps:
         play.take(what, number, more)
-    play.pass_time(WAIT_S + 1)
-    generation = expect(Generation, play.lab.run().generation)
-    assert generation.communicators.waiters() == []
+    ids = some(play.lab.run().generation).communicators
+    play.pass_time(2)  # Processes that were cut off expire.
+    if ids.waiters() or any(one.state is AttemptState.PUBLISHED for one in ids.active()):
+        play.pass_time(WAIT_S - 1)
+    assert ids.waiters() == []
     for process in play.processes:
         session = play.lab.wires[process.wire.conn]
         assert session.closed or process.wire.replies(process.last) or process.last == 0

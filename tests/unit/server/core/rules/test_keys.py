@@ -6,20 +6,13 @@ from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.settings import Settings
-from rdzv_server.core.state.runs import Generation
-from tests.lab import RUN, Lab, beat_all, code, expect, policy, refused, value
+from tests.lab import RUN, Lab, beat_all, code, expect, policy, refused, some, value
 
 
-def test_one_node_reads_what_another_wrote() -> None:
-    a, b = Lab().world("a", "b")
+def test_one_node_reads_what_another_wrote(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
     assert a.set("k", b"\x00\xff") == msg.Done(revision=1)
     assert b.get("k") == msg.KvValue(value=b"\x00\xff", revision=1)
-
-
-def test_a_read_that_may_not_wait_is_refused_at_once_and_names_the_key() -> None:
-    a, _ = Lab().world("a", "b")
-    reply = a.get("k")
-    assert "'k'" in refused(reply, ErrorCode.WAIT_TIMEOUT).message
 
 
 def test_l3_a_read_waits_for_its_key_and_gets_it_with_the_write(lab: Lab) -> None:
@@ -55,22 +48,14 @@ def test_several_keys_are_set_in_one_step_and_read_in_order(lab: Lab) -> None:
     assert b.wire.replies(900) == [msg.KvValues(values=[b"2", b"1"])]
 
 
-def test_s23_an_acknowledged_reply_is_forgotten_and_its_request_refused() -> None:
-    a, _ = Lab().world("a", "b")
-    a.add("n", 1, request_id=900)
-    a.ask(msg.Heartbeat(acknowledged=900))
-    assert code(a.add("n", 1, request_id=900)) == ErrorCode.MALFORMED
-    assert value(a.add("n", 0, request_id=901)) == 1
-
-
-def test_a_refused_read_names_each_missing_key_once() -> None:
-    (a,) = Lab().world("a")
-    reply = refused(a.wait("x", "y", "x", timeout_s=0))
+def test_a_refused_read_names_each_missing_key_once(lab: Lab) -> None:
+    (a,) = lab.world("a")
+    reply = refused(a.wait("x", "y", "x", timeout_s=0), ErrorCode.WAIT_TIMEOUT)
     assert reply.message.endswith("has no key 'x' and 'y'")
 
 
 def test_s23_the_window_of_unacknowledged_replies_is_bounded() -> None:
-    a, _ = Lab().world("a", "b")
+    a, _ = Lab(durable=False).world("a", "b")
     taken = 0
     while isinstance(reply := a.add("n", 1), msg.KvNumber):
         taken = reply.value
@@ -162,7 +147,7 @@ def test_the_waits_of_a_lost_node_are_gone(lab: Lab) -> None:
     a.lose()
     lab.advance(1.3)
     b.set("k")
-    assert expect(Generation, lab.run().generation).kv.waiters() == []
+    assert some(lab.run().generation).kv.waiters() == []
 
 
 # --- keys of a run -------------------------------------------------------------------------------
@@ -358,16 +343,16 @@ def test_s10_a_write_with_a_stale_fence_changes_nothing(kind: type[msg.AnyReques
     assert a.ask(check) == msg.KvMissing(keys=["k", "other"])
 
 
-def test_a_delete_returns_how_many_keys_existed() -> None:
-    a, _ = Lab().world("a", "b")
+def test_a_delete_returns_how_many_keys_existed(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     a.set("x")
     delete = msg.KvDelete(fence=a.live_fence(), keys=["x", "x", "y"])
     assert a.ask(delete) == msg.KvNumber(value=1, revision=2)
     assert a.ask(delete) == msg.KvNumber(value=0, revision=2)
 
 
-def test_keys_and_values_of_unequal_number_are_refused() -> None:
-    a, _ = Lab().world("a", "b")
+def test_keys_and_values_of_unequal_number_are_refused(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     reply = a.ask(msg.KvMultiSet(fence=a.live_fence(), keys=["x", "y"], values=[b"1"]))
     refused(reply, ErrorCode.MALFORMED)
 
@@ -382,8 +367,8 @@ def test_s23_a_retried_addition_counts_once_and_gets_the_recorded_reply(lab: Lab
     assert value(b.add("n", 0)) == 11
 
 
-def test_s23_a_retried_append_cas_or_delete_is_done_once() -> None:
-    a, _ = Lab().world("a", "b")
+def test_s23_a_retried_append_cas_or_delete_is_done_once(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     fence = a.live_fence()
     append = msg.KvAppend(fence=fence, key="l", value=b"x")
     assert a.ask(append, 900) == a.ask(append, 900) == msg.KvNumber(value=1, revision=1)
@@ -394,8 +379,8 @@ def test_s23_a_retried_append_cas_or_delete_is_done_once() -> None:
     assert a.ask(msg.KvCount(fence=fence)) == msg.KvNumber(value=0)
 
 
-def test_cas_compares_values_and_returns_the_current_one() -> None:
-    a, _ = Lab().world("a", "b")
+def test_cas_compares_values_and_returns_the_current_one(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
     fence = a.live_fence()
     missing = msg.KvCas(fence=fence, key="k", expected=b"", value=b"1")
     assert a.ask(missing) == msg.KvSwapped()

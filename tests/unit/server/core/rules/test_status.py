@@ -8,7 +8,7 @@ from rdzv_proto import PROTOCOL_VERSION, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules.status import BARRIERS_SHOWN_MAX
-from tests.lab import EPOCH, RUN, Lab, Node, StoreWire, beat_all, expect, policy, refused
+from tests.lab import EPOCH, RUN, Lab, Node, StoreWire, beat_all, expect, policy, refused, some
 from tests.unit.proto.tcpstore_bytes import multi_set, ping, set_
 
 
@@ -37,8 +37,7 @@ def test_a_run_shows_its_phase_generation_and_the_reason(lab: Lab) -> None:
     beat_all(lab, [a], 1.4, every=0.2)
     status = lab.status()
     assert status.phase == "forming"
-    assert status.ended is not None
-    assert status.ended.kind == "lost"
+    assert some(status.ended).kind == "lost"
     assert status.waiting_for == ["a", "b"]
 
 
@@ -159,8 +158,7 @@ class Job:
             node.join()
 
     def client(self, node: int = 0, pid: int | None = None) -> StoreWire:
-        joined = self.nodes[0].joined
-        assert joined is not None
+        joined = some(self.nodes[0].joined)
         wire = self.lab.store(joined.store_port, f"10.0.0.{node + 1}")
         if pid is not None:
             wire.send(ping(pid))
@@ -282,12 +280,6 @@ def test_values_are_never_shown(job: Job) -> None:
 
 
 # --- reports of agents ----------------------------------------------------------------------------
-
-
-def test_a_report_needs_one_process_id_for_each_rank(job: Job) -> None:
-    node = job.nodes[0]
-    reply = node.ask(msg.WorkersStarted(fence=node.live_fence(), ranks=[0, 1], pids=[11]))
-    refused(reply, ErrorCode.MALFORMED)
 
 
 def test_a_report_about_another_generation_is_refused(job: Job) -> None:

@@ -1,6 +1,7 @@
 """The clients and ports of the workers' stores, and the shared store at the main port."""
 
 import struct
+from typing import Any
 
 import pytest
 
@@ -13,9 +14,8 @@ from rdzv_server.core.rules.sessions import SOCKET_POLL_S
 from rdzv_server.core.rules.tcpstore import HELD_FREE_BYTES
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state.quotas import Quota
-from rdzv_server.core.state.runs import Generation
 from rdzv_server.core.state.tcpstore import StoreStage
-from tests.lab import RUN, Lab, Node, StoreWire, expect, policy, refused
+from tests.lab import RUN, Lab, Node, StoreWire, policy, refused, some
 from tests.unit.proto.tcpstore_bytes import (
     CANCEL,
     HELLO,
@@ -37,14 +37,11 @@ from tests.unit.proto.tcpstore_bytes import (
 @pytest.fixture
 def port(lab: Lab) -> int:
     (a,) = lab.world("a", rules=policy(1, worker_store="server"))
-    assert a.joined is not None
-    return a.joined.store_port
+    return a.assignment.store_port
 
 
 def quota_of(lab: Lab) -> Quota:
-    quota = lab.run().store_quota
-    assert quota is not None
-    return quota
+    return some(lab.run().store_quota)
 
 
 # --- one connection -------------------------------------------------------------------------------
@@ -161,9 +158,8 @@ def test_there_is_room_for_the_gloo_group_of_3072_workers(lab: Lab, port: int) -
 def test_a_full_store_notifies_the_agents_once_and_spares_their_keys() -> None:
     lab = Lab(Settings(store_mib=1))
     (a,) = lab.world("a", rules=policy(1, worker_store="server"))
-    assert a.joined is not None
     for key in (b"/a", b"/b", b"/c"):
-        lab.store(a.joined.store_port).send(set_(key, bytes(1_000_000)))
+        lab.store(a.assignment.store_port).send(set_(key, bytes(1_000_000)))
     (notice,) = a.notices
     assert "exceed 1048576 bytes" in notice
     assert "--store-mib" in notice
@@ -222,17 +218,11 @@ def test_one_answer_cannot_exceed_the_bound(lab: Lab, port: int) -> None:
 # --- the store at the main port -------------------------------------------------------------------
 
 
-def test_clients_at_the_main_port_share_one_store(lab: Lab) -> None:
-    a, b = lab.store(), lab.store()
-    a.send(set_(b"/k", b"v"))
-    assert b.send(get(b"/k")) == blob(b"v")
-
-
 def test_the_shared_store_is_emptied_when_its_last_client_leaves(lab: Lab) -> None:
     a, b = lab.store(), lab.store()
     a.send(set_(b"/k", b"v"))
     a.lose()
-    assert b.send(check(b"/k")) == YES
+    assert b.send(get(b"/k")) == blob(b"v")
     b.lose()
     assert not lab.core.tables.stores
     assert lab.store().send(check(b"/k")) == NO
@@ -265,8 +255,8 @@ def test_the_shared_store_is_not_a_run_and_never_expires(lab: Lab) -> None:
 NO_PORT = "all 2 ports of --store-ports 40001-40002 are in use"
 
 
-def served(min_nodes: int = 2, **more: object) -> Policy:
-    return policy(min_nodes, worker_store="server", **more)  # type: ignore[arg-type]
+def served(min_nodes: int = 2, **more: Any) -> Policy:
+    return policy(min_nodes, worker_store="server", **more)
 
 
 def world(lab: Lab, *names: str) -> list[Node]:
@@ -274,8 +264,7 @@ def world(lab: Lab, *names: str) -> list[Node]:
 
 
 def port_of(node: Node) -> int:
-    assert node.joined is not None, node.error
-    return node.joined.store_port
+    return node.assignment.store_port
 
 
 # --- opening --------------------------------------------------------------------------------------
@@ -371,8 +360,7 @@ def test_a_world_that_waits_long_for_its_port_does_not_keep_the_server_busy() ->
     for _ in range(15):
         lab.now += 0.1
         lab.core.tick(lab.now)
-    due = lab.core.next_deadline()
-    assert due is not None
+    due = some(lab.core.next_deadline())
     assert due > lab.now + 10 * SOCKET_POLL_S, "what is over is not due again and again"
     lab.apply(lab.core.handle(lab.now, ListenerOpened(asked.listener, 40_001)))
     assert any(isinstance(m, Joined) for m in a.wire.replies(99))
@@ -382,8 +370,7 @@ def test_a_port_that_is_not_needed_any_more_is_given_back(lab: Lab) -> None:
     lab.port_failure = NO_PORT
     a, b = lab.nodes("a", "b", rules=served(2))
     a.join(), b.join()
-    store = lab.run().store
-    assert store is not None
+    assert lab.run().store is not None
     b.leave("drained")
     lab.port_failure = ""
     lab.advance(3)
@@ -549,9 +536,8 @@ def test_the_opening_and_closing_of_a_store_are_logged(lab: Lab) -> None:
 
 def test_a_store_belongs_to_its_generation(lab: Lab) -> None:
     a, _ = world(lab, "a", "b")
-    generation = expect(Generation, lab.run().live)
-    assert generation.store is not None
-    assert generation.store.stage is StoreStage.OPEN
-    assert generation.store.fence == generation.fence
+    generation = some(lab.run().live)
+    assert some(generation.store).stage is StoreStage.OPEN
+    assert some(generation.store).fence == generation.fence
     a.leave("failed")
     assert not lab.listeners

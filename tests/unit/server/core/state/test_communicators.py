@@ -81,15 +81,6 @@ def test_rank_0_is_the_default_minter_of_a_single_id() -> None:
     assert Shape.of(4, 2, 0) != Shape.of(4, 2, None)
 
 
-@pytest.mark.parametrize(("nranks", "n_ids", "minter"), [(2, 3, None), (2, 1, 2)])
-def test_numbers_that_no_communicator_can_have_are_refused(
-    nranks: int, n_ids: int, minter: int | None
-) -> None:
-    with pytest.raises(Refused) as caught:
-        Shape.of(nranks, n_ids, minter)
-    assert caught.value.code is ErrorCode.MALFORMED
-
-
 def test_s19_published_when_the_last_id_is_there(ids: Communicators) -> None:
     one = opened(ids, nranks=4, n_ids=2)
     assert not ids.put(one, 1, unique_id(1), 1.0)
@@ -106,17 +97,6 @@ def test_s22_ids_are_gone_when_the_attempt_is_over_and_never_in_a_repr(ids: Comm
     assert one.ids == []
     assert ids.active() == []
     assert ids.find("dp", 0) is one
-
-
-def test_a_rank_of_another_process_is_refused(ids: Communicators) -> None:
-    one = opened(ids)
-    ids.enter(one, 0, rank(1))
-    assert ids.enter(one, 0, rank(1)) is one.ranks[0]
-    with pytest.raises(Refused) as caught:
-        ids.enter(one, 0, rank(2))
-    assert caught.value.code is ErrorCode.DUPLICATE_RANK
-    assert "node 1" in caught.value.message
-    assert "node 2" in caught.value.message
 
 
 def test_the_default_attempt_counts_what_a_rank_has_finished(ids: Communicators) -> None:

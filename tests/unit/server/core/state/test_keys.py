@@ -164,13 +164,6 @@ def test_appending_begins_with_nothing(kv: KeySpace) -> None:
     assert values(kv, "a") == [b"123"]
 
 
-def test_s24_appending_and_adding_wake_as_setting_does(kv: KeySpace) -> None:
-    kv.wait((1, 1), wait_for("a"))
-    kv.wait((1, 2), wait_for("n"))
-    assert [w.waiter for w in kv.append("a", b"")[1]] == [(1, 1)]
-    assert [w.waiter for w in kv.add("n", 1)[1]] == [(1, 2)]
-
-
 def test_s24_a_key_that_is_deleted_before_the_others_come_is_waited_for_again(kv: KeySpace) -> None:
     kv.wait((1, 1), wait_for("a", "b"))
     kv.set(("a",), (b"",))

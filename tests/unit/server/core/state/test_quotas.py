@@ -16,7 +16,7 @@ from rdzv_server.core.state import records, tables
 from rdzv_server.core.state.quotas import Account, BoundedTable, Quota
 from rdzv_server.core.state.runs import Run
 from tests.invariants import core
-from tests.lab import Lab, expect, policy
+from tests.lab import Lab, expect, policy, some
 
 ROOM = 100_000
 HOUR_MS = 3_600_000
@@ -159,8 +159,7 @@ def test_a_run_cannot_lift_the_fences_of_another(lab: Lab, monkeypatch: pytest.M
     lab.node("a", incarnation=2)
     for incarnation in range(9):
         lab.node("x", run="noisy", incarnation=incarnation)
-    refusal = old.hello().refused
-    assert refusal is not None
+    refusal = some(old.hello().refused)
     assert refusal.code == ErrorCode.FENCED
 
 

@@ -5,7 +5,7 @@ import pytest
 from rdzv_proto.messages import Error, Join
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state.runs import BURST_GAP_S, BURST_MIN, BURST_S, Disconnects, Flaps
-from tests.lab import Lab, Node, policy
+from tests.lab import Lab, Node, policy, some
 
 
 class Job:
@@ -46,13 +46,12 @@ def test_a_node_in_a_crash_loop_is_let_in_three_times(same_id: bool) -> None:
     reason = job.lab.status().reason
     assert "held back for up to 10 min: 3 times" in reason
     assert "last bad" in reason
-    assert waiting.progress is not None
-    assert waiting.progress.reason == reason
+    assert some(waiting.progress).reason == reason
     assert len(job.lab.reported("newcomers_held_back")) == 1
 
 
-def test_a_node_that_is_back_before_the_survivors_is_held_too() -> None:
-    job = Job(Lab())
+def test_a_node_that_is_back_before_the_survivors_is_held_too(lab: Lab) -> None:
+    job = Job(lab)
     ranks = []
     for _ in range(5):
         bad = job.start()
@@ -62,8 +61,8 @@ def test_a_node_that_is_back_before_the_survivors_is_held_too() -> None:
     assert job.good.joined is not None
 
 
-def test_a_node_that_dies_while_the_job_stops_for_it_counts() -> None:
-    job = Job(Lab())
+def test_a_node_that_dies_while_the_job_stops_for_it_counts(lab: Lab) -> None:
+    job = Job(lab)
     for _ in range(3):
         job.start().leave("failed")
         job.good.join()
@@ -71,8 +70,8 @@ def test_a_node_that_dies_while_the_job_stops_for_it_counts() -> None:
     assert not job.good.waiting
 
 
-def test_a_node_that_gives_up_while_the_job_stops_for_it_counts() -> None:
-    job = Job(Lab())
+def test_a_node_that_gives_up_while_the_job_stops_for_it_counts(lab: Lab) -> None:
+    job = Job(lab)
     hasty, announced = job.lab.node("hasty"), []
     for _ in range(4):
         hasty.ask(Join(policy=job.good.rules, timeout_ms=100))
@@ -99,8 +98,8 @@ def test_a_held_node_is_let_in_when_the_hold_ends() -> None:
         job.react()
 
 
-def test_a_job_below_its_minimum_is_never_held_back() -> None:
-    job = Job(Lab(), min_nodes=2)
+def test_a_job_below_its_minimum_is_never_held_back(lab: Lab) -> None:
+    job = Job(lab, min_nodes=2)
     assert all(job.visit() for _ in range(7))
 
 
