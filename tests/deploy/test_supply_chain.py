@@ -87,7 +87,7 @@ def tools() -> set[str]:
     return {canonical(word) for word in line[1].split()}
 
 
-def test_t24_the_client_needs_three_packages_at_most_and_the_server_four_more() -> None:
+def test_t24_the_client_needs_three_packages_at_most_and_the_server_three_more() -> None:
     base = set(needed("rdzv", (), target("3.11")))
     server = set(needed("rdzv", ("server",), target("3.11")))
     assert 0 < len(base) <= BASE_MAX
