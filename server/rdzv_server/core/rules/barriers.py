@@ -106,7 +106,7 @@ def node_finished(tables: Tables, generation: Generation) -> None:
         _break_if_finished(tables, generation, barrier)
 
 
-# --- arrivals ---------------------------------------------------------------------------------
+# --- arrivals -----------------------------------------------------------------------------------
 
 
 def _resolve(
@@ -256,7 +256,7 @@ def _enter(
         tables.open_round(run, generation, barrier)
 
 
-# --- how a round ends -------------------------------------------------------------------------
+# --- how a round ends ---------------------------------------------------------------------------
 
 
 def _release(barrier: BarrierRounds) -> Released:

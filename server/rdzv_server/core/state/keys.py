@@ -110,7 +110,7 @@ class KeySpace:
     def bytes_used(self) -> int:
         return self._bytes
 
-    # --- reading ------------------------------------------------------------------------------
+    # --- reading --------------------------------------------------------------------------------
 
     def get(self, keys: Sequence[str]) -> list[Entry] | None:
         """The entries of all keys, or None if one is missing."""
@@ -146,7 +146,7 @@ class KeySpace:
         found = order[start : min(span.stop, start + keys_max)]
         return [(key, self._entries[key]) for key in found]
 
-    # --- writing: each returns the waits that it completes, removed ---------------------------
+    # --- writing --------------------------------------------------------------------------------
 
     def put(self, key: str, value: bytes, number: int | None = None) -> Sequence[KeyWait]:
         """Set one key. `number` is the value as an integer, if the caller knows it."""
@@ -230,7 +230,7 @@ class KeySpace:
         """Delete all keys. The waits go on."""
         self.delete(list(self._entries))
 
-    # --- waits --------------------------------------------------------------------------------
+    # --- waits ----------------------------------------------------------------------------------
 
     def wait(self, waiter: Waiter, ask: Read) -> None:
         """Wait for all keys of a request. At least one of them must be missing."""

@@ -285,9 +285,9 @@ class Run:
     rivals: dict[str, Member] = field(default_factory=dict)
     """Members whose rank hint a suspect holds."""
     ready_names: dict[str, int] = field(default_factory=dict)
-    """How often each name or node id occurs among the ready members."""
+    """The number of ready members with each name or node id."""
     expected_ready: int = 0
-    """How many names of `expected` are among these."""
+    """The number of `expected` names that are ready."""
     expected: dict[str, None] = field(default_factory=dict)
     """The names or node ids that the joins listed as expected."""
     generation: Generation | None = None

@@ -117,7 +117,7 @@ class Tables:
         self.denied = 0
         """The number of failed authentications."""
 
-    # --- what survives a restart --------------------------------------------------------------
+    # --- what survives a restart ----------------------------------------------------------------
 
     def save(self, *key: str | int) -> None:
         """Mark a record as possibly changed."""
@@ -140,7 +140,7 @@ class Tables:
             for other in run.rivals.values():
                 self.save("session", other.session.id)
 
-    # --- sessions -----------------------------------------------------------------------------
+    # --- sessions -------------------------------------------------------------------------------
 
     def next_session(self) -> int:
         """Return a session id that is unique in this epoch, even across restarts."""
@@ -165,7 +165,7 @@ class Tables:
         if not session.account.sessions.total():
             del self.accounts[session.run_id]
 
-    # --- effects ----------------------------------------------------------------------------
+    # --- effects --------------------------------------------------------------------------------
 
     def push(self, session: Session, message: AnyPush) -> None:
         """Send a push if the session has a connection; pushes are never kept."""
@@ -249,7 +249,7 @@ class Tables:
         if known is not None:
             known.history.add(self.t, f"{event} node={node} {fields}")
 
-    # --- tokens -----------------------------------------------------------------------------
+    # --- tokens ---------------------------------------------------------------------------------
 
     def session_token(self, session_id: int, run_id: str, node_id: str) -> bytes:
         """Derive the secret that proves a session on resume, so that it need not be kept."""
@@ -264,7 +264,7 @@ class Tables:
         # Keyed BLAKE2 is a MAC. A world needs one for each node in one step, and HMAC costs more.
         return hashlib.blake2b(text.encode(), key=self.identity.key, digest_size=32).digest()
 
-    # --- runs -------------------------------------------------------------------------------
+    # --- runs -----------------------------------------------------------------------------------
 
     def open_run(self, run_id: str) -> Run:
         """Find or create a run. If the table is full, evict an unused run or raise `Refused`."""
@@ -353,7 +353,7 @@ class Tables:
         self.dirty[run.id] = None
         self.save("run", run.id)
 
-    # --- what outlives a run ------------------------------------------------------------------
+    # --- what outlives a run --------------------------------------------------------------------
 
     def fence_session(self, session: Session) -> None:
         """Record that a process was superseded, so that its incarnation can never come back."""

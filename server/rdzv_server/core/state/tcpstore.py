@@ -155,7 +155,7 @@ class StoreKeys(Generic[C]):
         self._waiters.clear()
         self._woken.clear()
 
-    # --- values -------------------------------------------------------------------------------
+    # --- values ---------------------------------------------------------------------------------
 
     def _write(self, ask: _Write) -> bytes:
         match ask:
@@ -247,7 +247,7 @@ class StoreKeys(Generic[C]):
             )
         return b"".join(map(blob, values))
 
-    # --- queues -------------------------------------------------------------------------------
+    # --- queues ---------------------------------------------------------------------------------
 
     def _push(self, key: bytes, value: bytes) -> None:
         grown = len(key) + len(value)
@@ -268,7 +268,7 @@ class StoreKeys(Generic[C]):
         self._account(-len(key) - len(value), -1)
         return number(length) + blob(value)
 
-    # --- waits --------------------------------------------------------------------------------
+    # --- waits ----------------------------------------------------------------------------------
 
     def _present(self, key: bytes) -> bool:
         return key in self._values or key in self._queues
@@ -329,7 +329,7 @@ class StoreKeys(Generic[C]):
             del self._waiters[key]
             self._account_waits(-WAITED_KEY_BYTES)
 
-    # --- quota --------------------------------------------------------------------------------
+    # --- quota ----------------------------------------------------------------------------------
 
     def _check(self, grown_bytes: int, new_keys: int) -> None:
         if not self._quota.allows(grown_bytes, new_keys):
