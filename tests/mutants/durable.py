@@ -78,7 +78,7 @@ def decisions_not_stored(patch: Patch) -> None:
 @mutant("S25", Mode.LONG, seed=0)
 def texts_are_not_cut(patch: Patch) -> None:
     """The server sends texts of any length."""
-    patch(codec, "_readable", lambda message: message)
+    patch(codec, "_fitted", lambda message: message)
 
 
 @mutant("L7", Mode.DURABLE, seed=2)
