@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 END_S = 5.0
-"""Time for what is ending already, such as a thread in its last lines. The next test waits for it."""
+"""Threads and processes that are already ending get this long to finish."""
 
 POLL_S = 0.005
 
@@ -52,7 +52,7 @@ def left_since(before: Snapshot, timeout_s: float = END_S) -> list[str]:
 
 @contextmanager
 def shared() -> Iterator[None]:
-    """Mark what this block starts as a service for all tests. The caller sees to its end."""
+    """Exempt a service that this block starts for all tests. The caller must stop it."""
     before = snapshot()
     yield
     _shared.update({name: value for name, value in snapshot().items() if name not in before})

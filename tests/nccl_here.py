@@ -1,5 +1,4 @@
-"""The NCCL library that tests mint with: the wheel that the Makefile puts into a folder of its own, so that
-it never meets the copy that torch brings."""
+"""Finds the NCCL library that the Makefile installs for the tests, apart from torch's copy."""
 
 import functools
 import os
@@ -14,7 +13,7 @@ FOLDER = Path(sys.prefix) / "nccl" / "nvidia" / "nccl" / "lib"
 
 @functools.cache
 def path() -> str:
-    """Its path; empty if there is none. RDZV_NCCL_LIB chooses another."""
+    """Return the library's path, or an empty string. RDZV_NCCL_LIB overrides it."""
     chosen = os.environ.get("RDZV_NCCL_LIB")
     if chosen:
         return chosen

@@ -1,9 +1,10 @@
-"""A next version that does not exist, made as a real one would be: of the protocol and of the stored records.
+"""An invented next release, with protocol version 2 and a new schema, for upgrade tests.
 
-Protocol version 2 is a table beside that of version 1. It differs in every way in which versions may. `ping`, `pong` and the push `nudge` are new. A `barrier` has lost its
-required `timeout_ms` and has `within_ms` with a default instead. `released` has lost `against`, and `kv_set` got
-a field with a default that version 1 knows nothing of. The next schema marks the records of sessions, so that status
-shows which of them were brought forward.
+Version 2 differs in every way that is allowed. `ping`, `pong` and the push `nudge` are new.
+`barrier` has an optional `within_ms` in place of the required `timeout_ms`. `released` has lost
+`against`, and `kv_set` has a new field.
+
+The new schema marks session records, so that the status shows which ones were migrated.
 """
 
 from functools import partial
@@ -31,7 +32,7 @@ WITHIN_MS = 60_000
 
 
 class Ping(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Answered, and told to everybody in the run."""
+    """The server answers this and nudges every member of the run."""
 
     op = "ping"
     answer: ClassVar[str] = "pong"
@@ -41,14 +42,14 @@ class Ping(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Pong(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
-    """The answer."""
+    """The reply to a ping."""
 
     op = "pong"
     text: msg.Text = ""
 
 
 class Nudge(msg.Message, frozen=True, kw_only=True, omit_defaults=True):
-    """Somebody pinged."""
+    """A member has sent a ping."""
 
     op = "nudge"
     by: msg.Text
@@ -127,7 +128,7 @@ assert V1.number == 1
 
 
 def _ping(tables: Tables, session: Session, _: int, message: Any) -> msg.AnyReply:
-    """As a handler of the core."""
+    """Handle a ping in the core."""
     of_run = [s.connection for s in tables.sessions.values() if s.run_id == session.run_id]
     conns = tuple(connection.id for connection in of_run if connection is not None)
     tables.effects.append(Broadcast(conns, cast("msg.AnyPush", Nudge(by=session.node_id))))
@@ -135,7 +136,7 @@ def _ping(tables: Tables, session: Session, _: int, message: Any) -> msg.AnyRepl
 
 
 def install(patch: pytest.MonkeyPatch, spoken: SupportedVersions = BOTH) -> None:
-    """From here on this process speaks version 2 as well, as client and as server."""
+    """Make this process support version 2 as well, as a client and as a server."""
     patch.setattr(codec, "SUPPORTED", spoken)
     ping = cast("type[msg.AnyRequest]", Ping)
     nodes = {**requests.HANDLERS[Role.NODE], ping: _ping}
@@ -163,5 +164,5 @@ NEXT_SCHEMA = Schema(CURRENT.version + 1, {**CURRENT.migrations, CURRENT.version
 
 
 def install_schema(patch: pytest.MonkeyPatch) -> None:
-    """From here on this process stores records of the next schema."""
+    """Make this process store records in the next schema."""
     patch.setattr(startup, "SqliteStore", partial(SqliteStore, layout=NEXT_SCHEMA))

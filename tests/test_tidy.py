@@ -1,4 +1,4 @@
-"""The state of the source itself: lengths, mirrored tests, named rules, nothing left over."""
+"""Rules for the source tree itself: lengths, names, and references that must resolve."""
 
 import ast
 import re

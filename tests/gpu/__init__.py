@@ -1,4 +1,4 @@
-"""The same on real GPUs: `python -m tests.gpu [CHECK …]`, or `make test-gpu`.
+"""Checks on real GPUs: `python -m tests.gpu [CHECK …]`, or `make test-gpu`.
 
 Needs two GPUs of one host, torch built for CUDA, and what server and client need (msgspec, click,
 uvloop); no pytest, no network, no virtual environment. One line for each check:

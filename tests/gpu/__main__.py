@@ -18,11 +18,11 @@ PROBE_S = 120.0
 
 
 class OutOfTimeError(Exception):
-    """A check took longer than it may."""
+    """A check ran past its deadline."""
 
 
 def gpus() -> tuple[int, str]:
-    """How many there are, asked in a process of its own; and why none, if none."""
+    """Count the GPUs in a separate process. If there are none, also return the reason."""
     if importlib.util.find_spec("torch") is None:
         return 0, "torch is not installed"
     probe = subprocess.run(
@@ -36,7 +36,7 @@ def gpus() -> tuple[int, str]:
 
 
 def play(check: Check, folder: Path) -> tuple[str, str]:
-    """One check: PASS, FAIL or SKIP, and a detail."""
+    """Run one check, and return PASS, FAIL or SKIP with a detail."""
     for module in check.needs:
         if importlib.util.find_spec(module) is None:
             return "SKIP", f"{module} is not installed"

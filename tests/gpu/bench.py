@@ -1,4 +1,4 @@
-"""What one check has started: a server, ranks, torchrun agents. All of it is ended after the check."""
+"""Starts the server, ranks and agents of one check, and stops them afterwards."""
 
 import contextlib
 import json
@@ -19,7 +19,7 @@ SAFE = {
     "TORCH_SYMM_MEM_DISABLE_MULTICAST": "1",
     "NVSHMEM_DISABLE_NVLS": "1",
 }
-"""NVLink multicast off: it needs a fabric manager that a borrowed machine may lack, and no test needs it."""
+"""NVLink multicast needs a fabric manager that the machine may lack, and no check uses it."""
 
 CONF = "join_timeout=60,last_call_timeout=2,keep_alive_interval=1,keep_alive_max_attempt=5"
 
@@ -53,7 +53,7 @@ class Agent:
             )
 
     def said(self, event: str) -> list[dict[str, Any]]:
-        """What its workers said of a kind."""
+        """Return the workers' reports of one kind."""
         if not self._out.exists():
             return []
         lines = self._out.read_text().splitlines()
@@ -61,7 +61,7 @@ class Agent:
         return [row for row in rows if row["event"] == event]
 
     def wait_for(self, event: str, timeout_s: float, count: int = 1) -> dict[str, Any]:
-        """Wait until they said it so many times; a worker's wrong result or the agent's end is an error."""
+        """Wait for a number of reports. Fail if a result is wrong or the agent exits."""
 
         def said() -> dict[str, Any] | None:
             assert not self.said("wrong"), self.said("wrong")
@@ -74,7 +74,6 @@ class Agent:
         return until(said, timeout_s, f"{event} ({count}):\n{self.tail()}")
 
     def tail(self) -> str:
-        """The end of its log."""
         return self.log_path.read_text()[-1500:]
 
 
@@ -90,13 +89,13 @@ class Bench:
 
     @property
     def server(self) -> Server:
-        """Started at first use."""
+        """Return the server, and start it on first use."""
         if self._server is None:
             self._server = Server(self.folder, self.marker)
         return self._server
 
     def rank(self, run: str, gpu: int, world: int, **options: Any) -> Node:
-        """A process that joins a world of fixed size."""
+        """Start a process that joins a world of fixed size."""
         options = {
             "lease_s": 5, "last_call_timeout_s": 2, "join_timeout_s": 60, "min_nodes": world,
             "max_nodes": world, "device": gpu, "name": f"gpu{gpu}", **options,
@@ -107,13 +106,12 @@ class Bench:
         return node
 
     def agent(self, run: str, gpu: int, **options: Any) -> Agent:
-        """A torchrun agent."""
         agent = Agent(self.folder, self.marker, self.server.endpoint, run, gpu, **options)
         self._agents.append(agent)
         return agent
 
     def end(self) -> None:
-        """End everything, and nothing else."""
+        """Stop all processes that this object started."""
         for agent in self._agents:
             if agent.process.poll() is None:
                 kill(agent.process.pid)
@@ -128,7 +126,7 @@ class Bench:
 
 
 def plugin_folder(folder: Path) -> str:
-    """Where the package is not installed, torchrun finds the plug-in through this."""
+    """Let torchrun find the backend even if the package is not installed."""
     info = folder / "rdzv-0.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: rdzv\nVersion: 0\n")

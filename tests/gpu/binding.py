@@ -20,7 +20,7 @@ CONFIG_VERSION = 21_400
 INIT_S = 30.0
 
 POLL_S = 0.005
-"""Between two looks at an init that does not block."""
+"""The polling interval for a non-blocking init."""
 
 
 class NcclError(Exception):
@@ -42,7 +42,7 @@ class Config(ctypes.Structure):
 
 
 class Nccl:
-    """One library."""
+    """A loaded NCCL library."""
 
     def __init__(self, path: str) -> None:
         self._lib = ctypes.CDLL(path, mode=os.RTLD_NOW | os.RTLD_LOCAL)
@@ -52,7 +52,7 @@ class Nccl:
         self.version = number.value
 
     def init(self, nranks: int, ids: list[bytes], rank: int) -> "Comm":
-        """Blocking, with one id or several."""
+        """Create a communicator from one or more ids, and block until it is ready."""
         handle = ctypes.c_void_p()
         if len(ids) == 1:
             self._call("ncclCommInitRank", ctypes.byref(handle), nranks, _id(ids[0]), rank)
@@ -64,7 +64,7 @@ class Nccl:
         return Comm(self, handle, nranks, rank)
 
     def begin(self, nranks: int, raw: bytes, rank: int) -> "Comm":
-        """Not blocking: `Comm.wait` says when it stands, and it can be aborted before."""
+        """Start to create a communicator. It can be aborted until `Comm.wait` returns."""
         handle = ctypes.c_void_p()
         config = Config(ctypes.sizeof(Config), CONFIG_MAGIC, CONFIG_VERSION, 0, -(2**31))
         code = self._lib.ncclCommInitRankConfig(
@@ -91,14 +91,10 @@ class Comm:
         self.nranks, self.rank = nranks, rank
         self._aborted = False
         self._lock = threading.Lock()
-        """An abort frees the communicator: nobody may be in a call with it."""
+        """An abort frees the communicator, so it must not overlap with another call."""
 
     def wait(self, timeout_s: float = INIT_S) -> None:
-        """Until it stands.
-
-        Raises:
-            NcclError: it failed, was aborted, or took too long.
-        """
+        """Wait until the communicator is ready, or raise NcclError."""
         ends_at = time.monotonic() + timeout_s
         state = ctypes.c_int(IN_PROGRESS)
         while state.value == IN_PROGRESS:
@@ -110,7 +106,7 @@ class Comm:
             raise NcclError(self._nccl._text("init", state.value))
 
     def all_reduce(self, source: Any, target: Any, stream: int) -> None:
-        """Sum of float32 tensors; only begins it."""
+        """Start to sum float32 tensors."""
         self._use(
             "ncclAllReduce",
             ctypes.c_void_p(source.data_ptr()),
@@ -123,7 +119,7 @@ class Comm:
         )
 
     def abort(self) -> bool:
-        """Get everybody out of it, from any thread; False if that was done before."""
+        """Abort from any thread. Return False if it was already aborted."""
         with self._lock:
             if self._aborted:
                 return False
@@ -132,11 +128,9 @@ class Comm:
             return True
 
     def aborted(self) -> bool:
-        """Nothing can be done with it any more."""
         return self._aborted
 
     def destroy(self) -> None:
-        """All its work is done."""
         self._use("ncclCommDestroy", self._handle)
 
     def _use(self, name: str, *arguments: Any) -> None:

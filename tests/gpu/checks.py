@@ -1,4 +1,4 @@
-"""The checks. Each takes a bench and returns a detail for its line, or raises what was wrong."""
+"""Each check takes a bench, and returns a detail for its line or raises an error."""
 
 import time
 from collections.abc import Callable
@@ -11,24 +11,22 @@ from tests.kit.processes import kill as kill_process
 from tests.kit.wait import until
 
 START_S = 60.0
-"""Starting Python, torch and a CUDA context, on a machine that does it for the first time."""
+"""The time for a cold start of Python, torch and CUDA."""
 
 STEP_S = 30.0
 
 
 @dataclass(frozen=True)
 class Check:
-    """One of them."""
-
     name: str
     play: Callable[[Bench], str]
     limit_s: float
     needs: tuple[str, ...] = ("torch",)
-    """Modules."""
+    """The modules that the check needs."""
 
 
 def _world(bench: Bench, size: int = 2, **options: object) -> list[Node]:
-    """Processes on as many GPUs, in one generation, by rank."""
+    """Start one process per GPU, wait for their generation, and return them by rank."""
     nodes = [bench.rank("comm", gpu, size, rank=gpu, **options) for gpu in range(size)]
     for node in nodes:
         node.joined(size, START_S)
@@ -61,7 +59,7 @@ def _times(nodes: list[Node], count: int = 1) -> str:
 
 
 def _communicators(via: str, n_ids: int) -> Callable[[Bench], str]:
-    """Two communicators after one another in the same processes: each with an id of its own."""
+    """The same processes create two communicators, and each gets its own id."""
 
     def play(bench: Bench) -> str:
         nodes = _world(bench)
@@ -81,7 +79,7 @@ def _communicators(via: str, n_ids: int) -> Callable[[Bench], str]:
 
 
 def _kill_one(bench: Bench) -> str:
-    """In the middle of all-reduces: abort, a new generation, a new id, a right all-reduce."""
+    """After a loss during all-reduces, the ranks abort, rejoin and reduce correctly again."""
     nodes = _world(bench)
     _comm(nodes, loop=True)
     _reduced(nodes)
@@ -106,7 +104,7 @@ def _kill_one(bench: Bench) -> str:
 
 
 def _lost_in_init(bench: Bench) -> str:
-    """A rank has the id and dies before it joins: NCCL would wait for ever, the server takes it back."""
+    """A rank fetches the id and dies. NCCL would wait forever, so the server revokes the id."""
     nodes = _world(bench)
     nodes[0].start("comm", nranks=2, blocking=False)
     nodes[1].start("comm", nranks=2, join=False)
@@ -168,4 +166,3 @@ CHECKS = [
     Check("torch_rank0_kill", _torch("rank0", kill=True), 200),
     Check("torch_server_kill", _torch("server", kill=True), 200),
 ]
-"""In this order."""

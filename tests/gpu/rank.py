@@ -1,9 +1,8 @@
-"""A rank on a GPU, as a process: a node (`tests.kit.roles.node`) with one command more.
+"""A node process (`tests.kit.roles.node`) that also runs NCCL on a GPU.
 
-The command `comm` makes a communicator with an id from the server and
-checks an all-reduce; `loop` goes on reducing until somebody is lost, `blocking: false` makes an init that
-can be aborted, `join: false` fetches the id and stays away. It aborts when its ids are revoked or its
-generation ends, and rejoins as every raw node does.
+The command `comm` creates a communicator with an id from the server and checks an all-reduce.
+`loop` keeps reducing until a rank is lost. `blocking: false` makes the init abortable, and `join:
+false` only fetches the id. The rank aborts when its ids are revoked or its generation ends.
 """
 
 import importlib
@@ -74,7 +73,7 @@ class GpuRank(NodeRole):
         return comm
 
     def _abort(self, comm: Comm, why: str) -> None:
-        """On a thread of its own: it may take half a second."""
+        """Abort on another thread, since it may take half a second."""
 
         def abort() -> None:
             began = time.monotonic()

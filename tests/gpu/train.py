@@ -1,7 +1,6 @@
-"""A training script as torchrun starts it: `train.py OUT BACKEND STEPS`.
+"""A training script for torchrun: `train.py OUT BACKEND STEPS`.
 
-Writes a JSON line for the start of each life and for its progress to OUT. Every all-reduce is checked. A step
-waits for nothing but its all-reduce; STEPS is chosen so that a test can kill a rank in the middle.
+It checks every all-reduce, and writes each start and its progress to OUT as JSON lines.
 """
 
 import datetime
@@ -45,7 +44,7 @@ def main() -> None:
             sys.exit(3)
         if step == 0:
             say("reduced", rank=rank, world=world)
-        time.sleep(PACE_S)  # a step's own work, so that there is a middle to be killed in
+        time.sleep(PACE_S)  # leaves time to kill a rank during the job
     group = dist.new_group(list(range(world)))
     one = torch.ones(1, device=device)
     dist.all_reduce(one, group=group)

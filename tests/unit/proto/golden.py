@@ -1,9 +1,8 @@
-"""The golden frames of protocol version 1: `python -m tests.unit.proto.golden`.
+"""Maintains the golden frames of protocol version 1: `python -m tests.unit.proto.golden`.
 
-`golden_v1.json` freezes, for every message, how it looks on the wire: with all its fields, and with
-those only that it must have. Clients and servers of this version will be around for years, so the
-file only ever grows. The program adds examples that are missing (a new message, or a message with a
-new field); if a frozen one no longer encodes to its bytes, it says which and changes nothing.
+`golden_v1.json` freezes the bytes of every message, once with all fields and once with only the
+required ones. Released clients depend on them, so the file only grows. This program adds examples
+for new messages and fields. If a frozen frame has changed, it names the frame and writes nothing.
 """
 
 import hashlib
@@ -36,18 +35,17 @@ class Example(TypedDict):
 
 
 def load(file: Path = FILE) -> list[Example]:
-    """All frozen examples."""
     examples: list[Example] = json.loads(file.read_text(encoding="utf-8")) if file.exists() else []
     return examples
 
 
 def rebuild(example: Example) -> Message:
-    """The message of an example, made anew by the present classes."""
+    """Build an example's message with the current classes."""
     return msgspec.convert(from_json(example["payload"]), ALL[example["op"]])
 
 
 def from_json(value: Any) -> Any:
-    """JSON data as msgpack has it: {"hex": …} is bytes."""
+    """Convert JSON data to msgpack data, where {"hex": …} becomes bytes."""
     match value:
         case {"hex": str(digits)} if len(value) == 1:
             return bytes.fromhex(digits)
@@ -60,7 +58,7 @@ def from_json(value: Any) -> Any:
 
 
 def to_json(value: Any) -> Any:
-    """The other way."""
+    """Convert msgpack data to JSON data."""
     match value:
         case bytes():
             return {"hex": value.hex()}
@@ -73,7 +71,7 @@ def to_json(value: Any) -> Any:
 
 
 def changed(examples: list[Example]) -> list[str]:
-    """What is wrong with frozen examples under the present classes; empty if nothing is."""
+    """List the examples that the current classes no longer reproduce."""
     wrong = []
     for example in examples:
         name = example["name"]
@@ -132,7 +130,6 @@ def _has(of: inspect.Type, value: Any, *, full: bool) -> bool:
 
 
 def main(file: Path = FILE) -> int:
-    """Add what is missing; refuse if anything frozen has changed."""
     examples = load(file)
     wrong = changed(examples)
     if wrong:
@@ -194,7 +191,7 @@ def _value(of: inspect.Type, name: str, full: bool) -> Any:
 
 
 def _some(types: tuple[inspect.Type, ...]) -> inspect.Type:
-    """The member of `X | None` that is a value."""
+    """Return X for `X | None`."""
     return next(one for one in types if not isinstance(one, inspect.NoneType))
 
 

@@ -15,7 +15,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 ALL: dict[str, type[msg.Message]] = {**msg.REQUESTS, **msg.REPLIES, **msg.PUSHES}
 
 INT64 = (-(1 << 63), (1 << 63) - 1)
-"""What a field without bounds is tried with."""
+"""The limit for fields that declare none."""
 
 # Both limits are wall-clock limits of hypothesis, which a loaded machine would break.
 often = settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -51,10 +51,7 @@ def decode(
 
 
 def plain(value: object) -> Any:
-    """The value as msgpack would show it if every field were sent, default or not.
-
-    Written without msgspec's own conversion, for it is what this is compared with.
-    """
+    """Convert to plain data with all fields. This avoids msgspec, since it serves as the oracle."""
     if isinstance(value, msgspec.Struct):
         fields = {name: plain(getattr(value, name)) for name in value.__struct_fields__}
         return list(fields.values()) if value.__struct_config__.array_like else fields

@@ -84,7 +84,6 @@ def barrier(key: bytes, world_size: int) -> bytes:
 
 
 def number(value: int) -> bytes:
-    """An answer."""
     return struct.pack("<q", value)
 
 

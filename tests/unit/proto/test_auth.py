@@ -36,7 +36,7 @@ def test_a_damaged_master_token_is_noticed(place: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "hunter2", "rdzv1:::*:", "rdzv1:0011:join:*:AAAA", "rdzv2" * 5]
 )
-def test_what_is_no_token_is_refused_without_being_repeated(text: str) -> None:
+def test_an_invalid_token_is_refused_without_being_quoted(text: str) -> None:
     with pytest.raises(ValueError, match=r"not an rdzv token|damaged") as caught:
         auth.parse(text)
     assert not text or text not in str(caught.value)
@@ -115,12 +115,12 @@ def test_a_bad_file_is_refused_with_its_line(content: bytes, text: str) -> None:
         auth.read(content, FILE_0600, "f")
 
 
-def test_a_device_or_a_pipe_is_no_token_file() -> None:
+def test_a_device_or_a_pipe_is_refused_as_a_token_file() -> None:
     with pytest.raises(ValueError, match="not a regular file"):
         auth.read(b"", stat.S_IFCHR | 0o600, "/dev/zero")
 
 
-def test_the_first_token_that_is_good_for_it_is_chosen() -> None:
+def test_the_first_token_with_enough_rights_is_chosen() -> None:
     a, b = MASTER.derive(Grant(Scope.JOIN, "a")), MASTER.derive(Grant(Scope.JOIN, "b"))
     assert auth.choose([a, b, MASTER], Grant(Scope.JOIN, "b")) is b
     assert auth.choose([a, b, MASTER], Grant(Scope.ADMIN, "b")) is MASTER

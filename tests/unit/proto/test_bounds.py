@@ -1,4 +1,4 @@
-"""What one side writes the other side reads: every type of message and record, at its limits and beyond."""
+"""Readers accept every message and record that writers produce, at the limits and beyond."""
 
 import re
 from typing import Annotated, Any
@@ -30,7 +30,7 @@ beyond = st.builds(
 
 
 def heard(message: Message) -> Any:
-    """What a client reads, by both ways in which a server sends."""
+    """Encode a reply in both ways that the server uses, and decode it as a client."""
     frame = codec.encode(1, message)
     assert frame == codec.frame(1, codec.encode_tail(message))
     return codec.decode_answer(frame[LENGTH_BYTES:])[1]
@@ -94,7 +94,7 @@ def test_a_request_without_values_fits_its_frame_with_all_fields_full(kind: type
         (messages.KvCas(key="k", value=bytes(2**20), expected=bytes(2**20)), "for one request"),
     ],
 )
-def test_what_the_server_acts_on_is_refused_and_never_cut(ask: Any, said: str) -> None:
+def test_names_and_keys_that_are_too_long_are_refused_and_never_cut(ask: Any, said: str) -> None:
     with pytest.raises(LimitExceeded, match=said):
         Wire().encode(1, ask)
 

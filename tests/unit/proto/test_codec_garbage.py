@@ -25,7 +25,7 @@ LIARS = [
 
 
 def verdict(body: bytes) -> Message | MalformedError:
-    """What both sides make of a body; any other exception is a failure."""
+    """Decode a body as a server and as a client. Only MalformedError is allowed."""
     result: Message | MalformedError
     with contextlib.suppress(MalformedError):
         codec.decode_answer(body)
@@ -34,7 +34,7 @@ def verdict(body: bytes) -> Message | MalformedError:
     except MalformedError as error:
         result = error
     else:
-        codec.encode(1, result)  # what was understood can be passed on
+        codec.encode(1, result)  # a decoded message can be encoded again
     return result
 
 
@@ -113,7 +113,7 @@ ARRAY, MAP = b"\x91", b"\x81\xa1k"
 
 @pytest.mark.parametrize("nest", [ARRAY, MAP], ids=["arrays", "maps"])
 def test_nesting_in_an_unknown_field_is_ignored_or_malformed_but_never_fatal(nest: bytes) -> None:
-    """How deep it is skipped is the interpreter's own limit, which Python 3.13 raised."""
+    """The depth that can be skipped depends on the interpreter; Python 3.13 raised it."""
     shallow = in_field(nest * 50 + b"\xc0", b"unknown")
     assert isinstance(verdict(shallow), Message)
     verdict(in_field(nest * 5000 + b"\xc0", b"unknown"))
@@ -146,7 +146,7 @@ def test_bad_utf8_is_malformed_in_a_value_an_operation_and_a_field_name() -> Non
         b"\xc7\x0c\xff" + b"\xff" * 12,
     ],
 )
-def test_extension_types_are_no_values_of_this_protocol(extension: bytes) -> None:
+def test_extension_types_are_malformed(extension: bytes) -> None:
     for field in (b"key", b"fence", b"delta"):
         assert isinstance(verdict(in_field(extension, field)), MalformedError)
     assert isinstance(verdict(b"\x94\x01" + extension + b"\xa6status\x80"), MalformedError)

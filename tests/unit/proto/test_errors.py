@@ -65,9 +65,8 @@ def test_the_label_holds_the_code(row: ErrorInfo) -> None:
 
 
 @ROWS
-def test_only_what_certainly_did_not_happen_may_be_done_anew(row: ErrorInfo) -> None:
-    """Indefinite: nothing but the same request under the same id is safe, and not even that when the
-    session is over: its requests are answered with why, and may have been done."""
+def test_only_definite_errors_allow_a_new_request(row: ErrorInfo) -> None:
+    """Otherwise only a retry with the same id is safe, and only while the session lasts."""
     session_over = row.code in (
         ErrorCode.SESSION_LOST, ErrorCode.UNKNOWN_EPOCH, ErrorCode.FENCED, ErrorCode.UNAUTHENTICATED,
     )  # fmt: skip
@@ -81,7 +80,7 @@ def test_errors_of_the_client_side_are_indefinite_and_numbered_apart() -> None:
             assert not row.definite
 
 
-def test_the_codes_that_are_final_are_so() -> None:
+def test_final_errors_allow_no_retry() -> None:
     for code in (ErrorCode.FENCED, ErrorCode.UNAUTHENTICATED, ErrorCode.UNSUPPORTED):
         assert ERRORS[code].retry is Retry.NO
 

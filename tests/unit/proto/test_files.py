@@ -1,4 +1,4 @@
-"""Reading a small file: what it is comes with what it holds, and nothing holds the reader up."""
+"""Reading small files and token files. `test_auth` covers the format of tokens."""
 
 import os
 import stat
@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_proto import files
+from rdzv_proto import auth, files
+from rdzv_proto.auth import EVERYTHING, Token
 
 
-def test_what_it_holds_comes_with_its_mode(tmp_path: Path) -> None:
+def test_the_content_comes_with_the_mode(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"0123456789")
     path.chmod(0o640)
@@ -19,7 +20,7 @@ def test_what_it_holds_comes_with_its_mode(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(10)
-def test_what_is_no_ordinary_file_is_not_read(tmp_path: Path) -> None:
+def test_only_regular_files_are_read(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     content, mode = files.read(tmp_path / "fifo", 100)
     assert content == b""
@@ -29,7 +30,7 @@ def test_what_is_no_ordinary_file_is_not_read(tmp_path: Path) -> None:
     assert stat.S_ISDIR(mode)
 
 
-def test_one_that_is_not_there_is_an_error(tmp_path: Path) -> None:
+def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         files.read(tmp_path / "none", 100)
 
@@ -38,3 +39,40 @@ def test_no_descriptor_is_left_open(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     files.read(tmp_path, 100)
     assert len(os.listdir("/proc/self/fd")) == before
+
+
+TOKEN = Token(EVERYTHING, b"a" * auth.SECRET_BYTES)
+
+
+def test_the_tokens_of_a_file_are_read(tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    path.touch(0o600)
+    path.write_text(f"# ours\n{TOKEN.text()}\n")
+    assert files.read_tokens(str(path)) == [TOKEN]
+
+
+def test_a_missing_token_file_is_an_os_error(tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError):
+        files.read_tokens(str(tmp_path / "token"))
+
+
+def test_a_pipe_is_refused_without_blocking(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "token", 0o600)
+    with pytest.raises(ValueError, match="not a regular file"):
+        files.read_tokens(str(tmp_path / "token"))
+
+
+def test_a_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    path.write_text(TOKEN.text())
+    path.chmod(0o644)
+    with pytest.raises(ValueError, match="chmod 600"):
+        files.read_tokens(str(path))
+
+
+def test_a_file_that_is_far_too_long_is_not_read_to_its_end(tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    path.touch(0o600)
+    path.write_bytes(b"#" * (10 * auth.FILE_BYTES_MAX))
+    with pytest.raises(ValueError, match="longer than"):
+        files.read_tokens(str(path))

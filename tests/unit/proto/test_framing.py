@@ -1,4 +1,4 @@
-"""Bytes to frames, and what the first bytes of a connection are."""
+"""Splitting bytes into frames, and recognising the protocol of a connection."""
 
 import struct
 
@@ -40,7 +40,6 @@ def drain(buffer: FrameBuffer) -> list[bytes]:
 
 
 def cut(data: bytes, places: list[int]) -> list[bytes]:
-    """The data in pieces."""
     ends = sorted({place % (len(data) + 1) for place in places} | {len(data)})
     return [data[start:end] for start, end in zip([0, *ends], ends, strict=False)]
 
@@ -181,7 +180,7 @@ def test_the_preamble_counts_only_when_it_is_whole() -> None:
 
 
 def test_another_protocol_version_is_still_rdzv() -> None:
-    """So that the server can say which version it wants."""
+    """The server can then answer with the versions that it supports."""
     assert sniff(b"RDZV\x63\0\0\0") is Opening.RDZV
 
 

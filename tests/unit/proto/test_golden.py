@@ -92,7 +92,7 @@ def test_the_generator_only_adds(complete: Path) -> None:
 
 
 def test_a_field_that_is_new_gets_an_example_beside_the_old_one(complete: Path) -> None:
-    """As if `Progress` had only got its `standby` now."""
+    """Pretend that `Progress.standby` has just been added."""
     examples = {e["name"]: e for e in golden.load(complete)}
     full = examples.pop("progress/all")
     payload = {key: value for key, value in full["payload"].items() if key != "standby"}

@@ -1,4 +1,4 @@
-"""The limits go together: what must fit into a frame does, and the reasons given are true."""
+"""The limits are consistent with each other and with the reasons that they give."""
 
 import pytest
 
@@ -14,7 +14,7 @@ TEXT = WIDE * limits.TEXT_CHARS_MAX
 
 
 def size(message: msg.Message) -> int:
-    """Bytes of the body, which is what the limits are about."""
+    """Return the size of the body, since the limits do not count the prefix."""
     return len(codec.encode(HUGE, message)) - LENGTH_BYTES
 
 
@@ -50,7 +50,7 @@ def test_frame_limits_grow_with_trust() -> None:
 
 
 @pytest.mark.parametrize("kind", [msg.HelloNode, msg.HelloWorker])
-def test_the_largest_hello_fits_before_anybody_has_a_name(kind: type[msg.Message]) -> None:
+def test_the_largest_hello_fits_the_hello_limit(kind: type[msg.Message]) -> None:
     fields: dict[str, object] = {
         "run": NAME, "node_id": NAME, "name": NAME, "incarnation": bytes(16), "attempt": HUGE,
         "lease_ms": limits.DURATION_MS_MAX, "resume": msg.Resume(HUGE, HUGE, bytes(64)),

@@ -1,4 +1,4 @@
-"""The table of messages itself: what codec, page and tests rely on."""
+"""Properties of the message table that the codec, the docs and the tests rely on."""
 
 import itertools
 

@@ -1,4 +1,4 @@
-"""A version of the protocol as a table, and what a version may not be."""
+"""Protocol versions, and the rules that each must follow."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -96,7 +96,7 @@ def test_bounds_of_a_version_hold_as_the_tables_do() -> None:
 
 
 @pytest.mark.parametrize("example", OTHERS, ids=[e["name"] for e in OTHERS])
-def test_s34_what_a_version_does_not_change_is_as_frozen_but_for_its_number(
+def test_s34_unchanged_messages_differ_only_in_their_version_number(
     example: Example,
 ) -> None:
     frame = CODEC_2.encode(example["request_id"], golden.rebuild(example))
@@ -112,7 +112,7 @@ def test_only_a_frame_says_a_version(rubbish: bytes) -> None:
         codec.version_of(rubbish)
 
 
-# --- what no version may be -----------------------------------------------------------------------
+# --- invalid versions ---
 
 
 def without(
@@ -138,7 +138,7 @@ def test_a_request_comes_with_its_answer() -> None:
     assert not Codec(smaller).has(msg.Done)
 
 
-def test_a_form_is_one_of_a_message_that_is_there_under_the_same_operation() -> None:
+def test_a_form_needs_a_message_with_the_same_operation() -> None:
     form = Form(Barrier2, up=lambda m: m, down=lambda m: m)
     with pytest.raises(ValueError, match="heartbeat has a form and is not there"):
         dataclasses.replace(V1, number=9, forms={msg.Heartbeat: form})

@@ -64,7 +64,7 @@ def test_members_that_leave_meanwhile_do_not_make_it_ask_for_ever(
     assert admin.members("r") == []
 
 
-def test_a_run_is_closed_with_a_word(server: FakeServer, admin: Admin) -> None:
+def test_a_run_is_closed_with_a_reason(server: FakeServer, admin: Admin) -> None:
     admin.close_run("llama", "enough")
     assert server.wait_for(msg.CloseRun) == msg.CloseRun(run="llama", detail="enough")
 
@@ -79,7 +79,7 @@ def test_a_server_that_does_not_answer_is_not_waited_for_long(server: FakeServer
         admin.close()
 
 
-def test_nobody_there_is_an_error_that_names_the_endpoint() -> None:
+def test_an_unreachable_server_is_an_error_that_names_the_endpoint() -> None:
     where = f"127.0.0.1:{free_port()}"
     with pytest.raises(ConnectionLost, match=f"cannot reach rdzv-server at {where}"):
         Admin(where, timeout_s=0.1)
@@ -120,6 +120,6 @@ def test_a_token_is_chosen_for_what_it_is_about_to_do(tmp_path: Path) -> None:
     assert asked == [("read", ""), ("admin", "llama")]
 
 
-def test_what_it_does_not_take_is_named(server: FakeServer) -> None:
+def test_an_unknown_argument_is_named(server: FakeServer) -> None:
     with pytest.raises(TypeError, match="min_nodes"):
         Admin(server.address, min_nodes=2)

@@ -47,7 +47,7 @@ def at(server: FakeServer, *arguments: str, text: str | None = None) -> Result:
 
 
 def error_line(result: Result) -> str:
-    """The one line of an error; a traceback would be more."""
+    """Return the error, and check that it is a single line."""
     (line,) = result.output.splitlines()
     return line
 
@@ -229,7 +229,7 @@ def test_a_run_is_shown_with_what_goes_on_inside_it(server: FakeServer) -> None:
     assert "barrier ckpt (round 1): 1 of 2 nodes" in at(server, "status").output
 
 
-def test_an_older_server_that_does_not_know_the_question_is_shown_without(
+def test_details_are_left_out_if_the_server_is_too_old(
     server: FakeServer,
 ) -> None:
     server.runs = {"llama": LLAMA}

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class Environment(UserDict[str, str]):
-    """Variables that get no new name while a thread of ours runs, which may look up a host.
+    """An environment that fails if a variable is added while one of our threads runs.
 
-    `getaddrinfo` walks the C library's environment without a lock, and a new name moves it: an agent
-    died of that (glibc before 2.41).
+    `getaddrinfo` reads the environment without a lock, and adding a variable can move it. That
+    crashes glibc before 2.41.
     """
 
     def __setitem__(self, name: str, value: str) -> None:
@@ -33,7 +33,7 @@ class Environment(UserDict[str, str]):
 
 @contextmanager
 def rank_0_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
-    """A server; environment and temporary files are of this block only."""
+    """Start a server, with a private environment and temporary folder."""
     pytest.importorskip("torch")
     clean = {name: value for name, value in os.environ.items() if not name.startswith("RDZV_")}
     monkeypatch.setattr(os, "environ", Environment(clean))

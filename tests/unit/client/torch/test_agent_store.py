@@ -66,7 +66,7 @@ class FakeGeneration:
 
 
 class Bench:
-    """A store, and what it stands on."""
+    """A store together with its fake generation."""
 
     def __init__(self, on_finished: Callable[[], None] | None = None) -> None:
         pytest.importorskip("torch")
@@ -201,13 +201,13 @@ def test_the_terminal_state_key_says_that_this_node_has_finished(bench: Bench) -
     assert bench.kv.values == {"torchelastic/agent/terminal_state/num_members": b"1"}
 
 
-def test_other_keys_say_nothing_of_the_kind(bench: Bench) -> None:
+def test_other_keys_do_not_finish_the_node(bench: Bench) -> None:
     bench.store.add("num_members", 1)
     bench.store.set("torchelastic/agent/terminal_state/last_member", b"x")
     assert bench.finished == 0
 
 
-def test_finishing_is_told_also_when_the_generation_has_ended(bench: Bench) -> None:
+def test_finishing_is_reported_even_after_the_generation_has_ended(bench: Bench) -> None:
     bench.kv.error = errors.GenerationEnded("b was lost")
     assert bench.store.add("torchelastic/agent/terminal_state/num_members", 1) == 0
     assert bench.finished == 1

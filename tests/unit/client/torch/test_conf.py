@@ -32,7 +32,7 @@ EXAMPLES: dict[str, tuple[str, str, Any]] = {
     "read_timeout": ("8", "", 8.0),
 }
 NEEDS = {"tls_key": {"tls_cert": "/run/node.pem"}, "tls_server_name": {"tls_ca": "system"}}
-"""What must be given as well."""
+"""Keys that are only valid together with others."""
 
 EACH = pytest.mark.parametrize("key", KEYS)
 
@@ -70,7 +70,7 @@ def test_an_empty_variable_counts_as_none() -> None:
 
 
 def test_other_variables_are_left_alone() -> None:
-    """Kubernetes injects RDZV_PORT for a service of that name; RDZV_TIMEOUT is no key of ours."""
+    """Kubernetes sets RDZV_PORT for a service named rdzv, and RDZV_TIMEOUT is not our key."""
     environ = {"RDZV_PORT": "tcp://10.0.0.1:29500", "RDZV_TIMEOUT": "x", "RDZV_NONSENSE": "1"}
     assert read({}, environ) == read({}, {})
 
@@ -136,7 +136,7 @@ def test_an_unknown_key_names_the_nearest_known_one(key: str, nearest: str) -> N
     assert all(known in str(caught.value) for known in KEYS)
 
 
-def test_an_unknown_key_like_nothing_names_all() -> None:
+def test_an_unknown_key_without_a_close_match_lists_all_keys() -> None:
     with pytest.raises(ValueError, match=r"known keys: below_min, .*worker_store") as caught:
         read({"zzz": "1"}, {})
     assert "did you mean" not in str(caught.value)

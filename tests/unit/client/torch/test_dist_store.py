@@ -1,4 +1,4 @@
-"""The `Store` subclass, over the real core: torch's own stores are what it is compared with."""
+"""Compares `RdzvStore`, on top of the real core, with torch's own stores."""
 
 import gc
 import random
@@ -27,7 +27,7 @@ LONG = timedelta(seconds=30)
 
 
 class LabCalls:
-    """Requests go straight into a core in virtual time; whoever waits has time pass for him."""
+    """Sends requests straight to a core, and advances virtual time while one waits."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -151,7 +151,7 @@ def test_keys_are_apart_from_those_of_others_and_listed_by_name(
     other.close()
 
 
-def test_no_keys_are_no_request(calls: LabCalls, store: "RdzvStore") -> None:
+def test_an_empty_key_list_sends_no_request(calls: LabCalls, store: "RdzvStore") -> None:
     assert store.check([])
     store.wait([])
     assert store.multi_get([]) == []
@@ -191,7 +191,7 @@ def test_keys_and_values_of_unequal_number_are_refused(store: "RdzvStore") -> No
 # --- timeouts and errors --------------------------------------------------------------------------
 
 
-def test_a_timeout_set_through_cpp_is_the_patience_of_the_next_wait(
+def test_a_timeout_set_through_cpp_applies_to_the_next_wait(
     calls: LabCalls, store: "RdzvStore"
 ) -> None:
     from torch.distributed import DistStoreError, PrefixStore

@@ -1,4 +1,4 @@
-"""What workers inherit from their agent."""
+"""The environment and the token file that workers inherit from their agent."""
 
 import os
 import shutil
@@ -77,7 +77,7 @@ def test_every_variable_is_there_before_the_client_has_a_thread_and_later_only_v
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in NAMES:
-        monkeypatch.setenv(name, "to be restored")  # by monkeypatch, when this ends
+        monkeypatch.setenv(name, "to be restored")  # monkeypatch restores it
         del os.environ[name]
     with Client(server.address, run="llama") as client:
         export = WorkerExport(client)
@@ -186,7 +186,7 @@ def test_what_a_killed_agent_left_is_removed_by_the_next_one(client: Client) -> 
 
 @pytest.mark.parametrize("taken_by", ["file", "link", "open folder"])
 def test_a_folder_that_others_could_read_is_not_used(client: Client, taken_by: str) -> None:
-    """The name in the common folder for temporary files can be guessed by anybody."""
+    """Any user can guess the folder's name and create it first."""
     expected = Path(tempfile.gettempdir(), f"rdzv-{os.getuid()}")
     match taken_by:
         case "file":
@@ -208,7 +208,7 @@ def test_a_folder_that_others_could_read_is_not_used(client: Client, taken_by: s
 def test_workers_find_the_credentials_of_their_agent(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Which it may have been given by --rdzv-conf, and as relative paths."""
+    """The agent may have got them from --rdzv-conf, as relative paths."""
     for name in (*NAMES, "RDZV_TOKEN_FILE", "RDZV_TLS_CA", "RDZV_TLS_CERT", "RDZV_TLS_KEY"):
         monkeypatch.setenv(name, "of somebody else")
     monkeypatch.setenv("RDZV_TLS_SERVER_NAME", "")

@@ -1,4 +1,4 @@
-"""The rendezvous handler, driven the way torch's agent drives it, against a server here."""
+"""Calls the rendezvous handler as torch's agent does, against a fake server."""
 
 import logging
 import os
@@ -64,7 +64,7 @@ def test_another_rank_gets_the_address_of_rank_0(
     assert (info.rank, master.master_addr, master.master_port) == (1, "10.0.0.1", 4321)
 
 
-def test_the_handler_says_who_it_is(handler: "RdzvHandler") -> None:
+def test_the_handler_reports_its_backend_and_run_id(handler: "RdzvHandler") -> None:
     assert handler.get_backend() == "rdzv"
     assert handler.get_run_id() == "llama"
     assert handler.use_agent_store is False
@@ -107,7 +107,7 @@ def test_the_settings_reach_the_server(server: FakeServer) -> None:
     handler.shutdown()
 
 
-def test_settings_without_effect_and_the_default_port_are_said(
+def test_settings_without_effect_and_the_default_port_are_logged(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, logger="rdzv")

@@ -1,4 +1,4 @@
-"""How an agent's end is told: finished, failed or drained, and never with an exception."""
+"""An agent leaves as finished, failed or drained, and shutting down never raises."""
 
 import atexit
 import os
@@ -86,7 +86,7 @@ def test_the_end_of_the_interpreter_is_the_last_chance_to_leave(
 
 
 def shut_down_in(handler: "RdzvHandler", error: BaseException | None) -> None:
-    """As torch does it: in a `finally`, with the reason in flight."""
+    """Shut down as torch does, in a `finally` block while the exception propagates."""
     with suppress(BaseException):
         try:
             if error is not None:
@@ -197,6 +197,6 @@ def test_shutdown_neither_raises_nor_waits_long_when_the_server_is_gone(
     assert "left without telling the server" in caplog.text
 
 
-def test_shutdown_before_any_contact_has_nobody_to_tell(server: FakeServer) -> None:
+def test_shutdown_before_the_first_connection_succeeds(server: FakeServer) -> None:
     server.stop_listening()
     assert create(server).shutdown() is True

@@ -71,7 +71,7 @@ def test_the_log_says_which_store_it_is_and_where(
     )
 
 
-def test_the_log_says_so_of_worker_0_s_store_too(
+def test_the_log_names_the_store_of_worker_0(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     server.on(Join, lambda ask: with_store(0, rank=0))

@@ -1,4 +1,4 @@
-"""The scheme as torch sees it, and who shares a generation with whom."""
+"""The `rdzv://` scheme, as torch's process groups and RPC use it."""
 
 import os
 import subprocess
@@ -99,7 +99,7 @@ def test_rpc_that_asks_for_another_world_is_refused_and_harms_nobody(
     assert not module._nodes["llama"].ended
 
 
-def test_the_package_gives_the_present_generation_without_being_asked_for_torch_before() -> None:
+def test_current_generation_is_imported_lazily() -> None:
     pytest.importorskip("torch")
     code = (
         "import sys, rdzv.torch as t; assert 'torch' not in sys.modules;"

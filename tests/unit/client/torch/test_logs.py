@@ -1,4 +1,4 @@
-"""What people see of rdzv in torchrun's output without configuring anything."""
+"""rdzv's log lines appear in torchrun's output by default."""
 
 import logging
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ def _own_state(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def set_up(*root: logging.Handler) -> None:
-    """As in a process whose root logger has these handlers: those of pytest are put aside."""
+    """Replace pytest's handlers on the root logger with these."""
     handlers = logging.getLogger().handlers
     before = handlers[:]
     handlers[:] = root

@@ -1,4 +1,4 @@
-"""A process as a node: which store it opens, what it says when it ends."""
+"""A process that joins without torchrun: its store, and how it leaves."""
 
 import socket
 import sys
@@ -71,7 +71,9 @@ def test_a_node_that_has_ended_serves_no_store(server: FakeServer, node: "Proces
         socket.create_connection(("127.0.0.1", server.wait_for(Join).address.port)).close()
 
 
-def test_the_loss_of_rank_0_before_it_serves_the_store_is_told_at_once(server: FakeServer) -> None:
+def test_the_loss_of_rank_0_before_it_serves_the_store_is_reported_at_once(
+    server: FakeServer,
+) -> None:
     refusal = Error(code=ErrorCode.STALE_GENERATION, message="generation 7.1 ended: a was lost")
     server.on(Join, lambda ask: as_rank_1(1))
     server.on(KvWait, lambda ask: refusal)
@@ -103,7 +105,7 @@ def test_a_server_that_serves_no_stores_is_an_error_that_says_so(server: FakeSer
     assert server.wait_for(Leave).kind == "failed"
 
 
-def test_the_server_is_told_which_process_has_which_rank(
+def test_the_server_is_reported_which_process_has_which_rank(
     server: FakeServer, node: "ProcessNode"
 ) -> None:
     import os
@@ -142,7 +144,7 @@ def test_the_timeout_of_the_process_group_bounds_the_join(
     assert limits == [7000, 20_000]
 
 
-def test_a_rank_that_does_not_come_out_is_an_error_and_the_others_are_told(
+def test_getting_another_rank_than_requested_fails_the_node(
     server: FakeServer,
 ) -> None:
     node = make(server, "min=2&rank=1")
@@ -194,7 +196,7 @@ def test_it_leaves_once_and_never_raises(server: FakeServer, node: "ProcessNode"
         (RuntimeError("the loss is NaN"), ("failed", "RuntimeError: the loss is NaN", None)),
     ],
 )
-def test_the_way_a_process_ends_is_told_as_far_as_it_can_be_known(
+def test_the_way_a_process_ends_is_reported_as_far_as_it_can_be_known(
     monkeypatch: pytest.MonkeyPatch, error: BaseException | None, why: tuple[object, ...]
 ) -> None:
     pytest.importorskip("torch")

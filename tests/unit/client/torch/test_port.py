@@ -75,7 +75,7 @@ def test_while_it_is_only_reserved_nobody_answers_there(reserved: ReservedPort) 
 
 
 @pytest.mark.parametrize("reuse", [False, True])
-def test_who_asks_for_any_port_never_gets_it(reserved: ReservedPort, reuse: bool) -> None:
+def test_binding_port_0_never_gets_it(reserved: ReservedPort, reuse: bool) -> None:
     for _ in range(2000):
         with closing(socket.socket()) as sock:
             if reuse:
@@ -84,8 +84,8 @@ def test_who_asks_for_any_port_never_gets_it(reserved: ReservedPort, reuse: bool
             assert sock.getsockname()[1] != reserved.port
 
 
-def test_who_asks_for_any_of_this_one_port_gets_none(reserved: ReservedPort) -> None:
-    """The same without luck, where the kernel can be told to choose from a range of one."""
+def test_binding_port_0_fails_if_it_is_the_only_port_in_range(reserved: ReservedPort) -> None:
+    """Unlike the previous test, this does not depend on which ports the kernel picks."""
     with closing(socket.socket()) as sock:
         only = struct.pack("=I", reserved.port | reserved.port << 16)
         try:

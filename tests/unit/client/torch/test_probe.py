@@ -1,4 +1,4 @@
-"""Whether MASTER_ADDR:MASTER_PORT can be reached: what is told, when, and that nobody is disturbed."""
+"""The probe of MASTER_ADDR:MASTER_PORT reports what matters and never disturbs the agent."""
 
 import logging
 import socket
@@ -22,7 +22,7 @@ REACHED, REFUSED = Outcome(), Outcome("connection refused", refused=True)
 TIMEOUT = Outcome("timed out")
 
 
-# --- what is told ---------------------------------------------------------------------------------
+# --- the filter ---
 
 
 def told(*attempts: tuple[float, Outcome]) -> list[tuple[float, str]]:
@@ -31,7 +31,7 @@ def told(*attempts: tuple[float, Outcome]) -> list[tuple[float, str]]:
     return [(after_s, outcome.error) for after_s, outcome in said if outcome is not None]
 
 
-def test_nobody_listening_is_not_told_before_its_time_and_then_once() -> None:
+def test_a_refusal_is_reported_once_and_only_after_the_start_up_time() -> None:
     quiet = [(s, REFUSED) for s in (0.0, 1.0, 30.0, 59.9)]
     assert told(*quiet) == []
     assert told(*quiet, (60.0, REFUSED), (70.0, REFUSED)) == [
@@ -39,18 +39,18 @@ def test_nobody_listening_is_not_told_before_its_time_and_then_once() -> None:
     ]
 
 
-def test_a_failure_is_told_after_two_in_a_row_and_then_once() -> None:
+def test_a_failure_is_reported_after_two_in_a_row_and_then_once() -> None:
     assert told((3.0, TIMEOUT)) == []
     assert told((3.0, TIMEOUT), (3.3, REFUSED), (6.5, TIMEOUT)) == []
     assert told((3.0, TIMEOUT), (6.3, TIMEOUT), (9.7, TIMEOUT)) == [(6.3, "timed out")]
 
 
-def test_success_is_told_whether_or_not_something_was_before() -> None:
+def test_success_is_reported_whether_or_not_something_was_before() -> None:
     assert told((0.3, REFUSED), (0.9, REACHED)) == [(0.9, "")]
     assert told((3.0, TIMEOUT), (6.0, TIMEOUT), (12.0, REACHED)) == [(6.0, "timed out"), (12.0, "")]
 
 
-def test_a_host_that_is_reached_at_last_but_does_not_listen_is_told_as_such() -> None:
+def test_a_host_that_is_reached_at_last_but_does_not_listen_is_reported_as_such() -> None:
     said = told((3.0, TIMEOUT), (6.0, TIMEOUT), (30.0, REFUSED), (61.0, REFUSED))
     assert said == [(6.0, "timed out"), (61.0, "nothing is listening there yet (61 s)")]
 
@@ -82,7 +82,7 @@ def test_a_reserved_port_without_a_listener_is_refused(wake: socket.socket) -> N
     port.release()
 
 
-def test_a_name_that_nobody_knows_is_said(wake: socket.socket) -> None:
+def test_an_unknown_host_name_is_reported(wake: socket.socket) -> None:
     outcome = probe.attempt(Endpoint("never.invalid", 5), wake)
     assert outcome is not None
     assert outcome.error.startswith("name lookup failed: ")
@@ -90,7 +90,7 @@ def test_a_name_that_nobody_knows_is_said(wake: socket.socket) -> None:
 
 @pytest.fixture
 def silent() -> Iterator[Endpoint]:
-    """A port that answers nobody, as behind a firewall that drops packets: its queue is full."""
+    """A port that drops packets like a firewall, because its queue is full."""
     with socket.socket() as listener, socket.socket() as first:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
@@ -143,7 +143,7 @@ def client(server: FakeServer) -> Iterator[Client]:
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Attempts and pauses of hundredths of a second; no workers here."""
+    """Make attempts and pauses very short, and find no workers."""
     for name in ("ATTEMPT_S", "PAUSE_MIN_S", "PAUSE_MAX_S"):
         monkeypatch.setattr(probe, name, 0.02)
     monkeypatch.setattr(probe, "WORKERS_S", 0.0)
@@ -174,7 +174,7 @@ def over(one: Probe) -> bool:
 
 
 @pytest.mark.usefixtures("quick")
-def test_a_master_that_cannot_be_reached_is_told_to_the_log_and_the_server(
+def test_a_master_that_cannot_be_reached_is_reported_to_the_log_and_the_server(
     server: FakeServer, start: Start, silent: Endpoint, caplog: pytest.LogCaptureFixture
 ) -> None:
     start(silent)
@@ -192,7 +192,7 @@ def test_a_master_that_cannot_be_reached_is_told_to_the_log_and_the_server(
 
 
 @pytest.mark.usefixtures("quick")
-def test_a_master_that_comes_later_is_told_again_and_ends_the_probe(
+def test_a_master_that_comes_later_is_reported_again_and_ends_the_probe(
     monkeypatch: pytest.MonkeyPatch, server: FakeServer, start: Start,
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
@@ -260,7 +260,7 @@ def test_a_server_that_refuses_the_report_disturbs_nobody(
 
 
 @pytest.mark.usefixtures("quick")
-def test_the_workers_of_the_agent_are_told_once(
+def test_the_workers_of_the_agent_are_reported_once(
     monkeypatch: pytest.MonkeyPatch, server: FakeServer, start: Start
 ) -> None:
     monkeypatch.setattr(probe, "WORKERS_S", 3600.0)

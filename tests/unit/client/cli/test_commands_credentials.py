@@ -1,4 +1,4 @@
-"""What all commands share: credentials, and how lines are printed."""
+"""Credentials and escaping, which all commands share."""
 
 import json
 from collections.abc import Iterator
@@ -142,7 +142,7 @@ def test_a_certificate_that_is_refused_is_one_line(tmp_path: Path) -> None:
 # --- what others wrote ------------------------------------------------------------------------
 
 
-def test_lines_stay_lines_and_hide_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     say("a\x1b[2Jb\nc\u202ed – ·")
     assert capsys.readouterr().out == "a\\x1b[2Jb\nc\\u202ed – ·\n"
     say("e\rf", err=True)
