@@ -1,1 +1,1 @@
-"""Measurements, never assertions: `python -m tests.bench NAME`."""
+"""Benchmarks. Run one with `python -m tests.bench NAME`."""

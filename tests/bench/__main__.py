@@ -1,4 +1,4 @@
-"""`python -m tests.bench rendezvous`, `python -m tests.bench sync`, `python -m tests.bench herd`."""
+"""Runs the benchmark `rendezvous`, `sync` or `herd`."""
 
 import sys
 

@@ -1,9 +1,8 @@
-"""N agents as threads in P processes, each with its own rendezvous handler: one harness for both.
+"""Times N rendezvous handlers of either backend, as threads in several processes.
 
-The clock runs from the first agent's call of `next_rendezvous()` to the last one's return. Before it
-starts, on both sides alike, each agent has made its handler with its connection, and has met once
-alone under a run id of its own: the processes are forked from one that imported torch, and without
-that the first touch of each page (copied by the kernel) would be most of what is measured.
+The clock runs from the first call of `next_rendezvous()` to the last return. Before that, each
+agent connects and completes one rendezvous alone. The processes are forked, and without this
+warm-up the kernel's copy-on-write faults would dominate the result.
 """
 
 import datetime
@@ -21,14 +20,14 @@ from typing import Any, NamedTuple
 from tests.kit.gauges import cpu_s
 
 THREAD_STACK_BYTES = 512 * 1024
-"""Hundreds of threads on one machine."""
+"""The stacks are small because there are hundreds of threads."""
 
 
 class Outcome(NamedTuple):
     """One run of the harness."""
 
     seconds: float | None
-    """First start to all returned; None: did not finish within the cap."""
+    """The time until all agents had returned, or None if they exceeded the cap."""
     server_cpu_s: float
     client_cpu_s: float
     returned: int
@@ -39,7 +38,7 @@ Make = Callable[[str, int], Any]
 
 
 def c10d_handler(port: int, cap_s: float, run: str, nodes: int) -> Any:
-    """torch's own handler, as `--rdzv-backend=c10d` makes it, but for the guess who is host."""
+    """Create torch's handler as `--rdzv-backend=c10d` does, but without guessing the host."""
     import torch.distributed as dist
     from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
     from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
@@ -58,7 +57,7 @@ def c10d_handler(port: int, cap_s: float, run: str, nodes: int) -> Any:
 
 
 def rdzv_handler(port: int, cap_s: float, run: str, nodes: int) -> Any:
-    """Ours, as `--rdzv-backend=rdzv` makes it."""
+    """Create our handler as `--rdzv-backend=rdzv` does."""
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
     from rdzv.torch.plugin import create_handler
@@ -88,8 +87,8 @@ def _agent(
         info = handler.next_rendezvous()
         results.append((began, time.monotonic(), info.rank))
         keep.append(info)
-    except Exception as error:  # noqa: BLE001  (this agent did not make it; the table says so)
-        if all(rank >= 0 for *_, rank in results):  # the first of this process stands for all
+    except Exception as error:  # noqa: BLE001 (the table shows the failure)
+        if all(rank >= 0 for *_, rank in results):  # Print only the first error of a process.
             sys.stderr.write(f"N={nodes}: {type(error).__name__}: {str(error)[:120]}\n")
         results.append((began, time.monotonic(), -1))
 
@@ -123,21 +122,13 @@ def _process(
 
 
 def measure(make: Make, nodes: int, server_pid: int, *, processes: int, cap_s: float) -> Outcome:
-    """Run N agents once.
-
-    Args:
-        make: makes handlers.
-        nodes: N.
-        server_pid: whose CPU time is charged to the server.
-        processes: at most so many.
-        cap_s: what does not finish by then counts as unfinished.
-    """
+    """Time one rendezvous of `nodes` agents in at most `processes` processes."""
     context = mp.get_context("fork")
     gc.collect()
-    gc.freeze()  # else a collection in a child copies every page of torch's objects
+    gc.freeze()  # Otherwise a collection in a child would copy all of torch's pages.
     processes = min(nodes, processes)
     ready, stop = context.Semaphore(0), context.Event()
-    start, starter = os.pipe()  # a byte per process: cheaper than an Event shared by hundreds
+    start, starter = os.pipe()  # A pipe is cheaper than an Event that hundreds share.
     out: mp.Queue[Any] = context.Queue()
     shares = [nodes // processes + (i < nodes % processes) for i in range(processes)]
     workers = [

@@ -1,8 +1,8 @@
-"""The same things said to three servers: barriers, joins, keys, and idle clients.
+"""Builds the same loads for three servers: barriers, joins, keys and idle clients.
 
-TCPStore has neither barriers nor joins. Its barrier is what torch builds from it: every client adds 1 to
-a counter, the last one sets a key, all wait for that key. It stands beside our joins as well, on
-connections as fresh as theirs, since ranks by a counter are what a join replaces.
+For TCPStore we use the barrier that torch builds on it: every client adds 1 to a counter, the last
+one sets a key, and all wait for that key. The same pattern on fresh connections stands in for a
+join, because a join replaces ranks that are taken from a counter.
 """
 
 import itertools
@@ -16,22 +16,22 @@ from tests.bench.load import Client, Load
 from tests.bench.servers import Server
 
 VALUE = b"x" * 32
-"""An address, or a pickled handle: what rendezvous values are like."""
+"""This is the size of a typical value, such as an address or a pickled handle."""
 
 ID = 1 << 31
 """A request id that takes four bytes; the generator writes the real one over it."""
 
 ID_AT = LENGTH_BYTES + 3
-"""Behind the array's head, the version and the mark of a four-byte number."""
+"""The id follows the array header, the version and the marker of a four-byte integer."""
 
 ACKNOWLEDGE_EVERY = 512
-"""Requests between acknowledgements: half of what the server keeps."""
+"""This is half the number of replies that the server keeps."""
 
 KV_OPS = ("add", "set", "get")
 
 
 class Dialect(ABC):
-    """How to say it to one kind of server."""
+    """Builds loads in the protocol of one kind of server."""
 
     def __init__(self, server: Server) -> None:
         self.server = server
@@ -51,11 +51,11 @@ class Dialect(ABC):
 
     @abstractmethod
     def idle(self, n: int, *, members: bool) -> Load:
-        """Clients that only say that they are alive; as members of a world, where there are worlds."""
+        """Clients send only heartbeats. With `members`, they first join a world if they can."""
 
 
 class Rdzv(Dialect):
-    """Ours. Every run of a load is a run of its own here, so its first generation is number 1."""
+    """Our protocol. Each load uses a new run, so its generation is always number 1."""
 
     def barrier(self, n: int) -> Load:
         request = msg.Barrier(fence=self._fence(), name="step", timeout_ms=60_000)
@@ -157,8 +157,7 @@ class Store(Dialect):
         return self.barrier(n)
 
     def kv(self, op: str, n: int) -> Load:
-        """A set has no answer in this protocol, so a ping follows it, as nothing else tells that it
-        was done; a get is the bare one, without the wait that torch's client sends before it."""
+        """A set has no reply, so a ping follows it. A get omits the wait that torch sends first."""
         clients, fixed = [], {"add": 8, "set": self._PING_BYTES, "get": 8 + len(VALUE)}[op]
         for i in range(n):
             key = _long(b"/cnt%08d" % i)
@@ -182,7 +181,7 @@ def _long(data: bytes) -> bytes:
 
 
 class Reference(Dialect):
-    """The C reference: it echoes, and collects frames called barrier or join until all are there."""
+    """The C reference. It echoes frames, but holds barriers and joins until all have arrived."""
 
     _NOTHING = b"\0\0\0\1\xc0"
 

@@ -1,10 +1,8 @@
-"""The herd: all connections of one large world break at the same moment, and all nodes come back.
+"""Breaks all connections of one large world at once, and times how the nodes come back.
 
-    python -m tests.bench herd [--clients 3000] [--kinds plain,token,mtls] [--rounds 2] [--lease 15] [--kill]
-
-Each node is the production client session with its own back-off; several processes share them. Printed: the time
-until all are back, how long a node was away, connection attempts, the server's CPU time, and how many nodes
-were given up (there must be none: the world is the same as before).
+Each node is a production client session with its own backoff. The output shows the time until all
+are back, how long nodes were away, the connection attempts and the server's CPU time. No node may
+be lost.
 """
 
 import argparse

@@ -31,7 +31,7 @@ class Client(asyncio.Protocol):
 
     def __init__(self, crowd: "Crowd", number: int) -> None:
         self._crowd = crowd
-        # As a client makes it up of a host called `bench`: one certificate is good for all.
+        # A client on the host `bench` generates ids like this, so one certificate covers all.
         node_id = f"bench-{number}-{number:06x}"
         hello = HelloNode(
             run=RUN, node_id=node_id, name=node_id, lease_ms=crowd.lease_ms,
@@ -49,8 +49,6 @@ class Client(asyncio.Protocol):
     def drop(self) -> None:
         if self._transport is not None:
             self._transport.abort()
-
-    # --- from the loop ------------------------------------------------------------------------
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
@@ -74,7 +72,7 @@ class Client(asyncio.Protocol):
         self.step()
 
     def step(self) -> None:
-        """Send, hand out events, and see when to go on."""
+        """Send pending data, handle the session's events, and set the next timer."""
         session, now = self.session, time.monotonic()
         session.tick(now)
         if session.wants_disconnect and self._transport is not None:

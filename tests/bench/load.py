@@ -1,4 +1,4 @@
-"""What raw clients send, and the C program that sends it (`sync_load.c`)."""
+"""Describes loads, and runs the C program that generates them (`sync_load.c`)."""
 
 import json
 import os
@@ -23,17 +23,16 @@ class Client(NamedTuple):
 
     request: bytes
     setup: tuple[tuple[bytes, int], ...]
-    """Sent before the clock runs, at most two steps, with how many answers follow (bytes of them with
-    fixed framing)."""
+    """Up to two untimed steps, each with its number of replies (or bytes, with fixed framing)."""
 
 
 @dataclass
 class Load:
-    """Clients and how to read the answers to them. The fields are those of the script."""
+    """Clients and the format of their replies. `sync_load.c` describes the fields."""
 
     clients: list[Client]
     fixed_bytes: int = 0
-    """Answers are so long; 0: they begin with their length."""
+    """The length of each reply, or 0 if replies have a length prefix."""
     skip: bytes = b""
     expect: bytes = b""
     id_at: int = -1
@@ -43,7 +42,6 @@ class Load:
     run: str = field(default="rounds 1", kw_only=True)
 
     def script(self, server: Server) -> Iterator[str]:
-        """The script, line by line."""
         yield f"port {server.port}"
         yield f"clients {len(self.clients)}"
         yield f"framing fixed {self.fixed_bytes}" if self.fixed_bytes else "framing prefix"
@@ -66,19 +64,14 @@ class Load:
 
 
 class Generator:
-    """The compiled load generator.
-
-    Args:
-        folder: to compile into.
-        cpu: where it runs.
-    """
+    """The load generator, compiled into `folder` and pinned to `cpu`."""
 
     def __init__(self, folder: Path, cpu: int | None) -> None:
         self._program = compile_c(SOURCE, folder / "sync_load")
         self._cpu = cpu
 
     def run(self, server: Server, load: Load) -> dict[str, Any]:
-        """Run a load to its end; the program's own result."""
+        """Run a load to its end, and return the generator's result."""
         with self.hold(server, load) as result:
             return result
 
@@ -111,11 +104,6 @@ class Generator:
 
 
 def compile_c(source: Path, program: Path) -> Path:
-    """Compile one C file.
-
-    Raises:
-        SystemExit: there is no compiler, or it fails.
-    """
     compiler = shutil.which(os.environ.get("CC", "cc"))
     if compiler is None:
         raise SystemExit(

@@ -1,10 +1,8 @@
-"""c10d and rdzv in one harness, interleaved: how long until N agents have their ranks?
+"""Measures how long N agents take to get their ranks, with c10d and rdzv in turn.
 
-    python -m tests.bench rendezvous --nodes 2,8,64 --repeat 3
-
-Absolute times depend on the machine and its other load; what holds is the ratio within one run, whose
-two sides are measured in turn. All clients share this machine's cores, which at large N is the limit
-for c10d above all: on as many hosts as nodes it would get further.
+Absolute times depend on the machine and its load, so compare the ratios within one run. All clients
+share this machine's cores. At large N that limits c10d most, and it would do better with one host
+for each node.
 """
 
 import argparse
@@ -20,7 +18,7 @@ from tests.bench import servers
 from tests.bench.agents import Outcome, c10d_handler, measure, rdzv_handler
 
 CAP_S = 60.0
-"""What takes longer is not waited for."""
+"""A rendezvous that takes longer counts as unfinished."""
 
 PROCESSES = 8
 
@@ -29,7 +27,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench rendezvous", description=__doc__)
     parser.add_argument("--nodes", default="2,8,32,64,128,256,512")
     parser.add_argument("--repeat", type=int, default=3)
-    parser.add_argument("--cap", type=float, default=CAP_S, help="seconds until c10d is given up")
+    parser.add_argument("--cap", type=float, default=CAP_S, help="time limit in seconds")
     parser.add_argument(
         "--processes", type=int, default=PROCESSES,
         help="processes that the agents are threads of; with many more than cores, switching "
@@ -47,7 +45,7 @@ def main(arguments: list[str]) -> int:
         for _ in range(options.repeat):
             if not hopeless:
                 c10d.append(_c10d(nodes, options))
-                hopeless = c10d[-1].seconds is None  # once is enough to say so
+                hopeless = c10d[-1].seconds is None  # Do not wait for the cap twice.
             rdzv.append(_rdzv(nodes, options))
         print(_row(nodes, c10d, rdzv, options.cap), flush=True)
     return 0

@@ -1,4 +1,4 @@
-"""Servers as processes of their own: ours, torch's TCPStore, and a C reference where there is one."""
+"""Starts the servers to compare: ours, torch's TCPStore and an optional C reference."""
 
 import contextlib
 import os
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 REFERENCE_ENV = "RDZV_BENCH_SHARED"
-"""Folder with `cserver.c`: an epoll loop in C that echoes and releases, the least a server can do."""
+"""This variable names a folder with `cserver.c`, a minimal epoll server that sets a lower bound."""
 
 _TCPSTORE = """
 import os, sys
@@ -24,29 +24,27 @@ sys.stdin.read()
 
 @dataclass(frozen=True)
 class Server:
-    """A server that runs."""
+    """A running server. Only ours has an epoch."""
 
     name: str
     pid: int
     port: int
     epoch: int = 0
-    """Of ours."""
 
     def cpu_paths(self) -> list[str]:
-        """What the kernel says each of its threads has used."""
+        """Return the files that show the CPU time of each thread."""
         return [str(task / "schedstat") for task in Path(f"/proc/{self.pid}/task").iterdir()]
 
     def cpu_s(self) -> float:
-        """CPU time of all its threads so far."""
         return sum(int(Path(path).read_text().split()[0]) for path in self.cpu_paths()) * 1e-9
 
     def memory_bytes(self) -> int:
-        """Its share of memory (PSS)."""
+        """Return its proportional set size."""
         text = Path(f"/proc/{self.pid}/smaps_rollup").read_text()
         return next(int(x.split()[1]) for x in text.splitlines() if x.startswith("Pss:")) * 1024
 
     def settle(self, patience_s: float = 10.0) -> None:
-        """Wait until it has dealt with the end of the connections before."""
+        """Wait until it has finished cleaning up after earlier connections."""
         deadline = time.monotonic() + patience_s
         used = self.cpu_s()
         while time.monotonic() < deadline:
@@ -58,7 +56,7 @@ class Server:
 
 @contextlib.contextmanager
 def rdzv(cpu: int | None = None) -> Iterator[Server]:
-    """Our server as users start it."""
+    """Start our server as users do."""
     command = [sys.executable, "-m", "rdzv_server", "--port", "0", "--log-level", "error"]
     with _process(command, cpu) as (pid, line):
         ready = dict(part.split("=") for part in line.split()[1:])
@@ -67,11 +65,10 @@ def rdzv(cpu: int | None = None) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def tcpstore(cpu: int | None = None) -> Iterator[Server]:
-    """torch's TCPStore with its default back end, in a process that does nothing else.
+    """Start torch's TCPStore with its default backend in a process of its own.
 
-    It looks up the name of each client as it accepts it, on its event loop: a name server that does
-    not answer costs five seconds a time. That is no part of what is measured, so names come from
-    files only where the kernel lets us arrange that (a mount namespace).
+    It looks up the names of clients on its event loop, so a slow name server can block it for five
+    seconds. To leave that out, it uses only the hosts file if we can create a mount namespace.
     """
     command = [sys.executable, "-c", _TCPSTORE]
     with tempfile.NamedTemporaryFile("w", suffix=".conf") as names:
@@ -90,25 +87,22 @@ def tcpstore(cpu: int | None = None) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def reference(program: Path, cpu: int | None = None) -> Iterator[Server]:
-    """The C reference."""
     with _process([str(program)], cpu) as (pid, line):
         yield Server("C", pid, int(line))
 
 
 def reference_source() -> Path | None:
-    """Where the source of the C reference is, if it is anywhere."""
-    here = Path(os.environ.get(REFERENCE_ENV, "../shared/bench"))
-    return here / "cserver.c" if (here / "cserver.c").exists() else None
+    folder = os.environ.get(REFERENCE_ENV)
+    return Path(folder, "cserver.c") if folder else None
 
 
 def pinned(command: list[str], cpu: int | None) -> list[str]:
-    """The command, kept to one core."""
     return command if cpu is None else ["taskset", "-c", str(cpu), *command]
 
 
 @contextlib.contextmanager
 def _process(command: list[str], cpu: int | None) -> Iterator[tuple[int, str]]:
-    """A pinned process and its first line of output; ended at the end."""
+    """Run a pinned process during the block. Yield its pid and its first line of output."""
     process = subprocess.Popen(
         pinned(command, cpu),
         stdin=subprocess.PIPE,
@@ -121,7 +115,7 @@ def _process(command: list[str], cpu: int | None) -> Iterator[tuple[int, str]]:
     try:
         line = process.stdout.readline()
         if not line:
-            raise SystemExit(f"{command[0]} ended before it said its port")
+            raise SystemExit(f"{command[0]} ended before it printed its port")
         yield process.pid, line
     finally:
         process.kill()

@@ -1,12 +1,11 @@
-"""Barriers, joins, keys and idle clients of raw connections: rdzv, TCPStore and a C reference in turn.
+"""Measures barriers, joins, keys and idle clients with rdzv, TCPStore and a C reference in turn.
 
-    python -m tests.bench sync --sizes 64,512,4000 --repeat 5
+The clients are one C program, compiled with `cc`, and run on a different core than the server.
+Absolute times depend on the machine and its load, so compare the ratios within one repetition. The
+tables show medians with their ranges, and the CPU time of the server alone.
 
-The clients are one C program (compiled here, with `cc`) on one core, the server measured is on another.
-Absolute times depend on the machine and its other load; what holds is the ratio within one repetition,
-whose servers are measured one right after the other. CPU times are the server's own. Numbers are medians,
-ranges follow in brackets. The C reference (an epoll loop without rules) is used where its source is:
-in the folder that RDZV_BENCH_SHARED names, or in ../shared/bench.
+The C reference is a bare epoll loop. It is used if RDZV_BENCH_SHARED names the folder of its
+source.
 """
 
 import argparse
@@ -36,12 +35,12 @@ IDLE_CLIENTS = 4_000
 HEARTBEAT_S = 1.0
 SPARE_DESCRIPTORS = 100
 JOINS = 3
-"""Joins of each repetition: each is a run with connections of its own."""
+"""The number of joins in each repetition. Each uses a new run and new connections."""
 
 
 @dataclass
 class Row:
-    """What was measured of one thing: values of each server, one per repetition."""
+    """One measurement, with a value for each server and repetition."""
 
     part: str
     what: str
@@ -51,11 +50,10 @@ class Row:
     """CPU time of the server: per round in ms, per request in µs."""
 
     def ratios(self, other: str) -> list[float]:
-        """Ours through theirs, for each repetition."""
+        """Divide our value by the other server's, for each repetition."""
         return [a / b for a, b in zip(self.values["rdzv"], self.values[other], strict=True)]
 
     def as_json(self) -> dict[str, Any]:
-        """For --json."""
         return {
             "part": self.part, "what": self.what, "unit": self.unit, "values": dict(self.values),
             "server_cpu": dict(self.cpu),
@@ -74,7 +72,7 @@ class Bench:
         if len(cpus) > 1:
             self._server_cpu, load_cpu = cpus[0], cpus[-1]
         else:
-            _say("one core only: server and clients share it, and no time here means much")
+            _say("server and clients share the only core, so the times mean little")
         self._generator = Generator(folder, load_cpu)
         self._reference: Path | None = None
         source = servers.reference_source()
@@ -85,7 +83,7 @@ class Bench:
         self.rows: dict[tuple[str, str], Row] = {}
 
     def repeat(self, part: Callable[[], None]) -> None:
-        """A part as often as asked for, each time with a fresh TCPStore."""
+        """Repeat a part, each time with a fresh TCPStore."""
         for _ in range(self.options.repeat):
             with servers.tcpstore(self._server_cpu) as server:
                 self._store = Store(server)
@@ -93,9 +91,11 @@ class Bench:
 
     @contextlib.contextmanager
     def each(self) -> Iterator[list[Dialect]]:
-        """The servers. Ours and the reference start anew: what is left of the clients before would
-        be cleaned away while the next are measured. TCPStore takes seconds to start, and keeps
-        nothing of clients that are gone."""
+        """Provide the servers for one measurement.
+
+        Ours and the reference are restarted, so that no cleanup after earlier clients is measured.
+        TCPStore takes seconds to start and needs no such cleanup.
+        """
         with contextlib.ExitStack() as stack:
             dialects: list[Dialect] = [
                 Rdzv(stack.enter_context(servers.rdzv(self._server_cpu))),
@@ -107,7 +107,7 @@ class Bench:
             yield dialects
 
     def barrier(self) -> None:
-        """First send to last release, the median of many rounds on the same connections."""
+        """Time the first send to the last release, over many rounds on the same connections."""
         for n in self.options.sizes:
             rounds = max(5, min(20, 20_000 // n))
             row = self._row("barrier", f"{n}", "ms")
@@ -120,7 +120,7 @@ class Bench:
                     row.cpu[dialect.server.name].append(result["cpu_s"] * 1e3 / rounds)
 
     def join(self) -> None:
-        """First join to last rank, on connections that have said hello."""
+        """Time the first join to the last rank, on connections that have sent their hello."""
         for n in self.options.sizes:
             results = defaultdict(list)
             for _ in range(JOINS):
@@ -134,7 +134,7 @@ class Bench:
                 row.cpu[name].append(_median_ms([r["cpu_s"] for r in got]))
 
     def kv(self) -> None:
-        """Requests per second, each client with so many in flight."""
+        """Measure requests per second for each number of clients and of requests in flight."""
         for op in KV_OPS:
             for n, depth in self.options.loads:
                 with self.each() as dialects:
@@ -150,7 +150,7 @@ class Bench:
         row.cpu[name].append(result["cpu_s"] * 1e6 / max(1, result["requests"]))
 
     def memory(self, members: bool) -> Callable[[], None]:
-        """What a server grows by, for each client that only says that it is alive."""
+        """Return a part that measures the server's memory for each idle client."""
 
         def part() -> None:
             n = min(IDLE_CLIENTS, max(self.options.sizes))
@@ -179,7 +179,6 @@ class Bench:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure and print."""
     options = _options(arguments)
     options.sizes = _that_fit(options.sizes)
     with tempfile.TemporaryDirectory(prefix="rdzv-bench-") as folder:
@@ -207,7 +206,7 @@ def _options(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=1.0, help="length of one key measurement")
     parser.add_argument("--repeat", type=int, default=5)
     parser.add_argument("--only", default=",".join(PARTS), help="parts, of " + ", ".join(PARTS))
-    parser.add_argument("--json", action="store_true", help="every value, instead of tables")
+    parser.add_argument("--json", action="store_true", help="print every value as JSON")
     options = parser.parse_args(arguments)
     options.sizes = [int(n) for n in options.sizes.split(",")]
     options.loads = [tuple(map(int, load.split("x"))) for load in options.loads.split(",")]
@@ -218,7 +217,7 @@ def _options(arguments: list[str]) -> argparse.Namespace:
 
 
 def _that_fit(sizes: list[int]) -> list[int]:
-    """Take all the descriptors that the hard limit gives; what needs more is left out."""
+    """Raise the limit on open files, and drop the sizes that would exceed it."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     fit = [n for n in sizes if n + SPARE_DESCRIPTORS <= hard]

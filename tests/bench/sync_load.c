@@ -1,12 +1,12 @@
-/* Load of many raw TCP clients from one thread. Knows no protocol: a script on stdin says what each
- * client sends and what answers look like. Prints one line of JSON.
+/* Generates the load of many TCP clients from one thread, and prints the result as one JSON line.
+ * It knows no protocol. A script on stdin describes the requests and the answers.
  *
- * Script: lines of a word and its values, bytes in hex, `-` for none.
+ * Each line of the script is a keyword with values. Bytes are in hex, and `-` means no bytes.
  *   port P              on 127.0.0.1
  *   clients N           before the lines of the clients
  *   framing prefix      answers begin with their length, u32 big-endian
  *   framing fixed B     answers are B bytes each
- *   skip HEX            answers that begin so were not asked for (prefix framing)
+ *   skip HEX            ignore frames that begin like this (prefix framing)
  *   expect HEX          every answer to a request must contain this (prefix framing)
  *   id_at K             where a request holds its id, u32 big-endian; ids rise within a client
  *   round_at K          where requests hold the number of the round, u32
@@ -16,10 +16,10 @@
  *   cpu PATH            schedstat of a thread of the server; may come several times
  *   client REQUEST SETUP UNITS [SETUP UNITS]
  *                       its request, and what it sends before: a step begins when all clients have
- *                       the answers to the one before, so many each (fixed framing: bytes)
+ *                       the answers to the one before, UNITS each (fixed framing: bytes)
  *   rps D SECONDS       run: keep D requests of each client in flight
  *   rounds R            run: all send, and the round is over when all are answered
- *   hold SECONDS        run: each sends one request every so often until stdin ends
+ *   hold SECONDS        run: each sends one request at this interval until stdin ends
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -47,7 +47,7 @@ typedef struct {
     int fd;
     Bytes request, setup[SETUPS];
     long setup_units[SETUPS];
-    Bytes rest; /* of an answer that has not come whole */
+    Bytes rest; /* the beginning of an incomplete answer */
     uint32_t sent, answered, unacknowledged, acknowledge_id;
     int step;
 } Client;
@@ -120,7 +120,7 @@ static void send_all(Client *c, const uint8_t *bytes, size_t len) {
     }
 }
 
-/* One request into a buffer; returns its length. */
+/* Write one request into a buffer and return its length. */
 static size_t put_request(Client *c, uint8_t *at, uint32_t round) {
     memcpy(at, c->request.bytes, c->request.len);
     c->sent++;
@@ -293,7 +293,7 @@ static void run_rps(int depth, double seconds) {
             take(c, check_answer, fixed_bytes);
             uint32_t fresh = c->answered - before;
             if (acknowledge_id > before && acknowledge_id <= c->answered)
-                fresh--; /* an acknowledgement is no request */
+                fresh--; /* an acknowledgement does not count as a request */
             size_t len = 0;
             c->unacknowledged += fresh;
             if (acknowledge.len && c->unacknowledged >= acknowledge_every)

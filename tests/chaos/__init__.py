@@ -1,1 +1,1 @@
-"""Real processes under real faults: `python -m tests.chaos`. What clients recorded is judged afterwards."""
+"""Runs real processes under real faults, and then checks the histories that clients recorded."""

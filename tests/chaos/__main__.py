@@ -1,9 +1,9 @@
-"""`python -m tests.chaos --minutes M [--seed N]`: a server, clients and torchrun agents under real faults.
+"""Runs a server, clients and torchrun agents under real faults, in private namespaces (needs root).
 
-All of it runs in namespaces of its own (root). Every operation of every client is recorded and judged at the
-end (`tests.sim.check`). `--stalls N` is another campaign: the server is stopped N times, and nobody may expire.
+Every client operation is recorded and checked at the end. With `--stalls N`, it instead pauses the
+server N times and checks that no session expires.
 
-Exits 0 if nothing is wrong, 1 if something is (the histories are kept), 2 where it cannot run.
+The exit code is 0 on success, 1 on a failure (the histories are kept), and 2 if it cannot run here.
 """
 
 import argparse
@@ -16,7 +16,7 @@ from tests.chaos.campaign import Campaign, Options
 from tests.kit import etcd
 
 LEASE_S = 2.0
-"""Long enough for processes that share two cores with others; short enough for 500 faults in half an hour."""
+"""This is long enough for two shared cores, and short enough for 500 faults in half an hour."""
 
 NO_LIMIT = 1_000_000
 
@@ -24,20 +24,22 @@ NO_LIMIT = 1_000_000
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
     parser.add_argument(
-        "--stalls", type=int, default=0, metavar="N", help="the stall sweep instead"
+        "--stalls", type=int, default=0, metavar="N", help="pause the server N times instead"
     )
     parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument(
-        "--seed", type=int, default=None, help="of all faults; a random one if left out"
+        "--seed", type=int, default=None, help="seed of the faults (default: random)"
     )
-    parser.add_argument("--faults", type=int, default=NO_LIMIT, help="end after so many")
+    parser.add_argument("--faults", type=int, default=NO_LIMIT, help="end after this many faults")
     parser.add_argument("--clients", type=int, default=32, help="processes, 4 or more")
     parser.add_argument("--lease", type=float, default=LEASE_S, metavar="S")
     parser.add_argument("--no-agents", action="store_true", help="no torchrun agents")
-    parser.add_argument("--any-speed", action="store_true", help="times are told, not judged")
-    parser.add_argument("--folder", type=Path, help="for histories and logs, which are then kept")
+    parser.add_argument(
+        "--any-speed", action="store_true", help="print times without checking them"
+    )
+    parser.add_argument("--folder", type=Path, help="keep histories and logs in this folder")
     states = ["sqlite", "memory", *(["etcd"] if etcd.installed() else [])]
-    parser.add_argument("--states", nargs="+", choices=states, default=states, help="by turns")
+    parser.add_argument("--states", nargs="+", choices=states, default=states, help="used in turn")
     options = parser.parse_args()
     seed = int.from_bytes(os.urandom(3), "big") if options.seed is None else options.seed
     if options.stalls:

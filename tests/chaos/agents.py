@@ -1,4 +1,4 @@
-"""A run of torchrun agents among the others: their workers say in which world they are."""
+"""One run of torchrun agents, whose workers report the world that they are in."""
 
 import random
 import signal
@@ -16,7 +16,7 @@ RUN = "torchrun"
 AGENTS = 3
 MIN = 2
 AGAIN_S = 60.0
-"""torch stops workers and starts new ones in its own time."""
+"""The time limit for a new world. It is long because torch has to restart the workers."""
 
 
 class Agents:
@@ -32,7 +32,7 @@ class Agents:
         self._lease_s = lease_s
         self.times: list[float] = []
         self.stuck: list[str] = []
-        self.odd_ends: list[str] = []
+        self.early_exits: list[str] = []
         self._all: list[Agent] = []
         self._living = [self._start() for _ in range(AGENTS)]
 
@@ -45,7 +45,7 @@ class Agents:
         return agent
 
     def play(self, meter: Meter, done: threading.Event) -> None:
-        """Faults, one after the other, until there are enough."""
+        """Inject one fault after another until the episode ends."""
         self._measure(self._living, 0.0, meter, "the first start")
         while not meter.over and not done.is_set():
             self._tend()
@@ -69,12 +69,12 @@ class Agents:
     def _tend(self) -> None:
         for agent in list(self._living):
             if agent.code is not None:
-                self.odd_ends.append(f"agent {agent.name} ended with {agent.code}")
+                self.early_exits.append(f"agent {agent.name} ended with {agent.code}")
                 self._living.remove(agent)
                 self._living.append(self._start())
 
     def _measure(self, agents: list[Agent], since: float, meter: Meter, what: str) -> None:
-        """Wait until the workers of these agents have started in one world of theirs."""
+        """Wait until the workers of exactly these agents have started in one world."""
         deadline, began = time.monotonic() + AGAIN_S, time.monotonic()
         before = meter.disturbances
         while not meter.stopping.is_set():
@@ -93,7 +93,7 @@ class Agents:
             meter.pause(5 * POLL_S)
 
     def history(self) -> Iterator[dict[str, Any]]:
-        """What their workers were told, as joins of the agents."""
+        """Yield each start of a worker as a join in the history."""
         for agent in self._all:
             for row in agent.events("start"):
                 epoch, _, generation = str(row["RDZV_FENCE"]).partition(".")

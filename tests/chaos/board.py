@@ -1,7 +1,6 @@
-"""Where every client process is, in memory that it shares with the harness: one slot for each.
+"""Shared memory in which each client process publishes its progress to the harness.
 
-A slot is written by one process and read by another one, without locks: its first number is odd while it
-is being written.
+Each slot is a seqlock: its first number is odd while the client writes to it.
 """
 
 import mmap
@@ -15,14 +14,14 @@ SLOT_BYTES = 64
 
 
 class Place(NamedTuple):
-    """The last barrier that a client passed, and where."""
+    """The last barrier that a client has passed."""
 
     epoch: int
     generation: int
     rank: int
     world: int
     came_s: float
-    """When it arrived there."""
+    """The time at which the client arrived there."""
     passed_s: float
 
 
@@ -30,12 +29,7 @@ NOWHERE = Place(0, 0, 0, 0, 0.0, 0.0)
 
 
 class Board:
-    """All slots.
-
-    Args:
-        path: of the file behind it.
-        slots: how many, where it is made; 0 opens one that is there.
-    """
+    """The slots in a memory-mapped file. Pass `slots` to create the file."""
 
     def __init__(self, path: Path, slots: int = 0) -> None:
         if slots:
@@ -43,16 +37,15 @@ class Board:
         with open(path, "r+b") as file:
             self._map = mmap.mmap(file.fileno(), 0)
 
-    def post(self, slot: int, place: Place) -> None:
-        """Write a slot."""
+    def write(self, slot: int, place: Place) -> None:
         at = slot * SLOT_BYTES
         count = _COUNT.unpack_from(self._map, at)[0] & ~1
         _COUNT.pack_into(self._map, at, count + 1)
         _SLOT.pack_into(self._map, at + _COUNT.size, *place)
         _COUNT.pack_into(self._map, at, count + 2)
 
-    def look(self, slot: int) -> Place:
-        """Read a slot; one that is being written is nowhere."""
+    def read(self, slot: int) -> Place:
+        """Read a slot. Return `NOWHERE` if it is being written."""
         at = slot * SLOT_BYTES
         before = _COUNT.unpack_from(self._map, at)[0]
         place = Place(*_SLOT.unpack_from(self._map, at + _COUNT.size))

@@ -1,4 +1,4 @@
-"""Episodes, with each kind of state by turns, until the time is over; and what came of all of them."""
+"""Plays episodes with each kind of storage in turn, and prints a summary."""
 
 import contextlib
 import math
@@ -19,17 +19,17 @@ from tests.kit.gauges import percentile
 from tests.kit.processes import ForkServer
 
 EPISODE_S = 240.0
-"""Long enough for many generations of one server, short enough for histories that fit into memory."""
+"""This gives many generations per server, and histories that still fit into memory."""
 
 SLACK_S = 1.0
-"""Beyond the lease (and the last call): ticks, reconnects, a turn of a client."""
+"""Recovery may exceed the lease and the last call by this much, for ticks and reconnects."""
 
 SHOWN_MAX = 10
 
 
 @dataclass(frozen=True)
 class Options:
-    """Of a campaign."""
+    """The command-line options of a campaign."""
 
     minutes: float
     seed: int
@@ -44,11 +44,7 @@ class Options:
 
 @dataclass
 class Campaign:
-    """All episodes.
-
-    Args:
-        options: what is asked for.
-    """
+    """A series of episodes and their results."""
 
     options: Options
     stop: threading.Event = field(default_factory=threading.Event)
@@ -59,7 +55,7 @@ class Campaign:
         self.meter = Meter(self.stop, self.options.faults_max)
 
     def play(self) -> int:
-        """Run it; prints what came of it. Returns an exit code."""
+        """Run the campaign, print its results, and return an exit code."""
         options = self.options
         made = tempfile.mkdtemp(prefix="rdzv-chaos-") if options.folder is None else None
         folder = Path(made or str(options.folder)).resolve()
@@ -79,7 +75,7 @@ class Campaign:
             except KeyboardInterrupt:
                 interrupted = True
                 self.stop.set()
-        good = self._tell() and not interrupted
+        good = self._summarize() and not interrupted
         if good and made is not None:
             shutil.rmtree(folder, ignore_errors=True)
         elif not good:
@@ -113,13 +109,11 @@ class Campaign:
                 return
 
     def _enough(self, number: int, count: int) -> bool:
-        """With a number of faults asked for, each episode gets its share."""
+        """Give the next episode its share of the faults. Return True if none are left."""
         self.meter.allow(self.options.faults_max * (number + 1) // count)
         return self.meter.total >= self.options.faults_max
 
-    # --- what came of it ----------------------------------------------------------------------
-
-    def _tell(self) -> bool:
+    def _summarize(self) -> bool:
         meter, options = self.meter, self.options
         for outcome in self.outcomes:
             self.troubles += outcome.troubles
@@ -128,7 +122,7 @@ class Campaign:
         for trouble in (*self.troubles, *meter.stuck):
             print(f"trouble: {trouble}")
         print("faults: " + ", ".join(f"{n} {name}" for name, n in sorted(meter.faults.items())))
-        good = self._tell_times()
+        good = self._print_times()
         verdicts = [outcome.verdict for outcome in self.outcomes]
         violations = sum(len(verdict.violations) for verdict in verdicts)
         undecided = sum(len(verdict.undecided) for verdict in verdicts)
@@ -142,7 +136,7 @@ class Campaign:
         sys.stdout.flush()
         return good and not violations and not undecided and not meter.stuck and not self.troubles
 
-    def _tell_times(self) -> bool:
+    def _print_times(self) -> bool:
         meter, lease_s = self.meter, self.options.lease_s
         bounds: dict[Kind, float] = {
             "loss": lease_s + SLACK_S, "return": lease_s + LAST_CALL_S + SLACK_S,
@@ -154,7 +148,7 @@ class Campaign:
             late = net_s > bound_s
             good &= not late or not self.options.judge_speed
             print(
-                f"together again, {names[kind]}: {len(times)} times, "
+                f"recovery, {names[kind]}: {len(times)} times, "
                 f"p50 {percentile(times, 50):.2f} s, p99 {percentile(times, 99):.2f} s, without waiting for "
                 f"a processor {net_s:.2f} s (bound {bound_s:.1f} s{', EXCEEDED' if late else ''}); slowest: "
                 + ", ".join(f"{seconds:.2f} s {what}" for seconds, what in meter.slowest[kind])

@@ -1,7 +1,6 @@
-"""The life of one client process: join, meet the others again and again, use keys and ids, join again.
+"""The role of a chaos client, which keeps joining and using barriers, keys and NCCL ids.
 
-Everything is recorded. It ends only when it is killed, when a newer process took its name, or when its
-client gave up.
+It records every operation, and runs until it is killed, is fenced or cannot reach the server.
 """
 
 import dataclasses
@@ -25,20 +24,20 @@ from tests.chaos.recorder import Recorder
 R = TypeVar("R", bound=msg.Message)
 
 PATIENCE_S = 20.0
-"""For any answer. Longer than any fault, so that few outcomes are unknown."""
+"""This timeout is longer than any fault, so that few operations have an unknown outcome."""
 
 VALUES = tuple(f"v{n}" for n in range(14))
 COUNTERS = tuple(f"n{n}" for n in range(6))
 APPEND_BYTES_MAX = 200
-"""A longer value is replaced: histories hold every value that was seen."""
+"""Longer values are replaced, because the history stores every value that was read."""
 
 IDS_EVERY = 8
-"""Rounds of the barrier between two ids; all members count the same rounds."""
+"""All members get a new NCCL id after this many barrier rounds."""
 
 
 @dataclasses.dataclass(frozen=True)
-class Orders:
-    """What a client is told at its start; travels as JSON."""
+class Settings:
+    """The settings of a client process."""
 
     name: str
     slot: int
@@ -56,26 +55,26 @@ class Orders:
 
 
 class Workload:
-    """One client process."""
+    """Draws, sends and records the operations of one client."""
 
-    def __init__(self, orders: Orders) -> None:
-        self._orders = orders
-        self._rng = random.Random(orders.seed)
-        self._board = Board(Path(orders.board))
-        path = Path(orders.folder) / f"{orders.name}.ops"
-        self._recorder = Recorder(path, orders.name, orders.run)
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._rng = random.Random(settings.seed)
+        self._board = Board(Path(settings.board))
+        path = Path(settings.folder) / f"{settings.name}.ops"
+        self._recorder = Recorder(path, settings.name, settings.run)
         self._tokens = 0
         self._seen: dict[tuple[msg.Fence | None, str], str | None] = {}
-        """What a key held when this client last saw it whole."""
-        self._told_epoch = 0
+        """The value of each key when this client last read it."""
+        self._reply_epoch = 0
         self._client = Client(
-            orders.endpoint, run=orders.run, node_id=orders.node_id, min_nodes=orders.min_nodes,
-            max_nodes=orders.max_nodes, lease_s=orders.lease_s, below_min="wait",
-            last_call_timeout_s=orders.last_call_s, join_timeout_s=600.0,
+            settings.endpoint, run=settings.run, node_id=settings.node_id, min_nodes=settings.min_nodes,
+            max_nodes=settings.max_nodes, lease_s=settings.lease_s, below_min="wait",
+            last_call_timeout_s=settings.last_call_s, join_timeout_s=600.0,
         )  # fmt: skip
 
     def run(self) -> int:
-        """Until it is over; returns an exit code."""
+        """Work until the client cannot go on, and return an exit code."""
         while True:
             try:
                 generation = self._join()
@@ -89,8 +88,6 @@ class Workload:
             except RdzvError as error:
                 print(f"again: {type(error).__name__}: {error}", flush=True)
 
-    # --- what it does -------------------------------------------------------------------------
-
     def _join(self) -> Generation:
         self._seen.clear()
         number = self._recorder.begin("join", None, {})
@@ -103,7 +100,7 @@ class Workload:
         return g
 
     def _work(self, g: Generation) -> None:
-        """Until it ends, or somebody waits to come in: then this node joins again, as an agent would."""
+        """Work until the generation ends or a newcomer waits, as an agent would."""
         while not g.ended.is_set() and not g.waiting:
             began = time.monotonic()
             try:
@@ -116,11 +113,11 @@ class Workload:
                 return
             except RequestTimeout as error:
                 print(f"late: {error}", flush=True)
-            left_s = began + self._orders.pause_s * self._rng.uniform(0.5, 1.5) - time.monotonic()
+            left_s = began + self._settings.pause_s * self._rng.uniform(0.5, 1.5) - time.monotonic()
             g.ended.wait(max(0.0, left_s))
 
     def _meet(self, g: Generation) -> int | None:
-        """A round of the barrier; its number, or None if it failed."""
+        """Pass the barrier once. Return the number of the round, or None if it failed."""
         payload = self._token()
         number = self._recorder.begin("barrier", "b", {"payload": payload}, **_place(g))
         came_s = time.monotonic()
@@ -134,11 +131,11 @@ class Workload:
         payloads = [None if p is None else p.decode() for p in released.payloads]
         self._recorder.end(number, True, {"payloads": payloads}, round=released.round)
         place = Place(g.fence.epoch, g.number, g.rank, g.world_size, came_s, time.monotonic())
-        self._board.post(self._orders.slot, place)
+        self._board.write(self._settings.slot, place)
         return released.round
 
     def _use_id(self, g: Generation) -> None:
-        """Get the unique id of a communicator of all, and say that it stands."""
+        """Get the id of a communicator of all members, and confirm that it is ready."""
         number = self._recorder.begin("id", "dp", {}, **_place(g))
 
         def mint() -> bytes:
@@ -158,7 +155,7 @@ class Workload:
             self._failed(number, error)
 
     def _use_key(self, g: Generation) -> None:
-        """One operation on a key of the generation or of the run."""
+        """Apply a random operation to a key of the generation or of the run."""
         rng = self._rng
         fence = g.fence if rng.random() < 0.5 else None
         if rng.random() < 0.3:
@@ -176,8 +173,8 @@ class Workload:
             reply, epoch = self._ask(ask, kind)
         except RdzvError as error:
             if error.code is ErrorCode.WAIT_TIMEOUT:
-                told = {"epoch": self._told_epoch} if fence is None else {}
-                self._recorder.end(number, True, {"value": None}, **told)
+                answer = {"epoch": self._reply_epoch} if fence is None else {}
+                self._recorder.end(number, True, {"value": None}, **answer)
                 self._seen[fence, key] = None
                 return
             self._failed(number, error)
@@ -208,27 +205,21 @@ class Workload:
                 ask = operations.kv_cas(fence, key, expected, token, None)
                 return {"expected": expected, "value": token}, ask, msg.KvSwapped
 
-    # --- how it asks --------------------------------------------------------------------------
-
     def _ask(self, message: msg.AnyRequest, kind: type[R]) -> tuple[R, int]:
-        """An answer, and the epoch of the server that gave it.
-
-        Raises:
-            RdzvError: it refused, or did not answer.
-        """
+        """Return the reply to a request, and the epoch of the server that sent it."""
         engine, gate = self._client._engine, threading.Semaphore(0)
-        told: list[tuple[msg.AnyReply, int]] = []
+        answer: list[tuple[msg.AnyReply, int]] = []
 
         def take(reply: msg.AnyReply) -> None:
-            told.append((reply, self._epoch))
+            answer.append((reply, self._epoch))
             gate.release()
 
         request_id = engine.submit(message, take)
         if not gate.acquire(timeout=PATIENCE_S):
             engine.forget(request_id)
             raise RequestTimeout(f"{message.op}: no answer for {PATIENCE_S:g} s")
-        reply, self._told_epoch = told[0]
-        return operations.expect(reply, kind), self._told_epoch
+        reply, self._reply_epoch = answer[0]
+        return operations.expect(reply, kind), self._reply_epoch
 
     @property
     def _epoch(self) -> int:
@@ -236,7 +227,7 @@ class Workload:
         return 0 if welcome is None else welcome.epoch
 
     def _failed(self, number: int, error: RdzvError) -> None:
-        """It did not happen; or it is not known whether it did, and then it has no end."""
+        """Record a failure if it is definite, and raise errors that interrupt the work."""
         if error.info.definite:
             self._recorder.end(number, False, {"error": error.code.name})
         if isinstance(error, GenerationEnded | RequestTimeout | Final | Unreachable):
@@ -244,7 +235,7 @@ class Workload:
 
     def _token(self) -> str:
         self._tokens += 1
-        return f"{self._orders.name}.{self._tokens};"
+        return f"{self._settings.name}.{self._tokens};"
 
 
 def _place(g: Generation) -> dict[str, int]:
@@ -265,6 +256,6 @@ def _result(op: str, reply: Any) -> dict[str, Any]:
     return result
 
 
-def main(**orders: Any) -> None:
+def main(**settings: Any) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # On Ctrl-C the harness kills all clients.
-    os._exit(Workload(Orders(**orders)).run())
+    os._exit(Workload(Settings(**settings)).run())

@@ -1,4 +1,4 @@
-"""One server with its runs, from their start to the judgement of what they recorded."""
+"""Runs one server and its clients under faults, and checks their history."""
 
 import json
 import random
@@ -11,13 +11,13 @@ from pathlib import Path
 from tests.chaos import faults, server_faults
 from tests.chaos.agents import Agents
 from tests.chaos.board import Board
-from tests.chaos.client import Orders
+from tests.chaos.client import Settings
 from tests.chaos.crew import Crew
 from tests.chaos.gate import Gate
 from tests.chaos.meter import STUCK_S, Meter
 from tests.chaos.recorder import merged
 from tests.chaos.rig import PORT, SLOW_PORT, SmallDisk
-from tests.chaos.server_faults import Centre
+from tests.chaos.server_faults import Targets
 from tests.kit import roles
 from tests.kit.cluster import Cluster
 from tests.kit.processes import ForkServer, Process
@@ -32,34 +32,29 @@ CREW_MIN = 4
 CLIENT = "tests.chaos.client"
 SERVER_EVERY_S = (0.5, 3.0)
 ON_TOP = 0.5
-"""Share of the server's faults that come while members have theirs."""
+"""This share of the server's faults may overlap with faults of members."""
 
 MEMBER_EVERY_S = (0.0, 0.6)
 
 
 @dataclass
 class Outcome:
-    """Of an episode."""
+    """The results of an episode."""
 
     state: str
     seconds: float = 0.0
     generations: int = 0
     verdict: Verdict = field(default_factory=Verdict)
     troubles: list[str] = field(default_factory=list)
-    """What is wrong beside what the checkers say."""
+    """Problems other than violations in the history."""
     agent_times: list[float] = field(default_factory=list)
 
 
 class Episode:
-    """A server, its runs, and threads that do harm.
+    """A server, its runs, and the threads that inject faults.
 
-    Args:
-        folder: for all files; must not exist.
-        state: `sqlite`, `memory` or `etcd`.
-        clients: processes, in crews of `CREW_SIZE`.
-        lease_s: of all.
-        torchrun: for torchrun agents; None leaves them out.
-        seed: of all choices.
+    `folder` must not exist yet. `state` is `sqlite`, `memory` or `etcd`. Without `torchrun` there
+    are no agents.
     """
 
     def __init__(
@@ -77,20 +72,18 @@ class Episode:
         self._clients = clients
 
     def play(self, seconds: float) -> Outcome:
-        """Everything, for so many seconds of faults."""
+        """Start everything, inject faults for this long, and check the history."""
         began = time.monotonic()
         with self._cluster:
             self._set_up()
             self._together("the start")
-            self._harm(seconds)
+            self._inject_faults(seconds)
             if not self._meter.stopping.is_set():
                 self._together("all faults")
-            self._look_at_ends()
+            self._check_exits_and_logs()
         self._outcome.seconds = time.monotonic() - began
         self._judge()
         return self._outcome
-
-    # --- its parts ----------------------------------------------------------------------------
 
     def _set_up(self) -> None:
         folder, state = self._folder, self._outcome.state
@@ -102,7 +95,7 @@ class Episode:
             etcd = self._cluster.etcd()
             (member,) = etcd.members
             where = ["--state", etcd.state(), "--advertise", "127.0.0.1", "--leader-lease", "3s"]
-        # Members come and go here all the time, and each return is timed: none may be held back.
+        # Members come and go all the time and each return is timed, so none may be held back.
         no_hold = ("--flap-window", "0s")
         hang, shipper = folder / "hang", Shipper(folder / "server0.log", self._cluster.marker)
         self._cluster.callback(shipper.close)
@@ -125,7 +118,7 @@ class Episode:
         if self._torchrun is not None:
             rng = random.Random(f"{self._seed} agents")
             self._agents = Agents(self._cluster, self._lease_s, rng)
-        self._centre = Centre(
+        self._targets = Targets(
             self._server, self._link, self._disk, state, self._crews, self._lease_s, self._rng,
             hang, shipper, member,
         )  # fmt: skip
@@ -145,17 +138,15 @@ class Episode:
                 server_pid=self._server_pid, remembers=self._outcome.state != "memory",
             )  # fmt: skip
 
-    def _spawn(self, orders: Orders) -> Process:
-        command, marker = roles.command(CLIENT, **asdict(orders)), self._cluster.marker
-        return Process(self._folder, marker, orders.name, command, fork_server=self._fork_server)
+    def _spawn(self, settings: Settings) -> Process:
+        command, marker = roles.command(CLIENT, **asdict(settings)), self._cluster.marker
+        return Process(self._folder, marker, settings.name, command, fork_server=self._fork_server)
 
     def _server_pid(self) -> int:
-        process = self._server.process  # another thread may be about to start a new one
+        process = self._server.process  # Another thread may be restarting it.
         return 0 if process is None else process.pid
 
-    # --- harm ---------------------------------------------------------------------------------
-
-    def _harm(self, seconds: float) -> None:
+    def _inject_faults(self, seconds: float) -> None:
         threads = [
             threading.Thread(target=self._guarded, args=(self._on_crew, crew), daemon=True)
             for crew in self._crews
@@ -179,7 +170,7 @@ class Episode:
     def _guarded(self, what: Callable[..., None], *args: object) -> None:
         try:
             what(*args)
-        except Exception as error:  # noqa: BLE001  (whatever it is, it is told and ends the episode)
+        except Exception as error:  # noqa: BLE001 (it is reported and ends the episode)
             self._outcome.troubles.append(f"{type(error).__name__}: {error}")
             self._done.set()
 
@@ -191,7 +182,7 @@ class Episode:
             with self._gate.shared():
                 if self._over():
                     return
-                crew.tend()
+                crew.replace_exited()
                 faults.any_fault(crew)(crew, self._meter)
             self._meter.pause(crew.rng.uniform(*MEMBER_EVERY_S))
 
@@ -201,33 +192,31 @@ class Episode:
             if self._over():
                 return
             on_top = self._rng.random() < ON_TOP
-            fault = server_faults.any_fault(self._centre, on_top=on_top)
+            fault = server_faults.any_fault(self._targets, on_top=on_top)
             if on_top:
                 with self._meter.on_top():
-                    fault(self._centre, self._meter)
+                    fault(self._targets, self._meter)
             else:
                 with self._gate.alone():
                     if not self._over():
-                        fault(self._centre, self._meter)
-
-    # --- its end ------------------------------------------------------------------------------
+                        fault(self._targets, self._meter)
 
     def _together(self, what: str) -> None:
-        """Every run is whole, after what was done to it."""
+        """Wait until every run has recovered."""
         since = time.monotonic()
         for crew in self._crews:
             try:
-                until(lambda crew=crew: crew.together(since), STUCK_S, crew.shown)  # type: ignore[misc]
+                until(lambda crew=crew: crew.together(since), STUCK_S, crew.describe)  # type: ignore[misc]
             except AssertionError as error:
                 self._outcome.troubles.append(f"not together after {what}: {error}")
 
-    def _look_at_ends(self) -> None:
+    def _check_exits_and_logs(self) -> None:
         troubles = self._outcome.troubles
         for crew in self._crews:
-            crew.tend()
-            troubles += crew.odd_ends
+            crew.replace_exited()
+            troubles += crew.early_exits
         if self._agents is not None:
-            troubles += [*self._agents.stuck, *self._agents.odd_ends]
+            troubles += [*self._agents.stuck, *self._agents.early_exits]
             self._outcome.agent_times = self._agents.times
         for words in ("Traceback", "internal error"):
             for path in self._folder.glob("*.log"):

@@ -1,7 +1,7 @@
-"""Faults of the members of one run. Each leaves the run whole, and waits until it is.
+"""Faults of the members of one run. Each fault is healed, and waits for the run to recover.
 
-Where a fault is surely shorter or surely longer than a lease, it is known who is lost, and the run must be together
-again within the lease and a second. Around a lease, and where a member comes back, it may have to be waited for.
+If a fault is clearly shorter or longer than a lease, the run must recover within a lease and a
+second. Otherwise, and when a member returns, the run may also wait for its last call.
 """
 
 import time
@@ -16,14 +16,14 @@ from tests.kit.wait import until
 Fault = Callable[[Crew, Meter], None]
 
 SHORT, EDGE, LONG = (0.2, 0.4), (0.4, 1.5), (1.5, 3.0)
-"""In leases. After a cut of half a lease TCP may repeat itself only when the lease is over."""
+"""Lengths of faults in leases. After a cut of half a lease, TCP may retransmit too late."""
 
 RESET_S = 0.3
 FENCED_S = 30.0
 
 
 def killed(crew: Crew, meter: Meter) -> None:
-    """SIGKILL; the others go on, and new processes come."""
+    """Kill some members, let the others go on, and then start replacements."""
     victims = crew.victims()
     since = meter.fault("SIGKILL")
     crew.kill(victims)
@@ -33,13 +33,16 @@ def killed(crew: Crew, meter: Meter) -> None:
 
 
 def too_many_killed(crew: Crew, meter: Meter) -> None:
-    """Fewer than the minimum are left: they wait for new ones. If nobody is left, the new ones come before the last
-    lease is over: it would be the end of the run, and of its keys, of which clients cannot know."""
+    """Kill so many members that the rest must wait for replacements.
+
+    If all are killed, the replacements start before the last lease expires. Otherwise the run and
+    its keys would end without any client knowing.
+    """
     victims = crew.victims(crew.size)
     if len(victims) <= crew.size - crew.min_nodes:
-        more = [m for m in crew.members if m.sound][: crew.size - crew.min_nodes + 1]
+        more = [m for m in crew.members if m.healthy][: crew.size - crew.min_nodes + 1]
         for member in more:
-            member.sound = False
+            member.healthy = False
         victims += more
     meter.fault("SIGKILL below min")
     crew.kill(victims)
@@ -49,14 +52,14 @@ def too_many_killed(crew: Crew, meter: Meter) -> None:
 
 
 def stopped(crew: Crew, meter: Meter) -> None:
-    """SIGSTOP for a part of a lease up to several; SIGCONT."""
+    """Pause some members for anything from part of a lease to several leases."""
     victims = crew.victims()
     _for_a_while(crew, meter, victims, "SIGSTOP", lambda: crew.stop(victims),
-                 lambda: crew.go_on(victims))  # fmt: skip
+                 lambda: crew.resume(victims))  # fmt: skip
 
 
 def cut(crew: Crew, meter: Meter) -> None:
-    """Nothing gets through in one direction, or in both."""
+    """Drop the packets of some members in one direction or in both."""
     ways: tuple[Way, ...] = crew.rng.choice((("up",), ("down",), ("up", "down")))
     victims = crew.victims()
     addresses = [member.address for member in victims]
@@ -69,13 +72,13 @@ def cut(crew: Crew, meter: Meter) -> None:
         for way in ways:
             rig.heal(addresses, way)
         for member in victims:
-            member.sound = True
+            member.healthy = True
 
     _for_a_while(crew, meter, victims, f"cut {'+'.join(ways)}", begin, heal)
 
 
 def reset(crew: Crew, meter: Meter) -> None:
-    """Connections are reset, any number of them, and stay so for less than the reconnect grace."""
+    """Reset the connections of some members, for less than the reconnect grace."""
     victims = crew.victims(crew.size)
     addresses = [member.address for member in victims]
     meter.fault("reset")
@@ -83,14 +86,15 @@ def reset(crew: Crew, meter: Meter) -> None:
     meter.pause(RESET_S)
     rig.heal(addresses, "refused")
     for member in victims:
-        member.sound = True
+        member.healthy = True
     meter.measure([crew], time.monotonic(), "loss", "reset")
 
 
 def twin(crew: Crew, meter: Meter) -> None:
-    """A second process with the node id of a living one, which may be stopped meanwhile: that one must learn
-    that it is fenced, and end. A server that lost its memory meanwhile cannot know which of them is newer: then
-    it is one of the two."""
+    """Start a process with the node id of a running or paused one, which must then be fenced.
+
+    A server that has lost its state cannot tell which is newer, and may fence either.
+    """
     (old,) = crew.victims(1)
     paused = crew.rng.random() < 0.5
     if paused:
@@ -101,7 +105,7 @@ def twin(crew: Crew, meter: Meter) -> None:
     crew.members.append(new)
     if paused:
         meter.measure([crew], since, "return", "twin of a stopped process")
-        crew.go_on([old])
+        crew.resume([old])
 
     def fenced() -> Member | None:
         either = (old,) if crew.remembers else (old, new)
@@ -112,18 +116,17 @@ def twin(crew: Crew, meter: Meter) -> None:
     if until(fenced, FENCED_S, f"{old.name} is fenced and ends") is new:
         crew.members.remove(new)
         crew.members.append(old)
-        old.sound = True
+        old.healthy = True
     meter.measure([crew], time.monotonic(), "return", "the end of a twin")
 
 
 ALL: tuple[tuple[int, Fault], ...] = (
     (6, killed), (1, too_many_killed), (6, stopped), (6, cut), (3, reset), (2, twin),
 )  # fmt: skip
-"""With how often each is drawn."""
+"""The faults and their weights."""
 
 
 def any_fault(crew: Crew) -> Fault:
-    """One of them, drawn."""
     weights, kinds = zip(*ALL, strict=True)
     return crew.rng.choices(kinds, weights)[0]
 

@@ -1,4 +1,4 @@
-"""Who may do harm right now: each run its own, or one fault to all of them."""
+"""Keeps a fault of the server from overlapping with faults of single runs."""
 
 import contextlib
 import threading
@@ -8,7 +8,7 @@ LOOK_S = 0.1
 
 
 class Gate:
-    """Many hold it shared, or one alone."""
+    """A readers-writer lock for one writer. All waits end when `stop` is set."""
 
     def __init__(self, stop: threading.Event) -> None:
         self._stop = stop
@@ -18,7 +18,6 @@ class Gate:
 
     @contextlib.contextmanager
     def shared(self) -> Iterator[None]:
-        """Beside others; waits for one who is alone."""
         with self._changed:
             while self._wanted and not self._stop.is_set():
                 self._changed.wait(LOOK_S)
@@ -32,7 +31,6 @@ class Gate:
 
     @contextlib.contextmanager
     def alone(self) -> Iterator[None]:
-        """Waits until nobody else is there."""
         with self._changed:
             self._wanted = True
             while self._shared and not self._stop.is_set():

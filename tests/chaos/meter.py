@@ -1,4 +1,4 @@
-"""How long runs take to be together again, and how many faults there were."""
+"""Counts faults, and measures how long runs take to recover."""
 
 import contextlib
 import threading
@@ -10,32 +10,30 @@ from typing import Literal
 from tests.chaos.crew import Crew
 
 Kind = Literal["loss", "return"]
-"""`loss`: those who are left go on without the others, or all go on as before. `return`: a member comes (back)
-and is waited for."""
+"""After a `loss`, the remaining members go on. After a `return`, they may wait for a member."""
 
 POLL_S = 0.01
 STUCK_S = 30.0
-"""Longer than a lease, a last call and any pause of a client together by far: who is not together then
-never will be."""
+"""This far exceeds a lease, a last call and any pause. A run that needs longer is stuck."""
 
 SLOWEST_SHOWN = 5
 
 
 class Meter:
-    """Counts, for all threads."""
+    """Collects counts and times from all threads."""
 
     def __init__(self, stop: threading.Event, faults_max: int) -> None:
         self.stopping = stop
         self.faults: Counter[str] = Counter()
         self.times: dict[Kind, list[float]] = defaultdict(list)
         self.net_times: dict[Kind, list[float]] = defaultdict(list)
-        """Without the time for which the machine let processes wait: other people's load is no fault."""
+        """The same times without waits for a CPU, which are the machine's fault."""
         self.slowest: dict[Kind, list[tuple[float, str]]] = defaultdict(list)
         self.stuck: list[str] = []
         self.notes: list[str] = []
-        """What was done and measured, and when, in the clock of the histories."""
+        """A log of faults and recoveries, on the same clock as the histories."""
         self.disturbances = 0
-        """Faults that come on top of others: who is on the way back then is not timed."""
+        """This changes with each overlapping fault. A recovery during one is not timed."""
         self._disturbing = 0
         self.untimed = 0
         self._faults_max = faults_max
@@ -46,16 +44,15 @@ class Meter:
         return sum(self.faults.values())
 
     def allow(self, faults_max: int) -> None:
-        """So many in all, up to now."""
+        """Set the limit on the total number of faults."""
         self._faults_max = faults_max
 
     @property
     def over(self) -> bool:
-        """Enough faults, or told to stop."""
         return self.stopping.is_set() or self.total >= self._faults_max
 
     def fault(self, name: str) -> float:
-        """Count one; returns the time."""
+        """Count a fault, and return the current time."""
         now = time.monotonic()
         with self._lock:
             self.faults[name] += 1
@@ -64,7 +61,7 @@ class Meter:
 
     @contextlib.contextmanager
     def on_top(self) -> Iterator[None]:
-        """While a fault comes on top of others."""
+        """Mark the block as a fault that overlaps with others."""
         self._disturb(1)
         try:
             yield
@@ -77,11 +74,11 @@ class Meter:
             self._disturbing += change
 
     def pause(self, seconds: float) -> None:
-        """Wait, or until all is to stop."""
+        """Sleep, but wake up if the campaign is stopped."""
         self.stopping.wait(seconds)
 
     def measure(self, crews: Sequence[Crew], since: float, kind: Kind, what: str) -> None:
-        """Wait until each crew is together after `since`, and take its time."""
+        """Wait until each crew has recovered after `since`, and record how long that took."""
         before, deadline = self.disturbances, time.monotonic() + STUCK_S
         waits = {crew.run: crew.waits() for crew in crews}
         waiting = list(crews)
@@ -95,7 +92,7 @@ class Meter:
             if time.monotonic() > deadline:
                 if before == self.disturbances:
                     with self._lock:
-                        self.stuck += [f"after {what}: {crew.shown()}" for crew in waiting]
+                        self.stuck += [f"after {what}: {crew.describe()}" for crew in waiting]
                     return
                 before, deadline = self.disturbances, time.monotonic() + STUCK_S
             self.pause(POLL_S)

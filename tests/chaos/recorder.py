@@ -1,7 +1,7 @@
-"""What one client process did, on disk before it is done: a SIGKILL may come between any two steps.
+"""Records the operations of a client so that the record survives SIGKILL at any moment.
 
-An operation is begun on one line and ended on another one, each written with one system call. `merged`
-makes a history of the files of many processes: what was begun and not ended has an unknown outcome.
+The beginning and the end of an operation are separate lines, each written with one system call. An
+operation without an end has an unknown outcome.
 """
 
 import json
@@ -18,13 +18,7 @@ Row = dict[str, Any]
 
 
 class Recorder:
-    """Of one process.
-
-    Args:
-        path: its file, which is only appended to.
-        client: its name in the history.
-        run: of all its operations.
-    """
+    """Appends the operations of one process to a file."""
 
     def __init__(self, path: Path, client: str, run: str) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -32,7 +26,7 @@ class Recorder:
         self._client, self._run, self._count = client, run, 0
 
     def begin(self, op: str, key: str | None, args: Row, **place: Any) -> int:
-        """About to do it; returns the number to end it with."""
+        """Record an operation before it is sent, and return its number."""
         self._count += 1
         row = {
             "client": self._client, "run": self._run, "op": op, "key": key, "args": args,
@@ -42,11 +36,10 @@ class Recorder:
         return self._count
 
     def note(self, number: int, args: Row) -> None:
-        """Something about an operation that came up while it was done."""
+        """Add arguments that became known during an operation."""
         self._write("note", args, number)
 
     def end(self, number: int, ok: bool, result: Row | None = None, **more: Any) -> None:
-        """It is known how it went."""
         row = {"ok": ok, "end_s": time.monotonic(), "result": result or {}, **more}
         self._write("end", row, number)
 
@@ -56,7 +49,7 @@ class Recorder:
 
 
 def merged(paths: Iterable[Path]) -> Iterator[Row]:
-    """Lines of a history, of one process after the other."""
+    """Merge the files of many processes into one history."""
     rows = [row for path in paths for row in _operations(path)]
     epochs: dict[str, set[int]] = {}
     for row in rows:
@@ -66,7 +59,7 @@ def merged(paths: Iterable[Path]) -> Iterator[Row]:
         connected = row.pop("connected", True)
         yield row
         if row["end_s"] is None and not connected and row["generation"] is None:
-            # Asked without a connection: it may have been sent to a server that came later.
+            # The client had no connection, so the request may have gone to a later server.
             later = (e for e in epochs.get(row["run"], ()) if e > (row["epoch"] or 0))
             for epoch in later if row["op"] in ON_KEYS else ():
                 yield {**row, "epoch": epoch}
@@ -74,7 +67,7 @@ def merged(paths: Iterable[Path]) -> Iterator[Row]:
 
 def _operations(path: Path) -> list[Row]:
     found: dict[int, Row] = {}
-    for line in path.read_bytes().split(b"\n")[:-1]:  # behind the last end of line nothing is whole
+    for line in path.read_bytes().split(b"\n")[:-1]:  # A last line without a newline is incomplete.
         number, what, fields = json.loads(line)
         if what == "begin":
             empty = dict.fromkeys(("ok", "end_s", "result", "epoch", "generation", "rank", "world",

@@ -1,8 +1,7 @@
-"""A place for chaos: namespaces of its own for network, mounts and processes, and what can be cut in them.
+"""Private network, mount and process namespaces, with firewall rules that cut off clients.
 
-The server listens on all of 127.0.0.0/8 there, and each client reaches it at an address of its own, so
-that nftables can cut one client off by that address, in either direction. All processes are in a namespace
-that ends with its first one: however the harness ends, nothing is left.
+Each client reaches the server at its own loopback address, so nftables can cut it off in either
+direction. The process namespace ends with the harness, so no process can be left behind.
 """
 
 import os
@@ -14,15 +13,15 @@ from pathlib import Path
 from typing import Literal
 
 Way = Literal["up", "down", "refused"]
-"""What the client sends is lost; what the server sends is lost; a reset answers what the client sends."""
+"""`up` drops the client's packets, `down` drops the server's, and `refused` sends resets."""
 
 INSIDE = "RDZV_CHAOS_INSIDE"
 
 PORT = 29500
-"""Of the server: nobody else is here."""
+"""The server's port. It is always free in the private namespace."""
 
 SLOW_PORT = 29501
-"""Of the slow link before it."""
+"""The port of the proxy that simulates a slow link."""
 
 _RULES = f"""
 table ip chaos {{
@@ -42,7 +41,7 @@ table ip chaos {{
 
 
 def missing() -> str | None:
-    """Why there can be no such place here, or None."""
+    """Return the reason why the namespaces cannot be created here, or None."""
     if os.geteuid() != 0:
         return "needs root (namespaces)"
     for tool in ("unshare", "nft", "ip", "mount"):
@@ -59,12 +58,12 @@ _UNSHARE = (
 
 
 def inside(module: str, arguments: Sequence[str]) -> list[str]:
-    """The command that runs a module in such a place."""
+    """Return the command that runs a module in new namespaces."""
     return [*_UNSHARE, "env", f"{INSIDE}=1", sys.executable, "-m", module, *arguments]
 
 
 def enter(module: str, arguments: Sequence[str]) -> None:
-    """Go there, by starting this program again; returns only where it is there already."""
+    """Restart this program in new namespaces. If it is already there, set them up and return."""
     if INSIDE in os.environ:
         _nft(_RULES)
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
@@ -74,12 +73,10 @@ def enter(module: str, arguments: Sequence[str]) -> None:
 
 
 def cut(addresses: Iterable[str], way: Way) -> None:
-    """Begin to lose what goes to or comes from these addresses."""
     _nft(f"add element ip chaos {way} {{ {', '.join(addresses)} }}")
 
 
 def heal(addresses: Iterable[str], way: Way) -> None:
-    """Stop losing it."""
     _nft(f"delete element ip chaos {way} {{ {', '.join(addresses)} }}")
 
 
@@ -89,7 +86,6 @@ def close_port(port: int) -> None:
 
 
 def open_port(port: int) -> None:
-    """Stop that."""
     _nft(f"delete element ip chaos closed {{ {port} }}")
 
 
@@ -102,12 +98,7 @@ def _nft(rules: str) -> None:
 
 
 class SmallDisk:
-    """A file system of a few MiB that can be filled.
-
-    Args:
-        path: where it is mounted.
-        size: of it, as `mount` takes it.
-    """
+    """A file system of a few MiB that can be filled."""
 
     def __init__(self, path: Path, size: str = "16m") -> None:
         self.path = path
@@ -116,7 +107,6 @@ class SmallDisk:
         subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(path)], check=True)
 
     def fill(self) -> None:
-        """Leave no room."""
         try:
             with open(self.path / "filler", "wb", buffering=0) as file:
                 while True:
@@ -125,7 +115,6 @@ class SmallDisk:
             pass
 
     def empty(self) -> None:
-        """Give the room back."""
         (self.path / "filler").unlink(missing_ok=True)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Faults of the server, its log, its disk, its etcd and the link before it: all runs feel them."""
+"""Faults that affect all runs: those of the server, its log, its storage and its network."""
 
 import random
 import signal
@@ -18,19 +18,12 @@ from tests.kit.server import Server
 from tests.kit.shipper import Shipper
 
 JOBS_WITHOUT_LOG = 8
-"""Their lines are more than the pipe to the shipper holds."""
+"""This many jobs log more than the pipe to the shipper can hold."""
 
 
 @dataclass
-class Centre:
-    """What all runs share.
-
-    Args:
-        state: `sqlite`, `memory` or `etcd`.
-        disk: of the state.
-        hang: the disk hangs while this file exists.
-        shipper: reads the log.
-    """
+class Targets:
+    """The parts that all runs depend on. The disk hangs while the file `hang` exists."""
 
     server: Server
     link: Proxy
@@ -45,145 +38,139 @@ class Centre:
 
 
 Action = Callable[[], None]
-Fault = Callable[[Centre, Meter], None]
+Fault = Callable[[Targets, Meter], None]
 
 
-def killed(centre: Centre, meter: Meter) -> None:
-    """SIGKILL, and a new process on the same state (or on none)."""
+def killed(targets: Targets, meter: Meter) -> None:
     meter.fault("server SIGKILL")
-    centre.server.kill()
-    _again(centre, meter, "server SIGKILL")
+    targets.server.kill()
+    _again(targets, meter, "server SIGKILL")
 
 
-def ended(centre: Centre, meter: Meter) -> None:
-    """SIGTERM, and a new process."""
+def ended(targets: Targets, meter: Meter) -> None:
     meter.fault("server SIGTERM")
-    centre.server.stop()
-    _again(centre, meter, "server SIGTERM")
+    targets.server.stop()
+    _again(targets, meter, "server SIGTERM")
 
 
-def stopped(centre: Centre, meter: Meter) -> None:
-    """SIGSTOP for up to three leases: nobody is charged with it."""
-    seconds = centre.rng.uniform(0.2, 3.0) * centre.lease_s
+def stopped(targets: Targets, meter: Meter) -> None:
+    """Pause the server for up to three leases. No session may expire because of that."""
+    seconds = targets.rng.uniform(0.2, 3.0) * targets.lease_s
     meter.fault("server SIGSTOP")
-    centre.server.signal(signal.SIGSTOP)
+    targets.server.signal(signal.SIGSTOP)
     try:
         meter.pause(seconds)
     finally:
-        centre.server.signal(signal.SIGCONT)
-    _leads(centre)
+        targets.server.signal(signal.SIGCONT)
+    _leads(targets)
     what = f"server SIGSTOP for {seconds:.1f} s"
-    meter.measure(centre.crews, time.monotonic(), "loss", what)
+    meter.measure(targets.crews, time.monotonic(), "loss", what)
 
 
-def disk_full(centre: Centre, meter: Meter) -> None:
-    """Nothing can be stored for a while."""
-    _outage(centre, meter, "disk full", centre.disk.fill, centre.disk.empty)
+def disk_full(targets: Targets, meter: Meter) -> None:
+    _outage(targets, meter, "disk full", targets.disk.fill, targets.disk.empty)
 
 
-def started_on_full_disk(centre: Centre, meter: Meter) -> None:
-    """SIGTERM, and the new process finds no room."""
+def started_on_full_disk(targets: Targets, meter: Meter) -> None:
 
     def begin() -> None:
-        centre.server.stop()
-        centre.disk.fill()
-        centre.server.start()
+        targets.server.stop()
+        targets.disk.fill()
+        targets.server.start()
 
-    _outage(centre, meter, "start on a full disk", begin, centre.disk.empty)
-
-
-def disk_hangs(centre: Centre, meter: Meter) -> None:
-    """A commit does not return for a while."""
-    _outage(centre, meter, "disk hangs", centre.hang.touch, centre.hang.unlink)
+    _outage(targets, meter, "start on a full disk", begin, targets.disk.empty)
 
 
-def etcd_hangs(centre: Centre, meter: Meter) -> None:
-    """SIGSTOP, which may outlast the server's lead."""
-    assert centre.etcd is not None
-    send = centre.etcd.signal
-    _outage(centre, meter, "etcd hangs", lambda: send(signal.SIGSTOP), lambda: send(signal.SIGCONT))
+def disk_hangs(targets: Targets, meter: Meter) -> None:
+    _outage(targets, meter, "disk hangs", targets.hang.touch, targets.hang.unlink)
 
 
-def etcd_fails(centre: Centre, meter: Meter) -> None:
-    """Its connections are reset, and new ones are refused."""
-    assert centre.etcd is not None
-    port = centre.etcd.client_port
-    _outage(centre, meter, "etcd fails", lambda: rig.close_port(port), lambda: rig.open_port(port))
+def etcd_hangs(targets: Targets, meter: Meter) -> None:
+    """Pause etcd, possibly for longer than the leader lease."""
+    assert targets.etcd is not None
+    send = targets.etcd.signal
+    _outage(
+        targets, meter, "etcd hangs", lambda: send(signal.SIGSTOP), lambda: send(signal.SIGCONT)
+    )
 
 
-def log_hangs(centre: Centre, meter: Meter) -> None:
-    """Nobody reads the log."""
-    _without_log(centre, meter, "log hangs", centre.shipper.pause, centre.shipper.resume)
+def etcd_fails(targets: Targets, meter: Meter) -> None:
+    """Reset the connections to etcd, and refuse new ones."""
+    assert targets.etcd is not None
+    port = targets.etcd.client_port
+    _outage(targets, meter, "etcd fails", lambda: rig.close_port(port), lambda: rig.open_port(port))
 
 
-def log_fails(centre: Centre, meter: Meter) -> None:
-    """The reader of the log has died."""
-    _without_log(centre, meter, "log fails", centre.shipper.kill, centre.shipper.start)
+def log_hangs(targets: Targets, meter: Meter) -> None:
+    _without_log(targets, meter, "log hangs", targets.shipper.pause, targets.shipper.resume)
 
 
-def slow(centre: Centre, meter: Meter) -> None:
-    """What some clients send and hear takes a part of a lease."""
+def log_fails(targets: Targets, meter: Meter) -> None:
+    _without_log(targets, meter, "log fails", targets.shipper.kill, targets.shipper.start)
+
+
+def slow(targets: Targets, meter: Meter) -> None:
+    """Delay the traffic of some clients by a fraction of a lease."""
     meter.fault("slow link")
-    centre.link.delay_s = centre.rng.uniform(0.02, 0.15) * centre.lease_s
-    meter.pause(centre.rng.uniform(0.5, 1.0) * centre.lease_s)
-    centre.link.delay_s = 0
-    meter.measure(centre.crews, time.monotonic(), "loss", "slow link")
+    targets.link.delay_s = targets.rng.uniform(0.02, 0.15) * targets.lease_s
+    meter.pause(targets.rng.uniform(0.5, 1.0) * targets.lease_s)
+    targets.link.delay_s = 0
+    meter.measure(targets.crews, time.monotonic(), "loss", "slow link")
 
 
-def link_reset(centre: Centre, meter: Meter) -> None:
-    """All connections over the link end with a reset."""
+def link_reset(targets: Targets, meter: Meter) -> None:
     since = meter.fault("link reset")
-    centre.link.reset()
-    meter.measure(centre.crews, since, "loss", "link reset")
+    targets.link.reset()
+    meter.measure(targets.crews, since, "loss", "link reset")
 
 
-def any_fault(centre: Centre, *, on_top: bool) -> Fault:
-    """One of them, drawn. On top of other faults none that keeps the server from starting."""
+def any_fault(targets: Targets, *, on_top: bool) -> Fault:
+    """Draw a fault. A full disk never overlaps with other faults."""
     kinds: list[Fault] = [killed, killed, ended, stopped, stopped]
     kinds += [slow, link_reset, log_hangs, log_fails]
-    if centre.state == "sqlite" and not on_top:
+    if targets.state == "sqlite" and not on_top:
         kinds += [disk_full, disk_full, started_on_full_disk]
-    if centre.state == "sqlite":
+    if targets.state == "sqlite":
         kinds += [disk_hangs, disk_hangs]
-    if centre.state == "etcd":
+    if targets.state == "etcd":
         kinds += [etcd_hangs, etcd_hangs, etcd_fails, etcd_fails]
-    return centre.rng.choice(kinds)
+    return targets.rng.choice(kinds)
 
 
-def _again(centre: Centre, meter: Meter, what: str) -> None:
-    meter.pause(centre.rng.uniform(0, centre.lease_s / 2))
-    centre.server.start()
-    _leads(centre)
-    kind: Kind = "loss" if centre.state == "sqlite" else "return"
-    meter.measure(centre.crews, time.monotonic(), kind, f"{what} ({centre.state})")
+def _again(targets: Targets, meter: Meter, what: str) -> None:
+    meter.pause(targets.rng.uniform(0, targets.lease_s / 2))
+    targets.server.start()
+    _leads(targets)
+    kind: Kind = "loss" if targets.state == "sqlite" else "return"
+    meter.measure(targets.crews, time.monotonic(), kind, f"{what} ({targets.state})")
 
 
-def _outage(centre: Centre, meter: Meter, what: str, begin: Action, end: Action) -> None:
+def _outage(targets: Targets, meter: Meter, what: str, begin: Action, end: Action) -> None:
     meter.fault(what)
     begin()
     try:
-        meter.pause(centre.rng.uniform(0.2, 1.5) * centre.lease_s)
+        meter.pause(targets.rng.uniform(0.2, 1.5) * targets.lease_s)
     finally:
         end()
-    _leads(centre)
+    _leads(targets)
     # After an election, all members reconnect.
-    kind: Kind = "loss" if centre.etcd is None else "return"
-    meter.measure(centre.crews, time.monotonic(), kind, what)
+    kind: Kind = "loss" if targets.etcd is None else "return"
+    meter.measure(targets.crews, time.monotonic(), kind, what)
 
 
-def _without_log(centre: Centre, meter: Meter, what: str, begin: Action, end: Action) -> None:
+def _without_log(targets: Targets, meter: Meter, what: str, begin: Action, end: Action) -> None:
     """New jobs must start, and the others must go on, while the fault lasts."""
     meter.fault(what)
     begin()
     try:
         for _ in range(JOBS_WITHOUT_LOG):
-            checkup.job(f"127.0.0.1:{rig.PORT}", f"short-{centre.rng.getrandbits(64):x}")
-        meter.measure(centre.crews, time.monotonic(), "loss", what)
+            checkup.job(f"127.0.0.1:{rig.PORT}", f"short-{targets.rng.getrandbits(64):x}")
+        meter.measure(targets.crews, time.monotonic(), "loss", what)
     finally:
         end()
 
 
-def _leads(centre: Centre) -> None:
-    """With etcd a fault lasts until the server has been elected again. Only then does it answer."""
-    if centre.etcd is not None:
+def _leads(targets: Targets) -> None:
+    """With etcd, wait until the server has been elected again and answers."""
+    if targets.etcd is not None:
         checkup.status(f"127.0.0.1:{rig.PORT}")

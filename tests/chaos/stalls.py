@@ -1,7 +1,7 @@
-"""The stall sweep: the server is stopped again and again, and nobody may be given up for it (S32, S33).
+"""Pauses the server again and again, and checks that no session expires (S32, S33).
 
-All nodes send their heartbeats in time while it is stopped. An expiry is false unless this side itself was
-silent for too long, which happens on a machine that is busy with other things: such stalls are repeated.
+The nodes keep sending heartbeats during each stall. If a busy machine delays the heartbeats
+themselves, an expiry is correct, and the stall is repeated.
 """
 
 import random
@@ -16,27 +16,27 @@ from typing import Any
 from tests.kit.cluster import Cluster
 
 LEASE_S = 0.2
-"""The shortest that the server allows: two ticks."""
+"""This is two ticks, the shortest lease that the server allows."""
 
 SHORTEST, LONGEST = 0.2, 10.0
-"""Stalls, in leases. Each length is as likely as its double."""
+"""The lengths of stalls in leases. They are drawn on a logarithmic scale."""
 
 SETTLE_S = 2 * LEASE_S
-"""After a stall, before it is judged: an expiry has two phases, a tick apart."""
+"""The wait between a stall and its check. An expiry has two phases that are a tick apart."""
 
 CONNECTIONS = (10, 50, 200)
 LOOPS = ("uvloop", "asyncio")
 
 SILENT_S = 0.75 * LEASE_S
-"""A node that this side let be silent for longer may rightly be given up."""
+"""A node that was really silent for longer than this may rightly expire."""
 
 REPEATS_MAX = 20
-"""Of one cell in a row, for this side's own delays. A machine that needs more is no place for this."""
+"""A machine that needs more repetitions in a row is too busy for this test."""
 
 
 @dataclass
 class Cell:
-    """One loop with so many connections."""
+    """The results for one event loop and one number of connections."""
 
     loop: str
     connections: int
@@ -47,7 +47,6 @@ class Cell:
     stalled_s: float = 0.0
 
     def line(self) -> str:
-        """For people."""
         return (
             f"  {self.loop:<8} {self.connections:>4} connections  {self.stalls:>5} stalls  "
             f"{self.stalled_s:7.1f} s stopped  {len(self.false)} false expiries  "
@@ -56,7 +55,7 @@ class Cell:
 
 
 def sweep(stalls: int, seed: int, connections: tuple[int, ...] = CONNECTIONS) -> int:
-    """Play all cells, both loops side by side; prints what came of it. Returns an exit code."""
+    """Run all cells, two at a time. Print the results and return an exit code."""
     print(f"stalls: seed {seed}, lease {LEASE_S:g} s")
     cells = [Cell(loop, count) for count in connections for loop in LOOPS]
     stop = threading.Event()
@@ -86,10 +85,10 @@ def sweep(stalls: int, seed: int, connections: tuple[int, ...] = CONNECTIONS) ->
                     thread.join(30)
             for cell in pair:
                 print(cell.line(), flush=True)
-    return 130 if interrupted else _tell(cells, seed)
+    return 130 if interrupted else _summarize(cells, seed)
 
 
-def _tell(cells: list[Cell], seed: int) -> int:
+def _summarize(cells: list[Cell], seed: int) -> int:
     false = [text for cell in cells for text in cell.false]
     troubles = [text for cell in cells for text in cell.troubles]
     for text in (*false[:10], *troubles):
@@ -106,18 +105,19 @@ def _play(cell: Cell, stalls: int, seed: str, folder: Path, stop: threading.Even
     repeats = 0
     try:
         while cell.stalls < stalls and not stop.is_set():
-            good = _life(cell, stalls, rng, folder, stop)
+            good = _stall_one_server(cell, stalls, rng, folder, stop)
             repeats = 0 if good else repeats + 1
             if repeats > REPEATS_MAX:
                 cell.troubles.append(f"{cell.loop}: this machine does not keep heartbeats in time")
                 return
-    except Exception as error:  # noqa: BLE001  (whatever it is, it is told)
+    except Exception as error:  # noqa: BLE001 (it is reported)
         cell.troubles.append(f"{cell.loop}: {type(error).__name__}: {error}")
 
 
-def _life(cell: Cell, stalls: int, rng: random.Random, folder: Path, stop: threading.Event) -> bool:
-    """A server and its nodes, until there are enough stalls or somebody was given up. False: no stall
-    was good."""
+def _stall_one_server(
+    cell: Cell, stalls: int, rng: random.Random, folder: Path, stop: threading.Event
+) -> bool:
+    """Stall one server until the count is reached or a node expires. Return True on progress."""
     name = f"{cell.loop}-{cell.connections}"
     before = cell.stalls
     with Cluster(folder) as cluster:

@@ -1,4 +1,4 @@
-"""Short forms of `make chaos` and `make chaos-stall`, and the parts whose faults would hide those of others."""
+"""Short forms of both campaigns, and tests of the harness, whose bugs could hide real ones."""
 
 import json
 import random
@@ -20,41 +20,38 @@ from tests.kit.gauges import percentile
 from tests.kit.processes import execute
 
 RUN_S = 110.0
-"""For about 45 s of faults and what is before and after them."""
+"""This allows for 45 s of faults, the setup and the checks."""
 
 
 def _run(*arguments: str) -> str:
-    """The campaign's output; it must be good."""
+    """Run a campaign that must succeed, and return its output."""
     done = execute(sys.executable, "-m", "tests.chaos", *arguments, timeout_s=RUN_S)
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-3000:]
     return done.stdout
 
 
 @pytest.mark.root
-def test_thirty_faults_and_what_clients_saw_is_still_right() -> None:
+def test_histories_are_correct_after_thirty_faults() -> None:
     missing = rig.missing()
     if missing is not None:
         pytest.skip(missing)
-    told = _run(
+    output = _run(
         "--faults", "30", "--minutes", "0.75", "--clients", "16", "--no-agents", "--any-speed",
         "--states", "sqlite", "memory",
     )  # fmt: skip
-    assert "0 keys undecided, 0 violations, 0 stuck, 0 troubles" in told
-    counted = re.search(r"(\d+) faults in .* (\d+) operations", told)
+    assert "0 keys undecided, 0 violations, 0 stuck, 0 troubles" in output
+    counted = re.search(r"(\d+) faults in .* (\d+) operations", output)
     assert counted is not None
     assert int(counted[1]) > 5
     assert int(counted[2]) > 100
 
 
-def test_s32_nobody_expires_because_the_server_was_stopped() -> None:
-    told = _run("--stalls", "24")
-    assert "24 stalls, 0 false expiries" in told
+def test_s32_no_session_expires_because_the_server_was_paused() -> None:
+    output = _run("--stalls", "24")
+    assert "24 stalls, 0 false expiries" in output
 
 
-# --- recording --------------------------------------------------------------------------------
-
-
-def test_what_was_begun_and_not_ended_has_an_unknown_outcome(tmp_path: Path) -> None:
+def test_an_operation_without_an_end_has_an_unknown_outcome(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "c.ops", "c", "r")
     first = recorder.begin("put", "k", {"value": "a"}, epoch=1)
     recorder.end(first, True, {"revision": 4})
@@ -66,7 +63,7 @@ def test_what_was_begun_and_not_ended_has_an_unknown_outcome(tmp_path: Path) -> 
     assert (cut["ok"], cut["end_s"], cut["args"]) == (None, None, {"minted": "f"})
 
 
-def test_a_line_that_was_cut_off_is_as_if_it_had_not_been_written(tmp_path: Path) -> None:
+def test_an_incomplete_line_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "c.ops"
     recorder = Recorder(path, "c", "r")
     recorder.end(recorder.begin("get", "k", {}, epoch=1), True, {"value": None})
@@ -75,7 +72,7 @@ def test_a_line_that_was_cut_off_is_as_if_it_had_not_been_written(tmp_path: Path
     assert only["end_s"] is None
 
 
-def test_s29_what_was_asked_without_a_connection_may_have_met_a_later_server(
+def test_s29_a_request_without_a_connection_may_reach_a_later_server(
     tmp_path: Path,
 ) -> None:
     recorder = Recorder(tmp_path / "c.ops", "c", "r")
@@ -89,23 +86,20 @@ def test_s29_what_was_asked_without_a_connection_may_have_met_a_later_server(
     assert all("connected" not in json.dumps(row) for row in rows)
 
 
-def test_a_place_is_read_as_it_was_written_and_not_while_it_is(tmp_path: Path) -> None:
+def test_a_slot_is_not_read_during_a_write(tmp_path: Path) -> None:
     board = Board(tmp_path / "board", 3)
     there = Place(7, 2, 1, 4, 10.5, 11.5)
-    Board(tmp_path / "board").post(1, there)
-    assert [board.look(slot) for slot in range(3)] == [NOWHERE, there, NOWHERE]
-    with open(tmp_path / "board", "r+b") as file:  # as a process that is killed in the middle
+    Board(tmp_path / "board").write(1, there)
+    assert [board.read(slot) for slot in range(3)] == [NOWHERE, there, NOWHERE]
+    with open(tmp_path / "board", "r+b") as file:  # Act like a process that is killed in a write.
         file.seek(64)
         file.write(bytes([3]))
-    assert board.look(1) == NOWHERE
-
-
-# --- measuring --------------------------------------------------------------------------------
+    assert board.read(1) == NOWHERE
 
 
 @pytest.fixture
 def crew(tmp_path: Path) -> Iterator[Crew]:
-    """Four members, none of which is a process."""
+    """Provide a crew of four members without processes."""
     path = tmp_path / "board"
     made = Crew(
         run="r", number=1, size=4, min_nodes=2, lease_s=2.0, first_slot=0, rng=random.Random(1),
@@ -117,26 +111,26 @@ def crew(tmp_path: Path) -> Iterator[Crew]:
     made.board.close()
 
 
-def test_a_run_is_together_when_all_sound_members_have_passed_a_barrier_of_one_generation(
+def test_a_run_has_recovered_when_all_healthy_members_pass_one_barrier(
     crew: Crew,
 ) -> None:
     for slot in range(4):
-        crew.board.post(slot, Place(1, 5, slot, 4, 10.0 + slot / 10, 12.0 + slot))
+        crew.board.write(slot, Place(1, 5, slot, 4, 10.0 + slot / 10, 12.0 + slot))
     assert crew.together(9.0) == 15.0
     assert crew.together(10.2) is None, "two of them came to it before"
-    crew.board.post(0, Place(1, 6, 0, 3, 20.0, 21.0))
+    crew.board.write(0, Place(1, 6, 0, 3, 20.0, 21.0))
     assert crew.together(9.0) is None, "one is elsewhere"
-    crew.members[0].sound = False
+    crew.members[0].healthy = False
     assert crew.together(9.0) == 15.0
     for member in crew.members[:3]:
-        member.sound = False
+        member.healthy = False
     assert crew.together(9.0) is None, "fewer than the minimum"
 
 
-def test_times_are_taken_unless_another_fault_came_meanwhile(crew: Crew) -> None:
+def test_a_recovery_is_timed_unless_faults_overlap(crew: Crew) -> None:
     meter = Meter(threading.Event(), 10)
     for slot in range(4):
-        crew.board.post(slot, Place(1, 5, slot, 4, 10.0, 12.5))
+        crew.board.write(slot, Place(1, 5, slot, 4, 10.0, 12.5))
     meter.measure([crew], 10.0, "loss", "a test")
     assert meter.times["loss"] == [2.5]
     assert meter.net_times["loss"] == [2.5]
@@ -148,7 +142,7 @@ def test_times_are_taken_unless_another_fault_came_meanwhile(crew: Crew) -> None
     assert (meter.times["loss"], meter.untimed) == ([2.5], 1)
 
 
-def test_a_fault_to_all_waits_until_no_run_has_one_of_its_own() -> None:
+def test_a_server_fault_waits_for_the_faults_of_runs() -> None:
     gate = Gate(threading.Event())
     done = threading.Event()
 

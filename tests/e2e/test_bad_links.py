@@ -120,4 +120,4 @@ def test_b14ab_agents_live_through_broken_connections(cluster: Cluster, fault: s
         lost = re.findall(r"connection to .* lost: ", agent.log)
         back = re.findall(r"connection to .* restored after [\d.]+ s", agent.log)
         assert back, "each reconnect is logged with the time it took"
-        assert 0 <= len(lost) - len(back) <= 1, "and once for each loss"
+        assert 0 <= len(lost) - len(back) <= 1, "each loss is logged once"

@@ -50,7 +50,7 @@ def test_b02a_a_name_that_appears_later_is_found_within_seconds(cluster: Cluster
     agents = cluster.agents(2, f"late.test:{server.port}", "b02a", "2", "hold", prefix=names.prefix)
     for agent in agents:
         agent.logs("name lookup failed")
-    stays(lambda: not server.runs(), cluster.quiet_s(10, 1), "nobody is there")
+    stays(lambda: not server.runs(), cluster.quiet_s(10, 1), "no agent has connected")
     names.add("late.test")
     server.live("b02a", 2, 3)
     for agent in agents:
@@ -245,7 +245,8 @@ def test_b06c_a_killed_server_with_clients_is_back_on_its_port_at_once(cluster: 
 @pytest.mark.root
 def test_b06d_the_server_starts_without_ipv6(cluster: Cluster) -> None:
     need_root("unshare", "ip", "sysctl")
-    command = 'ip link set lo up && sysctl -q net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.default.disable_ipv6=1 && exec "$@"'
+    command = "ip link set lo up && sysctl -q net.ipv6.conf.all.disable_ipv6=1 "
+    command += 'net.ipv6.conf.default.disable_ipv6=1 && exec "$@"'
     server = cluster.server(prefix=["unshare", "--net", "sh", "-c", command, "sh"])
     assert "level=error" not in server.log
     assert server.ready["host"] == "127.0.0.1"

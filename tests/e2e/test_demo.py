@@ -47,8 +47,8 @@ def test_the_demo_loses_a_node_goes_on_and_finishes(cluster: Cluster) -> None:
         r"node-1 SIGKILL to the agent and the worker of rank 0, pids \d+ and \d+", words
     )
     # The broken collective may kill the survivor's worker before the reconnect grace ends.
-    told = r"generation 1 ended: node-(1 on \S+ \(group rank 0\) was lost|2 on .* rejoined): "
-    assert re.search(told, words)
+    cause = r"generation 1 ended: node-(1 on \S+ \(group rank 0\) was lost|2 on .* rejoined): "
+    assert re.search(cause, words)
     assert "node-1 is lost: its connection closed" in words
     assert "generation 2: node-2 is rank 0 (" in words
     assert "generation 3: node-2 is rank 0, node-3 is rank 1 (" in words
@@ -71,7 +71,7 @@ def test_the_demo_loses_a_node_goes_on_and_finishes(cluster: Cluster) -> None:
     # The timeline has a row with times for each step.
     timeline = output[output.index("TIMELINE") :]
     assert len(re.findall(r" \d+\.\d\d s +\d+\.\d s", timeline)) == 11, timeline
-    assert "\x1b" not in output, "colours are for terminals"
+    assert "\x1b" not in output, "only terminals get colors"
 
 
 @pytest.mark.parametrize(

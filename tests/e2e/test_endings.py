@@ -96,7 +96,7 @@ def test_b39c_all_terminated_at_once_end_without_restarts(cluster: Cluster) -> N
         assert agent.starts == 1
         assert len(agent.events("saved")) == 1
         assert "rdzv/torch/handler.py" not in agent.log
-    until(lambda: not server.members("b39c"), 3, "nobody is left")
+    until(lambda: not server.members("b39c"), 3, "no member is left")
 
 
 def test_a_failure_during_the_exit_barrier_ends_both_nodes_quickly(cluster: Cluster) -> None:

@@ -90,12 +90,12 @@ def test_b22a_a_new_process_with_the_node_id_replaces_a_frozen_one(cluster: Clus
     cluster.node(server, "b22", min_nodes=2, name="n2", node_id="n2").joined(2)
     assert server.log_lines("node_superseded"), "it did not wait for the lease to expire"
     generation = server.generation("b22")
-    stays(lambda: server.generation("b22") == generation, cluster.quiet_s(10, 1), "settled")
+    stays(lambda: server.generation("b22") == generation, cluster.quiet_s(10, 1), "it is stable")
     proxy.drop()
     stays(
         lambda: server.generation("b22") == generation and len(server.members("b22")) == 2,
         cluster.quiet_s(8, 2),
-        "the late close removes nobody",
+        "the late close removes no member",
     )
     fenced = frozen.wait_for("refused")
     assert fenced["error"] == "Fenced"

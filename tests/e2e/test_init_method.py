@@ -29,7 +29,7 @@ def test_four_processes_meet_and_every_kind_of_group_works(cluster: Cluster) -> 
     assert sorted(row["rank"] for row in inits) == [0, 1, 2, 3]
     assert {(row["world"], row["generation"]) for row in inits} == {(4, 1)}
     for process in processes:
-        assert "ended" not in process.log, "nothing to worry about"
+        assert "ended" not in process.log, "a normal finish causes no warning"
     assert len({p.wait_for("ddp")["weight"] for p in processes}) == 1
     run = server.status("job")
     assert run.ended is not None

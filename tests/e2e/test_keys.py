@@ -57,7 +57,7 @@ def test_b23_runs_share_no_keys_or_barriers(cluster: Cluster) -> None:
     assert not runs["failure"][0].outcome(held[1])["good"]
     server.logged("frame_too_large")
     steady = runs["steady"]
-    stays(lambda: server.arrived("steady", "b") == 1, cluster.quiet_s(60, 3), "run 5 waits on")
+    stays(lambda: server.arrived("steady", "b") == 1, cluster.quiet_s(60, 3), "it still waits")
     for scope in SCOPES:
         assert steady[0].ask("check", keys=["k"], scope=scope)["value"] is False
     last = steady[1].start("barrier", name="b", timeout=150)
@@ -79,7 +79,7 @@ def test_b26_short_runs_leave_nothing_behind(cluster: Cluster) -> None:
     server = cluster.server("--run-keep", "10s" if cluster.full else "2s", "--log-level", "warning")
     each, batch = (667, 29) if cluster.full else (60, 20)
     short_runs(cluster, server, "close", range(20))
-    until(lambda: not server.runs(), 30, "what is allocated once is allocated")
+    until(lambda: not server.runs(), 30, "the warm-up runs are gone")
     before = server.rss_bytes()
     for first in range(0, each, batch):
         for kind in ("close", "kill", "half"):

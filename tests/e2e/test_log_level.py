@@ -40,7 +40,7 @@ def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_p
     line = server.reload("reload_failed")
     assert f"log level file {path}: 'loud' is no level" in line
     assert "what was there before stays in force" in line
-    assert server.run("levels") is not None, "it serves on"
+    assert server.run("levels") is not None, "it keeps serving"
 
     path.unlink()
     assert "was=warning now=info" in server.reload("log_level")

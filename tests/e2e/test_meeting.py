@@ -58,11 +58,11 @@ def test_b33_a_member_that_retries_counts_once_and_a_stranger_not_at_all(cluster
         stays(lambda: server.arrived("b33", "b") == 2, 2.0, "c1 twice and c2 are two of three")
         assert not c1.ended(arrivals[0])
         assert not c2.ended(arrivals[1])
-        told_at = time.monotonic()
+        arrived_at = time.monotonic()
         arrivals.append(c3.start("barrier", name="b", timeout=60))
         lines = [n.outcome(a) for n, a in zip((c1, c2, c3), arrivals, strict=True)]
     assert all(line["good"] and line["round"] == 1 for line in lines)
-    assert all(line["at"] >= told_at for line in lines), "nobody before c3 came"
+    assert all(line["at"] >= arrived_at for line in lines), "the barrier waited for c3"
     assert {1, 2} <= set(seen)
     assert server.generation("b33") == 1
 
@@ -99,7 +99,7 @@ def test_b34a_a_timeout_names_who_is_missing_and_when_it_was_heard(cluster: Clus
         assert re.search(r"rank 2\b.*alive, last heard [\d.]+ s ago", line["message"])
         assert not any(f"{node.name}," in line["message"] for node in nodes)
     assert max(line["took"] for line in lines) > 2.9, "the timeout runs from the first arrival"
-    assert len({line["message"] for line in lines}) == 1, "one decision"
+    assert len({line["message"] for line in lines}) == 1, "all get the same error"
     assert server.generation("b34a") == 1, "a barrier that failed ends no generation"
     (logged,) = server.log_lines("barrier_failed")
     assert missing.name in logged
@@ -156,7 +156,7 @@ def test_a_paused_worker_loses_its_wait_but_not_its_generation(cluster: Cluster)
     server.wait_for_arrivals("pause", "alone", 1)
     os.kill(pid, signal.SIGSTOP)
     try:
-        until(lambda: not server.arrived("pause", "alone"), 4 * LEASE_S, "the server gives it up")
+        until(lambda: not server.arrived("pause", "alone"), 4 * LEASE_S, "its session expires")
     finally:
         os.kill(pid, signal.SIGCONT)
     succeed(agents)

@@ -62,7 +62,7 @@ def test_b35a_a_late_id_reaches_all_ranks_at_once(cluster: Cluster, tmp_path: Pa
     stays(
         lambda: not any(n.events("ids", "failed") for n in nodes),
         cluster.quiet_s(20, 2),
-        "nobody has an id or an error",
+        "all ranks still wait",
     )
     go.touch()
     assert same_ids(nodes) == fingerprint([made_up(1, 128)])
@@ -109,9 +109,9 @@ def test_b35c_a_second_writer_is_refused(cluster: Cluster) -> None:
     comm(nodes, mint=MADE_UP, ring=False, ready=False)
     shown = same_ids(nodes)
     for rank in (0, 1):
-        told = nodes[1].ask("put", group="dp", rank=rank, seed=2, size=128)
-        assert told["error"] == "DuplicateId"
-        assert "the first one counts" in told["message"]
+        reply = nodes[1].ask("put", group="dp", rank=rank, seed=2, size=128)
+        assert reply["error"] == "DuplicateId"
+        assert "the first one counts" in reply["message"]
     comm(nodes[2:], nranks=3, ring=False, ready=False)
     assert nodes[2].wait_for("ids", count=2)["fingerprint"] == shown
 
@@ -121,8 +121,8 @@ def test_b35d_client_and_server_refuse_an_id_of_127_bytes(cluster: Cluster, tmp_
     go = tmp_path / "go"
     comm(nodes, mint={"seed": 1, "size": 127}, mint_when=str(go), ring=False, ready=False)
     nodes[0].wait_for("minting")
-    told = nodes[0].ask("put", group="dp", rank=0, seed=1, size=127)
-    assert "128 bytes, this one has 127" in told["message"]
+    reply = nodes[0].ask("put", group="dp", rank=0, seed=1, size=127)
+    assert "128 bytes, this one has 127" in reply["message"]
     go.touch()
     assert "mint returned 127 bytes" in nodes[0].wait_for("failed")["message"]
     for node in nodes[1:]:

@@ -102,4 +102,4 @@ def _scaled(cluster: Cluster, agents: list[Agent], generation: int) -> None:
     server.live("b44", len(agents), 10, above=generation - 1)
     rows = in_world(agents, len(agents), event="gloo")
     assert len({(row["MASTER_ADDR"], row["MASTER_PORT"]) for row in rows}) == 1
-    stays(lambda: server.generation("b44") == generation, cluster.quiet_s(5, 1.5), "no further one")
+    stays(lambda: server.generation("b44") == generation, cluster.quiet_s(5, 1.5), "it is stable")

@@ -29,7 +29,7 @@ def trio(cluster: Cluster, server: Server, run: str, **options: Any) -> list[Nod
     return cluster.world(server, run, 3, **{"min_nodes": 2, "max_nodes": 3} | options)
 
 
-def back(server: Server, run: str, count: int, timeout_s: float) -> None:
+def wait_for_reconnects(server: Server, run: str, count: int, timeout_s: float) -> None:
     """Wait until `count` participants have reconnected."""
 
     def states() -> list[str]:
@@ -42,7 +42,7 @@ def back(server: Server, run: str, count: int, timeout_s: float) -> None:
     )
 
 
-def said(agent: Agent, what: str) -> int:
+def count_lines(agent: Agent, what: str) -> int:
     """Count the agent's log lines about its connection that contain a text."""
     return sum("connection to" in line and what in line for line in agent.log.splitlines())
 
@@ -67,11 +67,11 @@ def test_b13_training_survives_a_server_kill_and_can_scale_up(cluster: Cluster) 
         )
         server.start()
         status = server.live("b13", 3, 5)
-        back(server, "b13", 3, 5)
+        wait_for_reconnects(server, "b13", 3, 5)
         assert status.fence == first
         for agent in agents:
-            until(lambda a=agent, n=times: said(a, "restored") == n, 5, "it says so")  # type: ignore[misc]
-            assert said(agent, "lost:") == times, agent.log
+            until(lambda a=agent, n=times: count_lines(a, "restored") == n, 5, "it is back")  # type: ignore[misc]
+            assert count_lines(agent, "lost:") == times, agent.log
     assert {agent.name: agent.worker_pids() for agent in agents} == pids
     assert [agent.starts for agent in agents] == [1, 1, 1]
     assert {agent.events("start")[0]["TORCHELASTIC_RESTART_COUNT"] for agent in agents} == {"0"}
@@ -112,7 +112,7 @@ def test_collectives_survive_the_loss_of_the_store_on_the_server(cluster: Cluste
     old = {agent.last("start")["MASTER_PORT"] for agent in agents}
     server.restart()
     server.live("served", 2, 5)
-    back(server, "served", 2, 5)
+    wait_for_reconnects(server, "served", 2, 5)
     steps = [len(agent.events("step")) for agent in agents]
     for agent, done in zip(agents, steps, strict=True):
         agent.in_world(2, event="step", above=done + 10)
@@ -150,7 +150,7 @@ def test_b13_a_node_that_started_during_an_outage_joins_afterwards(cluster: Clus
     nodes = trio(cluster, server, "came", **room)
     server.kill()
     nodes.append(cluster.node(server, "came", min_nodes=2, name="n4", **room))
-    until(lambda: nodes[-1].events("started"), 10, "it is up, and finds nobody")
+    until(lambda: nodes[-1].events("started"), 10, "it has started without a server")
     stays(lambda: not nodes[-1].events("refused"), 0.5, "it keeps trying")
     server.start()
     fences = {node.joined(4, above=1)["fence"] for node in nodes}
@@ -165,7 +165,7 @@ def test_b13_sessions_are_not_reused_after_two_restarts(cluster: Cluster) -> Non
     nodes = trio(cluster, server, "twice", **room)
     for _ in range(2):
         server.restart()
-        back(server, "twice", 3, 10)
+        wait_for_reconnects(server, "twice", 3, 10)
     nodes.append(cluster.node(server, "twice", min_nodes=2, name="n4", **room))
     rows = joined(nodes, 4, above=1)
     assert sorted(row["rank"] for row in rows) == [0, 1, 2, 3]
@@ -194,7 +194,7 @@ def test_b13_barriers_and_waits_in_progress_are_completed_after_a_kill(cluster: 
     assert n1.ask("barrier", name="alone", timeout=0.1)["error"] == "BarrierTimeout"
 
     server.restart()
-    back(server, "waits", 3, 10)
+    wait_for_reconnects(server, "waits", 3, 10)
     assert server.arrived("waits", "meet") == 2
     assert not n1.events("outcome")
     assert n3.ask("get", key="before")["value"] == "kept"
@@ -241,7 +241,7 @@ def test_b13d_l12_waits_survive_a_graceful_restart(
         worlds[i].kv.check(["x"])
 
     assert server.stop(STOPPED_S) == 0
-    until(lambda: caplog.text.count("shutting down") == size, 5, "all are told")
+    until(lambda: caplog.text.count("shutting down") == size, 5, "all clients log the shutdown")
     assert not any(end.done() for end in ends)
 
     server.start()
@@ -401,7 +401,7 @@ def test_s28_a_full_disk_delays_writes_and_loses_no_node(cluster: Cluster) -> No
     stays(
         lambda: not any(node.ended(tag) for node, tag in waiting) and "node_lost" not in server.log,
         3 * 1,
-        "for three leases nothing is acknowledged, and nobody is lost",
+        "no write is acknowledged and no node is lost for three leases",
     )
     seen = n2.ended(read)
     assert seen is None or seen["value"] == "old", "what is not stored cannot be read"
@@ -441,7 +441,7 @@ def test_s28_a_node_survives_a_reconnect_while_the_disk_is_full(cluster: Cluster
     server.logged("storage_failed")
     proxy.drop()
     nodes[1].logs("lost:")
-    stays(lambda: "node_lost" not in server.log, 3 * 1, "it is not lost for that")
+    stays(lambda: "node_lost" not in server.log, 3 * 1, "the node is not lost")
     disk.make_room()
     assert nodes[0].outcome(tag)["good"]
     nodes[1].logs("restored after")

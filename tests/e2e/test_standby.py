@@ -130,7 +130,7 @@ def test_s30_a_paused_leader_steps_down_without_serving(cluster: Cluster, store:
         until(
             lambda: len(first.log_lines("standby")) == 1, PATIENCE_S, "it stands by for the other"
         )
-        assert first.log_lines("node_resumed") == seen_by, "nobody was served by it"
+        assert first.log_lines("node_resumed") == seen_by, "the old leader served no client"
         assert not old.ended
         assert not new.ended
     assert store.ctl("get", "/rdzv/test/leader", "--print-value-only") == second.endpoint

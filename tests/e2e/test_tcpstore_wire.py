@@ -140,7 +140,7 @@ SAME: dict[str, Case] = {
     "wait: a key twice": case(("a", wait(b"/a", b"/a")), ("b", set_(b"/a", b""))),
     "wait: a key that comes and goes": case(
         ("a", wait(b"/a", b"/b")), ("b", set_(b"/a", b"") + delete(b"/a")), ("b", set_(b"/b", b""))),
-    "wait: get and delete wake nobody": case(("a", wait(b"/a")), ("b", get(b"/a") + delete(b"/a"))),
+    "wait: get and delete wake no client": case(("a", wait(b"/a")), ("b", get(b"/a") + delete(b"/a"))),
     "wait: for one's own set": alone(wait(b"/a"), set_(b"/a", b"")),
     "wait: for one's own set, in one piece": alone(wait(b"/a") + set_(b"/a", b"")),
     "wait: for one's own add, in one piece": alone(wait(b"/a") + add(b"/a", 7)),
@@ -161,12 +161,12 @@ SAME: dict[str, Case] = {
     "queue: an empty value": alone(push(b"/q", b"") + pop(b"/q")),
     "queue: present while filled": alone(
         check(b"/q") + push(b"/q", b"1") + check(b"/q") + wait(b"/q") + pop(b"/q") + check(b"/q")),
-    "queue: is no key": alone(push(b"/q", b"1") + get(b"/q") + delete(b"/q") + multi_get(b"/q") + length(b"/q")),
+    "queue: is not a key": alone(push(b"/q", b"1") + get(b"/q") + delete(b"/q") + multi_get(b"/q") + length(b"/q")),
     "queue: beside a key": alone(set_(b"/q", b"k") + push(b"/q", b"1") + delete(b"/q") + check(b"/q")),
     "queue: one push, one waiter": case(
         ("a", wait(b"/q")), ("b", wait(b"/q")), ("c", push(b"/q", b"1")), ("c", push(b"/q", b"2"))),
     "queue: a set wakes its waiters too": case(("a", wait(b"/q")), ("b", wait(b"/q")), ("c", set_(b"/q", b""))),
-    "queue: who waits for more as well takes no push from others": case(
+    "queue: a wait for more keys takes no push from others": case(
         ("a", wait(b"/q", b"/k")), ("b", wait(b"/q")), ("c", push(b"/q", b"1"))),
     # barriers
     "barrier: of two": case(("a", barrier(b"/b", 2)), ("b", barrier(b"/b", 2)), ("c", barrier(b"/b", 2))),
@@ -206,7 +206,7 @@ OURS: dict[str, tuple[Case, list[Reads]]] = {
         case(("A", HELLO[:2]), ("A", HELLO[2:] + ping(7))), [{}, {"A": b"\x07\0\0\0"}]),
     "without a hello it is closed at once": (case(("A", ping(7))), [{"A": CLOSED}]),
     "with a wrong hello too": (case(("A", b"\0\xde\xad\xbe\xef")), [{"A": CLOSED}]),
-    "who was woken by a push and waits elsewhere hears nothing of the next push": (
+    "a push does not wake a former waiter": (
         case(("a", wait(b"/q")), ("b", push(b"/q", b"1")), ("a", pop(b"/q") + wait(b"/x")),
              ("b", push(b"/q", b"2"))),
         [{}, {"a": YES}, {"a": QUEUE_1}, {}]),
@@ -343,16 +343,16 @@ def sorted_keys(reads: list[Reads]) -> list[Reads]:
 
 @pytest.mark.parametrize("script", SAME.values(), ids=SAME)
 def test_replies_match_those_of_torch(ours: Player, theirs: Player, script: Case) -> None:
-    seen, meant = ours.play(script), theirs.play(script)
-    assert any(meant), "nothing to compare"
+    seen, expected = ours.play(script), theirs.play(script)
+    assert any(expected), "nothing to compare"
     if script.sorted:
-        seen, meant = sorted_keys(seen), sorted_keys(meant)
-    assert seen == meant
+        seen, expected = sorted_keys(seen), sorted_keys(expected)
+    assert seen == expected
 
 
-@pytest.mark.parametrize(("script", "meant"), OURS.values(), ids=OURS)
+@pytest.mark.parametrize(("script", "expected"), OURS.values(), ids=OURS)
 def test_quirks_are_not_copied(
-    ours: Player, theirs: Player, script: Case, meant: list[Reads]
+    ours: Player, theirs: Player, script: Case, expected: list[Reads]
 ) -> None:
-    assert ours.play(script) == meant
-    assert theirs.play(script) != meant, "no accident any more: move the case to SAME"
+    assert ours.play(script) == expected
+    assert theirs.play(script) != expected, "torch has changed; move the case to SAME"

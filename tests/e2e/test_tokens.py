@@ -96,7 +96,8 @@ def test_token_new_makes_a_master_token_and_a_run_token(cluster: Cluster) -> Non
     folder = cluster.folder / leaks.HOME
     folder.mkdir()
     command = f"{sys.executable} -m rdzv"
-    script = f"umask 022; {command} token new > token && {command} --token-file token token new --run job > job"
+    script = f"umask 022; {command} token new > token && "
+    script += f"{command} --token-file token token new --run job > job"
     subprocess.run(["sh", "-c", script], cwd=folder, check=True, timeout=60)
     for name in ("token", "job"):
         assert (folder / name).stat().st_mode & 0o777 == 0o600
@@ -143,7 +144,7 @@ def test_both_tokens_are_valid_only_during_a_rotation(cluster: Cluster, guarded:
     assert "not in force" in late.stderr
     server.credentials = Credentials(token_file=str(new_file))
     run = server.status("job")
-    assert run.participants == 1, "who is in stays in"
+    assert run.participants == 1, "existing members stay"
 
 
 def test_a_node_takes_the_new_token_when_it_reconnects(cluster: Cluster, guarded: Guarded) -> None:
@@ -205,7 +206,13 @@ def test_t2_the_worker_store_admits_only_addresses_of_nodes(cluster: Cluster) ->
         conf=conf,
     )
     row = agent.in_world(1, event="gloo")
-    knock = f"import socket, sys; s = socket.create_connection((sys.argv[1], int(sys.argv[2])), 5); s.sendall({HELLO!r} + b'\\x07\\x02\\0\\0\\0'); s.settimeout(5); print(s.recv(4) or 'closed')"
+    knock = f"""
+import socket, sys
+s = socket.create_connection((sys.argv[1], int(sys.argv[2])), 5)
+s.sendall({HELLO!r} + b'\\x07\\x02\\0\\0\\0')
+s.settimeout(5)
+print(s.recv(4) or 'closed')
+"""
     to = (row["MASTER_ADDR"], row["MASTER_PORT"])
 
     def knocks(prefix: list[str]) -> str:

@@ -82,7 +82,7 @@ def test_s34_b13_jobs_survive_a_protocol_and_schema_upgrade(cluster: Cluster, wa
     all_speak(server, 2)
     (line,) = server.log_lines("state_migrated")
     assert "was=2 now=3" in line
-    assert all(row.client.endswith(MIGRATED) for row in server.members(RUN)), "sessions of before"
+    assert all(row.client.endswith(MIGRATED) for row in server.members(RUN)), "they were migrated"
 
     last = nodes[0].start("barrier", name="across", payload="now1", timeout=30)
     ends = [n.outcome(tag) for n, tag in zip(nodes, [last, *early], strict=True)]
@@ -95,8 +95,8 @@ def test_s34_b13_jobs_survive_a_protocol_and_schema_upgrade(cluster: Cluster, wa
     assert " · protocol 1 to 2 (1 with this client) · " in shown
     assert "protocol 1 (now1, now2) · 1 × rdzv" in shown
     document = json.loads(server.rdzv("status", RUN, "-o", "json").stdout)
-    told = document["server"]
-    assert (told["protocol_min"], told["protocol"], told["protocol_spoken"]) == (1, 2, 1)
+    about = document["server"]
+    assert (about["protocol_min"], about["protocol"], about["protocol_spoken"]) == (1, 2, 1)
     versions = {row["name"]: row["protocol"] for row in document["runs"][0]["members"]}
     assert versions == {"now1": 1, "now2": 1, "next": 2}
 
@@ -126,7 +126,7 @@ def test_an_old_server_refuses_an_upgraded_schema(cluster: Cluster) -> None:
     line = refusal("--data-dir", str(folder))
     assert f"{folder}/rdzv.db has schema version 3, and this server knows versions up to 2" in line
     server.start()
-    assert server.ready["epoch"] == epoch, "the later server goes on as if nothing had been"
+    assert server.ready["epoch"] == epoch, "the refusal did not change the state"
 
 
 def test_s2_a_copy_from_before_an_upgrade_goes_on_in_a_new_epoch(cluster: Cluster) -> None:

@@ -80,7 +80,7 @@ def test_probes_are_answered_during_a_flood(cluster: Cluster, opening: bytes) ->
         for _ in range(5):
             with socket.socket() as probe:
                 probe.settimeout(PATIENCE_S)
-                # The handshake ends with the request, so a busy machine cannot make the probe look idle.
+                # The handshake ends with the request, so the probe never looks idle.
                 probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
                 probe.connect(("127.0.0.1", port))
                 probe.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")

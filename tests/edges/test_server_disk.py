@@ -20,7 +20,7 @@ from tests.kit.wait import until
 from tests.ports import free_port
 
 
-def told_everywhere_until_healed(server: Server, words: str, heal: Callable[[], None]) -> None:
+def check_outage(server: Server, words: str, heal: Callable[[], None]) -> None:
     """Check that a job waits, that the cause is shown, and that the job resumes after `heal`."""
     with ThreadPoolExecutor(1) as pool:
         try:
@@ -44,7 +44,7 @@ def test_a_hanging_disk_is_reported_like_a_failing_one(cluster: Cluster) -> None
     flags = ("--data-dir", str(cluster.folder / "data"), "--http-port", "0")
     server = cluster.server(*flags, command=roles.command("hanging_server", switch=str(switch)))
     switch.touch()
-    told_everywhere_until_healed(server, "a commit to sqlite has been hanging", switch.unlink)
+    check_outage(server, "a commit to sqlite has been hanging", switch.unlink)
 
 
 @pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
@@ -54,7 +54,7 @@ def test_a_hanging_etcd_is_reported_like_a_failing_one(cluster: Cluster) -> None
     server = cluster.server(*flags, port=free_port())
     (member,) = store.members
     member.signal(signal.SIGSTOP)
-    told_everywhere_until_healed(server, "etcd", lambda: member.signal(signal.SIGCONT))
+    check_outage(server, "etcd", lambda: member.signal(signal.SIGCONT))
     assert "has been hanging" in server.log_lines("storage_failed")[0]
 
 
@@ -108,7 +108,7 @@ def test_the_server_starts_on_a_full_disk_and_goes_on_when_there_is_room(
     with pytest.raises(OSError, match="No space left"):
         (disk / "filler").write_bytes(bytes(4 << 20))
     server = cluster.server(*flags, "--http-port", "0", prefix=prefix)
-    told_everywhere_until_healed(server, "make room", (disk / "filler").unlink)
+    check_outage(server, "make room", (disk / "filler").unlink)
     if before != "never started":
         with Client(server.endpoint, run="kept") as client:
             assert client.kv.get("key") == b"value"
@@ -130,6 +130,14 @@ def test_a_restored_backup_never_repeats_a_fence(cluster: Cluster) -> None:
 
 
 def test_sighup_does_not_end_a_server_that_is_opening_its_state(cluster: Cluster) -> None:
-    program = "from signal import SIG_DFL, SIGHUP, raise_signal, signal\nfrom rdzv_server.cli import main\nfrom rdzv_server.storage.sqlite.store import SqliteStore\nsignal(SIGHUP, SIG_DFL)\nload = SqliteStore.load\nSqliteStore.load = lambda store: raise_signal(SIGHUP) or load(store)\nmain()"
+    program = """
+from signal import SIG_DFL, SIGHUP, raise_signal, signal
+from rdzv_server.cli import main
+from rdzv_server.storage.sqlite.store import SqliteStore
+signal(SIGHUP, SIG_DFL)
+load = SqliteStore.load
+SqliteStore.load = lambda store: raise_signal(SIGHUP) or load(store)
+main()
+"""
     flags = ("--data-dir", str(cluster.folder / "data"))
     job(cluster.server(*flags, command=[sys.executable, "-c", program]).endpoint)

@@ -89,7 +89,15 @@ def test_the_server_starts_without_stdout(tmp_path: Path, streams: str, reason: 
 
 
 def test_warnings_and_tracebacks_do_not_block() -> None:
-    script = "import logging, warnings; from rdzv_server.net import output; output.install(); text = 'x' * 2**20\nwarnings.warn(text); logging.getLogger('asyncio').error(text); raise ValueError(text)"
+    script = """
+import logging, warnings
+from rdzv_server.net import output
+output.install()
+text = 'x' * 2**20
+warnings.warn(text)
+logging.getLogger('asyncio').error(text)
+raise ValueError(text)
+"""
     with subprocess.Popen([sys.executable, "-c", script], stderr=subprocess.PIPE) as process:
         try:
             assert process.wait(PATIENCE_S) == 1

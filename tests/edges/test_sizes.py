@@ -169,7 +169,7 @@ def test_eight_newcomers_with_long_names_are_let_in(
     first = node(server, 0, **rules)
     world = first.join(timeout=PATIENCE_S)
     joins = [pool.submit(node(server, number, **rules).join) for number in range(1, 9)]
-    until(lambda: world.waiting == 8, PATIENCE_S, "the participant is told of eight newcomers")
+    until(lambda: world.waiting == 8, PATIENCE_S, "the participant sees eight newcomers")
     assert first.join(timeout=PATIENCE_S).world_size == 9
     assert all(join.result(PATIENCE_S).world_size == 9 for join in joins)
     status(server, LONG_RUN)

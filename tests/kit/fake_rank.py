@@ -89,10 +89,10 @@ class FakeRank:
             sock.settimeout(self._timeout_s)
             magic, kind, size = HEADER.unpack(_read(sock, HEADER.size))
             if magic != int.from_bytes(self.ids[root][:8], "little") or kind != TYPE_BOOTSTRAP:
-                raise RingError(f"rank {self.rank}: somebody else than its root answered")
-            told = _read(sock, size)
-        (port,) = struct.unpack_from(">H", told, 2)
-        return socket.inet_ntoa(told[4:8]), port
+                raise RingError(f"rank {self.rank}: the answer is not from its root")
+            body = _read(sock, size)
+        (port,) = struct.unpack_from(">H", body, 2)
+        return socket.inet_ntoa(body[4:8]), port
 
     def _close_ring(self, successor: tuple[str, int]) -> int:
         """Pass a hash around the ring. Each rank adds itself, so the hash proves their order."""

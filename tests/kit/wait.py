@@ -14,7 +14,7 @@ TIMEOUT_S = 60.0
 def until(condition: Callable[[], T | None], timeout_s: float, what: str | Callable[[], str]) -> T:
     """Poll a condition until it returns a true value, and return that value.
 
-    `what` describes the condition if the wait fails. Pass a function to show the state at that time.
+    `what` describes the condition if the wait fails. A function can show the state at that time.
     """
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):

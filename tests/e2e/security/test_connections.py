@@ -71,10 +71,10 @@ def test_b24c_a_full_server_keeps_members_and_explains_refusals(cluster: Cluster
             welcome = sum(isinstance(f, Welcome) for f in fates)
             goodbyes = [f for f in fates if isinstance(f, Goodbye)]
             assert welcome <= 256 - RESERVE - 100
-            assert welcome >= 256 - RESERVE - 100 - 4, "all that there is room for"
-            assert len(goodbyes) == 400 - welcome, "nobody is closed without a word"
+            assert welcome >= 256 - RESERVE - 100 - 4, "it uses all the room that it has"
+            assert len(goodbyes) == 400 - welcome, "every refused client gets a goodbye"
             assert {g.code for g in goodbyes} == {ErrorCode.SERVER_BUSY}
-            assert all(g.retry_after_ms for g in goodbyes), "and when to come again"
+            assert all(g.retry_after_ms for g in goodbyes), "each says when to retry"
             assert descriptors(server) <= 256 - RESERVE + 32
             share = CpuShare(server)
             stays(lambda: share.elapsed_s < 1 or share.of_a_core < 0.5, 2, "it does not spin")

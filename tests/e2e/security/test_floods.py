@@ -23,10 +23,8 @@ def _flood(cluster: Cluster, server: Server, op: str, sessions: int, rate: float
     with live_run(cluster, server):
         load: dict[str, Any] = {"sessions": sessions, "rate": rate, "seconds": _seconds(cluster)}
         result = cluster.start("floods:requests", port=server.port, op=op, **load).wait_for("done")
-    print(
-        f"{op}: {sum(result['answered']) / result['seconds']:.0f} answers a second; {result['closed']}"
-    )
-    assert not result["closed"], "it is not read as fast as it writes; that is all"
+    print(result)
+    assert not result["closed"], "a flood is throttled, not closed"
     allowed = BURST + RATE * result["seconds"]
     assert max(result["answered"]) <= allowed * 1.05 + 256, f"more than {RATE} a second"
     answered: list[int] = result["answered"]
@@ -36,7 +34,7 @@ def _flood(cluster: Cluster, server: Server, op: str, sessions: int, rate: float
 def test_l10_one_session_is_throttled_but_never_refused(cluster: Cluster) -> None:
     server = cluster.server()
     (answered,) = _flood(cluster, server, "heartbeat", 1, 20_000)
-    assert answered > BURST, "its burst, and then some"
+    assert answered > BURST, "it is still served after its burst"
 
 
 def test_l10_many_sessions_of_one_run_do_not_delay_another_run(cluster: Cluster) -> None:
@@ -45,13 +43,12 @@ def test_l10_many_sessions_of_one_run_do_not_delay_another_run(cluster: Cluster)
     assert min(answered) > 0, "each of them gets its turn"
 
 
-@pytest.mark.parametrize(
-    "op",
-    [
-        "list", "wait for many",
-        *(pytest.param(op, marks=pytest.mark.full) for op in ("get", "count", "check many", "get many")),
-    ],
-)  # fmt: skip
+FULL = [
+    pytest.param(op, marks=pytest.mark.full) for op in ("get", "count", "check many", "get many")
+]
+
+
+@pytest.mark.parametrize("op", ["list", "wait for many", *FULL])
 def test_l10_expensive_requests_do_not_delay_another_run(cluster: Cluster, op: str) -> None:
     """T14: Each request reads up to 16,384 keys, or needs an error message."""
     server = cluster.server()

@@ -89,9 +89,7 @@ def test_frame_bombs_hold_no_memory_and_cause_no_delay(cluster: Cluster) -> None
                 peer.send(length(limits.FRAME_BYTES_MAX_HELLO) + part)
             grown = rss_mib(server) - before
         print(f"{grown:.1f} MiB more")
-        assert grown < 3, (
-            "one small frame for each that is open, and nothing of those that are closed"
-        )
+        assert grown < 3, "it holds only one small frame for each open connection"
 
 
 HELLO_HEAD = b"\x94\x01\x01\xaahello_node"

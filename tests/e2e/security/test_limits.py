@@ -36,17 +36,17 @@ def test_t15_an_invalid_name_opens_no_session(cluster: Cluster, field: str) -> N
 def test_names_inside_a_run_are_validated_too(cluster: Cluster) -> None:
     """T15: This covers barriers and expected nodes. Keys are only limited in length."""
     server = cluster.server()
-    with world(server, "r", 1) as ((node,), (told,)):
+    with world(server, "r", 1) as ((node,), (joined,)):
         for text in (*STRANGE.values(), LONG, ""):
-            ask = msg.Barrier(fence=told.fence, name=text, timeout_ms=0)
+            ask = msg.Barrier(fence=joined.fence, name=text, timeout_ms=0)
             assert node.refused(ask).code == ErrorCode.MALFORMED
             assert node.refused(join(1, expected_nodes=[text])).code == ErrorCode.MALFORMED
         key = "k" * (limits.KEY_CHARS_MAX + 1)
         assert (
-            node.refused(msg.KvSet(fence=told.fence, key=key, value=b"")).code
+            node.refused(msg.KvSet(fence=joined.fence, key=key, value=b"")).code
             == ErrorCode.MALFORMED
         )
-        node.expect(msg.KvSet(fence=told.fence, key=key[1:], value=b""), msg.Done)
+        node.expect(msg.KvSet(fence=joined.fence, key=key[1:], value=b""), msg.Done)
     assert server.generation("r") == 1
     assert server.details("r").keys == 1
 
@@ -94,10 +94,10 @@ def test_t15_the_bytes_of_a_run_are_limited(cluster: Cluster) -> None:
 def test_barriers_and_waits_are_limited(cluster: Cluster) -> None:
     """T15: Waits are limited per session, and barrier names per generation."""
     server = cluster.server()
-    with world(server, "r", 2) as ((one, two), (told, _)):
+    with world(server, "r", 2) as ((one, two), (joined, _)):
 
         def ask(name: str) -> msg.Barrier:
-            return msg.Barrier(fence=told.fence, name=name, timeout_ms=60_000)
+            return msg.Barrier(fence=joined.fence, name=name, timeout_ms=60_000)
 
         waiting = [one.post(ask(f"b{i}")) for i in range(limits.PARKED_PER_SESSION_MAX)]
         refused = _limit(one.ask(ask("one more")))

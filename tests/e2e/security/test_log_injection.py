@@ -203,12 +203,14 @@ def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Clus
     passing = "safe\u202egnirts\u2066\u200b\ufeffx"
     with Peer(server).node(passing, passing, name=passing, client=passing) as peer:
         where = msg.Address(host=passing, port=1, explicit=True)
-        told = peer.expect(join(1, address=where, expected_nodes=[passing]), msg.Joined)
+        joined = peer.expect(join(1, address=where, expected_nodes=[passing]), msg.Joined)
         _reply(peer, msg.KvSet(key=passing, value=passing.encode()))
         _reply(peer, msg.KvSet(key="a\n\x1b[31m\x9b\u2028b", value=b"a\n\x1b[31m"))
         peer.post(msg.Barrier(name=passing, of="count", count=2, timeout_ms=60_000))
-        peer.post(msg.NcclGet(fence=told.fence, group=passing, rank=0, nranks=2, timeout_ms=60_000))
-        _reply(peer, msg.MasterProbe(fence=told.fence, master=told.master, error=passing))
+        peer.post(
+            msg.NcclGet(fence=joined.fence, group=passing, rank=0, nranks=2, timeout_ms=60_000)
+        )
+        _reply(peer, msg.MasterProbe(fence=joined.fence, master=joined.master, error=passing))
         shown = {
             "runs": rdzv(server, "status"),
             "run": rdzv(server, "status", passing),
@@ -227,5 +229,5 @@ def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Clus
         peer.ask(msg.CloseRun(run=passing, detail=passing))
         for line in rdzv(server, "status", passing):
             assert not UNSEEN.search(line), line
-        told_json = json.loads("\n".join(rdzv(server, "status", "-o", "json")))
-        assert [run["run"] for run in told_json["runs"]] == [passing], "programs get it as it is"
+        document = json.loads("\n".join(rdzv(server, "status", "-o", "json")))
+        assert [run["run"] for run in document["runs"]] == [passing], "programs get it as it is"

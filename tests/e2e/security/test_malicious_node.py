@@ -25,11 +25,11 @@ def code(peer: Peer, message: msg.Request) -> ErrorCode:
 def test_a_node_of_one_run_cannot_touch_another_run(cluster: Cluster) -> None:
     """T22, T3: Neither the name nor the fence of the other run gives access to it."""
     server = cluster.server()
-    with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (nodes, told):
+    with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (nodes, joined):
         evil, fence = nodes[0], server.fence(RUN)
-        assert fence.epoch == told[0].fence.epoch
+        assert fence.epoch == joined[0].fence.epoch
         # Both runs have the same fence, so only the session can decide which run is meant.
-        assert fence == told[0].fence
+        assert fence == joined[0].fence
         evil.expect(msg.KvSet(fence=fence, key="k", value=b"1"), msg.Done)
         assert server.details(RUN).keys == 0
         assert server.details("mine").keys == 1
@@ -87,16 +87,16 @@ def test_guessed_session_tokens_resume_nothing(cluster: Cluster) -> None:
         with Peer(server) as peer:
             own = msg.Resume(epoch=welcome.epoch, session=welcome.session, token=welcome.token)
             reply = peer.hello(RUN, "heart0", resume=own)
-            assert isinstance(reply, msg.Error), "its own token is good for itself only"
+            assert isinstance(reply, msg.Error), "a token resumes only its own session"
             assert reply.code == C.UNAUTHENTICATED
-        assert server.run("mine") is None, "nothing came of it"
+        assert server.run("mine") is None, "no run was created"
 
 
 def test_guessed_worker_tokens_are_refused(cluster: Cluster) -> None:
     """T5, T22: The tokens of other nodes and generations are refused too."""
     server = cluster.server()
-    with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (_, told):
-        fence, own = told[0].fence, told[0].worker_token
+    with live_run(cluster, server, **WITNESS), world(server, "mine", 2) as (_, joined):
+        fence, own = joined[0].fence, joined[0].worker_token
         wrong, later = C.UNAUTHENTICATED, msg.Fence(fence.epoch, 2)
         tries = [
             (RUN, "heart0", fence, bytes(32), wrong),
@@ -123,12 +123,12 @@ def test_guessed_worker_tokens_are_refused(cluster: Cluster) -> None:
 def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> None:
     """T22, S13, S16: This holds within its own run too, and the members are not disturbed."""
     server = cluster.server()
-    with live_run(cluster, server, **WITNESS), world(server, "mine", 3) as (nodes, told):
-        fence = told[0].fence
+    with live_run(cluster, server, **WITNESS), world(server, "mine", 3) as (nodes, joined):
+        fence = joined[0].fence
         first, second, evil = nodes
 
-        def ask(name: str, **more: object) -> msg.Barrier:
-            return msg.Barrier(fence=fence, name=name, timeout_ms=20_000, **more)  # type: ignore[arg-type]
+        def ask(name: str, **more: Any) -> msg.Barrier:
+            return msg.Barrier(fence=fence, name=name, timeout_ms=20_000, **more)
 
         waiting = first.post(ask("two", members=[0, 1]))
         server.wait_for_arrivals("mine", "two", 1)
@@ -156,8 +156,8 @@ def test_a_node_cannot_arrive_at_the_barriers_of_others(cluster: Cluster) -> Non
 def test_only_the_minter_can_publish_an_id(cluster: Cluster) -> None:
     """T22, S19: A node outside the communicator cannot fetch, confirm or fail the id either."""
     server = cluster.server()
-    with world(server, "mine", 3) as (nodes, told):
-        fence = told[0].fence
+    with world(server, "mine", 3) as (nodes, joined):
+        fence = joined[0].fence
         minter, peer, evil = nodes
 
         def get(rank: int) -> msg.NcclGet:

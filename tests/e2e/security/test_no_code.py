@@ -23,12 +23,13 @@ from tests.kit.wait import TIMEOUT_S
 PRODUCT = ("server", "client", "proto")
 
 FORBIDDEN_MODULES = {
-    "pickle", "_pickle", "cPickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "jsonpickle",
-    "yaml", "msgpack", "code", "codeop", "runpy", "imp",
+    "pickle", "_pickle", "cPickle", "marshal", "shelve", "dill", "cloudpickle", "joblib",
+    "jsonpickle", "yaml", "msgpack", "code", "codeop", "runpy", "imp",
 }  # fmt: skip
 FORBIDDEN_CALLS = {"eval", "exec", "compile", "__import__", "execfile", "input"}
 FORBIDDEN_METHODS = {
-    ("pickle", "loads"), ("torch", "load"), ("os", "system"), ("os", "popen"), ("subprocess", "getoutput"),
+    ("pickle", "loads"), ("torch", "load"), ("os", "system"), ("os", "popen"),
+    ("subprocess", "getoutput"),
 }  # fmt: skip
 HOOKS = {"ext_hook", "dec_hook", "object_hook", "object_pairs_hook", "shell"}
 """Arguments that let data choose code."""
@@ -120,10 +121,10 @@ def test_b40c_a_pickle_is_not_a_valid_name(cluster: Cluster, canary: Path) -> No
                 reply = peer.hello("r", "n", **{field: name})
                 assert isinstance(reply, Error), field
                 assert reply.code == ErrorCode.MALFORMED
-        with world(server, f"p{len(data)}", 1) as ((node,), (told,)):
-            ask = Barrier(fence=told.fence, name=name, timeout_ms=100)
+        with world(server, f"p{len(data)}", 1) as ((node,), (joined,)):
+            ask = Barrier(fence=joined.fence, name=name, timeout_ms=100)
             assert node.refused(ask).code == ErrorCode.MALFORMED
-            node.ask(KvSet(fence=told.fence, key=name[:1024], value=data))
+            node.ask(KvSet(fence=joined.fence, key=name[:1024], value=data))
     assert "name=" in server.log
 
 

@@ -39,15 +39,15 @@ STALE: dict[str, Callable[[msg.Fence], msg.Request]] = {
 def _again(nodes: list[Peer], fence: msg.Fence) -> msg.Fence:
     """Make all nodes rejoin, and return the fence of the new generation."""
     ids = [node.post(join(len(nodes), last=fence)) for node in nodes]
-    told = [node.answer(number) for node, number in zip(nodes, ids, strict=True)]
-    assert isinstance(told[0], msg.Joined)
-    return told[0].fence
+    joined = [node.answer(number) for node, number in zip(nodes, ids, strict=True)]
+    assert isinstance(joined[0], msg.Joined)
+    return joined[0].fence
 
 
 def test_t6_requests_with_a_stale_or_invented_fence_change_nothing(cluster: Cluster) -> None:
     server = cluster.server()
-    with world(server, "replay", 2) as (nodes, told):
-        old = told[0].fence
+    with world(server, "replay", 2) as (nodes, joined):
+        old = joined[0].fence
         new = _again(nodes, old)
         assert new > old
         nodes[0].expect(msg.KvSet(fence=new, key="k", value=b"good"), msg.Done)
@@ -74,8 +74,8 @@ def test_t6_requests_with_a_stale_or_invented_fence_change_nothing(cluster: Clus
 def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: Cluster) -> None:
     """T6: This holds on the same connection, and on a new one of the same session."""
     server = cluster.server()
-    with world(server, "replay", 1) as ((node,), (told,)):
-        fence = told.fence
+    with world(server, "replay", 1) as ((node,), (joined,)):
+        fence = joined.fence
         requests: list[msg.Request] = [
             msg.KvAdd(fence=fence, key="n", delta=5),
             msg.KvAppend(fence=fence, key="a", value=b"x"),
@@ -107,7 +107,7 @@ def test_a_request_that_is_sent_again_is_answered_again_and_done_once(cluster: C
             released = other.expect(
                 msg.Barrier(fence=fence, name="b", timeout_ms=1000), msg.Released
             )
-            assert released.round == 2, "the replays were no arrivals"
+            assert released.round == 2, "replays do not count as arrivals"
 
 
 def _resumed(server: Server, node: Peer) -> Peer:
@@ -128,12 +128,12 @@ def _resumed(server: Server, node: Peer) -> Peer:
 def test_a_replayed_connection_does_no_harm(cluster: Cluster, kind: str) -> None:
     """T6: The recording includes the hello of a node that has since been replaced."""
     server = cluster.server()
-    with world(server, "replay", 2) as (nodes, told):
+    with world(server, "replay", 2) as (nodes, joined):
         victim = nodes[0]
         hello = victim.hello_sent
         assert hello is not None
         with Peer(server).node("replay", hello.node_id) as newer:
-            again = [newer.post(join(2)), nodes[1].post(join(2, last=told[0].fence))]
+            again = [newer.post(join(2)), nodes[1].post(join(2, last=joined[0].fence))]
             newer.answer(again[0])
             nodes[1].answer(again[1])
             generation = server.generation("replay")
@@ -141,7 +141,7 @@ def test_a_replayed_connection_does_no_harm(cluster: Cluster, kind: str) -> None
                 PREAMBLE
                 + codec.encode(1, hello)
                 + codec.encode(2, msg.KvSet(key="k", value=b"replayed"))
-                + codec.encode(3, msg.Finished(fence=told[0].fence))
+                + codec.encode(3, msg.Finished(fence=joined[0].fence))
                 + codec.encode(4, msg.Leave(kind=kind))  # type: ignore[arg-type]
                 + codec.encode(5, msg.CloseRun(run="replay"))
             )

@@ -24,7 +24,7 @@ QUEUE_MIB = (limits.FRAME_BYTES_MAX_CLIENT + MIB) / MIB
 
 
 @contextlib.contextmanager
-def deaf(server: Server, op: str, asks: int, count: int) -> Iterator[int]:
+def slow_readers(server: Server, op: str, asks: int, count: int) -> Iterator[int]:
     """Open sessions that never read, and yield the server's descriptor count without them.
 
     Only that count shows when they are closed, because unread data hides the end of the stream.
@@ -61,10 +61,10 @@ def test_a_client_that_never_reads_is_closed(cluster: Cluster, op: str, asks: in
     with (
         live_run(cluster, server, timed=False),
         log_grows_slowly(server, "slow_reader"),
-        deaf(server, op, asks, 1) as before,
+        slow_readers(server, op, asks, 1) as before,
     ):
         began, limit_s = time.monotonic(), NO_PROGRESS_S + SLACK_S
-        until(lambda: descriptors(server) <= before, limit_s, "the deaf one is cut")
+        until(lambda: descriptors(server) <= before, limit_s, "the slow reader is closed")
         print(f"{op} × {asks}: cut after {time.monotonic() - began:.1f} s")
     assert server.log_lines("slow_reader")
 
@@ -75,8 +75,8 @@ def test_l10_slow_readers_use_bounded_memory_and_cause_no_delay(cluster: Cluster
     count = 24 if cluster.full else 8
     with live_run(cluster, server, at_least_s=NO_PROGRESS_S):
         before = rss_mib(server)
-        with deaf(server, "get large", int(QUEUE_MIB) - 1, count) as open_before:
-            gone = f"{count} deaf ones are cut"
+        with slow_readers(server, "get large", int(QUEUE_MIB) - 1, count) as open_before:
+            gone = f"{count} slow readers are closed"
             until(lambda: descriptors(server) <= open_before, NO_PROGRESS_S + SLACK_S, gone)
             peak = rss_peak_mib(server)
         print(f"{before:.0f} MiB before, {peak:.0f} MiB at most, {rss_mib(server):.0f} MiB after")
@@ -91,7 +91,7 @@ def test_pipelined_requests_build_no_more_replies_than_the_queue_holds(cluster: 
         before = rss_peak_mib(server)
         with Peer(server, receive_bytes=4096).node("deaf", "d", lease_s=60) as peer:
             peer.send(b"".join(codec.encode(100 + i, REQUESTS["get large"]) for i in range(128)))
-            until(lambda: server.log_lines("slow_reader"), NO_PROGRESS_S + SLACK_S, "it is cut")
+            until(lambda: server.log_lines("slow_reader"), NO_PROGRESS_S + SLACK_S, "it is closed")
         grown = rss_peak_mib(server) - before
         print(f"{grown:.0f} MiB more at the peak")
         assert grown < 2 * QUEUE_MIB + 8
@@ -100,8 +100,8 @@ def test_pipelined_requests_build_no_more_replies_than_the_queue_holds(cluster: 
 def test_a_member_that_does_not_read_a_gather_blocks_no_other(cluster: Cluster) -> None:
     """T13: 16 members send 256 KiB each, and one of them never reads the result."""
     server = cluster.server()
-    with live_run(cluster, server, timed=False), world(server, "gather", 16) as (nodes, told):
-        fence = told[0].fence
+    with live_run(cluster, server, timed=False), world(server, "gather", 16) as (nodes, joined):
+        fence = joined[0].fence
         others = nodes[1:]  # The first node never reads.
         began, rounds = time.monotonic(), 0
         for number in range(6):
@@ -119,9 +119,11 @@ def test_a_member_that_does_not_read_a_gather_blocks_no_other(cluster: Cluster) 
                 continue
             break
         print(f"{rounds} rounds in {time.monotonic() - began:.1f} s")
-        assert rounds >= 2, "more than 4 MiB wait for the deaf one; until then nobody notices"
+        assert rounds >= 2, "the others go on while replies queue up for the slow reader"
         until(
-            lambda: server.log_lines("slow_reader"), NO_PROGRESS_S + SLACK_S, "the deaf one is cut"
+            lambda: server.log_lines("slow_reader"),
+            NO_PROGRESS_S + SLACK_S,
+            "the slow reader is closed",
         )
         for node in others:
             node.expect(Heartbeat(), Alive)

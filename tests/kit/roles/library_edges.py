@@ -173,8 +173,8 @@ def fork_in_a_generation(server: str) -> None:
     g.ended.when_set(partial(os._exit, 3))
 
     def child() -> bool:
-        told = g.ended.wait(0) and "forked" in g.ended.reason
-        return told and refuses(client) and Client(server, run="r").kv.add("n") == 1
+        noticed = g.ended.wait(0) and "forked" in g.ended.reason
+        return noticed and refuses(client) and Client(server, run="r").kv.add("n") == 1
 
     in_a_child(child)
     assert client.kv.add("n") == 2
