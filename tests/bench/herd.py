@@ -72,7 +72,7 @@ def measure(cluster: Cluster, kind: str, options: argparse.Namespace) -> bool:
         print(
             f"{kind:6} all back after {took_s:5.1f} s; away p50 {away[len(away) // 2]:.1f} s, "
             f"p99 {away[len(away) * 99 // 100]:.1f} s; {connects} attempts; server CPU "
-            f"{cpu_s(server.pid) - used_s:.1f} s; {'no node was lost' if same else 'NODES WERE LOST'}"
+            f"{cpu_s(server.pid) - used_s:.1f} s; {'none lost' if same else 'NODES WERE LOST'}"
         )
     return good
 

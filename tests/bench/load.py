@@ -107,7 +107,7 @@ def compile_c(source: Path, program: Path) -> Path:
     compiler = shutil.which(os.environ.get("CC", "cc"))
     if compiler is None:
         raise SystemExit(
-            "this bench needs a C compiler for its load generator (`cc`, or the one that CC names): "
+            "this bench needs a C compiler for its load generator (`cc`, or $CC): "
             "clients in Python would be slower than the servers that they measure"
         )
     subprocess.run([compiler, "-O2", "-w", "-o", str(program), str(source)], check=True)

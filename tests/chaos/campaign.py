@@ -149,8 +149,9 @@ class Campaign:
             good &= not late or not self.options.judge_speed
             print(
                 f"recovery, {names[kind]}: {len(times)} times, "
-                f"p50 {percentile(times, 50):.2f} s, p99 {percentile(times, 99):.2f} s, without waiting for "
-                f"a processor {net_s:.2f} s (bound {bound_s:.1f} s{', EXCEEDED' if late else ''}); slowest: "
+                f"p50 {percentile(times, 50):.2f} s, p99 {percentile(times, 99):.2f} s, "
+                f"without CPU waits {net_s:.2f} s "
+                f"(bound {bound_s:.1f} s{', EXCEEDED' if late else ''}); slowest: "
                 + ", ".join(f"{seconds:.2f} s {what}" for seconds, what in meter.slowest[kind])
             )
         agents = sorted(t for outcome in self.outcomes for t in outcome.agent_times)

@@ -68,10 +68,16 @@ class Workload:
         """The value of each key when this client last read it."""
         self._reply_epoch = 0
         self._client = Client(
-            settings.endpoint, run=settings.run, node_id=settings.node_id, min_nodes=settings.min_nodes,
-            max_nodes=settings.max_nodes, lease_s=settings.lease_s, below_min="wait",
-            last_call_timeout_s=settings.last_call_s, join_timeout_s=600.0,
-        )  # fmt: skip
+            settings.endpoint,
+            run=settings.run,
+            node_id=settings.node_id,
+            min_nodes=settings.min_nodes,
+            max_nodes=settings.max_nodes,
+            lease_s=settings.lease_s,
+            below_min="wait",
+            last_call_timeout_s=settings.last_call_s,
+            join_timeout_s=600.0,
+        )
 
     def run(self) -> int:
         """Work until the client cannot go on, and return an exit code."""

@@ -101,8 +101,8 @@ class Meter:
         with self._lock:
             timed = before == self.disturbances and not self._disturbing
             self.notes.append(
-                f"{time.monotonic():.3f} together after {seconds:.3f} s ({kind}, {held_up_s:.3f} s held "
-                f"up{'' if timed else ', not timed'}): {what}"
+                f"{time.monotonic():.3f} recovered after {seconds:.3f} s ({kind}, "
+                f"{held_up_s:.3f} s held up{'' if timed else ', not timed'}): {what}"
             )
             if not timed:
                 self.untimed += 1

@@ -30,6 +30,7 @@ def _run(*arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_histories_are_correct_after_thirty_faults() -> None:
     missing = rig.missing()
@@ -46,6 +47,7 @@ def test_histories_are_correct_after_thirty_faults() -> None:
     assert int(counted[2]) > 100
 
 
+@pytest.mark.alone
 def test_s32_no_session_expires_because_the_server_was_paused() -> None:
     output = _run("--stalls", "24")
     assert "24 stalls, 0 false expiries" in output

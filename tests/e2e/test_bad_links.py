@@ -18,6 +18,7 @@ ADDS = 200
 MEMBERS = 3
 
 
+@pytest.mark.slow
 def test_b10ac_blocked_members_next_to_a_flood_are_not_lost(cluster: Cluster) -> None:
     server, over = cluster.server(), threading.Event()
     size, wait_s = (50, 30.0) if cluster.full else (20, 3.0)
@@ -54,6 +55,7 @@ def test_b10ac_blocked_members_next_to_a_flood_are_not_lost(cluster: Cluster) ->
     assert not server.log_lines("node_lost")
 
 
+@pytest.mark.slow
 def test_b10b_requests_that_wait_survive_a_stop_of_the_server(cluster: Cluster) -> None:
     """The server is paused for longer than a lease."""
     server, (stop_s, lease_s) = cluster.server(), (8.0, 5.0) if cluster.full else (3.0, 2.0)
@@ -99,6 +101,7 @@ def test_b14c_requests_whose_reply_was_swallowed_are_done_once(cluster: Cluster)
     assert not server.log_lines("node_lost")
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.parametrize("fault", ["reset_after_s", "forget_after_s"])
 def test_b14ab_agents_live_through_broken_connections(cluster: Cluster, fault: str) -> None:

@@ -4,6 +4,8 @@ import json
 import signal
 import subprocess
 
+import pytest
+
 from tests.kit.cluster import Cluster
 from tests.kit.server import RDZV, Server
 from tests.kit.wait import TIMEOUT_S, until
@@ -34,6 +36,7 @@ def test_scripts_meet_at_a_barrier_again_and_again(cluster: Cluster) -> None:
             assert (process.wait(), process.log) == (0, last.stdout.decode())
 
 
+@pytest.mark.slow
 def test_a_barrier_timeout_names_the_arrivals(cluster: Cluster) -> None:
     server = cluster.server()
     late = rdzv(server, "barrier", "job", "b", "--count", "2", "--timeout", "0.3", "--as", "alice")
@@ -44,6 +47,7 @@ def test_a_barrier_timeout_names_the_arrivals(cluster: Cluster) -> None:
     assert "RDZV-E009" in line
 
 
+@pytest.mark.slow
 def test_ctrl_c_withdraws_an_arrival(cluster: Cluster) -> None:
     server = cluster.server()
     process = cluster.spawn(*command(server, "barrier", "job", "b", "--count", "2"))
@@ -54,6 +58,7 @@ def test_ctrl_c_withdraws_an_arrival(cluster: Cluster) -> None:
     server.wait_for_arrivals("job", "b", 0)
 
 
+@pytest.mark.slow
 def test_keys_of_a_run_from_the_shell(cluster: Cluster) -> None:
     server = cluster.server()
     raw = bytes(range(256))

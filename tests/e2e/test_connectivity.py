@@ -21,6 +21,7 @@ from tests.kit.server import refusal
 from tests.kit.wait import stays
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.torch
 def test_b01_any_name_of_the_server_will_do(cluster: Cluster) -> None:
@@ -41,6 +42,7 @@ def test_b01_any_name_of_the_server_will_do(cluster: Cluster) -> None:
     assert "rendezvous at rdzv-ai:29500 (no port given: the default is used)" in agents[3].log
 
 
+@pytest.mark.alone
 @pytest.mark.root
 @pytest.mark.torch
 def test_b02a_a_name_that_appears_later_is_found_within_seconds(cluster: Cluster) -> None:
@@ -57,6 +59,7 @@ def test_b02a_a_name_that_appears_later_is_found_within_seconds(cluster: Cluster
         _check_complaints(agent.log, "late.test", 300)
 
 
+@pytest.mark.alone
 @pytest.mark.torch
 def test_b02b_a_server_that_starts_later_is_found_within_seconds(cluster: Cluster) -> None:
     server = cluster.server()
@@ -70,6 +73,7 @@ def test_b02b_a_server_that_starts_later_is_found_within_seconds(cluster: Cluste
         _check_complaints(agent.log, f":{server.port}", 300)
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_b02c_a_connect_timeout_names_the_endpoint_and_the_cause(cluster: Cluster) -> None:
     patience_s = 8.0 if cluster.full else 6.0
@@ -103,6 +107,7 @@ def _check_complaints(log: str, endpoint: str, limit_s: float) -> None:
     assert all(b - a >= 4 for a, b in itertools.pairwise(elapsed))
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.torch
 @pytest.mark.parametrize("given", [False, True], ids=["by itself", "--local-addr"])
@@ -141,6 +146,7 @@ def test_b03_master_addr_is_the_interface_to_the_server(cluster: Cluster, given:
     assert server.process.poll() is None
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.torch
 def test_b03c_a_node_behind_nat_uses_its_own_address_and_warns(cluster: Cluster) -> None:
@@ -175,6 +181,7 @@ def test_b04a_a_missing_endpoint_names_the_flag(cluster: Cluster) -> None:
     assert "not reachable" not in agent.log, "it does not try a default endpoint first"
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_b04b_nodes_at_different_servers_time_out_and_name_them(cluster: Cluster) -> None:
     conf = {"join_timeout": "6" if cluster.full else "3"}
@@ -189,6 +196,7 @@ def test_b04b_nodes_at_different_servers_time_out_and_name_them(cluster: Cluster
         assert agent.starts == 0
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_b04c_the_timeout_names_the_other_run_id(cluster: Cluster) -> None:
     server = cluster.server()
@@ -211,6 +219,7 @@ def test_b04d_jobs_of_several_nodes_without_an_id_are_refused(cluster: Cluster) 
         assert agent.starts == 0
 
 
+@pytest.mark.slow
 def test_b06a_a_second_server_on_the_same_port_is_refused(cluster: Cluster) -> None:
     server = cluster.server(command=[str(SCRIPTS / "rdzv-server")])
     node = cluster.node(server, "b06a", min_nodes=1, name="n")
@@ -233,6 +242,7 @@ def test_b06b_the_ready_line_shows_the_chosen_port(cluster: Cluster) -> None:
     socket.create_connection(("127.0.0.1", server.port), timeout=5).close()
 
 
+@pytest.mark.alone
 def test_b06c_a_killed_server_with_clients_is_back_on_its_port_at_once(cluster: Cluster) -> None:
     server = cluster.server()
     for _ in range(20):
@@ -242,6 +252,7 @@ def test_b06c_a_killed_server_with_clients_is_back_on_its_port_at_once(cluster: 
     assert time.monotonic() - began < 3
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_b06d_the_server_starts_without_ipv6(cluster: Cluster) -> None:
     need_root("unshare", "ip", "sysctl")
@@ -252,6 +263,7 @@ def test_b06d_the_server_starts_without_ipv6(cluster: Cluster) -> None:
     assert server.ready["host"] == "127.0.0.1"
 
 
+@pytest.mark.slow
 def test_b06e_the_ipv6_wildcard_serves_both_families_in_one_run(cluster: Cluster) -> None:
     if not _has_ipv6():
         pytest.skip("this machine has no IPv6")

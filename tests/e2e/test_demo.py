@@ -13,6 +13,7 @@ from tests.kit.processes import ROOT, Process, kill_marked, marked
 from tests.kit.wait import until
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.torch,
     pytest.mark.skipif(not importlib.util.find_spec("sklearn"), reason="needs scikit-learn"),
 ]

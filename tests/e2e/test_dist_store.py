@@ -10,6 +10,7 @@ pytestmark = pytest.mark.torch
 WORK = ("collectives", "groups", "mesh", "ddp", "destroy")
 
 
+@pytest.mark.slow
 def test_torchrun_workers_form_groups_over_the_store(cluster: Cluster) -> None:
     agents = cluster.agents(2, cluster.server(), "store", "2", "store", *WORK, nproc=2)
     succeed(agents)
@@ -24,6 +25,7 @@ def test_groups_and_rpc_work_without_torchrun(cluster: Cluster) -> None:
     assert [row["world"] for row in events(workers, "store")] == [2, 2]
 
 
+@pytest.mark.slow
 def test_a_second_generation_never_sees_the_keys_of_the_first(cluster: Cluster) -> None:
     """With stock torchrun, a fast rank reads the addresses of the failed attempt."""
     steps = ("store", "collectives", "fail_once", "destroy")

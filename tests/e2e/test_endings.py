@@ -13,6 +13,7 @@ from tests.kit.wait import stays, until
 pytestmark = pytest.mark.torch
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("first", [0, 3], ids=["rank 0 first", "rank 0 last"])
 def test_b38a_nodes_may_finish_at_different_times(cluster: Cluster, first: int) -> None:
     server = cluster.server()
@@ -34,6 +35,7 @@ def test_b38a_nodes_may_finish_at_different_times(cluster: Cluster, first: int) 
         assert agent.starts == 1
 
 
+@pytest.mark.slow
 def test_b38b_the_exit_of_a_finished_node_restarts_no_worker(cluster: Cluster) -> None:
     server = cluster.server()
     early = cluster.agent(server, "b38b", "2:4", conf=SHORT_LEASE)
@@ -51,6 +53,7 @@ def test_b38b_the_exit_of_a_finished_node_restarts_no_worker(cluster: Cluster) -
     assert all(agent.code is None for agent in rest)
 
 
+@pytest.mark.alone
 def test_b39a_a_terminated_agent_saves_and_leaves_and_the_others_go_on(cluster: Cluster) -> None:
     server = cluster.server()
     save_s = 8 if cluster.full else 2
@@ -71,6 +74,7 @@ def test_b39a_a_terminated_agent_saves_and_leaves_and_the_others_go_on(cluster: 
     back.in_world(3)
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
 def test_b39b_a_waiting_agent_exits_at_once(cluster: Cluster, number: signal.Signals) -> None:
     server = cluster.server()
@@ -83,6 +87,7 @@ def test_b39b_a_waiting_agent_exits_at_once(cluster: Cluster, number: signal.Sig
     assert "drained" in server.log_lines("node_left")[0]
 
 
+@pytest.mark.alone
 def test_b39c_all_terminated_at_once_end_without_restarts(cluster: Cluster) -> None:
     server = cluster.server()
     save_s = 8 if cluster.full else 2
@@ -99,6 +104,7 @@ def test_b39c_all_terminated_at_once_end_without_restarts(cluster: Cluster) -> N
     until(lambda: not server.members("b39c"), 3, "no member is left")
 
 
+@pytest.mark.slow
 def test_a_failure_during_the_exit_barrier_ends_both_nodes_quickly(cluster: Cluster) -> None:
     """One node has finished when the worker of the other fails with a restart left.
 
@@ -141,6 +147,7 @@ def test_standbys_end_with_their_run_and_exit_0_if_it_succeeded(cluster: Cluster
     assert spare.starts == 0
 
 
+@pytest.mark.slow
 def test_orphaned_workers_do_not_keep_the_place_of_their_agent(cluster: Cluster) -> None:
     server = cluster.server()
     agents = cluster.agents(2, server, "orphan", "1:2", "hold")

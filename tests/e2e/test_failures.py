@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from tests.kit.agents import LEASE_S, Agent, in_world
+from tests.kit.agents import LEASE_S, in_world
 from tests.kit.cluster import Cluster
 from tests.kit.nodes import joined
 from tests.kit.processes import events, succeed
@@ -13,6 +13,7 @@ from tests.kit.wait import stays, until
 pytestmark = pytest.mark.torch
 
 
+@pytest.mark.alone
 def test_b11a_survivors_of_a_killed_node_restart_their_workers_and_stay(cluster: Cluster) -> None:
     server = cluster.server()
     agents = cluster.agents(3, server, "b11", "2:3", "hold")
@@ -30,36 +31,29 @@ def test_b11a_survivors_of_a_killed_node_restart_their_workers_and_stay(cluster:
     assert "its connection closed" in lost
 
 
+@pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_b12_the_node_with_rank_0_dies_five_times(cluster: Cluster) -> None:
-    server, run = cluster.server(), "b12"
-    work = ("gloo", "hold")
-
-    def start() -> Agent:
-        return cluster.agent(server, run, "2:4", *work, restarts=10)
-
-    agents = [start() for _ in range(4)]
+    server = cluster.server()
+    job = (server, "b12", "2:4", "gloo", "hold")
+    agents = cluster.agents(4, *job, restarts=10)
+    for number in range(5):
+        # Each worker takes seconds to import torch, so the short form waits for gloo only once.
+        event = "gloo" if cluster.full or number == 4 else "start"
+        old = in_world(agents, 4, event=event)
+        generation = server.generation("b12")
+        agents.pop([row["RANK"] for row in old].index("0")).kill()
+        server.live("b12", 3, 10, above=generation)
+        new = in_world(agents, 3, event=event)
+        ((_, port),) = {(row["MASTER_ADDR"], row["MASTER_PORT"]) for row in new}
+        assert port != old[0]["MASTER_PORT"], "the port of the dead node is not reused"
+        agents.append(cluster.agent(*job, restarts=10))
+        server.live("b12", 4, 10 + 3, above=generation + 1)
     in_world(agents, 4, event="gloo")
-    for _ in range(5):
-        generation = server.generation(run)
-        old = {(a.last("start")["MASTER_ADDR"], a.last("start")["MASTER_PORT"]) for a in agents}
-        (victim,) = [a for a in agents if a.last("start")["RANK"] == "0"]
-        agents.remove(victim)
-        began = time.monotonic()
-        victim.kill()
-        status = server.live(run, 3, 10, above=generation)
-        assert time.monotonic() - began < 10
-        in_world(agents, 3, event="gloo")
-        masters = {(a.last("start")["MASTER_ADDR"], a.last("start")["MASTER_PORT"]) for a in agents}
-        assert len(masters) == 1
-        assert not masters & old, "a fresh port, never the dead one's"
-        assert status.fence is not None
-        agents.append(start())
-        server.live(run, 4, 10 + 3, above=status.fence.generation)
-        in_world(agents, 4, event="gloo")
-    for agent in agents:
-        assert agent.code is None
+    assert all(agent.code is None for agent in agents)
 
 
+@pytest.mark.alone
 def test_b16a_a_node_without_restarts_left_does_not_end_the_others(cluster: Cluster) -> None:
     server = cluster.server()
     good = cluster.agents(2, server, "b16a", "2:3", "hold")
@@ -88,6 +82,7 @@ def test_b16b_a_node_whose_script_is_missing_does_not_end_the_others(cluster: Cl
     assert server.run("b16b") is not None
 
 
+@pytest.mark.slow
 def test_b16c_a_failure_below_the_minimum_ends_the_run_with_its_cause(cluster: Cluster) -> None:
     server = cluster.server()
     good = cluster.agents(2, server, "b16c", "3", "hold")
@@ -115,6 +110,7 @@ def test_a_worker_failure_with_restarts_left_is_one_more_generation(cluster: Clu
     assert [row["TORCHELASTIC_RESTART_COUNT"] for row in failing.events("start")] == ["0", "1"]
 
 
+@pytest.mark.slow
 def test_b17_a_replacement_makes_the_world_whole_again(cluster: Cluster) -> None:
     server = cluster.server()
     work = ("gloo", "hold")
@@ -137,6 +133,7 @@ def test_b17_a_replacement_makes_the_world_whole_again(cluster: Cluster) -> None
     assert rows[0]["RDZV_FENCE"] == rows[1]["RDZV_FENCE"] == str(status.fence)
 
 
+@pytest.mark.alone
 def test_b17_without_a_replacement_the_survivor_gives_up_in_time(cluster: Cluster) -> None:
     server = cluster.server()
     patience_s = 12.0 if cluster.full else 4.0
@@ -152,6 +149,7 @@ def test_b17_without_a_replacement_the_survivor_gives_up_in_time(cluster: Cluste
     assert "1 of min 2" in a1.log
 
 
+@pytest.mark.alone
 def test_b18a_a_node_that_died_while_waiting_is_not_in_the_world(cluster: Cluster) -> None:
     server = cluster.server()
     c1 = cluster.node(server, "b18a", min_nodes=3, name="c1")

@@ -2,10 +2,13 @@
 
 import sys
 
+import pytest
+
 from tests.gpu.checks import CHECKS
 from tests.kit.processes import execute
 
 
+@pytest.mark.slow
 def test_without_gpus_every_check_is_skipped_with_the_reason_and_exit_code_0() -> None:
     done = execute(sys.executable, "-m", "tests.gpu", CUDA_VISIBLE_DEVICES="")
     assert done.returncode == 0, done.stderr

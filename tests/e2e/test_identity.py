@@ -10,6 +10,7 @@ from tests.kit.nodes import joined, parse_fence
 from tests.kit.wait import stays, until
 
 
+@pytest.mark.alone
 @pytest.mark.root
 @pytest.mark.torch
 def test_b11b_a_node_behind_a_cut_link_is_lost_one_lease_later(cluster: Cluster) -> None:
@@ -43,12 +44,13 @@ def test_b19a_a_finished_run_starts_again_at_once_under_its_id(cluster: Cluster)
         node.ask("finished")
         node.ask("leave", kind="finished")
     second = [cluster.node(server, "j1", min_nodes=2, name=f"b{i}") for i in (1, 2)]
-    again = {node.joined(2, 5)["fence"] for node in second}
+    again = {node.joined(2)["fence"] for node in second}
     assert min(parse_fence(f) for f in again) > max(parse_fence(f) for f in fences)
     assert second[0].ask("get", key="k")["error"] == "WaitTimeout"
     assert not any(node.events("refused") for node in second)
 
 
+@pytest.mark.slow
 def test_b19b_a_killed_run_starts_again_without_its_old_members(cluster: Cluster) -> None:
     server = cluster.server()
     first = cluster.world(server, "j1", 2, "a")
@@ -61,6 +63,7 @@ def test_b19b_a_killed_run_starts_again_without_its_old_members(cluster: Cluster
     assert {m.name for m in server.members("j1")} == {"b1", "b2"}
 
 
+@pytest.mark.slow
 def test_b19c_an_old_agent_that_still_lives_is_shown_with_its_age(cluster: Cluster) -> None:
     server = cluster.server()
     first = cluster.world(server, "j1", 2, "a")
@@ -101,6 +104,7 @@ def test_b22a_a_new_process_with_the_node_id_replaces_a_frozen_one(cluster: Clus
     assert fenced["error"] == "Fenced"
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.torch
 def test_b22b_two_agents_with_equal_host_name_and_pid_are_two_members(cluster: Cluster) -> None:
@@ -126,6 +130,7 @@ def test_b22b_two_agents_with_equal_host_name_and_pid_are_two_members(cluster: C
     assert len({m.node_id.rsplit("-", 1)[0] for m in members}) == 1, "equal name and equal pid"
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_b23_a_run_is_not_affected_when_other_runs_end(cluster: Cluster) -> None:
     server = cluster.server()

@@ -20,6 +20,7 @@ def init(server: Server, query: str) -> str:
     return f"init=rdzv://{server.endpoint}/job?{query}"
 
 
+@pytest.mark.slow
 def test_four_processes_meet_and_every_kind_of_group_works(cluster: Cluster) -> None:
     server = cluster.server()
     work = ("collectives", "groups", "mesh", "ddp", "destroy")
@@ -36,6 +37,7 @@ def test_four_processes_meet_and_every_kind_of_group_works(cluster: Cluster) -> 
     assert (run.phase, run.ended.kind) == ("ended", "finished")
 
 
+@pytest.mark.slow
 def test_fully_sharded_training_works(cluster: Cluster) -> None:
     pytest.importorskip("torch", minversion="2.13", reason="torch 2.6 has no FSDP on CPU")
     server = cluster.server()
@@ -46,6 +48,7 @@ def test_fully_sharded_training_works(cluster: Cluster) -> None:
     assert len({p.wait_for("fsdp")["weight"] for p in processes}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["rank0", "server"])
 def test_rpc_shares_a_generation_but_a_new_group_does_not(cluster: Cluster, store: str) -> None:
     server = cluster.server()
@@ -73,6 +76,7 @@ def test_explicit_ranks_are_honored(cluster: Cluster) -> None:
     assert [p.wait_for("init")["rank"] for p in processes] == [1, 0]
 
 
+@pytest.mark.slow
 def test_an_impossible_rank_fails_the_node_that_asked_for_it(cluster: Cluster) -> None:
     server = cluster.server()
     gap = cluster.start("worker", init(server, "min=2&max=9&last_call_timeout=0 5"))
@@ -87,6 +91,7 @@ def test_an_impossible_rank_fails_the_node_that_asked_for_it(cluster: Cluster) -
     assert "kind=failed" in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "words"),
     [
@@ -100,6 +105,7 @@ def test_a_wrong_url_is_named_at_once(cluster: Cluster, query: str, words: str) 
     assert words in process.error()
 
 
+@pytest.mark.slow
 def test_a_join_timeout_reports_how_many_nodes_came(cluster: Cluster) -> None:
     process = cluster.start("worker", init(cluster.server(), "min=2&timeout=1"))
     last = process.error()
@@ -107,6 +113,7 @@ def test_a_join_timeout_reports_how_many_nodes_came(cluster: Cluster) -> None:
     assert "1 of min 2" in last
 
 
+@pytest.mark.slow
 def test_a_killed_process_is_reported_to_its_peers_and_logged(cluster: Cluster) -> None:
     server = cluster.server()
     processes = [
@@ -124,6 +131,7 @@ def test_a_killed_process_is_reported_to_its_peers_and_logged(cluster: Cluster) 
     assert processes[0].code is None, "nothing restarts it, nothing kills it"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [(["destroy"], 0, "kind=finished"), (["destroy", "crash"], 1, 'kind=failed reason="')],
@@ -164,6 +172,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_multiprocessing_children_report_their_exit_codes(cluster: Cluster) -> None:
     server = cluster.server()
     script = cluster.folder / "spawn.py"

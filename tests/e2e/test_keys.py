@@ -15,6 +15,7 @@ SCOPES = ("run", "generation")
 MB = 1_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["finished", "killed"])
 def test_b19_keys_of_a_run_are_gone_when_it_starts_again(cluster: Cluster, end: str) -> None:
     server = cluster.server()
@@ -37,6 +38,7 @@ def test_b19_keys_of_a_run_are_gone_when_it_starts_again(cluster: Cluster, end: 
         assert second[0].ask("add", key="k", scope=scope)["value"] == 1
 
 
+@pytest.mark.slow
 def test_b23_runs_share_no_keys_or_barriers(cluster: Cluster) -> None:
     server = cluster.server()
     names = ("success", "failure", "killed", "broken", "steady")
@@ -74,6 +76,7 @@ def short_runs(cluster: Cluster, server: Server, kind: str, numbers: range) -> N
     process.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_b26_short_runs_leave_nothing_behind(cluster: Cluster) -> None:
     server = cluster.server("--run-keep", "10s" if cluster.full else "2s", "--log-level", "warning")

@@ -47,6 +47,7 @@ def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_p
     assert not node.events("ended")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("given", ["flag", "variable"])
 def test_an_unknown_level_prevents_the_start(tmp_path: Path, given: str) -> None:
     path = tmp_path / "log-level"

@@ -37,6 +37,7 @@ def never_more_than(server: Server, run: str, barrier: str, members: int) -> Ite
     assert max(seen) <= members
 
 
+@pytest.mark.slow
 def test_b33_a_member_that_retries_counts_once_and_a_stranger_not_at_all(cluster: Cluster) -> None:
     server = cluster.server()
     proxy = cluster.proxy(server.port)
@@ -67,6 +68,7 @@ def test_b33_a_member_that_retries_counts_once_and_a_stranger_not_at_all(cluster
     assert server.generation("b33") == 1
 
 
+@pytest.mark.slow
 def test_b33_after_a_kill_of_all_the_count_starts_at_0(cluster: Cluster) -> None:
     server = cluster.server()
     first = cluster.world(server, "b33r", 3, "c", rejoin=False)
@@ -85,6 +87,7 @@ def test_b33_after_a_kill_of_all_the_count_starts_at_0(cluster: Cluster) -> None
     assert [line["round"] for line in lines] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_b34a_a_timeout_names_who_is_missing_and_when_it_was_heard(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = cluster.world(server, "b34a", 4, "c", rejoin=False)
@@ -120,6 +123,7 @@ def test_b34b_a_member_that_dies_ends_the_barrier_for_all(cluster: Cluster) -> N
     assert "its connection closed" in server.logged("node_lost"), "the lease did not have to expire"
 
 
+@pytest.mark.slow
 def test_b34c_a_wait_names_the_key_that_is_missing(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = cluster.world(server, "b34c", 2, "c", rejoin=False)
@@ -146,6 +150,7 @@ def test_workers_of_all_nodes_meet_and_gather(cluster: Cluster) -> None:
     assert sorted(row["rank"] for row in events(agents, "barriers")) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_a_paused_worker_loses_its_wait_but_not_its_generation(cluster: Cluster) -> None:
     """The worker's lease expires, but its agent is healthy, so the generation goes on."""

@@ -54,6 +54,7 @@ def check_secret(cluster: Cluster, raw: bytes) -> None:
         assert repr(raw[:8])[2:-1] not in text
 
 
+@pytest.mark.alone
 def test_b35a_a_late_id_reaches_all_ranks_at_once(cluster: Cluster, tmp_path: Path) -> None:
     nodes = world(cluster, 3, "b35a")
     go = tmp_path / "go"
@@ -71,6 +72,7 @@ def test_b35a_a_late_id_reaches_all_ranks_at_once(cluster: Cluster, tmp_path: Pa
     check_secret(cluster, made_up(1, 128))
 
 
+@pytest.mark.alone
 def test_b35b_a_timeout_names_the_minter(cluster: Cluster, tmp_path: Path) -> None:
     nodes = world(cluster, 3, "b35b")
     go, patience_s = tmp_path / "go", 5 if cluster.full else 2
@@ -95,6 +97,7 @@ def test_b35b_a_timeout_names_the_minter(cluster: Cluster, tmp_path: Path) -> No
     same_ids(nodes)
 
 
+@pytest.mark.slow
 def test_b35b_a_waiter_learns_that_the_minter_never_asked(cluster: Cluster) -> None:
     nodes = world(cluster, 3, "b35b2")
     comm(nodes[1:], nranks=3, timeout=1, ring=False, ready=False)
@@ -104,6 +107,7 @@ def test_b35b_a_waiter_learns_that_the_minter_never_asked(cluster: Cluster) -> N
         assert "has not asked yet; it is alive" in failed["message"]
 
 
+@pytest.mark.slow
 def test_b35c_a_second_writer_is_refused(cluster: Cluster) -> None:
     nodes = world(cluster, 3, "b35c")
     comm(nodes, mint=MADE_UP, ring=False, ready=False)
@@ -116,6 +120,7 @@ def test_b35c_a_second_writer_is_refused(cluster: Cluster) -> None:
     assert nodes[2].wait_for("ids", count=2)["fingerprint"] == shown
 
 
+@pytest.mark.slow
 def test_b35d_client_and_server_refuse_an_id_of_127_bytes(cluster: Cluster, tmp_path: Path) -> None:
     nodes = world(cluster, 3, "b35d")
     go = tmp_path / "go"
@@ -131,6 +136,7 @@ def test_b35d_client_and_server_refuse_an_id_of_127_bytes(cluster: Cluster, tmp_
         assert "127 bytes; a unique id has 128" in failed["message"]
 
 
+@pytest.mark.slow
 def test_b35e_an_id_arrives_unchanged(cluster: Cluster) -> None:
     nodes = world(cluster, 3, "b35e")
     comm(nodes, mint={"seed": 35, "size": 128}, ring=False)
@@ -138,6 +144,7 @@ def test_b35e_an_id_arrives_unchanged(cluster: Cluster) -> None:
     check_secret(cluster, made_up(35, 128))
 
 
+@pytest.mark.slow
 @needs_nccl
 @pytest.mark.parametrize(("count", "n_ids"), [(2, 1), (4, 1), (4, 2), (4, 4), (5, 3)])
 def test_ids_lead_all_ranks_to_one_ring(cluster: Cluster, count: int, n_ids: int) -> None:
@@ -197,6 +204,7 @@ def test_s21_an_id_is_replaced_if_a_rank_dies_before_all_are_ready(cluster: Clus
         assert node.last("ids")["number"] > 1
 
 
+@pytest.mark.slow
 def test_s21_a_minter_that_is_killed_frees_all_waiters(cluster: Cluster, tmp_path: Path) -> None:
     nodes = world(cluster, 3, "killed")
     comm(nodes, mint=MADE_UP, mint_when=str(tmp_path / "never"), ring=False)
@@ -209,6 +217,7 @@ def test_s21_a_minter_that_is_killed_frees_all_waiters(cluster: Cluster, tmp_pat
         assert "rank 0 (n0" in failed["message"]
 
 
+@pytest.mark.slow
 def test_a_rank_that_never_gets_ready_is_named_to_all(cluster: Cluster) -> None:
     nodes = world(cluster, 3, "init")
     limit_s = 20 if cluster.full else 2

@@ -24,6 +24,7 @@ def test_b43a_torchrun_finds_the_backend_without_user_code(cluster: Cluster) -> 
         assert agent.last("gloo")["WORLD_SIZE"] == "2"
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_the_environment_alone_can_configure_a_job(cluster: Cluster) -> None:
     """Kubernetes operators inject PET_*; the command line stays `torchrun train.py`."""
@@ -44,6 +45,7 @@ def test_the_environment_alone_can_configure_a_job(cluster: Cluster) -> None:
     assert sorted(re.findall(r"RANK (\d) 2", jobs[0].log + jobs[1].log)) == ["0", "1"]
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_b43b_a_broken_dependency_is_named(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "broken").mkdir()
@@ -57,6 +59,7 @@ def test_b43b_a_broken_dependency_is_named(cluster: Cluster, tmp_path: Path) -> 
     assert "'msgspec' is missing or broken" in last
 
 
+@pytest.mark.slow
 def test_b43c_a_client_of_a_newer_protocol_is_refused_with_both_versions(cluster: Cluster) -> None:
     server = cluster.server()
     with Peer(server) as peer:
@@ -88,6 +91,7 @@ def test_a_policy_that_disagrees_is_refused_at_once_with_both_values(cluster: Cl
     assert first.code is None
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_workers_attach_to_the_generation_of_their_agent(cluster: Cluster) -> None:
     server = cluster.server()
@@ -105,6 +109,7 @@ def status(endpoint: str, *arguments: str) -> tuple[subprocess.CompletedProcess[
     return done, time.monotonic() - began
 
 
+@pytest.mark.alone
 def test_b43e_status_answers_or_fails_within_seconds(cluster: Cluster) -> None:
     server = cluster.server()
     cluster.world(server, "job", 2)
@@ -152,12 +157,14 @@ def test_status_as_json_has_every_key(cluster: Cluster) -> None:
     assert (member["name"], member["group_rank"]) == ("n1", 0)
 
 
+@pytest.mark.slow
 def test_status_of_an_unknown_run_is_an_error(cluster: Cluster) -> None:
     done, _ = status(cluster.server().endpoint, "nope")
     assert done.returncode == 1
     assert "there is no run 'nope'" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_stopped_server_tells_its_clients_and_exits_0(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = cluster.world(server, "job", 2)

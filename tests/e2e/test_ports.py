@@ -10,6 +10,7 @@ ROUNDS, ROUNDS_SHORT = 200, 25
 LIMIT_S = 400.0
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.torch
 @pytest.mark.timeout(500)

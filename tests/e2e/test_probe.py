@@ -6,6 +6,8 @@ from tests.kit.agents import in_world
 from tests.kit.cluster import Cluster, need_root
 from tests.kit.wait import until
 
+pytestmark = pytest.mark.slow
+
 DROP = """table inet t {
     chain out {
         type filter hook output priority 0;

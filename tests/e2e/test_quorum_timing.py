@@ -12,6 +12,7 @@ from tests.kit.nodes import joined
 from tests.kit.wait import TIMEOUT_S, stays
 
 
+@pytest.mark.alone
 def test_b07a_a_late_node_is_let_in_by_one_more_generation(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = [cluster.node(server, "b07a", min_nodes=2, max_nodes=4, name=f"n{i}") for i in (1, 2)]
@@ -32,6 +33,7 @@ def test_b07a_a_late_node_is_let_in_by_one_more_generation(cluster: Cluster) -> 
     assert not any(node.events("refused") for node in cluster.processes)
 
 
+@pytest.mark.alone
 def test_b07b_two_newcomers_cost_exactly_one_more_generation(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = cluster.world(server, "b07b", 4, min_nodes=3, max_nodes=6)
@@ -54,6 +56,7 @@ def test_b07c_a_full_world_skips_the_last_call(cluster: Cluster) -> None:
     assert {node.number for node in nodes} == {1}
 
 
+@pytest.mark.alone
 def test_b07d_a_partial_world_waits_for_one_last_call(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = [cluster.node(server, "b07d", min_nodes=3, max_nodes=4, name=f"n{i}") for i in range(3)]
@@ -64,6 +67,7 @@ def test_b07d_a_partial_world_waits_for_one_last_call(cluster: Cluster) -> None:
     assert not any(node.events("refused") for node in nodes)
 
 
+@pytest.mark.alone
 def test_b08_each_newcomer_renews_the_join_timeout_of_the_others(cluster: Cluster) -> None:
     """Six nodes with a timeout of 10 s start 4 s apart. The short form is four times faster."""
     scale = 1.0 if cluster.full else 0.25
@@ -77,6 +81,7 @@ def test_b08_each_newcomer_renews_the_join_timeout_of_the_others(cluster: Cluste
     assert [member.name for member in server.members("b08")] == [f"n{i}" for i in range(6)]
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_b44_nodes_join_and_leave_a_live_run_whose_rank_0_stays(cluster: Cluster) -> None:
     server = cluster.server()

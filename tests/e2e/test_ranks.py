@@ -12,6 +12,7 @@ from tests.kit.wait import stays
 NAMES = ("node7", "node8", "node66", "node70")
 
 
+@pytest.mark.slow
 def test_b27a_ranks_follow_the_natural_order_of_names(cluster: Cluster) -> None:
     server = cluster.server()
     shuffled = random.Random(27)
@@ -24,6 +25,7 @@ def test_b27a_ranks_follow_the_natural_order_of_names(cluster: Cluster) -> None:
             node.kill()
 
 
+@pytest.mark.slow
 def test_b27b_hints_decide_exactly(cluster: Cluster) -> None:
     server = cluster.server()
     wished = {"node7": 3, "node8": 0, "node66": 2, "node70": 1}
@@ -43,6 +45,7 @@ def test_b27b_the_documented_flag_for_a_hint_is_rdzv_conf_rank(cluster: Cluster)
     assert [agent.in_world(2)["GROUP_RANK"] for agent in agents] == ["1", "0"]
 
 
+@pytest.mark.alone
 def test_b27c_a_duplicate_hint_is_refused_at_once_with_both_names(cluster: Cluster) -> None:
     server = cluster.server()
     first = cluster.node(server, "b27c", min_nodes=3, name="node7", rank=1)
@@ -56,6 +59,7 @@ def test_b27c_a_duplicate_hint_is_refused_at_once_with_both_names(cluster: Clust
     assert not first.events("refused")
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_b27d_torchrun_itself_warns_about_node_rank(cluster: Cluster) -> None:
     server = cluster.server()
@@ -64,6 +68,7 @@ def test_b27d_torchrun_itself_warns_about_node_rank(cluster: Cluster) -> None:
     assert "node_rank is only used for static" in agent.log
 
 
+@pytest.mark.slow
 def test_b28_ranks_stay_with_their_nodes(cluster: Cluster) -> None:
     server = cluster.server("--flap-window", "0s")  # The test kills one newcomer after another.
     rules: dict[str, Any] = {"min_nodes": 3, "max_nodes": 4}
@@ -109,6 +114,7 @@ def _world_with_standby(cluster: Cluster, run: str, join_timeout_s: float = 30) 
     return world
 
 
+@pytest.mark.slow
 def test_b29a_a_standby_causes_no_restart_and_does_not_time_out(cluster: Cluster) -> None:
     server = cluster.server()
     world = _world_with_standby(cluster, "b29a", join_timeout_s=4)
@@ -123,6 +129,7 @@ def test_b29a_a_standby_causes_no_restart_and_does_not_time_out(cluster: Cluster
     assert [m.state for m in server.members("b29a")].count("standby") == 1
 
 
+@pytest.mark.slow
 def test_b29c_failing_workers_never_cost_an_active_node_its_place(cluster: Cluster) -> None:
     server = cluster.server()
     run, rounds = "b29c", 50 if cluster.full else 6
@@ -140,6 +147,7 @@ def test_b29c_failing_workers_never_cost_an_active_node_its_place(cluster: Clust
     assert not any(n.events("refused") for n in world)
 
 
+@pytest.mark.slow
 def test_b29d_agents_started_twice_per_node_are_pointed_out(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = [cluster.node(server, "b29d", min_nodes=2, name=f"h{i % 2}") for i in range(4)]

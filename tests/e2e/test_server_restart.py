@@ -47,6 +47,7 @@ def count_lines(agent: Agent, what: str) -> int:
     return sum("connection to" in line and what in line for line in agent.log.splitlines())
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.timeout(240)
 def test_b13_training_survives_a_server_kill_and_can_scale_up(cluster: Cluster) -> None:
@@ -85,6 +86,7 @@ def test_b13_training_survives_a_server_kill_and_can_scale_up(cluster: Cluster) 
     assert server.fence("b13") == Fence(first.epoch, first.generation + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.full
 @pytest.mark.timeout(240)
@@ -101,6 +103,7 @@ def test_an_agent_that_died_during_an_outage_is_removed(cluster: Cluster) -> Non
         assert agent.last("start")["TORCHELASTIC_RESTART_COUNT"] == "0"
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.timeout(180)
 def test_collectives_survive_the_loss_of_the_store_on_the_server(cluster: Cluster) -> None:
@@ -130,6 +133,7 @@ def test_collectives_survive_the_loss_of_the_store_on_the_server(cluster: Cluste
     assert "workers' store: 3 of 3 connected" in shown
 
 
+@pytest.mark.alone
 def test_b13_a_node_that_died_during_an_outage_expires_after_a_lease(cluster: Cluster) -> None:
     server = cluster.durable_server()
     *survivors, victim = trio(cluster, server, "died", lease_s=2)
@@ -144,6 +148,7 @@ def test_b13_a_node_that_died_during_an_outage_expires_after_a_lease(cluster: Cl
     assert formed - ready > 1, "it had a lease to come back"
 
 
+@pytest.mark.slow
 def test_b13_a_node_that_started_during_an_outage_joins_afterwards(cluster: Cluster) -> None:
     server = cluster.durable_server()
     room: dict[str, Any] = {"max_nodes": 4, "last_call_timeout_s": 0.5}
@@ -158,6 +163,7 @@ def test_b13_a_node_that_started_during_an_outage_joins_afterwards(cluster: Clus
     assert "node_lost" not in server.log
 
 
+@pytest.mark.slow
 def test_b13_sessions_are_not_reused_after_two_restarts(cluster: Cluster) -> None:
     """A newcomer must not receive the recorded replies of another node."""
     server = cluster.durable_server()
@@ -216,6 +222,7 @@ def test_b13_barriers_and_waits_in_progress_are_completed_after_a_kill(cluster: 
     assert not any(node.events("ended") for node in (n1, n2, n3))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_b13d_l12_waits_survive_a_graceful_restart(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
@@ -274,6 +281,7 @@ def test_s26_l7_counters_and_barriers_stay_exact_over_many_kills(cluster: Cluste
     assert "node_lost" not in server.log
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_l12_the_next_server_completes_requests_that_met_a_shutdown(cluster: Cluster) -> None:
     """The clients always have requests in flight, so each SIGTERM interrupts some."""
@@ -304,6 +312,7 @@ def test_s29_without_state_a_restart_is_the_end_of_every_generation(cluster: Clu
     assert parse_fence(new.pop()) > parse_fence(old.pop())
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.full
 @pytest.mark.timeout(240)
@@ -386,6 +395,7 @@ class SmallDisk:
         self._filler.unlink()
 
 
+@pytest.mark.alone
 @pytest.mark.root
 def test_s28_a_full_disk_delays_writes_and_loses_no_node(cluster: Cluster) -> None:
     disk = SmallDisk(cluster)
@@ -426,6 +436,7 @@ def test_s28_a_full_disk_delays_writes_and_loses_no_node(cluster: Cluster) -> No
     assert "READ-ONLY" not in server.rdzv("status", "full").stdout
 
 
+@pytest.mark.alone
 @pytest.mark.root
 def test_s28_a_node_survives_a_reconnect_while_the_disk_is_full(cluster: Cluster) -> None:
     disk = SmallDisk(cluster)

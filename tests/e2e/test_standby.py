@@ -51,6 +51,7 @@ def endpoints(*servers: Server) -> str:
     return ",".join(each.endpoint for each in servers)
 
 
+@pytest.mark.slow
 def test_s30_a_standby_redirects_clients_to_the_leader(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     with Client(second.endpoint, run="r", min_nodes=1) as client:
@@ -63,6 +64,7 @@ def test_s30_a_standby_redirects_clients_to_the_leader(cluster: Cluster, store: 
     assert f"state etcd · leads as {first.endpoint}" in people
 
 
+@pytest.mark.slow
 def test_a_standby_is_alive_and_not_ready(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state(), "--http-port", "0")
     assert page(first, "/readyz")[:3] == page(second, "/healthz")[:3] == "200"
@@ -89,6 +91,7 @@ def test_a_leader_that_shuts_down_hands_over_at_once(cluster: Cluster, store: Et
     assert second.log_lines("leading")
 
 
+@pytest.mark.slow
 def test_s30_failover_keeps_the_generation_and_all_writes(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     with Client(endpoints(first, second), run="r", min_nodes=1) as client:
@@ -111,6 +114,7 @@ def test_s30_failover_keeps_the_generation_and_all_writes(cluster: Cluster, stor
         assert status is None or status.fence == world.fence
 
 
+@pytest.mark.slow
 def test_s30_a_paused_leader_steps_down_without_serving(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     with (
@@ -136,6 +140,7 @@ def test_s30_a_paused_leader_steps_down_without_serving(cluster: Cluster, store:
     assert store.ctl("get", "/rdzv/test/leader", "--print-value-only") == second.endpoint
 
 
+@pytest.mark.slow
 def test_s30_a_cut_off_leader_steps_down_before_failover(cluster: Cluster, store: Etcd) -> None:
     member = store.members[0]
     proxy = cluster.proxy(member.client_port)
@@ -160,6 +165,7 @@ def _stamp(line: str) -> str:
     return line.split(maxsplit=1)[0]
 
 
+@pytest.mark.slow
 def test_a_job_survives_an_outage_of_etcd(cluster: Cluster, store: Etcd) -> None:
     first, second = two(cluster, store.state())
     member = store.members[0]
@@ -179,6 +185,7 @@ def refused(*flags: str) -> str:
     return refusal("--port", str(free_port()), *flags).splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_t23_the_prefix_of_another_cluster_is_refused(cluster: Cluster, store: Etcd) -> None:
     server(cluster, store.state(), "--cluster-id", "east")
     line = refused("--state", store.state(), "--cluster-id", "west")
@@ -186,12 +193,14 @@ def test_t23_the_prefix_of_another_cluster_is_refused(cluster: Cluster, store: E
     assert server(cluster, store.state("rdzv/west"), "--cluster-id", "west").ready["epoch"] != "0"
 
 
+@pytest.mark.slow
 def test_t23_a_prefix_with_foreign_keys_is_refused(cluster: Cluster, store: Etcd) -> None:
     store.ctl("put", "/registry/pods/a", "x")
     line = refused("--state", store.state("registry"))
     assert "keys of something else below this prefix (b'/registry/pods/a')" in line
 
 
+@pytest.mark.slow
 def test_t23_etcd_with_mutual_tls(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     cert, mine = keys.cert("127.0.0.1"), keys.cert("rdzv")
@@ -213,6 +222,7 @@ def test_t23_etcd_with_mutual_tls(cluster: Cluster) -> None:
     assert "no answer from etcd" in line
 
 
+@pytest.mark.slow
 def test_t23_etcd_with_users_and_passwords(cluster: Cluster, store: Etcd) -> None:
     store.ctl("user", "add", "root:a root password")
     store.ctl("user", "grant-role", "root", "root")
@@ -240,6 +250,7 @@ def test_t23_etcd_with_users_and_passwords(cluster: Cluster, store: Etcd) -> Non
     assert str(folder / "none") in refused("--state", store.state(), *user, str(folder / "none"))
 
 
+@pytest.mark.slow
 def test_an_unreachable_etcd_is_named_in_one_line(cluster: Cluster) -> None:
     port = free_port()
     began = time.monotonic()
@@ -248,6 +259,7 @@ def test_an_unreachable_etcd_is_named_in_one_line(cluster: Cluster) -> None:
     assert time.monotonic() - began < 30
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.timeout(240)
 def test_s30_training_does_not_notice_a_failover(cluster: Cluster, store: Etcd) -> None:

@@ -65,6 +65,7 @@ def test_t4_a_certificate_is_valid_for_one_node(cluster: Cluster, encrypted: Enc
     assert [m.node_id for m in encrypted.server.members("job")] == ["node-3"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["none", "of another authority", "expired"])
 def test_t4_bad_client_certificates_are_refused(
     cluster: Cluster, encrypted: Encrypted, kind: str
@@ -83,6 +84,7 @@ def test_t4_bad_client_certificates_are_refused(
     assert encrypted.server.rdzv("status").returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "text"),
     [
@@ -106,6 +108,7 @@ def test_t4_bad_server_certificates_are_refused(cluster: Cluster, kind: str, tex
     assert "RDZV-E014" in line
 
 
+@pytest.mark.slow
 def test_tls_server_name_overrides_the_host(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     server = cluster.server("--tls-cert", str(keys.cert("elsewhere.example")))
@@ -117,6 +120,7 @@ def test_tls_server_name_overrides_the_host(cluster: Cluster) -> None:
     )
 
 
+@pytest.mark.slow
 def test_t4_plain_text_on_the_tls_port_is_closed(encrypted: Encrypted) -> None:
     for data in (PREAMBLE, b"GET / HTTP/1.1\r\n\r\n", b"\0" * 64):
         with Peer(encrypted.server) as peer:
@@ -129,6 +133,7 @@ def test_t4_plain_text_on_the_tls_port_is_closed(encrypted: Encrypted) -> None:
     assert "tls_ca" in plain.stderr
 
 
+@pytest.mark.slow
 def test_tls_to_a_plain_server_names_the_setting(cluster: Cluster) -> None:
     server, keys = cluster.server(), Keys(cluster.folder)
     done = server.rdzv("--timeout", "1", "status", tls_ca=str(keys.ca_file))
@@ -150,6 +155,7 @@ def test_t4_a_reload_rotates_the_certificate(cluster: Cluster, encrypted: Encryp
     assert node.number == 1
 
 
+@pytest.mark.slow
 def test_a_bad_new_certificate_is_logged_and_the_old_one_stays(encrypted: Encrypted) -> None:
     keys, server = encrypted.keys, encrypted.server
     own = keys.cert("operator")
@@ -159,6 +165,7 @@ def test_a_bad_new_certificate_is_logged_and_the_old_one_stays(encrypted: Encryp
     assert serial(server, keys.ca_file, own) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--tls-cert", "--tls-key", "--tls-client-ca"])
 def test_a_bad_file_is_one_line_and_exit_code_2(cluster: Cluster, flag: str) -> None:
     keys = Keys(cluster.folder)

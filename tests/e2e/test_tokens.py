@@ -66,6 +66,7 @@ def test_b40b_a_missing_or_wrong_token_is_refused(cluster: Cluster, guarded: Gua
     assert len(guarded.server.members("secret-run")) == 1
 
 
+@pytest.mark.slow
 def test_t3_a_run_token_opens_only_its_run(cluster: Cluster, guarded: Guarded) -> None:
     keys, server = guarded.keys, guarded.server
     mine, looking = (
@@ -108,6 +109,7 @@ def test_token_new_makes_a_master_token_and_a_run_token(cluster: Cluster) -> Non
     assert "no token in it allows join for run other; it contains: join for run job" in other.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "content", "text"),
     [(0o644, None, "chmod 600"), (0o600, "hunter2\n", "line 1: that is not an rdzv token"),
@@ -147,6 +149,7 @@ def test_both_tokens_are_valid_only_during_a_rotation(cluster: Cluster, guarded:
     assert run.participants == 1, "existing members stay"
 
 
+@pytest.mark.slow
 def test_a_node_takes_the_new_token_when_it_reconnects(cluster: Cluster, guarded: Guarded) -> None:
     keys, server = guarded.keys, guarded.server
     own = keys.file(guarded.master)
@@ -163,6 +166,7 @@ def test_a_node_takes_the_new_token_when_it_reconnects(cluster: Cluster, guarded
     assert not node.events("refused")
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_t2_a_job_with_a_run_token_survives_a_loss(cluster: Cluster, guarded: Guarded) -> None:
     conf = {"token_file": str(guarded.keys.of_run(guarded.master, "job"))}
@@ -180,6 +184,7 @@ def test_torchrun_reports_a_missing_token(cluster: Cluster, guarded: Guarded) ->
     assert "--rdzv-conf=token_file" in last
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_workers_attach_with_their_agents_token(cluster: Cluster, guarded: Guarded) -> None:
     conf = {"token_file": str(guarded.keys.of_run(guarded.master, "job"))}
@@ -189,6 +194,7 @@ def test_workers_attach_with_their_agents_token(cluster: Cluster, guarded: Guard
         assert [row["met"] for row in agent.events("attach")] == [4, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.root
 def test_t2_the_worker_store_admits_only_addresses_of_nodes(cluster: Cluster) -> None:
@@ -225,6 +231,7 @@ print(s.recv(4) or 'closed')
     assert f"peer={far.address}" in guarded.server.log_lines("store_client_closed")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
@@ -240,6 +247,7 @@ def test_t2_unsafe_flags_are_refused(cluster: Cluster, flags: tuple[str, ...], t
     assert text in line
 
 
+@pytest.mark.slow
 def test_t19_wrong_proofs_do_not_lock_out_an_address(cluster: Cluster, guarded: Guarded) -> None:
     wrong = guarded.keys.file(Token(EVERYTHING, os.urandom(32)))
     for _ in range(3):
@@ -249,6 +257,7 @@ def test_t19_wrong_proofs_do_not_lock_out_an_address(cluster: Cluster, guarded: 
     assert '"denied": 3' in shown.stdout
 
 
+@pytest.mark.slow
 def test_a_token_adds_only_a_ticket_to_the_hello(cluster: Cluster) -> None:
     heard: list[bytes] = []
     with socket.create_server(("127.0.0.1", 0)) as listening:

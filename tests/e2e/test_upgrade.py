@@ -101,6 +101,7 @@ def test_s34_b13_jobs_survive_a_protocol_and_schema_upgrade(cluster: Cluster, wa
     assert versions == {"now1": 1, "now2": 1, "next": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_s34_jobs_survive_a_rollback_if_the_schema_is_unchanged(cluster: Cluster) -> None:
     server = cluster.durable_server()
@@ -115,6 +116,7 @@ def test_s34_jobs_survive_a_rollback_if_the_schema_is_unchanged(cluster: Cluster
     undisturbed(server, nodes, fence)
 
 
+@pytest.mark.slow
 def test_an_old_server_refuses_an_upgraded_schema(cluster: Cluster) -> None:
     server = cluster.durable_server()
     server.stop()
@@ -129,6 +131,7 @@ def test_an_old_server_refuses_an_upgraded_schema(cluster: Cluster) -> None:
     assert server.ready["epoch"] == epoch, "the refusal did not change the state"
 
 
+@pytest.mark.slow
 def test_s2_a_copy_from_before_an_upgrade_goes_on_in_a_new_epoch(cluster: Cluster) -> None:
     """This is the documented way to roll back a schema."""
     server = cluster.durable_server()
@@ -153,6 +156,7 @@ def test_s2_a_copy_from_before_an_upgrade_goes_on_in_a_new_epoch(cluster: Cluste
     assert node.ask("get", key="k", scope="run")["value"] == "kept"
 
 
+@pytest.mark.slow
 def test_s34_a_node_without_a_common_version_is_refused(cluster: Cluster) -> None:
     server = cluster.server()
     node = cluster.node(server, RUN, "next_version:node", min_nodes=1, max_nodes=1, only_next=True)

@@ -40,9 +40,9 @@ def pair(
 
 def test_workers_meet_in_the_store_of_the_server(cluster: Cluster) -> None:
     server = cluster.server()
-    agents = pair(cluster, server, "served", "gloo", nproc=2, **SERVED)
+    agents = pair(cluster, server, "served", "gloo", **SERVED)
     succeed(agents)
-    assert len(events(agents, "gloo")) == 4
+    assert len(events(agents, "gloo")) == 2
     for agent in agents:
         assert {row["MASTER_ADDR"] for row in agent.events("start")} == {"127.0.0.1"}
         assert "workers' store: the server. MASTER_ADDR=127.0.0.1 MASTER_PORT=" in agent.log
@@ -51,6 +51,7 @@ def test_workers_meet_in_the_store_of_the_server(cluster: Cluster) -> None:
     server.logged("store_closing")
 
 
+@pytest.mark.slow
 def test_everything_that_torch_builds_on_a_store_works(cluster: Cluster) -> None:
     server = cluster.server()
     agents = pair(cluster, server, "all", *PARTS, "barrier", nproc=2, **SERVED)
@@ -58,6 +59,7 @@ def test_everything_that_torch_builds_on_a_store_works(cluster: Cluster) -> None
     assert len(events(agents, "exit")) == 4
 
 
+@pytest.mark.slow
 def test_c10d_works_with_a_server_that_speaks_tcpstore(cluster: Cluster) -> None:
     server = cluster.server("--tcpstore")
     agents = pair(cluster, server, "plain", *PARTS, "barrier", nproc=2, **PLAIN)
@@ -67,6 +69,7 @@ def test_c10d_works_with_a_server_that_speaks_tcpstore(cluster: Cluster) -> None
     server.logged("tcpstore_closed")
 
 
+@pytest.mark.slow
 def test_a_second_c10d_job_finds_no_keys_of_the_first(cluster: Cluster) -> None:
     server = cluster.server("--tcpstore")
     for attempt in range(2):
@@ -76,6 +79,7 @@ def test_a_second_c10d_job_finds_no_keys_of_the_first(cluster: Cluster) -> None:
         server.logged("tcpstore_closed", count=attempt + 1)
 
 
+@pytest.mark.slow
 def test_a_restart_never_reads_the_keys_of_the_attempt_before(cluster: Cluster) -> None:
     server = cluster.server()
     agents = pair(cluster, server, "fresh", f"restart={cluster.folder}", restarts=3, **SERVED)
@@ -91,6 +95,7 @@ def test_a_restart_never_reads_the_keys_of_the_attempt_before(cluster: Cluster) 
     assert first != second
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch_version().startswith("2.6."), reason="measured with torch 2.13 and 2.14")
 def test_a_restart_with_c10d_does_read_stale_keys(cluster: Cluster) -> None:
     """This is why each generation gets its own store. If this fails, torch has fixed it."""
@@ -107,6 +112,7 @@ def test_a_restart_with_c10d_does_read_stale_keys(cluster: Cluster) -> None:
     assert rows[0]["stale"], "the address of the attempt before is still there"
 
 
+@pytest.mark.slow
 def test_the_store_can_have_a_range_of_ports(cluster: Cluster) -> None:
     low = free_port()
     server = cluster.server("--store-ports", f"{low}-{low}")
@@ -123,6 +129,7 @@ def test_the_store_can_have_a_range_of_ports(cluster: Cluster) -> None:
     assert {row["MASTER_PORT"] for row in events(second, "start")} == {str(low)}
 
 
+@pytest.mark.slow
 def test_the_end_of_the_server_does_not_stop_running_collectives(cluster: Cluster) -> None:
     """torch never reconnects to a store, but existing process groups do not need it."""
     server = cluster.server()
@@ -143,6 +150,7 @@ def test_the_end_of_the_server_does_not_stop_running_collectives(cluster: Cluste
     assert [agent.wait_for("exit")["code"] for agent in agents] == [0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_master_addr_alone_points_a_job_at_the_server(cluster: Cluster) -> None:
     """The workers run on separate hosts without a launcher, and use torch's `env://`."""

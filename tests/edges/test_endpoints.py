@@ -28,6 +28,7 @@ def test_unrelated_servers_in_one_list_are_refused(
     assert not b.runs()
 
 
+@pytest.mark.slow
 def test_a_node_follows_a_restart_but_never_an_unrelated_server(cluster: Cluster) -> None:
     own, port = cluster.server(port=free_port()), free_port()
     with Client(f"{own.endpoint},127.0.0.1:{port}", run="job") as client:
@@ -58,6 +59,7 @@ def test_the_http_port_is_named_as_such(cluster: Cluster) -> None:
         )
 
 
+@pytest.mark.slow
 def test_a_distant_node_survives_a_broken_connection(cluster: Cluster) -> None:
     token = str(Keys(cluster.folder).master()[1])
     server = cluster.server("--token-file", token)

@@ -20,7 +20,10 @@ from tests.ports import free_port
 
 PATIENCE_S = 30.0
 
-pytestmark = pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)"),
+]
 
 
 def server(cluster: Cluster, store: Etcd, *flags: str) -> Server:

@@ -43,6 +43,7 @@ def joins(endpoint: str, token_file: str, tls_ca: str = "") -> bool:
         return client.join().world_size == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "opening", "tls"),
     [("one", "nothing", False), ("same", "a hello", False), ("many", "one byte", True)],
@@ -68,6 +69,7 @@ def test_a_flood_at_a_store_port_keeps_out_neither_workers_nor_nodes(cluster: Cl
             assert joins(server.endpoint, token)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "opening", [b"", b"GET /healthz HTTP/1.1\r\n"], ids=["nothing", "half a request"]
 )

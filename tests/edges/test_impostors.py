@@ -36,6 +36,7 @@ def test_a_stranger_on_the_port_of_a_restarting_server_ends_no_job(cluster: Clus
         assert not generation.ended
 
 
+@pytest.mark.slow
 def test_a_client_believes_the_real_server_that_its_state_is_lost(cluster: Cluster) -> None:
     token = str(Keys(cluster.folder).master()[1])
     server = cluster.server("--token-file", token, port=free_port())
@@ -46,6 +47,7 @@ def test_a_client_believes_the_real_server_that_its_state_is_lost(cluster: Clust
         assert client.join().fence > first.fence
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
 def test_a_standby_server_proves_its_redirect_and_refuses_a_wrong_token(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)

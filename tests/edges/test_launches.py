@@ -91,6 +91,7 @@ def test_only_a_declared_spare_exits_with_0_when_the_run_finishes(jobs: Jobs) ->
     assert "spare=yes" in last_line(declared, 0)
 
 
+@pytest.mark.slow
 def test_even_a_spare_fails_when_the_run_is_closed(jobs: Jobs) -> None:
     training(jobs.start("nightly"))
     spare = jobs.start("nightly", RDZV_SPARE="yes")
@@ -99,6 +100,7 @@ def test_even_a_spare_fails_when_the_run_is_closed(jobs: Jobs) -> None:
     assert "your script never ran" in last_line(spare, 1)
 
 
+@pytest.mark.slow
 def test_jobs_of_one_node_without_an_id_run_side_by_side(jobs: Jobs) -> None:
     for agent in [jobs.start(None), jobs.start(None)]:
         training(agent)
@@ -113,10 +115,12 @@ def test_two_jobs_of_one_allocation_and_pod_never_meet(jobs: Jobs) -> None:
     assert "SLURM_JOB_ID" in training(first, 2).log
 
 
+@pytest.mark.slow
 def test_the_endpoint_setting_wins_over_the_launcher(jobs: Jobs) -> None:
     training(jobs.start("llama", PET_RDZV_ENDPOINT="None:29500"))
 
 
+@pytest.mark.slow
 def test_the_script_is_recognised_behind_another_launcher(jobs: Jobs) -> None:
     """Accelerate has a command line of its own, and calls torchrun's code in its process."""
     training(jobs.start("nightly"))
@@ -127,6 +131,7 @@ def test_the_script_is_recognised_behind_another_launcher(jobs: Jobs) -> None:
     assert "/other.py" in jobs.cluster.spawn(*words, environment=environment).error()
 
 
+@pytest.mark.slow
 def test_nothing_else_in_its_pod_fences_the_agent(jobs: Jobs) -> None:
     then = "from rdzv import Client; Client(run='llama').kv.set('step', '1')"
     agent = training(jobs.start("llama", RDZV_NODE_ID="pod-0", THEN=then))

@@ -79,6 +79,7 @@ for ending in sys.argv[2:]:
 """
 
 
+@pytest.mark.slow
 def test_a_main_process_tells_how_it_exits(cluster: Cluster) -> None:
     endings = {
         "signal.raise_signal(signal.SIGTERM)": "drained",

@@ -27,6 +27,7 @@ async def async_client(endpoint: str) -> AsyncIterator[AsyncClient]:
         await client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -43,6 +44,7 @@ def test_the_client_survives(cluster: Cluster, name: str) -> None:
     succeed([cluster.start("library_edges", name, cluster.server().endpoint)])
 
 
+@pytest.mark.slow
 def test_a_process_that_held_the_gil_learns_what_to_set(cluster: Cluster) -> None:
     server = cluster.server()
     process = cluster.start("library_edges", "gil", server.endpoint)
@@ -72,6 +74,7 @@ def test_the_documented_training_loop_admits_a_newcomer(cluster: Cluster) -> Non
         assert a.join().world_size == newcomer.result(TIMEOUT_S).world_size == 2
 
 
+@pytest.mark.slow
 def test_thousands_of_calls_beside_long_waits_are_each_done_once(cluster: Cluster) -> None:
     server = cluster.server("--data-dir", str(cluster.folder / "state"))
 
@@ -102,6 +105,7 @@ def test_cancelled_waits_do_not_pile_up_at_the_server(cluster: Cluster) -> None:
     asyncio.run(main(cluster.server().endpoint))
 
 
+@pytest.mark.slow
 def test_timeouts_hold_without_a_server() -> None:
     async def main(endpoint: str) -> None:
         with closing(Client(endpoint, run="r")) as blocking:
@@ -122,6 +126,7 @@ def test_timeouts_hold_without_a_server() -> None:
         asyncio.run(main(f"127.0.0.1:{refusing.getsockname()[1]}"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", [False, True])
 def test_a_join_that_timed_out_is_in_no_later_world(cluster: Cluster, stopped: bool) -> None:
     server = cluster.server()

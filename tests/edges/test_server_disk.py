@@ -47,6 +47,7 @@ def test_a_hanging_disk_is_reported_like_a_failing_one(cluster: Cluster) -> None
     check_outage(server, "a commit to sqlite has been hanging", switch.unlink)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
 def test_a_hanging_etcd_is_reported_like_a_failing_one(cluster: Cluster) -> None:
     store = cluster.etcd()
@@ -58,6 +59,7 @@ def test_a_hanging_etcd_is_reported_like_a_failing_one(cluster: Cluster) -> None
     assert "has been hanging" in server.log_lines("storage_failed")[0]
 
 
+@pytest.mark.slow
 def test_the_server_answers_and_stops_while_a_commit_and_a_reload_hang(cluster: Cluster) -> None:
     folder = cluster.folder
     flags = ("--data-dir", str(folder / "data"), "--log-level-file", str(folder / "level"))
@@ -89,6 +91,7 @@ def small_disk(tmp_path: Path) -> Iterator[tuple[Path, list[str]]]:
         yield Path(f"/proc/{holder.pid}/root{disk}"), ["nsenter", "-m", "-t", str(holder.pid)]
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("before", ["stopped", "killed", "never started"])
 def test_the_server_starts_on_a_full_disk_and_goes_on_when_there_is_room(

@@ -60,6 +60,7 @@ def test_lines_lost_to_a_dead_pipe_are_reported(cluster: Cluster, shipper: Shipp
     shown(server.endpoint, "works again")
 
 
+@pytest.mark.slow
 def test_a_full_pipe_blocks_neither_jobs_nor_shutdown(cluster: Cluster, shipper: Shipper) -> None:
     server = cluster.server(prefix=shipper.prefix)
     shipper.pause()
@@ -69,6 +70,7 @@ def test_a_full_pipe_blocks_neither_jobs_nor_shutdown(cluster: Cluster, shipper:
     assert server.stop(PATIENCE_S) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("streams", "reason"),
     [(">/dev/full 2>&1", "No space left"), ("<&- >&- 2>&-", "Bad file descriptor")],
@@ -88,6 +90,7 @@ def test_the_server_starts_without_stdout(tmp_path: Path, streams: str, reason: 
             server.kill()
 
 
+@pytest.mark.slow
 def test_warnings_and_tracebacks_do_not_block() -> None:
     script = """
 import logging, warnings

@@ -128,6 +128,7 @@ def exchange(state: str, records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     return use(SqliteStore(state.removeprefix("sqlite:")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["memory", "sqlite", "etcd"], indirect=True)
 def test_a_job_with_everything_at_its_limit_is_served_shown_and_restored(
     cluster: Cluster, state: str, pool: ThreadPoolExecutor, node: Callable[..., Client]
@@ -175,6 +176,7 @@ def test_eight_newcomers_with_long_names_are_let_in(
     status(server, LONG_RUN)
 
 
+@pytest.mark.slow
 def test_a_join_takes_as_many_expected_nodes_as_are_allowed(
     cluster: Cluster, node: Callable[..., Client]
 ) -> None:
@@ -192,6 +194,7 @@ def test_a_value_one_byte_too_long_exceeds_a_limit(
     client.kv.set("k", bytes(limits.VALUE_BYTES_MAX))
 
 
+@pytest.mark.slow
 @DURABLE
 def test_each_storage_keeps_every_type_of_record_and_reply_at_its_limits(state: str) -> None:
     records = {}
@@ -217,6 +220,7 @@ def of_an_older_server() -> dict[bytes, bytes]:
     return lab.stored | {key: msgspec.msgpack.encode(record)}
 
 
+@pytest.mark.slow
 @DURABLE
 def test_jobs_go_on_from_state_with_a_text_that_is_too_long(cluster: Cluster, state: str) -> None:
     exchange(state, of_an_older_server())
@@ -225,6 +229,7 @@ def test_jobs_go_on_from_state_with_a_text_that_is_too_long(cluster: Cluster, st
     assert server.generation(RUN) == server.generation("other") == 1
 
 
+@pytest.mark.slow
 @DURABLE
 def test_a_record_that_cannot_be_read_is_set_aside_once(cluster: Cluster, state: str) -> None:
     exchange(state, of_an_older_server() | {key_bytes(("run", RUN)): b"\xc1"})

@@ -105,6 +105,8 @@ class Cluster(contextlib.ExitStack):
     ) -> list[Node]:
         """Start the nodes n0, n1 and so on, and wait until they are all in one world."""
         options.setdefault("min_nodes", size)
+        if options.get("max_nodes") == size:  # Wait for a node that is slow to start.
+            options.setdefault("last_call_timeout_s", 20)
         nodes = [self.node(server, run, name=f"{name}{i}", **options) for i in range(size)]
         joined(nodes, size)
         return nodes

@@ -59,6 +59,7 @@ def test_b24b_the_soft_limit_of_open_files_is_raised_at_start(cluster: Cluster) 
     assert "level=error" not in server.log
 
 
+@pytest.mark.alone
 def test_b24c_a_full_server_keeps_members_and_explains_refusals(cluster: Cluster) -> None:
     """T12: The server has 256 descriptors and 100 members when 400 more clients connect."""
     server = cluster.server(prefix=limited(256, 256))
@@ -93,6 +94,7 @@ def _try(server: Server) -> Welcome | Goodbye | None:
         return fate(peer)
 
 
+@pytest.mark.alone
 def test_l9_openings_without_a_hello_never_take_the_last_descriptors(cluster: Cluster) -> None:
     """T12: They get a quarter of the descriptors, and the rest wait in the kernel's backlog."""
     server = cluster.server(prefix=limited(256, 256))
@@ -109,6 +111,7 @@ def test_l9_openings_without_a_hello_never_take_the_last_descriptors(cluster: Cl
         rss_returns(server, before)
 
 
+@pytest.mark.alone
 def test_l9_memory_is_given_back_after_thousands_came_and_went(cluster: Cluster) -> None:
     """T12: 2,000 nodes join and leave twice. The memory after the first time is the baseline."""
     server = cluster.server("--run-keep", "0.2s")
@@ -122,6 +125,7 @@ def test_l9_memory_is_given_back_after_thousands_came_and_went(cluster: Cluster)
     rss_returns(server, sizes[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes", [(2_000,), pytest.param((1_000, 2_000), marks=pytest.mark.full)],
     ids=["2000", "1000 and 2000"],

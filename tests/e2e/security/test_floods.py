@@ -10,6 +10,8 @@ from tests.kit.peer import Peer
 from tests.kit.roles.floods import fill
 from tests.kit.server import Server
 
+pytestmark = pytest.mark.alone
+
 RATE = 5_000
 BURST = 10_000
 

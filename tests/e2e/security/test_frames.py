@@ -74,6 +74,7 @@ def test_t8_only_values_may_use_large_frames(cluster: Cluster) -> None:
         peer.refused(KvSet(key="k", value=b"x" * (limits.VALUE_BYTES_MAX + 1)))
 
 
+@pytest.mark.alone
 def test_frame_bombs_hold_no_memory_and_cause_no_delay(cluster: Cluster) -> None:
     """T8: 100 connections claim 4 GiB, and 100 more send all but one byte of a frame."""
     server = cluster.server()
@@ -165,6 +166,7 @@ def _bomb(peer: Peer, body: bytes) -> None:
         assert message.code in (C.MALFORMED, C.UNSUPPORTED, C.FRAME_TOO_LARGE, C.NOT_A_MEMBER)
 
 
+@pytest.mark.alone
 def test_t9_bombs_before_the_hello_are_refused_and_hold_no_memory(cluster: Cluster) -> None:
     server = cluster.server()
     with live_run(cluster, server), log_grows_slowly(server, "malformed_request"):
@@ -183,6 +185,7 @@ def test_t9_bombs_before_the_hello_are_refused_and_hold_no_memory(cluster: Clust
         assert server.runs().keys() == {"live"}
 
 
+@pytest.mark.alone
 def test_t9_bombs_after_the_hello_are_refused_and_hold_no_memory(cluster: Cluster) -> None:
     server = cluster.server()
     with live_run(cluster, server):

@@ -16,6 +16,7 @@ STRANGE = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["run", "node_id", "name", "client"])
 def test_t15_an_invalid_name_opens_no_session(cluster: Cluster, field: str) -> None:
     server = cluster.server()
@@ -110,6 +111,7 @@ def test_barriers_and_waits_are_limited(cluster: Cluster) -> None:
     assert server.generation("r") == 1
 
 
+@pytest.mark.slow
 def test_t15_the_number_of_runs_is_limited(cluster: Cluster) -> None:
     server = cluster.server()
     cluster.start("swarm", port=server.port, run="many", size=limits.RUNS_MAX, apart=True).ask(

@@ -197,6 +197,7 @@ def rdzv(server: Server, *arguments: str) -> list[str]:
     return [line for line in lines if line]
 
 
+@pytest.mark.slow
 def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Cluster) -> None:
     """T16: This covers all tables, and errors that quote a name."""
     server = cluster.server()

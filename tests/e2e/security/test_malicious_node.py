@@ -54,6 +54,7 @@ def test_a_node_of_one_run_cannot_touch_another_run(cluster: Cluster) -> None:
         ]
 
 
+@pytest.mark.slow
 def test_t22_a_second_hello_does_not_change_the_identity(cluster: Cluster) -> None:
     server = cluster.server()
     with live_run(cluster, server, **WITNESS), Peer(server).node("mine", "n") as evil:
@@ -92,6 +93,7 @@ def test_guessed_session_tokens_resume_nothing(cluster: Cluster) -> None:
         assert server.run("mine") is None, "no run was created"
 
 
+@pytest.mark.slow
 def test_guessed_worker_tokens_are_refused(cluster: Cluster) -> None:
     """T5, T22: The tokens of other nodes and generations are refused too."""
     server = cluster.server()
@@ -189,6 +191,7 @@ def test_only_the_minter_can_publish_an_id(cluster: Cluster) -> None:
         assert stolen.code == C.DUPLICATE_RANK
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("kind", ["rejoin in a loop", "leave and return"])
 def test_t22_a_restart_loop_harms_only_its_own_run(cluster: Cluster, kind: str) -> None:
     server = cluster.server()

@@ -77,6 +77,7 @@ def test_the_canary_works(canary: Path) -> None:
         canary.rmdir()
 
 
+@pytest.mark.slow
 def test_b40c_pickles_and_code_come_back_unchanged(cluster: Cluster, canary: Path) -> None:
     """T7: They are used as keys, values, names, run ids and barrier payloads."""
     server = cluster.server("--tcpstore")

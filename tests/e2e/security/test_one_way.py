@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from tests.kit.cluster import Cluster
 from tests.kit.proxy import Direction
 from tests.kit.wait import stays
@@ -10,6 +12,7 @@ LEASE_S = 2.0
 WAYS: dict[str, Direction] = {"client-to-server": "up", "server-to-client": "down"}
 
 
+@pytest.mark.slow
 def test_l11_a_one_way_link_costs_exactly_one_generation(cluster: Cluster) -> None:
     """Both directions are tested at the same time, each in its own run."""
     server = cluster.server()

@@ -46,6 +46,7 @@ def test_b40a_the_server_listens_only_on_loopback(cluster: Cluster, given: tuple
     assert "event=insecure " not in server.log
 
 
+@pytest.mark.slow
 def test_b40a_a_workers_store_listens_where_the_server_does(cluster: Cluster) -> None:
     """T1: `worker_store=server` opens a port for each generation."""
     server = cluster.server()
@@ -63,6 +64,7 @@ def test_b40d_a_wildcard_address_is_refused_with_advice(cluster: Cluster, host: 
     assert "refusing to listen" in line
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_b40d_a_network_address_needs_the_insecure_flag(cluster: Cluster) -> None:
     """T1: With that flag, the server warns at each start."""

@@ -88,6 +88,7 @@ def _scan(server: Server, rounds: int) -> None:
             peer.reset()
 
 
+@pytest.mark.alone
 def test_t10_a_port_scan_costs_one_log_line_a_second_and_no_delay(cluster: Cluster) -> None:
     server = cluster.server()
     _scan(server, 2)
@@ -154,6 +155,7 @@ EARLY = ("silence", "half a preamble", "a preamble", "part of a hello", "hello b
 LATE = ("half a frame", "frame by bytes")
 
 
+@pytest.mark.alone
 def test_a_slow_hello_or_frame_times_out(cluster: Cluster) -> None:
     """T11: A hello may take 5 s in total and a frame 10 s. Only the full form checks frames."""
     server = cluster.server()
@@ -188,6 +190,7 @@ def test_a_slow_hello_or_frame_times_out(cluster: Cluster) -> None:
         honest.ask(Heartbeat())  # A client may be silent between frames.
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("kind", ["silent", pytest.param("dripping", marks=pytest.mark.full)])
 def test_unfinished_hellos_do_not_keep_honest_clients_out(cluster: Cluster, kind: str) -> None:
     """T11: The server holds at most 256 of these connections."""
@@ -213,6 +216,7 @@ def test_unfinished_hellos_do_not_keep_honest_clients_out(cluster: Cluster, kind
             after.admin()
 
 
+@pytest.mark.slow
 def test_members_are_never_closed_to_make_room_for_openings(cluster: Cluster) -> None:
     """T11: A client that has sent its hello keeps its connection while its lease lasts."""
     server = cluster.server()

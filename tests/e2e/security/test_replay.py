@@ -124,6 +124,7 @@ def _resumed(server: Server, node: Peer) -> Peer:
     return other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["finished", "failed", "drained"])
 def test_a_replayed_connection_does_no_harm(cluster: Cluster, kind: str) -> None:
     """T6: The recording includes the hello of a node that has since been replaced."""

@@ -44,6 +44,7 @@ def slow_readers(server: Server, op: str, asks: int, count: int) -> Iterator[int
             yield before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("op", "asks"),
     [
@@ -69,6 +70,7 @@ def test_a_client_that_never_reads_is_closed(cluster: Cluster, op: str, asks: in
     assert server.log_lines("slow_reader")
 
 
+@pytest.mark.alone
 def test_l10_slow_readers_use_bounded_memory_and_cause_no_delay(cluster: Cluster) -> None:
     """T13: Each asks for a little less than its queue can hold."""
     server = cluster.server()
@@ -83,6 +85,7 @@ def test_l10_slow_readers_use_bounded_memory_and_cause_no_delay(cluster: Cluster
         assert peak - before < count * (QUEUE_MIB + 2) + 32
 
 
+@pytest.mark.slow
 def test_pipelined_requests_build_no_more_replies_than_the_queue_holds(cluster: Cluster) -> None:
     """T13, T14: One write of 3 KiB asks for 128 MiB."""
     server = cluster.server()
@@ -97,6 +100,7 @@ def test_pipelined_requests_build_no_more_replies_than_the_queue_holds(cluster: 
         assert grown < 2 * QUEUE_MIB + 8
 
 
+@pytest.mark.slow
 def test_a_member_that_does_not_read_a_gather_blocks_no_other(cluster: Cluster) -> None:
     """T13: 16 members send 256 KiB each, and one of them never reads the result."""
     server = cluster.server()
@@ -129,6 +133,7 @@ def test_a_member_that_does_not_read_a_gather_blocks_no_other(cluster: Cluster) 
             node.expect(Heartbeat(), Alive)
 
 
+@pytest.mark.slow
 @pytest.mark.full
 def test_a_client_that_reads_slowly_but_steadily_is_not_cut(cluster: Cluster) -> None:
     """T13: Steady reading counts as progress, however long the whole transfer takes."""

@@ -33,7 +33,7 @@ def signal_at(line: int, call: Callable[[], object]) -> bool:
     lines = itertools.count()
 
     def trace(frame: FrameType, event: str, arg: object) -> Any:
-        if "rdzv" not in frame.f_code.co_filename:
+        if not frame.f_globals.get("__name__", "").startswith("rdzv."):
             return None
         if event == "line" and next(lines) == line:
             signal.raise_signal(signal.SIGUSR1)
