@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.torch.schedulers import SCHEDULERS
 from rdzv_server.net.listen import BACKLOG
 from tests.kit.agents import in_world
 from tests.kit.cluster import Cluster, need_root
@@ -125,18 +124,9 @@ def test_b03_master_addr_is_the_interface_to_the_server(cluster: Cluster, given:
     agents = []
     for i, host in enumerate(hosts):
         flags = ["--local-addr", host.address] if given else []
-        agents.append(
-            cluster.agent(
-                f"{meeting.address}:29511",
-                "b03",
-                "2",
-                "gloo",
-                "hold",
-                prefix=host.prefix(f"unresolvable-{i}"),
-                flags=flags,
-                environment={"GLOO_SOCKET_IFNAME": "eth0"},
-            )
-        )
+        prefix = [*host.prefix(f"unresolvable-{i}"), "env", "GLOO_SOCKET_IFNAME=eth0"]
+        job = (f"{meeting.address}:29511", "b03", "2", "gloo", "hold")
+        agents.append(cluster.agent(*job, prefix=prefix, flags=flags))
     rows = in_world(agents, 2, event="gloo")
     first = hosts[[row["RANK"] for row in rows].index("0")].address
     assert {row["MASTER_ADDR"] for row in rows} == {first}
@@ -211,8 +201,7 @@ def test_b04c_the_timeout_names_the_other_run_id(cluster: Cluster) -> None:
 @pytest.mark.torch
 def test_b04d_jobs_of_several_nodes_without_an_id_are_refused(cluster: Cluster) -> None:
     server = cluster.server()
-    no_scheduler = {scheduler.variable: "" for scheduler in SCHEDULERS}
-    for agent in cluster.agents(2, server, None, "2", environment=no_scheduler):
+    for agent in cluster.agents(2, server, None, "2"):
         last = agent.error()
         assert "--rdzv-id" in last
         assert "PET_RDZV_ID" in last

@@ -110,18 +110,8 @@ def test_b22a_a_new_process_with_the_node_id_replaces_a_frozen_one(cluster: Clus
 def test_b22b_two_agents_with_equal_host_name_and_pid_are_two_members(cluster: Cluster) -> None:
     need_root("unshare")
     server = cluster.server()
-    twin = [
-        "unshare",
-        "--uts",
-        "--pid",
-        "--fork",
-        "--kill-child",
-        "--mount-proc",
-        "sh",
-        "-c",
-        'hostname trainer && exec "$@"',
-        "sh",
-    ]
+    twin = ["unshare", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    twin += ["sh", "-c", 'hostname trainer && exec "$@"', "sh"]
     agents = cluster.agents(2, server, "b22b", "2", "hold", prefix=twin)
     in_world(agents, 2)
     members = server.members("b22b")

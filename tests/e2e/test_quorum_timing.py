@@ -2,6 +2,7 @@
 
 import signal
 from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
@@ -44,15 +45,8 @@ def test_b07b_two_newcomers_cost_exactly_one_more_generation(cluster: Cluster) -
 
 def test_b07c_a_full_world_skips_the_last_call(cluster: Cluster) -> None:
     # The test would time out long before this last call is over.
-    nodes = cluster.world(
-        cluster.server(),
-        "b07c",
-        4,
-        min_nodes=2,
-        max_nodes=4,
-        last_call_timeout_s=600,
-        join_timeout_s=900,
-    )
+    timing: dict[str, Any] = {"last_call_timeout_s": 600, "join_timeout_s": 900}
+    nodes = cluster.world(cluster.server(), "b07c", 4, min_nodes=2, max_nodes=4, **timing)
     assert {node.number for node in nodes} == {1}
 
 

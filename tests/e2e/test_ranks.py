@@ -121,7 +121,7 @@ def test_b29a_a_standby_causes_no_restart_and_does_not_time_out(cluster: Cluster
     stays(
         lambda: (
             server.generation("b29a") == 1
-            and not any(n.events("waiting") or n.events("refused") for n in world)
+            and not any(n.events("waiting", "refused") for n in world)
         ),
         cluster.quiet_s(60, 6),
         "nothing happens for longer than the join timeout",

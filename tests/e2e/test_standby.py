@@ -204,16 +204,8 @@ def test_t23_a_prefix_with_foreign_keys_is_refused(cluster: Cluster, store: Etcd
 def test_t23_etcd_with_mutual_tls(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     cert, mine = keys.cert("127.0.0.1"), keys.cert("rdzv")
-    running = cluster.etcd(
-        "--cert-file",
-        str(cert),
-        "--key-file",
-        str(cert),
-        "--trusted-ca-file",
-        str(keys.ca_file),
-        "--client-cert-auth",
-        scheme="https",
-    )
+    tls = (f"--cert-file={cert}", f"--key-file={cert}", f"--trusted-ca-file={keys.ca_file}")
+    running = cluster.etcd(*tls, "--client-cert-auth", scheme="https")
     flags = ("--etcd-ca", str(keys.ca_file), "--etcd-cert", str(mine))
     first = server(cluster, running.state(), *flags)
     with Client(first.endpoint, run="r", min_nodes=1) as client:

@@ -112,12 +112,8 @@ def test_t4_bad_server_certificates_are_refused(cluster: Cluster, kind: str, tex
 def test_tls_server_name_overrides_the_host(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     server = cluster.server("--tls-cert", str(keys.cert("elsewhere.example")))
-    assert (
-        server.rdzv(
-            "status", tls_ca=str(keys.ca_file), tls_server_name="elsewhere.example"
-        ).returncode
-        == 0
-    )
+    done = server.rdzv("status", tls_ca=str(keys.ca_file), tls_server_name="elsewhere.example")
+    assert done.returncode == 0
 
 
 @pytest.mark.slow
@@ -180,15 +176,8 @@ def test_a_job_with_mutual_tls_and_a_token_survives_a_node_loss(cluster: Cluster
     master, file = keys.master()
     host = socket.gethostname()
     access = Credentials(token_file=str(file), **keys.node(host))
-    server = cluster.server(
-        "--token-file",
-        str(file),
-        "--tls-cert",
-        str(keys.cert(*SERVER_NAMES)),
-        "--tls-client-ca",
-        str(keys.ca_file),
-        credentials=access,
-    )
+    tls = ("--tls-cert", str(keys.cert(*SERVER_NAMES)), "--tls-client-ca", str(keys.ca_file))
+    server = cluster.server("--token-file", str(file), *tls, credentials=access)
     conf = {"token_file": str(keys.of_run(master, "job")), **keys.node(host)}
     succeed(cluster.agents(2, server, "job", "2", "attach", conf=conf))
     agents = cluster.agents(2, server, "job", "1:2", "gloo", "hold", restarts=3, conf=conf)

@@ -203,13 +203,7 @@ def test_t2_the_worker_store_admits_only_addresses_of_nodes(cluster: Cluster) ->
     guarded = Guarded(cluster, host=home.address, prefix=home.prefix())
     conf = {"worker_store": "server", "token_file": str(guarded.file)}
     agent = cluster.agent(
-        f"{home.address}:{guarded.server.port}",
-        "job",
-        "1",
-        "gloo",
-        "hold",
-        prefix=near.prefix(),
-        conf=conf,
+        guarded.server, "job", "1", "gloo", "hold", prefix=near.prefix(), conf=conf
     )
     row = agent.in_world(1, event="gloo")
     knock = f"""

@@ -99,15 +99,8 @@ def test_a_restart_never_reads_the_keys_of_the_attempt_before(cluster: Cluster) 
 @pytest.mark.skipif(torch_version().startswith("2.6."), reason="measured with torch 2.13 and 2.14")
 def test_a_restart_with_c10d_does_read_stale_keys(cluster: Cluster) -> None:
     """This is why each generation gets its own store. If this fails, torch has fixed it."""
-    port = free_port()
-    agents = pair(
-        cluster,
-        f"127.0.0.1:{port}",
-        "stale",
-        f"restart={cluster.folder}",
-        restarts=3,
-        backend="c10d",
-    )
+    endpoint, step = f"127.0.0.1:{free_port()}", f"restart={cluster.folder}"
+    agents = pair(cluster, endpoint, "stale", step, restarts=3, backend="c10d")
     rows = until(lambda: events(agents, "looked"), 60, "a restart looks")
     assert rows[0]["stale"], "the address of the attempt before is still there"
 
@@ -133,16 +126,8 @@ def test_the_store_can_have_a_range_of_ports(cluster: Cluster) -> None:
 def test_the_end_of_the_server_does_not_stop_running_collectives(cluster: Cluster) -> None:
     """torch never reconnects to a store, but existing process groups do not need it."""
     server = cluster.server()
-    agents = pair(
-        cluster,
-        server,
-        "orphan",
-        "gloo",
-        "hold",
-        "collectives",
-        "barrier",
-        conf={"worker_store": "server", "reconnect_timeout": "60"},
-    )
+    conf = {"worker_store": "server", "reconnect_timeout": "60"}
+    agents = pair(cluster, server, "orphan", "gloo", "hold", "collectives", "barrier", conf=conf)
     in_world(agents, 2, event="gloo")
     server.kill()
     for agent in agents:

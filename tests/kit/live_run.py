@@ -67,7 +67,7 @@ def live_run(
         f"limit {limit_ms:.0f} ms, noise {noise_ms:.1f} ms; server: {load}"
     )
     print(figures)
-    assert not [line for line in server.log_lines("node_lost") if f"run={RUN} " in line]
-    assert not result["lost"], result["lost"]
+    lost = [line for line in server.log_lines("node_lost") if f"run={RUN} " in line]
+    assert not lost + result["lost"], lost + result["lost"]
     assert len(during) > 10, figures
     assert not timed or p99_ms <= limit_ms, figures
