@@ -7,7 +7,7 @@ import pytest
 from tests.kit.agents import LEASE_S, in_world
 from tests.kit.cluster import Cluster
 from tests.kit.nodes import joined
-from tests.kit.processes import events, succeed
+from tests.kit.processes import Event, events, succeed
 from tests.kit.wait import stays, until
 
 pytestmark = pytest.mark.torch
@@ -37,19 +37,25 @@ def test_b12_the_node_with_rank_0_dies_five_times(cluster: Cluster) -> None:
     server = cluster.server()
     job = (server, "b12", "2:4", "gloo", "hold")
     agents = cluster.agents(4, *job, restarts=10)
+
+    def formed(with_gloo: bool) -> list[Event]:
+        starts = in_world(agents, len(agents))
+        pids = [row["pid"] for row in starts]
+        if with_gloo or cluster.full:  # Each worker takes seconds to import torch.
+            until(lambda: [a.last("gloo").get("pid") for a in agents] == pids, 60, "gloo works")
+        return starts
+
     for number in range(5):
-        # Each worker takes seconds to import torch, so the short form waits for gloo only once.
-        event = "gloo" if cluster.full or number == 4 else "start"
-        old = in_world(agents, 4, event=event)
+        old = formed(with_gloo=number == 4)
         generation = server.generation("b12")
         agents.pop([row["RANK"] for row in old].index("0")).kill()
         server.live("b12", 3, 10, above=generation)
-        new = in_world(agents, 3, event=event)
+        new = formed(with_gloo=number == 4)
         ((_, port),) = {(row["MASTER_ADDR"], row["MASTER_PORT"]) for row in new}
         assert port != old[0]["MASTER_PORT"], "the port of the dead node is not reused"
         agents.append(cluster.agent(*job, restarts=10))
         server.live("b12", 4, 10 + 3, above=generation + 1)
-    in_world(agents, 4, event="gloo")
+    formed(with_gloo=True)
     assert all(agent.code is None for agent in agents)
 
 
