@@ -27,7 +27,6 @@ async def async_client(endpoint: str) -> AsyncIterator[AsyncClient]:
         await client.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -90,12 +90,11 @@ def test_the_server_starts_without_stdout(tmp_path: Path, streams: str, reason: 
             server.kill()
 
 
-@pytest.mark.slow
 def test_warnings_and_tracebacks_do_not_block() -> None:
     script = """
 import logging, warnings
-from rdzv_server.net import output
-output.install()
+from rdzv_server import log
+log.install()
 text = 'x' * 2**20
 warnings.warn(text)
 logging.getLogger('asyncio').error(text)
