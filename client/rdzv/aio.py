@@ -1,9 +1,11 @@
-"""The asyncio client. Heartbeats have their own thread, so a blocked event loop keeps its lease.
+"""The asyncio client.
 
-async with AsyncClient("host:29500", run="llama", min_nodes=2) as client:
-    g = await client.join()
-    await g.kv.set("epoch", b"3")
-    await g.wait_ended()
+    async with AsyncClient("host:29500", run="llama", min_nodes=2) as client:
+        g = await client.join()
+        await g.kv.set("epoch", b"3")
+        await g.wait_ended()
+
+Heartbeats run on a background thread, so a blocked event loop does not lose the lease.
 """
 
 import asyncio

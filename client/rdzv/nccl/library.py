@@ -184,8 +184,8 @@ def _reason(library: ctypes.CDLL, code: int) -> str:
         function = getattr(library, name, None)  # NCCL 2.13 added ncclGetLastError.
         if function is not None:
             function.restype = ctypes.c_char_p
-            said = function(*arguments)
-            text += f", {said.decode(errors='replace').strip()}" if said else ""
+            detail = function(*arguments)
+            text += f", {detail.decode(errors='replace').strip()}" if detail else ""
     return text
 
 

@@ -1,4 +1,4 @@
-"""Certificates of an authority that only a test knows, as files and as a server's context."""
+"""Test certificates, as files and as a server's TLS context."""
 
 import datetime
 import ssl
@@ -15,12 +15,7 @@ DAY = datetime.timedelta(days=1)
 
 
 class Authority:
-    """One authority.
-
-    Args:
-        folder: for its files.
-        name: of its files.
-    """
+    """A certificate authority that writes its files to `folder`."""
 
     def __init__(self, folder: Path, name: str = "ca") -> None:
         self._folder, self._name, self._count = folder, name, 0
@@ -29,7 +24,7 @@ class Authority:
         self.ca.cert_pem.write_to_path(self.file)
 
     def issue(self, *names: str, valid: bool = True) -> trustme.LeafCert:
-        """A certificate; an invalid one has expired."""
+        """Issue a certificate. An invalid one has expired."""
         if valid:
             return self.ca.issue_cert(*names)
         return self.ca.issue_cert(*names, not_before=NOW - 9 * DAY, not_after=NOW - DAY)
@@ -46,18 +41,13 @@ class Authority:
         return str(cert), str(key)
 
     def client(self, *names: str, valid: bool = True) -> Credentials:
-        """Of a client that trusts this authority and has a certificate of it."""
+        """Return credentials that trust this authority and include one of its certificates."""
         cert, key = self.files(*(names or ("node-1@example.com",)), valid=valid)
         return Credentials(tls_ca=self.file, tls_cert=cert, tls_key=key)
 
 
 def server_context(leaf: trustme.LeafCert, clients: Authority | None = None) -> ssl.SSLContext:
-    """As rdzv-server makes it.
-
-    Args:
-        leaf: its certificate.
-        clients: whose certificates clients must have.
-    """
+    """Build a context like rdzv-server's. With `clients`, it requires a client certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
@@ -69,7 +59,6 @@ def server_context(leaf: trustme.LeafCert, clients: Authority | None = None) -> 
 
 
 def digest(leaf: trustme.LeafCert) -> bytes:
-    """Of a certificate, as proofs have it."""
     return auth.certificate_digest(
         ssl.PEM_cert_to_DER_cert(leaf.cert_chain_pems[0].bytes().decode())
     )

@@ -12,12 +12,15 @@ from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
 
 E = TypeVar("E")
-M = TypeVar("M")
 
 HELLO = msg.HelloNode(run="llama", node_id="node-1", name="node-1", incarnation=b"i" * 16)
 TOKEN = b"t" * 16
 JOIN = msg.Join(policy=msg.Policy(min_nodes=2, max_nodes=4))
 FENCE = msg.Fence(7, 1)
+ADD = msg.KvAdd(fence=FENCE, key="n", delta=1)
+WORKER = msg.HelloWorker(
+    run="llama", node_id="node-1", fence=FENCE, rank=0, worker_token=TOKEN, incarnation=b"w" * 16
+)
 LEASE_S = 15.0
 
 
@@ -29,31 +32,21 @@ def joined(fence: msg.Fence = FENCE, **more: Any) -> msg.Joined:
 class Driver:
     """A session and the two ends of its wire."""
 
-    def __init__(
-        self,
-        hello: Hello = HELLO,
-        *,
-        connect_timeout_s: float = 60.0,
-        reconnect_timeout_s: float = 30.0,
-    ) -> None:
+    def __init__(self, hello: Hello = HELLO, *, connect_timeout_s: float = 60.0) -> None:
         self.now = 100.0
         self.prover: Prover | None = None
-        """Of the next connection."""
         self.hello_body = b""
-        """Of the last hello, as it was sent."""
+        """The bytes of the last hello."""
         self.session = ClientSession(
             hello,
             random.Random(1),
             self.now,
             connect_timeout_s=connect_timeout_s,
-            reconnect_timeout_s=reconnect_timeout_s,
+            reconnect_timeout_s=30.0,
             where="host:29500",
         )
 
-    # --- the network --------------------------------------------------------------------------
-
     def connect(self, *, suspect: bool = False) -> list[tuple[int, msg.AnyRequest]]:
-        """A connection comes about; returns the frames behind the preamble."""
         self.session.connecting()
         self.session.connected(self.now, self.prover, suspect=suspect)
         data = self.session.data_to_send()
@@ -61,35 +54,46 @@ class Driver:
         return self._read(data[len(PREAMBLE) :])
 
     def sent(self) -> list[tuple[int, msg.AnyRequest]]:
-        """What the session wants sent now."""
         return self._read(self.session.data_to_send())
 
-    def say(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
-        """The server sends a message."""
+    def receive(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         self.session.received(self.now, codec.encode(request_id, message))
 
     def drop(self, reason: str = "the server closed the connection") -> None:
-        """The connection ends."""
         self.session.disconnected(self.now, reason)
 
-    def wants_out(self) -> bool:
-        """The session wants its connection closed."""
+    def wants_disconnect(self) -> bool:
         return self.session.wants_disconnect
 
     def hang_up(self) -> None:
-        """The shell closes the connection because the session wants that."""
-        assert self.wants_out()
+        """Close the connection, which the session must have asked for."""
+        assert self.wants_disconnect()
         self.session.disconnected(self.now, self.session.last_error)
 
-    # --- courses of events --------------------------------------------------------------------
+    def fail_attempt(self, reason: str) -> None:
+        self.session.connecting()
+        self.drop(reason)
+
+    def answer_hello(self, reply: msg.AnyReply) -> None:
+        ((hello_id, _),) = self.connect()
+        self.receive(hello_id, reply)
+
+    def next_attempt(self) -> float:
+        assert self.session.reconnect.attempt_at is not None
+        return self.session.reconnect.attempt_at
+
+    def failure(self) -> msg.Error:
+        assert self.session.over
+        assert self.session.failure is not None
+        return self.session.failure
 
     def welcome(self, **fields: Any) -> list[tuple[int, msg.AnyRequest]]:
-        """Connect and be welcomed; returns what is sent after the welcome."""
+        """Connect and welcome the session. Return the requests that follow."""
         ((hello_id, _),) = self.connect()
         return self.greet(hello_id, **fields)
 
     def greet(self, hello_id: int, **fields: Any) -> list[tuple[int, msg.AnyRequest]]:
-        """The server accepts a hello; returns what is sent after that."""
+        """Accept a hello. Return the requests that follow."""
         given: dict[str, Any] = {
             "server": "rdzv test",
             "instance": "i1",
@@ -98,16 +102,16 @@ class Driver:
             "token": TOKEN,
             "lease_ms": round(LEASE_S * 1000),
         }
-        self.say(hello_id, msg.Welcome(**(given | fields)))
+        self.receive(hello_id, msg.Welcome(**(given | fields)))
         return self.sent()
 
     def ask(self, message: msg.AnyRequest = JOIN) -> int:
         return self.session.request(message)
 
     def in_generation(self, fence: msg.Fence = FENCE) -> None:
-        """Welcomed and in a generation, with nothing left to read."""
+        """Join a generation, and discard the resulting frames and events."""
         self.welcome()
-        self.say(self.ask(), joined(fence))
+        self.receive(self.ask(), joined(fence))
         self.sent()
         self.events()
 
@@ -115,13 +119,11 @@ class Driver:
         self.now += seconds
         self.session.tick(self.now)
 
-    # --- looking ------------------------------------------------------------------------------
-
     def events(self) -> list[Event]:
         return self.session.events()
 
     def answers(self) -> dict[int, msg.AnyReply]:
-        """Replies since the last look, by request id; other events are dropped."""
+        """Return the new replies by request id, and discard other events."""
         return {e.request_id: e.reply for e in self.events() if isinstance(e, Answered)}
 
     def _read(self, data: bytes) -> list[tuple[int, msg.AnyRequest]]:
@@ -137,7 +139,6 @@ class Driver:
 
 
 def only(events: list[Event], kind: type[E]) -> E:
-    """The one event of a kind."""
     (found,) = [e for e in events if isinstance(e, kind)]
     return found
 

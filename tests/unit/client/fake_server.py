@@ -30,7 +30,7 @@ Answer = Callable[[Any], msg.AnyReply | None]
 
 FENCE = msg.Fence(7, 1)
 PATIENCE_S = 10.0
-"""Deadline of conditions; far more than anything here takes."""
+"""A generous deadline for anything that a test waits for."""
 
 
 class Peer:
@@ -43,7 +43,7 @@ class Peer:
         self.local_port = sock.getpeername()[1]
         self._thread = threading.Thread(target=self._serve, name="fake-peer", daemon=True)
         self.asked: tuple[bytes, msg.AnyRequest, bytes] | None = None
-        """Frame and content of a hello that was challenged, and the challenge."""
+        """The bytes and content of a challenged hello, and the challenge."""
 
     def start(self) -> None:
         self._thread.start()
@@ -60,7 +60,7 @@ class Peer:
     def reset(self) -> None:
         """End it with a reset, as the kernel does for a process that left bytes unread."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        self._shut(socket.SHUT_RD)  # wakes the thread; says nothing to the other side
+        self._shut(socket.SHUT_RD)  # This wakes the thread and sends nothing.
         self._thread.join(PATIENCE_S)
         self.sock.close()
 
@@ -70,8 +70,7 @@ class Peer:
         self.sock.close()
 
     def _shut(self, how: int) -> None:
-        """The socket's own shutdown: that of TLS makes a plain socket of it, and the thread would read
-        what is still encrypted as frames."""
+        """Bypass `SSLSocket.shutdown`, after which the thread would read ciphertext as frames."""
         socket.socket.shutdown(self.sock, how)
 
     def _serve(self) -> None:
@@ -101,19 +100,10 @@ class Peer:
 
 
 class FakeServer:
-    """Listens on a free port of 127.0.0.1 until the `with` block ends.
+    """Listens on a free loopback port until the `with` block ends.
 
-    Attributes:
-        got: every request with its id, heartbeats included, in order of arrival.
-        peers: all connections so far.
-        values: the keys, whichever key space they are in.
-        revisions: of the keys, counted in changes.
-
-    Args:
-        lease_ms: in force for every session.
-        token: a master token; then hellos are challenged.
-        tls: of a server; then it speaks TLS only.
-        certificate: digest of its own.
+    `got` lists all requests with their ids. With a master `token`, hellos are challenged. With
+    `tls`, `certificate` is the digest of the server's certificate.
     """
 
     def __init__(
@@ -127,7 +117,6 @@ class FakeServer:
         self.lease_ms = lease_ms
         self.token, self.tls, self.certificate = token, tls, certificate
         self.prove: Callable[[Transcript, bytes], bytes | None] = Transcript.server_proof
-        """What it answers to a right proof."""
         self.got: list[tuple[int, msg.AnyRequest]] = []
         self.peers: list[Peer] = []
         self.values: dict[str, bytes] = {}
@@ -193,15 +182,14 @@ class FakeServer:
     # --- what a test arranges -----------------------------------------------------------------
 
     def on(self, kind: type[R], answer: Callable[[R], msg.AnyReply | None] | None) -> None:
-        """Answer requests of a kind like this; None: do not answer them."""
+        """Set the handler for a kind of request. None leaves them unanswered."""
         self._answers[kind] = cast("Answer | None", answer)
 
     def push(self, message: msg.AnyPush) -> None:
-        """To the newest connection."""
+        """Push a message to the newest connection."""
         self.peers[-1].send(0, message)
 
     def stop_listening(self) -> None:
-        """New connections are refused from now on."""
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join(PATIENCE_S)
@@ -223,7 +211,6 @@ class FakeServer:
     # --- inside -------------------------------------------------------------------------------
 
     def take(self, peer: Peer, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
-        """A request arrived."""
         self.got.append((request_id, message))
         if isinstance(message, msg.Authenticate):
             peer.send(request_id, self._authenticated(peer, message))
@@ -250,7 +237,7 @@ class FakeServer:
                 self.peers[-1].start()
 
     def _authenticated(self, peer: Peer, answer: msg.Authenticate) -> msg.AnyReply:
-        assert peer.asked is not None, "nobody asked"
+        assert peer.asked is not None, "there was no challenge"
         assert self.token is not None
         body, hello, challenge = peer.asked
         grant = Grant(Scope(answer.scope), answer.run)
@@ -266,7 +253,6 @@ class FakeServer:
         return replace(reply, proof=self.prove(transcript, secret))
 
     def welcome(self, hello: msg.HelloNode | msg.HelloWorker | msg.HelloAdmin) -> msg.Welcome:
-        """What it answers to a hello, as long as the test does not say otherwise."""
         if isinstance(hello, msg.HelloAdmin):
             return msg.Welcome(server="fake 1", instance="fake", epoch=7)
         return msg.Welcome(

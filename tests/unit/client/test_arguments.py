@@ -1,13 +1,11 @@
 """Wrong types are refused before anything is sent, by both clients."""
 
-import asyncio
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from rdzv import AsyncClient, Client
+from rdzv import Client
 from rdzv_proto.messages import Heartbeat, HelloNode, Join
 from tests.unit.client.fake_server import FakeServer
 
@@ -43,34 +41,24 @@ WRONG: list[tuple[str, Callable[[Any, Any], object]]] = [
     ("timeout", lambda c, g: g.ended.wait("1")),
     ("rank", lambda c, g: g.nccl_unique_id("dp", rank=0.0, nranks=1)),
     ("mint", lambda c, g: g.nccl_comm("dp", rank=0, nranks=1, mint=b"id")),
-    ("server", lambda c, g: type(c)(("host", 1), run="r")),
-    ("run", lambda c, g: type(c)("host", run=5)),
-    ("min_nodes", lambda c, g: type(c)("host", run="r", min_nodes=2.0)),
-    ("lease_s", lambda c, g: type(c)("host", run="r", lease_s="15")),
-    ("expected_nodes", lambda c, g: type(c)("host", run="r", expected_nodes="node-1")),
+    ("server", lambda c, g: kind(c)(("host", 1), run="r")),
+    ("run", lambda c, g: kind(c)("host", run=5)),
+    ("min_nodes", lambda c, g: kind(c)("host", run="r", min_nodes=2.0)),
+    ("lease_s", lambda c, g: kind(c)("host", run="r", lease_s="15")),
+    ("expected_nodes", lambda c, g: kind(c)("host", run="r", expected_nodes="node-1")),
 ]
 
 
-async def result(value: Any) -> Any:
-    return await value if inspect.isawaitable(value) else value
+def kind(client: Any) -> Any:
+    return type(getattr(client, "target", client))
 
 
-@pytest.mark.parametrize("kind", [Client, AsyncClient])
-def test_a_wrong_type_is_a_type_error_that_names_the_argument(
-    server: FakeServer, kind: Any
-) -> None:
-    async def main() -> None:
-        client = kind(server.address, run="llama")
-        try:
-            g = await result(client.join())
-            for name, call in WRONG:
-                with pytest.raises(TypeError, match=f"{name}.* must be"):
-                    await result(call(client, g))
-            with pytest.raises(ValueError, match=r"timeout must be .* not nan"):
-                await result(client.join(float("nan")))
-            await result(client.join(float("inf")))
-        finally:
-            await result(client.close())
-
-    asyncio.run(main())
+def test_a_type_error_names_the_argument(server: FakeServer, client: Client) -> None:
+    g = client.join()
+    for name, call in WRONG:
+        with pytest.raises(TypeError, match=f"{name}.* must be"):
+            call(client, g)
+    with pytest.raises(ValueError, match=r"timeout must be .* not nan"):
+        client.join(float("nan"))
+    client.join(float("inf"))
     assert {type(message) for _, message in server.got} <= {HelloNode, Join, Heartbeat}

@@ -1,150 +1,103 @@
-"""The client for ordinary code, against a server in this process."""
+"""Behaviour that only the blocking client has: workers, `connect` and Ctrl-C."""
 
-from collections.abc import Iterator
-from typing import Any
+import signal
+import subprocess
+import sys
+from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
-from rdzv import errors
-from rdzv.blocking import Client
+from rdzv import errors, operations
+from rdzv.blocking import Client, Worker
+from rdzv.endpoint import parse
+from rdzv.engine.calls import Calls
+from rdzv.engine.engine import Engine
+from rdzv.errors import GenerationEnded
+from rdzv.worker import WorkerEnvironment
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from tests.kit.wait import until
-from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
+from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
+from tests.unit.client.kit import signal_in_join
 
 
-@pytest.fixture
-def client(server: FakeServer) -> Iterator[Client]:
-    made = Client(server.address, run="llama", min_nodes=2, node_id="node-1", name="node-1")
-    yield made
-    made.close()
-
-
-def test_a_join_returns_the_generation(server: FakeServer, client: Client) -> None:
-    g = client.join(timeout=5, address=msg.Address(host="10.0.0.1", port=7))
-    assert (g.rank, g.world_size, g.number, g.fence) == (0, 2, 1, FENCE)
-    assert client.generation is g
-    ask = server.wait_for(msg.Join)
-    assert ask.last is None
-    assert ask.address == msg.Address(host="10.0.0.1", port=7)
-    assert (ask.policy.min_nodes, ask.timeout_ms) == (2, 5000)
-    assert server.wait_for(msg.HelloNode).node_id == "node-1"
-
-
-def test_the_next_join_names_the_generation_the_node_comes_from(
-    server: FakeServer, client: Client
-) -> None:
-    client.join()
-    server.on(msg.Join, lambda m: joined(msg.Fence(7, 2)))
-    assert client.join().number == 2
-    assert [ask.last for ask in server.all(msg.Join)] == [None, FENCE]
-
-
-def test_a_refused_join_says_which_server_refused_it(server: FakeServer, client: Client) -> None:
-    server.on(
-        msg.Join,
-        lambda m: msg.Error(
-            code=ErrorCode.RUN_CLOSED, message="closed by bob", action="Use another."
-        ),
+def environment(server: FakeServer) -> WorkerEnvironment:
+    return WorkerEnvironment(
+        endpoints=parse(server.address),
+        run="llama",
+        node_id="node-1",
+        fence=FENCE,
+        rank=5,
+        world_size=8,
+        lease_ms=9000,
+        token=b"w" * 32,
     )
-    with pytest.raises(errors.RunClosed) as caught:
-        client.join()
-    expected = f"closed by bob (server {server.address}, instance fake)"
-    assert (caught.value.message, caught.value.action) == (expected, "Use another.")
-    assert client.generation is None
 
 
-def test_a_join_timeout_is_a_timeout_error(server: FakeServer, client: Client) -> None:
-    server.on(msg.Join, lambda m: msg.Error(code=ErrorCode.JOIN_TIMEOUT, message="1 of min 2"))
-    with pytest.raises(TimeoutError) as caught:
-        client.join()
-    assert isinstance(caught.value, errors.JoinTimeout)
-
-
-def test_keys_of_the_generation(server: FakeServer, client: Client) -> None:
-    kv = client.join().kv
-    kv.set("a", "text")
-    kv.multi_set(["b", "c"], [b"1", "2"])
-    assert kv.get("a") == b"text"
-    assert kv.multi_get(["c", "b"]) == [b"2", b"1"]
-    kv.wait(["a", "b"], timeout=2)
-    assert server.wait_for(msg.KvWait).timeout_ms == 2000
-    assert [kv.add("n"), kv.add("n", 5), kv.add("n", -1)] == [1, 6, 5]
-
-
-def test_a_key_that_does_not_come_is_a_wait_timeout(server: FakeServer, client: Client) -> None:
-    server.on(
-        msg.KvGet, lambda m: msg.Error(code=ErrorCode.WAIT_TIMEOUT, message=f"{m.key} is missing")
-    )
-    with pytest.raises(errors.WaitTimeout, match="k is missing"):
-        client.join().kv.get("k", timeout=0)
-
-
-def test_keys_of_a_generation_that_ended_say_so(server: FakeServer, client: Client) -> None:
-    g = client.join()
-    server.on(msg.KvGet, lambda m: msg.Error(code=ErrorCode.STALE_GENERATION, message="b was lost"))
-    with pytest.raises(errors.GenerationEnded, match="b was lost"):
-        g.kv.get("k")
-
-
-def test_no_answer_in_time_is_a_request_timeout_that_names_request_and_server(
-    server: FakeServer, client: Client
-) -> None:
-    server.on(msg.Leave, None)
-    client.connect()
-    with pytest.raises(errors.RequestTimeout) as caught:
-        client.leave(timeout=0.05)
-    assert caught.value.message == f"leave: no answer from {server.address} for 0.05 s"
-
-
-def test_members_are_asked_for_page_by_page(server: FakeServer, client: Client) -> None:
-    server.members = [
-        msg.MemberStatus(node_id=f"n{i}-1", name=f"n{i}", state="participant", group_rank=i)
-        for i in range(7)
-    ] + [msg.MemberStatus(node_id="s-1", name="s", state="standby")]
-    server.page_rows = 3
-    members = client.join().members
-    assert [(m.rank, m.name) for m in members] == [(i, f"n{i}") for i in range(7)]
-
-
-def test_a_push_ends_the_generation_with_its_reason(server: FakeServer, client: Client) -> None:
-    g = client.join()
-    assert not g.ended
-    ended = msg.Ended(kind="lost", reason="node b was lost")
-    server.push(msg.ViewChanged(view=msg.View(fence=FENCE, waiting=1, ended=ended)))
-    assert g.ended.wait(PATIENCE_S)
-    assert (g.ended.kind, g.ended.reason, g.waiting) == ("lost", "node b was lost", 1)
-
-
-def test_an_end_that_came_before_the_assignment_is_seen_at_once(
-    server: FakeServer, client: Client
-) -> None:
-    def push_first(ask: msg.Join) -> msg.Joined:
+def test_a_worker_attaches_to_its_agents_generation(server: FakeServer) -> None:
+    with Worker(environment(server)) as worker:
+        g = worker.generation
+        assert (g.run, g.rank, g.world_size, g.fence) == ("llama", 5, 8, FENCE)
+        g.kv.set("k", "v")
         ended = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="b"))
         server.push(msg.ViewChanged(view=ended))
-        return joined()
+        assert g.ended.wait(PATIENCE_S)
+    hello = server.wait_for(msg.HelloWorker)
+    assert (hello.rank, hello.worker_token) == (5, b"w" * 32)
+    assert server.all(msg.Leave) == [], "a worker's end changes nothing for the run"
+    assert server.peers[-1].gone.wait(PATIENCE_S)
 
-    server.on(msg.Join, push_first)
-    assert client.join().ended.kind == "lost"
 
-
-def test_finished_leave_and_close_run_are_told_to_the_server(
-    server: FakeServer, client: Client
+def test_a_view_that_arrives_during_construction_is_not_lost(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client.finished()
-    assert server.all(msg.Finished) == [], "there is no generation to finish yet"
-    client.join()
-    client.finished()
-    assert server.wait_for(msg.Finished) == msg.Finished(fence=FENCE)
-    client.leave("failed", "worker\n3", exit_code=7)
-    assert server.wait_for(msg.Leave) == msg.Leave(kind="failed", detail="worker 3", exit_code=7)
-    client.close_run("enough")
-    assert server.wait_for(msg.CloseRun) == msg.CloseRun(run="llama", detail="enough")
+    start = Engine.start
+
+    def start_and_hear(engine: Engine) -> None:
+        start(engine)
+        ask = operations.kv_count(None, "")  # answered after the view
+        Calls(engine).ask(ask, msg.KvNumber, PATIENCE_S)
+
+    monkeypatch.setattr(Engine, "start", start_and_hear)
+    over = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="node-2 is lost"))
+    server.on(msg.HelloWorker, lambda m: replace(server.welcome(m), view=over))
+    with Worker(environment(server)) as worker:
+        assert worker.generation.ended.is_set()
+        assert worker.generation.ended.reason == "node-2 is lost"
 
 
-def test_connect_waits_for_the_welcome_only(server: FakeServer, client: Client) -> None:
-    client.connect()
-    assert client._engine.connected
+def test_a_worker_of_a_dead_generation_is_refused_and_leaves_nothing_behind(
+    server: FakeServer,
+) -> None:
+    server.on(
+        msg.HelloWorker, lambda m: msg.Error(code=ErrorCode.STALE_GENERATION, message="7.1 is over")
+    )
+    with pytest.raises(GenerationEnded, match=r"7\.1 is over"):
+        Worker(environment(server))
+    assert server.peers[-1].gone.wait(PATIENCE_S)
+
+
+def test_from_env_reads_what_the_agent_exported(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WorkerEnvironment, "read", lambda: environment(server))
+    with Client.from_env() as worker:
+        assert worker.generation.rank == 5
+
+
+def test_a_worker_barrier_includes_the_world_size(server: FakeServer) -> None:
+    with Worker(environment(server)) as worker:
+        worker.generation.barrier("b")
+        worker.generation.barrier("b", members=[1, 2])
+    first, second = server.all(msg.Barrier)
+    assert (first.of, first.count, first.members, first.fence) == ("workers", 8, [], FENCE)
+    assert (second.of, second.members) == ("workers", [1, 2])
+
+
+def test_connect_waits_for_the_welcome_only(server: FakeServer) -> None:
+    with Client(server.address, run="llama") as client:
+        client.connect()
+        assert client._engine.connected
     assert server.all(msg.Join) == []
 
 
@@ -152,85 +105,11 @@ def test_connect_raises_what_the_server_refused_with(server: FakeServer) -> None
     server.on(
         msg.HelloNode, lambda m: msg.Error(code=ErrorCode.UNAUTHENTICATED, message="no token")
     )
-    client = Client(server.address, run="llama")
-    try:
+    with closing(Client(server.address, run="llama")) as client:
         with pytest.raises(errors.Unauthenticated, match="no token"):
             client.connect()
         with pytest.raises(errors.Unauthenticated, match=rf"\(server {server.address}\)"):
             client.join()
-    finally:
-        client.close()
-
-
-@pytest.mark.parametrize(
-    ("raised", "kind", "detail"),
-    [
-        (None, "finished", ""),
-        (ValueError("bad\nthing"), "failed", "ValueError: bad thing"),
-        (KeyboardInterrupt(), "drained", "KeyboardInterrupt"),
-        (SystemExit(3), "drained", "SystemExit"),
-    ],
-)
-def test_leaving_the_with_block_says_why(
-    server: FakeServer, raised: BaseException | None, kind: Any, detail: str
-) -> None:
-    def use() -> None:
-        with Client(server.address, run="llama") as client:
-            client.join()
-            if raised is not None:
-                raise raised
-
-    if raised is None:
-        use()
-    else:
-        with pytest.raises(type(raised)):
-            use()
-    assert server.wait_for(msg.Leave) == msg.Leave(kind=kind, detail=detail)
-    assert server.peers[-1].gone.wait(PATIENCE_S), "and the connection is closed"
-
-
-def test_an_error_in_the_block_is_not_hidden_by_a_server_that_is_gone(server: FakeServer) -> None:
-    options = {"connect_timeout_s": 5.0, "reconnect_timeout_s": 0.2}
-
-    def use() -> None:
-        with Client(server.address, run="llama", **options) as client:
-            client.join()
-            server.stop_listening()
-            server.peers[-1].cut()
-            raise ZeroDivisionError
-
-    with pytest.raises(ZeroDivisionError):
-        use()
-
-
-def test_a_finished_block_fails_if_the_server_could_not_be_told(server: FakeServer) -> None:
-    def use() -> None:
-        with Client(server.address, run="llama", reconnect_timeout_s=0.2) as client:
-            client.join()
-            server.stop_listening()
-            server.peers[-1].cut()
-
-    with pytest.raises(errors.ConnectionLost):
-        use()
-
-
-def test_a_blocked_main_thread_keeps_its_lease() -> None:
-    with FakeServer(lease_ms=300) as server:
-        client = Client(server.address, run="llama")
-        client.join()
-        until(lambda: len(server.all(msg.Heartbeat)) >= 4, PATIENCE_S, "heartbeats")
-        assert len(server.peers) == 1
-        client.close()
-
-
-def test_a_key_too_large_for_a_frame_is_refused_without_asking(
-    server: FakeServer, client: Client
-) -> None:
-    kv = client.join().kv
-    with pytest.raises(ValueError, match="exceed the limit"):
-        kv.set("k", bytes(3 << 20))
-    kv.set("k", b"the connection is fine")
-    assert len(server.peers) == 1
 
 
 def test_a_wrong_option_is_refused_before_anything_is_started() -> None:
@@ -242,12 +121,48 @@ def test_a_wrong_option_is_refused_before_anything_is_started() -> None:
         Client("host", run="llama", nodes_min=2)
 
 
-def test_a_fenced_client_says_so_for_ever(server: FakeServer, client: Client) -> None:
-    g = client.join()
-    server.push(msg.Goodbye(code=ErrorCode.FENCED, message="a newer process came"))
-    assert g.ended.wait(PATIENCE_S)
-    assert g.ended.kind == "fenced"
-    for _ in range(2):
-        with pytest.raises(Exception, match="a newer process came") as caught:
-            g.kv.get("k")
-        assert "RDZV-E006" in str(caught.value)
+# --- Ctrl-C -----------------------------------------------------------------------------------
+
+
+WITHDRAWN = msg.Leave(kind="drained", detail="interrupted")
+
+WAIT = """
+import sys
+from rdzv import Client
+client = Client(sys.argv[1], run="llama")
+try:
+    client.join()
+except KeyboardInterrupt:
+    client.close()
+    print("interrupted")
+"""
+
+
+def test_ctrl_c_in_a_join_withdraws_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    with FakeServer() as server:
+        client = Client(server.address, run="llama")
+        signal_in_join(monkeypatch, server, signal.SIGINT)
+        with pytest.raises(KeyboardInterrupt):
+            client.join()
+        assert server.wait_for(msg.Leave) == WITHDRAWN
+        assert client.generation is None
+        client.close()
+
+
+def test_a_process_that_waits_in_a_join_can_be_interrupted() -> None:
+    command = [sys.executable, "-c", WAIT]
+    with (
+        FakeServer() as server,
+        subprocess.Popen([*command, server.address], stdout=subprocess.PIPE, text=True) as waiting,
+    ):
+        server.on(msg.Join, None)
+        server.wait_for(msg.Join)
+        for _ in range(5):  # A signal that arrives just before the thread blocks does not wake it.
+            waiting.send_signal(signal.SIGINT)
+            try:
+                out, _ = waiting.communicate(timeout=PATIENCE_S / 5)
+            except subprocess.TimeoutExpired:
+                continue
+            break
+        assert out == "interrupted\n"
+        assert server.all(msg.Leave) == [WITHDRAWN]

@@ -1,4 +1,4 @@
-"""The files a client is told of: where their names come from, and what is in the token file."""
+"""Where credentials come from, and how a token is chosen."""
 
 import os
 from collections.abc import Callable
@@ -20,7 +20,6 @@ Write = Callable[..., Path]
 
 @pytest.fixture
 def write(tmp_path: Path) -> Write:
-    """Makes a token file."""
 
     def write(*tokens: Token, mode: int = 0o600) -> Path:
         path = tmp_path / "tokens"
@@ -31,7 +30,7 @@ def write(tmp_path: Path) -> Write:
     return write
 
 
-def test_what_is_not_given_is_found_in_the_environment() -> None:
+def test_missing_values_come_from_the_environment() -> None:
     environ = {"RDZV_TOKEN_FILE": "/env/token", "RDZV_TLS_CA": "/env/ca", "RDZV_TLS_CERT": ""}
     found = Credentials.find(environ, token_file="/given/token", tls_server_name=None)
     assert found == Credentials(token_file="/given/token", tls_ca="/env/ca")
@@ -44,9 +43,7 @@ def test_the_environment_is_that_of_the_process(monkeypatch: pytest.MonkeyPatch)
     assert Credentials.find() == Credentials(tls_ca="system")
 
 
-def test_paths_stay_the_same_when_the_process_goes_elsewhere(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_paths_are_made_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/nobody")
     made = Credentials(token_file="a/token", tls_ca="~/ca.pem", tls_cert="c", tls_key="k")
@@ -65,7 +62,7 @@ def test_paths_stay_the_same_when_the_process_goes_elsewhere(
         ({"tls_cert": "/c"}, True),
     ],
 )
-def test_tls_is_on_as_soon_as_a_certificate_is_spoken_of(given: dict[str, str], on: bool) -> None:
+def test_a_ca_or_a_certificate_turns_tls_on(given: dict[str, str], on: bool) -> None:
     assert Credentials(**given).tls is on
 
 
@@ -77,19 +74,19 @@ def test_tls_is_on_as_soon_as_a_certificate_is_spoken_of(given: dict[str, str], 
         ({"tls_server_name": "n", "token_file": "/t"}, "TLS is off"),
     ],
 )
-def test_half_of_something_is_refused(given: dict[str, str], words: str) -> None:
+def test_incomplete_tls_settings_are_refused(given: dict[str, str], words: str) -> None:
     with pytest.raises(ValueError, match=words):
         Credentials(**given)
 
 
-def test_they_are_taken_out_of_a_clients_options(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_removes_them_from_the_options(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RDZV_TLS_CA", "/env/ca")
     options: dict[str, Any] = {"min_nodes": 2, "token_file": "/t"}
     assert Credentials.take(options) == Credentials(token_file="/t", tls_ca="/env/ca")
     assert options == {"min_nodes": 2}
 
 
-def test_ready_ones_are_taken_as_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_credentials_object_is_used_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RDZV_TLS_CA", "/env/ca")
     ready = Credentials(token_file="/t")
     options: dict[str, Any] = {"credentials": ready, "min_nodes": 2}
@@ -113,7 +110,7 @@ def test_another_process_finds_the_same() -> None:
 # --- the token file ---------------------------------------------------------------------------
 
 
-def test_without_a_token_file_there_is_no_token() -> None:
+def test_without_a_token_file_there_is_not_a_token() -> None:
     assert Credentials().token(JOIN_LLAMA) is None
     assert Credentials().tokens() == []
 
@@ -126,7 +123,7 @@ def test_the_first_token_that_allows_it_is_used(write: Write) -> None:
     assert given.token(Grant(Scope.ADMIN, "bert")) == MASTER
 
 
-def test_where_no_run_is_named_a_token_for_one_run_will_do(write: Write) -> None:
+def test_any_run_will_do_if_none_is_named(write: Write) -> None:
     joiner = MASTER.derive(JOIN_LLAMA)
     assert Credentials(token_file=str(write(joiner))).token(READ) == joiner
     everywhere = MASTER.derive(READ)
@@ -136,17 +133,15 @@ def test_where_no_run_is_named_a_token_for_one_run_will_do(write: Write) -> None
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [
-        (Grant(Scope.JOIN, "bert"), "allows join for run bert; it contains: join for run llama, read for all runs"),
-        (Grant(Scope.ADMIN), "allows admin; it contains: join for run llama, read for all runs"),
+        (Grant(Scope.JOIN, "bert"), "allows join for run bert"),
+        (Grant(Scope.ADMIN), "allows admin"),
     ],
-)  # fmt: skip
-def test_what_no_token_allows_is_named_with_what_there_is(
-    write: Write, wanted: Grant, words: str
-) -> None:
+)
+def test_a_missing_grant_lists_the_available_ones(write: Write, wanted: Grant, words: str) -> None:
     path = write(MASTER.derive(JOIN_LLAMA), MASTER.derive(READ))
     with pytest.raises(ValueError, match="no token in it") as refused:
         Credentials(token_file=str(path)).token(wanted)
-    assert words in str(refused.value)
+    assert f"{words}; it contains: join for run llama, read for all runs" in str(refused.value)
     assert str(path) in str(refused.value)
 
 
@@ -163,14 +158,14 @@ def test_a_file_that_others_can_read_or_change_is_refused(write: Write, mode: in
         Credentials(token_file=str(path)).token(READ)
 
 
-def test_a_pipe_of_that_name_holds_nobody(tmp_path: Path) -> None:
+def test_a_fifo_is_refused_without_blocking(tmp_path: Path) -> None:
     path = tmp_path / "pipe"
     os.mkfifo(path, 0o600)
     with pytest.raises(ValueError, match="not a regular file"):
         Credentials(token_file=str(path)).token(READ)
 
 
-def test_a_folder_of_that_name_is_no_token_file(tmp_path: Path) -> None:
+def test_a_directory_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"token file .*: "):
         Credentials(token_file=str(tmp_path)).tokens()
 

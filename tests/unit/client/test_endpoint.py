@@ -1,4 +1,4 @@
-"""Endpoint grammar: what is understood, and what the refusals say."""
+"""Parsing endpoints, and the errors for invalid ones."""
 
 import pytest
 
@@ -85,7 +85,7 @@ def test_the_endpoint_given_wins_over_the_environment(monkeypatch: pytest.Monkey
     assert find(None) == find("") == [Endpoint("from-env", 1)]
 
 
-def test_without_anything_given_it_is_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_is_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(VARIABLE, raising=False)
     assert find() == [Endpoint("127.0.0.1", 29500)]
     monkeypatch.setenv(VARIABLE, "")
@@ -109,7 +109,7 @@ def test_a_wrong_endpoint_in_the_environment_is_an_error(monkeypatch: pytest.Mon
         ("head:29500:29500", "too many colons; write HOST:PORT"),
     ],
 )
-def test_the_usual_slips_get_the_right_advice(text: str, advice: str) -> None:
+def test_common_mistakes_get_specific_advice(text: str, advice: str) -> None:
     with pytest.raises(ValueError, match="endpoint") as caught:
         parse(text)
     assert str(caught.value).endswith(advice)

@@ -1,4 +1,4 @@
-"""What the client library raises: texts, kinds, and the way through a pickle."""
+"""The texts, hierarchy and pickling of the client's exceptions."""
 
 import copy
 import pickle
@@ -17,7 +17,7 @@ def raised(code: int, message: str = "node b is missing", action: str = "") -> e
 
 
 @EACH
-def test_the_text_says_what_happened_what_to_do_and_a_label_to_search_for(code: ErrorCode) -> None:
+def test_the_text_has_a_message_an_action_and_a_label(code: ErrorCode) -> None:
     error = raised(code, action="Start node b.")
     assert str(error) == f"node b is missing. Start node b. [{ERRORS[code].label}]"
     assert (error.message, error.action) == ("node b is missing", "Start node b.")
@@ -51,7 +51,7 @@ def test_each_code_has_an_exception_of_its_own(code: ErrorCode) -> None:
 
 
 @pytest.mark.parametrize("code", [0, 777, -3])
-def test_a_code_of_a_newer_server_reads_as_a_fault_of_the_server(code: int) -> None:
+def test_an_unknown_code_is_an_internal_server_error(code: int) -> None:
     error = raised(code)
     assert type(error) is errors.InternalServerError
     assert error.message == "node b is missing"
@@ -78,7 +78,7 @@ def test_a_generation_that_ended_is_caught_however_it_ended() -> None:
         (ErrorCode.SUPERSEDED, ConnectionError),
     ],
 )
-def test_timeouts_and_lost_connections_are_those_of_python_too(
+def test_timeouts_and_lost_connections_subclass_the_builtins(
     code: ErrorCode, builtin: type[Exception]
 ) -> None:
     error = raised(code)
@@ -105,7 +105,7 @@ def test_an_error_raised_by_hand_reads_like_one_of_the_server() -> None:
     assert "[RDZV-E101]" in str(errors.ConnectionLost("gone"))
 
 
-def test_what_a_server_says_is_escaped() -> None:
+def test_server_texts_are_escaped() -> None:
     error = errors.from_reply(
         Error(code=ErrorCode.INTERNAL, message="a\u202eb", action="do\u2066it")
     )

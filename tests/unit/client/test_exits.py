@@ -16,7 +16,7 @@ def test_only_code_0_is_success(code: int | str | None) -> None:
     assert is_success(caught.value) == (not code)
 
 
-def test_an_exit_from_a_wrapped_signal_handler_is_no_success() -> None:
+def test_an_exit_from_a_wrapped_signal_handler_is_not_a_success() -> None:
     before = signal.signal(signal.SIGUSR1, functools.partial(lambda code, *_: sys.exit(code), 0))
     try:
         with pytest.raises(SystemExit) as caught:

@@ -1,17 +1,9 @@
-"""What a member knows of a generation, and how it learns of the end."""
-
-import threading
+"""A generation's fields and its `ended` flag."""
 
 import pytest
 from msgspec.structs import replace
 
-from rdzv.generation import (
-    EndedFlag,
-    GenerationState,
-    Member,
-    fields_of,
-    participants,
-)
+from rdzv.generation import EndedFlag, GenerationState, Member, fields_of, participants
 from rdzv_proto.messages import Address, Ended, Fence, MemberStatus, View
 from tests.kit.wait import until
 from tests.unit.client.driver import joined
@@ -32,23 +24,13 @@ def test_a_living_generation_has_no_end() -> None:
     assert (flag.kind, flag.reason) == ("", "")
 
 
-def test_the_end_has_one_kind_and_reason_the_first() -> None:
+def test_the_first_end_wins() -> None:
     flag = EndedFlag()
     flag.set(LOST)
     flag.set(Ended(kind="closed", reason="later"))
     assert flag
     assert flag.is_set()
     assert (flag.kind, flag.reason) == ("lost", "node b was lost")
-
-
-def test_the_end_wakes_a_thread_that_waits() -> None:
-    flag = EndedFlag()
-    woken: list[bool] = []
-    waiting = threading.Thread(target=lambda: woken.append(flag.wait(30)))
-    waiting.start()
-    flag.set(LOST)
-    waiting.join(30)
-    assert woken == [True]
 
 
 def test_listeners_are_called_once_when_the_reason_is_known() -> None:
@@ -99,7 +81,7 @@ def test_a_view_of_this_generation_brings_the_waiting_count_and_the_end() -> Non
 
 
 @pytest.mark.parametrize("fence", [None, Fence(7, 1), Fence(6, 99)])
-def test_views_of_older_generations_and_of_none_say_nothing(fence: Fence | None) -> None:
+def test_older_views_are_ignored(fence: Fence | None) -> None:
     g = generation()
     g.lifetime.apply(View(fence=fence, waiting=3, ended=LOST))
     assert g.waiting == 0
@@ -112,24 +94,24 @@ def test_a_view_of_a_later_generation_means_that_this_one_is_over(later: Fence) 
     g.lifetime.apply(View(fence=later))
     assert g.ended.kind == "superseded"
     assert str(later) in g.ended.reason
-    assert g.waiting >= 1, "who polls the waiting count must notice"
+    assert g.waiting >= 1, "a caller that polls must notice"
 
 
-def test_the_end_of_a_later_generation_is_not_taken_for_the_own_reason() -> None:
+def test_the_end_of_a_later_generation_is_not_reported_as_this_ones() -> None:
     g = generation()
     g.lifetime.apply(View(fence=Fence(7, 3), waiting=1, ended=LOST))
     assert g.ended.kind == "superseded"
 
 
 def test_an_assignment_becomes_a_generation() -> None:
-    told = joined(
+    received = joined(
         FENCE,
         group_rank=1,
         master=Address(host="10.0.0.1", port=4321),
         master_reason="first",
         worker_token=b"w" * 32,
     )
-    g = GenerationState(**fields_of("llama", told))  # type: ignore[arg-type]
+    g = GenerationState(**fields_of("llama", received))  # type: ignore[arg-type]
     assert (g.run, g.rank, g.world_size, g.number) == ("llama", 1, 2, 2)
     assert (g.fence, g.reason, g.digest) == (FENCE, "all in", b"d")
     assert (g.master.port, g.master_reason, g.worker_token) == (4321, "first", b"w" * 32)

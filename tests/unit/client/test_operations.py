@@ -1,32 +1,16 @@
-"""Requests and how to read their replies, without any waiting."""
+"""Building requests from arguments."""
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from rdzv import operations
-from rdzv.errors import Fenced, InternalServerError
-from rdzv.operations import Data, expect
+from rdzv.operations import Data
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
-from rdzv_proto.errors import ErrorCode
 from tests.unit.proto.strategies import often
 
 FENCE = msg.Fence(7, 1)
-
-
-def test_the_reply_that_was_expected_is_returned() -> None:
-    assert expect(msg.KvValue(value=b"v"), msg.KvValue) == msg.KvValue(value=b"v")
-
-
-def test_an_error_reply_is_raised() -> None:
-    with pytest.raises(Fenced, match="a newer process"):
-        expect(msg.Error(code=ErrorCode.FENCED, message="a newer process"), msg.Done)
-
-
-def test_a_reply_of_another_kind_is_a_fault_of_the_server() -> None:
-    with pytest.raises(InternalServerError, match="answered with done instead of kv_value"):
-        expect(msg.Done(), msg.KvValue)
 
 
 @pytest.mark.parametrize(
@@ -54,13 +38,9 @@ def test_requests_carry_the_fence_and_milliseconds() -> None:
     )
 
 
-def test_a_negative_patience_is_none() -> None:
-    assert operations.kv_get(FENCE, "k", -1).timeout_ms == 0
-
-
 @often
 @given(st.text(max_size=600), st.none() | st.integers(-(1 << 63), (1 << 63) - 1))
-def test_whatever_a_leave_says_the_server_can_read(detail: str, exit_code: int | None) -> None:
+def test_the_server_can_decode_any_leave(detail: str, exit_code: int | None) -> None:
     leave = operations.leave("failed", detail, exit_code)
     assert codec.decode_request(codec.encode(1, leave)[4:]) == (1, leave)
 

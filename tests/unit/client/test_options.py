@@ -1,13 +1,15 @@
-"""What a node wants: checked once, turned into messages."""
+"""A node's name and options, and the messages built from them."""
 
+import os
+import re
+import socket
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv import options as names
-from rdzv.options import NodeOptions
+from rdzv.options import CLIENT, NodeOptions, checked, host_name, unique_node_id
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import Address, Fence, HelloNode, Join, Policy
 from rdzv_server.core.rules.rights import speaks_for
@@ -22,7 +24,7 @@ def _no_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_defaults_make_a_world_of_one_fixed_size() -> None:
     options = NodeOptions("llama", min_nodes=3)
     assert options.most_nodes == options.max_nodes == 3
-    assert options.name == names.host_name()
+    assert options.name == host_name()
     assert options.node_id.startswith(options.name)
 
 
@@ -33,9 +35,7 @@ def test_every_process_is_another_incarnation_with_another_node_id() -> None:
     assert one.node_id != two.node_id
 
 
-def test_a_node_id_can_be_given_and_the_one_in_the_environment_is_only_a_prefix(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_node_id_in_the_environment_is_only_a_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RDZV_NODE_ID", "from-env")
     assert NodeOptions("llama").node_id != NodeOptions("llama").node_id
     assert speaks_for(("from-env",), NodeOptions("llama").node_id), "the pod's certificate fits"
@@ -73,6 +73,11 @@ def test_a_bad_node_id_in_the_environment_is_an_error(monkeypatch: pytest.Monkey
         ({"connect_timeout_s": float("nan")}, "connect_timeout_s"),
         ({"reconnect_timeout_s": float("inf")}, "reconnect_timeout_s"),
         ({"join_timeout_s": 1e10}, "join_timeout_s"),
+        ({"worker_store": "w" * 129}, "worker_store"),
+        ({"worker_store": "rank\x000"}, "worker_store"),
+        ({"rank": 1 << 63}, "rank"),
+        ({"lease_s": float("inf")}, "lease_s"),
+        ({"lease_s": 1e12}, "lease_s"),
         ({"lease_s": 0}, "lease_s"),
         ({"lease_s": -5}, "lease_s"),
     ],
@@ -106,11 +111,11 @@ def test_a_hello_introduces_this_process() -> None:
         name="b",
         incarnation=options.incarnation,
         lease_ms=2500,
-        client=names.CLIENT,
+        client=CLIENT,
     )
 
 
-def test_a_join_carries_the_policy_and_what_this_node_wishes() -> None:
+def test_a_join_carries_the_policy_and_the_preferences() -> None:
     options = NodeOptions(
         "llama",
         min_nodes=2,
@@ -172,27 +177,57 @@ def test_whatever_the_options_accept_the_server_can_read(
         assert codec.decode_request(codec.encode(1, message)[4:]) == (1, message)
 
 
-@pytest.mark.parametrize(
-    "wrong",
-    [
-        {"lease_s": float("inf")},
-        {"lease_s": 1e12},
-        {"worker_store": "w" * 129},
-        {"worker_store": "rank\x000"},
-        {"rank": 1 << 63},
-    ],
-)
-def test_options_that_no_server_accepts_are_refused_here(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ValueError):
-        sent(NodeOptions("llama", **wrong))
-
-
-def test_a_negative_patience_of_one_join_is_refused_or_counts_as_none() -> None:
+def test_a_negative_join_timeout_can_be_sent() -> None:
     options = NodeOptions("llama")
     codec.decode_request(codec.encode(1, options.join(None, Address(), -1.0))[4:])
 
 
-def sent(options: NodeOptions) -> None:
-    """Read the messages as a server would."""
-    for message in (options.hello(), options.join(None, Address())):
-        codec.decode_request(codec.encode(1, message)[4:])
+# --- names ------------------------------------------------------------------------------------
+
+
+def test_the_host_name_is_that_of_the_machine() -> None:
+    assert host_name() == socket.gethostname()[:128]
+
+
+def test_a_host_name_too_long_is_cut_and_an_empty_one_replaced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "h" * 300)
+    assert host_name() == "h" * limits.NAME_CHARS_MAX
+    monkeypatch.setattr(socket, "gethostname", lambda: "")
+    assert host_name() == "localhost"
+
+
+def test_generated_node_ids_start_with_the_name_and_are_unique() -> None:
+    ids = {unique_node_id("node-1", bytes([n]) * 16) for n in range(100)}
+    assert len(ids) == 100, "two agents in containers may have equal names and pids"
+    assert all(re.fullmatch(rf"node-1-{os.getpid()}-[0-9a-f]{{6}}", one) for one in ids)
+
+
+def test_a_generated_node_id_fits_the_limit() -> None:
+    made = unique_node_id("n" * 128, b"i" * 16)
+    assert len(made) == limits.NAME_CHARS_MAX
+    assert checked(made, "node id") == made
+
+
+@pytest.mark.parametrize("text", ["a", "x" * 128, "with space", "\u00e4\u6f22\U0001f600"])
+def test_good_names_pass(text: str) -> None:
+    assert checked(text, "run id") == text
+
+
+@pytest.mark.parametrize("text", ["", "x" * 129])
+def test_empty_and_overlong_names_are_refused_with_their_length(text: str) -> None:
+    with pytest.raises(ValueError, match=rf"run id must have 1 to 128 .* has {len(text)}"):
+        checked(text, "run id")
+
+
+@pytest.mark.parametrize("text", ["a\n", "\x00", "a\tb", "\x1b[31m", "a\x7f", "a\x85", "a\u2028"])
+def test_control_characters_are_refused_and_shown_harmlessly(text: str) -> None:
+    with pytest.raises(ValueError, match="node id must not contain control characters") as caught:
+        checked(text, "node id")
+    assert str(caught.value).isprintable()
+
+
+def test_a_name_that_is_not_utf8_is_refused() -> None:
+    with pytest.raises(ValueError, match="run contains bytes that are not UTF-8"):
+        checked("caf\udce9", "run")

@@ -1,4 +1,4 @@
-"""The package itself: what it offers, and that importing it is cheap."""
+"""The package's exports, and the cost of importing it."""
 
 import subprocess
 import sys
@@ -10,11 +10,11 @@ from rdzv_proto import __version__
 
 
 @pytest.mark.parametrize("name", rdzv.__all__)
-def test_everything_it_offers_can_be_had(name: str) -> None:
+def test_every_export_exists(name: str) -> None:
     assert getattr(rdzv, name) is not None
 
 
-def test_what_is_had_lazily_is_the_same_as_from_its_module() -> None:
+def test_lazy_exports_are_the_real_classes() -> None:
     from rdzv.aio import AsyncClient
     from rdzv.blocking import Client
     from rdzv.errors import RdzvError
@@ -38,3 +38,9 @@ def test_importing_it_loads_nothing_but_itself() -> None:
     )
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert run.stdout.strip() == "[]"
+
+
+def test_the_nccl_types_are_exported() -> None:
+    from rdzv import nccl
+
+    assert {"NcclComm", "AsyncNcclComm", "UniqueIds", "AsyncUniqueIds"} <= set(vars(nccl))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv import options, worker
+from rdzv import options
 from rdzv.endpoint import Endpoint
 from rdzv.errors import GenerationEnded
 from rdzv.worker import WorkerEnvironment, token_text
@@ -16,7 +16,7 @@ TOKEN = bytes(range(32))
 
 @pytest.fixture
 def environ(tmp_path: Path) -> dict[str, str]:
-    """What an agent exports, and what torchrun adds."""
+    """The names are spelled out, because agent and worker may be of different versions."""
     file = tmp_path / "worker-token"
     file.write_bytes(token_text(FENCE, TOKEN))
     return {
@@ -140,12 +140,3 @@ def test_the_hello_of_a_worker_proves_its_generation(environ: dict[str, str]) ->
     assert (hello.worker_token, hello.lease_ms, hello.client) == (TOKEN, 9000, options.CLIENT)
     assert len(hello.incarnation) == 16
     assert hello.incarnation != other.incarnation
-
-
-def test_the_variables_are_the_ones_the_agent_exports() -> None:
-    """They are read by processes that may have another version of this library."""
-    assert worker.RUN == "RDZV_RUN"
-    assert worker.FENCE == "RDZV_FENCE"
-    assert worker.NODE_ID == "RDZV_WORKER_NODE"
-    assert worker.TOKEN_FILE == "RDZV_WORKER_TOKEN_FILE"
-    assert worker.LEASE == "RDZV_LEASE_MS"

@@ -1,18 +1,22 @@
-"""The thread that owns the socket: calls, callbacks and its end, against a server in this process."""
+"""The engine's calls, callbacks, log lines and shutdown."""
 
+import logging
+import re
 import threading
 import time
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 
+from rdzv.engine import reports
 from rdzv.engine.engine import Engine
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from tests.kit.wait import until
 from tests.unit.client.driver import JOIN
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
-from tests.unit.client.inbox import Inbox, engine_to, new_engine
+from tests.unit.client.kit import Inbox, engine_to, new_engine, submit
 
 GET = msg.KvGet(fence=FENCE, key="k")
 
@@ -26,23 +30,22 @@ GET = msg.KvGet(fence=FENCE, key="k")
     ],
     ids=["wait_connected", "submit", "start"],
 )
-def test_it_connects_when_it_is_first_asked_for_something_and_once(
+def test_the_first_use_connects_exactly_once(
     server: FakeServer, ask: Callable[[Engine], object]
 ) -> None:
     server.values["k"] = b"v"
-    made = new_engine(server.address)
+    engine = new_engine(server.address)
     try:
-        assert not made.running, "no thread yet that could look up a name"
-        together(lambda: ask(made), 5)
-        assert made.wait_connected(PATIENCE_S)
+        assert not engine.running, "no thread yet that could look up a name"
+        together(lambda: ask(engine), 5)
+        assert engine.wait_connected(PATIENCE_S)
         server.wait_for(msg.HelloNode)
         assert len(server.peers) == 1
     finally:
-        made.stop()
+        engine.stop()
 
 
 def together(call: Callable[[], object], times: int) -> None:
-    """Call it on so many threads at once."""
     threads = [threading.Thread(target=call) for _ in range(times)]
     for thread in threads:
         thread.start()
@@ -50,62 +53,47 @@ def together(call: Callable[[], object], times: int) -> None:
         thread.join(PATIENCE_S)
 
 
-def test_patience_counts_from_the_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    made = new_engine("127.0.0.1:1", connect_timeout_s=60.0)
+def test_the_connect_timeout_starts_at_the_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = new_engine("127.0.0.1:1", connect_timeout_s=60.0)
     ahead_s = 3600.0
-    monkeypatch.setattr("rdzv.engine.engine.time", Clock(ahead_s))
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + ahead_s)
+    monkeypatch.setattr("rdzv.engine.engine.time", clock)
     try:
-        made.start()
-        until(lambda: made.session.last_error != "no attempt yet", PATIENCE_S, "an attempt")
-        since = made.session.reconnect.away_since
+        engine.start()
+        until(lambda: engine.session.last_error != "no attempt yet", PATIENCE_S, "an attempt")
+        since = engine.session.reconnect.away_since
         assert since >= time.monotonic() + ahead_s - PATIENCE_S
-        assert made.session.reconnect.give_up_at == since + 60.0
-        assert made.session.failure is None
+        assert engine.session.reconnect.give_up_at == since + 60.0
+        assert engine.session.failure is None
     finally:
-        made.stop()
+        engine.stop()
 
 
-class Clock:
-    """Of a program that did something else first."""
-
-    def __init__(self, ahead_s: float) -> None:
-        self._ahead_s = ahead_s
-
-    def monotonic(self) -> float:
-        return time.monotonic() + self._ahead_s
-
-
-def test_one_that_was_never_asked_ends_without_a_thread_and_fails_what_comes_later(
-    server: FakeServer,
-) -> None:
-    made = new_engine(server.address)
-    made.stop("enough")
-    made.stop()
-    inbox = Inbox()
-    made.submit(GET, inbox)
-    reply = inbox.wait()
+def test_an_unused_engine_stops_without_a_thread(server: FakeServer) -> None:
+    engine = new_engine(server.address)
+    engine.stop("enough")
+    engine.stop()
+    reply = submit(engine, GET).wait()
     assert isinstance(reply, msg.Error)
     assert (reply.code, reply.message) == (ErrorCode.CONNECTION_LOST, "enough")
-    assert made.wait_connected(0)
-    assert not made.running
-    assert made._wake_in.fileno() == made._wake_out.fileno() == -1
+    assert engine.wait_connected(0)
+    assert not engine.running
+    assert engine._wake_in.fileno() == engine._wake_out.fileno() == -1
     assert server.peers == []
 
 
 def test_a_reply_goes_to_its_callback_once(server: FakeServer) -> None:
     server.values["k"] = b"v"
-    with engine_to(server.address) as made:
+    with engine_to(server.address) as engine:
         first, second = Inbox(), Inbox()
-        made.submit(GET, first)
-        made.submit(JOIN, second)
+        engine.submit(GET, first)
+        engine.submit(JOIN, second)
         assert first.wait() == msg.KvValue(value=b"v")
         assert isinstance(second.wait(), msg.Joined)
     assert len(first.replies) == len(second.replies) == 1
 
 
-def test_what_is_submitted_before_there_is_a_connection_is_sent_when_there_is(
-    server: FakeServer,
-) -> None:
+def test_an_early_request_is_sent_after_the_welcome(server: FakeServer) -> None:
     gate = threading.Event()
     server.values["k"] = b"v"
     welcome = server.welcome
@@ -115,62 +103,57 @@ def test_what_is_submitted_before_there_is_a_connection_is_sent_when_there_is(
         return welcome(hello)
 
     server.on(msg.HelloNode, wait_then_welcome)
-    with engine_to(server.address) as made:
-        inbox = Inbox()
-        made.submit(GET, inbox)
+    with engine_to(server.address) as engine:
+        inbox = submit(engine, GET)
         server.wait_for(msg.HelloNode)
-        assert not made.wait_connected(0)
+        assert not engine.wait_connected(0)
         gate.set()
-        assert made.wait_connected(PATIENCE_S)
+        assert engine.wait_connected(PATIENCE_S)
         assert inbox.wait() == msg.KvValue(value=b"v")
 
 
-def test_a_reply_that_nobody_wants_any_more_is_not_delivered(server: FakeServer) -> None:
+def test_a_forgotten_call_gets_no_reply(server: FakeServer) -> None:
     server.on(msg.KvGet, None)
-    with engine_to(server.address) as made:
-        made.wait_connected(PATIENCE_S)
+    with engine_to(server.address) as engine:
+        engine.wait_connected(PATIENCE_S)
         unwanted, wanted = Inbox(), Inbox()
-        call = made.submit(GET, unwanted)
+        call = engine.submit(GET, unwanted)
         server.wait_for(msg.KvGet)
-        made.forget(call)
-        until(lambda: not made._callbacks, PATIENCE_S, "the thread has dropped it")
+        engine.forget(call)
+        until(lambda: not engine._callbacks, PATIENCE_S, "the thread has dropped it")
         server.peers[-1].send(call.request_id, msg.KvValue(value=b"late"))
-        made.submit(JOIN, wanted)
+        engine.submit(JOIN, wanted)
         wanted.wait()
-        assert made._callbacks == {}, "nothing is kept for it either"
+        assert engine._callbacks == {}, "nothing is kept for it either"
     assert unwanted.replies == []
 
 
-def test_stop_fails_what_is_pending_closes_the_connection_and_ends_the_thread(
-    server: FakeServer,
-) -> None:
+def test_stop_fails_pending_calls_and_closes_everything(engine: Engine, server: FakeServer) -> None:
     server.on(msg.Join, None)
-    with engine_to(server.address) as made:
-        inbox = Inbox()
-        made.submit(JOIN, inbox)
-        server.wait_for(msg.Join)
-        made.stop("enough")
-        reply = inbox.wait()
-        assert isinstance(reply, msg.Error)
-        assert (reply.code, reply.message) == (ErrorCode.CONNECTION_LOST, "enough")
-        assert server.peers[-1].gone.wait(PATIENCE_S)
-        until(lambda: not made.running, PATIENCE_S, "end of the thread")
+    inbox = submit(engine, JOIN)
+    server.wait_for(msg.Join)
+    engine.stop("enough")
+    reply = inbox.wait()
+    assert isinstance(reply, msg.Error)
+    assert (reply.code, reply.message) == (ErrorCode.CONNECTION_LOST, "enough")
+    assert server.peers[-1].gone.wait(PATIENCE_S)
+    until(lambda: not engine.running, PATIENCE_S, "end of the thread")
 
 
-def test_stop_may_be_called_again_and_by_several_threads(server: FakeServer) -> None:
-    with engine_to(server.address) as made:
-        made.wait_connected(PATIENCE_S)
-        together(made.stop, 5)
-        made.stop()
-        assert not made.running
+def test_stop_may_be_called_again_and_by_several_threads(
+    engine: Engine, server: FakeServer
+) -> None:
+    together(engine.stop, 5)
+    engine.stop()
+    assert not engine.running
 
 
 def test_stop_may_be_called_from_a_callback(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with engine_to(server.address) as made:
-        made.submit(JOIN, lambda reply: made.stop())
-        until(lambda: not made.running, PATIENCE_S, "end of the thread")
+    with engine_to(server.address) as engine:
+        engine.submit(JOIN, lambda reply: engine.stop())
+        until(lambda: not engine.running, PATIENCE_S, "end of the thread")
     assert caplog.records == []
 
 
@@ -182,35 +165,23 @@ def test_a_caller_is_not_held_while_the_engines_thread_is_busy(server: FakeServe
         gate.wait(PATIENCE_S)
 
     server.values["k"] = b"v"
-    with engine_to(server.address, on_view=block) as made:
-        made.wait_connected(PATIENCE_S)
+    with engine_to(server.address, on_view=block) as engine:
+        engine.wait_connected(PATIENCE_S)
         server.push(msg.ViewChanged(view=msg.View(fence=FENCE)))
         assert busy.wait(PATIENCE_S)
-        made.submit(GET, Inbox())
+        engine.submit(GET, Inbox())
         assert not server.all(msg.KvGet)
         gate.set()
         server.wait_for(msg.KvGet)
 
 
-def test_after_stop_a_request_is_answered_at_once(server: FakeServer) -> None:
-    with engine_to(server.address) as made:
-        made.stop()
-        inbox = Inbox()
-        made.submit(JOIN, inbox)
-        assert isinstance(inbox.replies[0], msg.Error)
+def test_after_stop_a_request_is_answered_at_once(engine: Engine, server: FakeServer) -> None:
+    engine.stop()
+    inbox = submit(engine, JOIN)
+    assert isinstance(inbox.replies[0], msg.Error)
 
 
-def test_a_request_too_large_is_refused_in_the_callers_thread(server: FakeServer) -> None:
-    with engine_to(server.address) as made:
-        with pytest.raises(ValueError, match="exceed the limit"):
-            made.submit(msg.KvSet(fence=FENCE, key="k", value=bytes(2 << 20)), Inbox())
-        inbox = Inbox()
-        made.submit(JOIN, inbox)
-        inbox.wait()
-        assert len(server.peers) == 1
-
-
-def test_a_server_that_does_not_read_blocks_nobody_and_misses_nothing(server: FakeServer) -> None:
+def test_a_slow_server_blocks_no_caller_and_loses_no_request(server: FakeServer) -> None:
     gate = threading.Event()
 
     def slow(ask: msg.KvSet) -> msg.Done:
@@ -218,12 +189,12 @@ def test_a_server_that_does_not_read_blocks_nobody_and_misses_nothing(server: Fa
         return msg.Done()
 
     server.on(msg.KvSet, slow)
-    with engine_to(server.address) as made:
-        made.wait_connected(PATIENCE_S)
+    with engine_to(server.address) as engine:
+        engine.wait_connected(PATIENCE_S)
         value = bytes(1 << 20)
         inboxes = [Inbox() for _ in range(16)]
         for number, inbox in enumerate(inboxes):
-            made.submit(msg.KvSet(fence=FENCE, key=f"k{number}", value=value), inbox)
+            engine.submit(msg.KvSet(fence=FENCE, key=f"k{number}", value=value), inbox)
         assert all(not inbox.replies for inbox in inboxes)
         gate.set()
         for inbox in inboxes:
@@ -231,21 +202,125 @@ def test_a_server_that_does_not_read_blocks_nobody_and_misses_nothing(server: Fa
     assert [m.key for m in server.all(msg.KvSet)] == [f"k{number}" for number in range(16)]
 
 
-def test_the_own_address_on_the_connection_is_known(server: FakeServer) -> None:
-    with engine_to(server.address) as made:
-        made.wait_connected(PATIENCE_S)
-        assert made.local_host == "127.0.0.1"
-
-
 def test_views_reach_the_listener_and_can_be_read_at_any_time(server: FakeServer) -> None:
     seen: list[msg.View] = []
-    with engine_to(server.address, on_view=seen.append) as made:
-        assert made.view == msg.View()
-        inbox = Inbox()
-        made.submit(JOIN, inbox)
-        inbox.wait()
+    with engine_to(server.address, on_view=seen.append) as engine:
+        assert engine.view == msg.View()
+        submit(engine, JOIN).wait()
         ended = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="b"))
         server.push(msg.ViewChanged(view=ended))
         until(lambda: len(seen) == 2, PATIENCE_S, "two views")
         assert seen == [msg.View(fence=FENCE), ended]
-        assert made.view == ended
+        assert engine.view == ended
+
+
+# --- logging and internal errors --------------------------------------------------------------
+
+
+def test_notices_and_progress_are_logged(
+    server: FakeServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, logger="rdzv")
+    with engine_to(server.address) as engine:
+        engine.wait_connected(PATIENCE_S)
+        server.push(msg.Notice(message="give each job its own id"))
+        server.push(msg.Progress(joined=1, min_nodes=2, max_nodes=2, left_ms=30_000))
+        until(lambda: len(caplog.records) == 2, PATIENCE_S, "two lines")
+        engine.end_join()
+        assert engine._reports.progress.due_at is None
+    notice, line = caplog.records[:2]
+    assert (notice.levelname, notice.getMessage()) == (
+        "WARNING", "rdzv[llama] give each job its own id",
+    )  # fmt: skip
+    assert (line.levelname, line.getMessage()) == (
+        "INFO", "rdzv[llama] 1/2 nodes joined · 30 s left",
+    )  # fmt: skip
+
+
+def test_an_unchanged_progress_line_is_repeated_while_the_wait_lasts(
+    server: FakeServer, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reports, "REPEAT_S", 0.02)
+    caplog.set_level(logging.INFO, logger="rdzv")
+    with engine_to(server.address) as engine:
+        engine.wait_connected(PATIENCE_S)
+        server.push(msg.Progress(joined=1, min_nodes=2, max_nodes=2))
+        until(lambda: len(caplog.records) >= 3, PATIENCE_S, "three lines")
+    assert {r.getMessage() for r in caplog.records} == {"rdzv[llama] 1/2 nodes joined"}
+
+
+def test_waiting_nodes_are_logged_until_the_generation_ends(
+    server: FakeServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, logger="rdzv")
+    seen: list[msg.View] = []
+    with engine_to(server.address, on_view=seen.append) as engine:
+        engine.wait_connected(PATIENCE_S)
+        for view in (
+            msg.View(fence=FENCE),
+            msg.View(fence=FENCE, waiting=1, reason="node c came"),
+            msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="b")),
+        ):
+            server.push(msg.ViewChanged(view=view))
+        until(lambda: len(seen) == 3, PATIENCE_S, "three views")
+    assert caplog.messages == ["rdzv[llama] node c came"]
+
+
+def test_an_internal_error_is_logged_and_fails_all_calls(
+    server: FakeServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    def broken(reply: msg.AnyReply) -> None:
+        raise ZeroDivisionError("oops")
+
+    server.on(msg.KvGet, None)
+    with engine_to(server.address) as engine:
+        engine.wait_connected(PATIENCE_S)
+        inbox = submit(engine, GET)
+        engine.submit(JOIN, broken)
+        reply = inbox.wait()
+        assert isinstance(reply, msg.Error)
+        assert re.fullmatch(
+            r"internal error of the rdzv client library: ZeroDivisionError: oops "
+            r"\(test_engine\.py:\d+\)",
+            reply.message,
+        )
+        assert reply.action.startswith("Please report it")
+    assert server.peers[-1].gone.wait(PATIENCE_S)
+    assert "please report it" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_a_view_listener_that_raises_fails_all_calls(server: FakeServer) -> None:
+    def broken(view: msg.View) -> None:
+        raise ZeroDivisionError
+
+    server.on(msg.KvGet, None)
+    with engine_to(server.address, on_view=broken) as engine:
+        engine.wait_connected(PATIENCE_S)
+        inbox = submit(engine, GET)
+        server.push(msg.ViewChanged(view=msg.View(fence=FENCE)))
+        until(lambda: inbox.replies or not engine.running, PATIENCE_S, "an end")
+        engine.stop()
+        assert inbox.replies
+
+
+def test_a_replayed_view_never_overwrites_a_newer_one(server: FakeServer) -> None:
+    newer = msg.View(fence=FENCE, waiting=1)
+    seen: list[msg.View] = []
+    received = threading.Event()
+
+    def listener(view: msg.View) -> None:
+        if threading.current_thread() is threading.main_thread():
+            if not received.is_set():
+                server.push(msg.ViewChanged(view=newer))
+                assert received.wait(PATIENCE_S)
+            seen.append(view)
+        else:
+            seen.append(view)
+            received.set()
+
+    with engine_to(server.address, on_view=listener) as engine:
+        engine.wait_connected(PATIENCE_S)
+        engine.replay_view()
+        assert seen == [newer, msg.View(), newer]

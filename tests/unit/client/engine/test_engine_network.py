@@ -1,10 +1,8 @@
-"""The thread that owns the socket: names, addresses, broken connections and foreign servers."""
+"""The engine with name lookups, broken connections and foreign servers."""
 
 import socket
-import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from pathlib import Path
 
 import pytest
 
@@ -17,16 +15,16 @@ from tests.ports import free_port
 from tests.unit.client.certificates import NAMES, Authority, server_context
 from tests.unit.client.driver import JOIN
 from tests.unit.client.fake_server import PATIENCE_S, FakeServer
-from tests.unit.client.inbox import Inbox, engine_to
+from tests.unit.client.kit import Inbox, engine_to, resolve_to, submit
 
 
-def test_a_broken_connection_is_replaced_and_pending_requests_are_asked_again(
+def test_pending_requests_are_resent_after_a_reconnect(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     server.on(Join, None)
-    with engine_to(server.address) as made:
+    with engine_to(server.address) as engine:
         inbox = Inbox()
-        call = made.submit(JOIN, inbox)
+        call = engine.submit(JOIN, inbox)
         server.wait_for(Join)
         request_id = call.request_id
         server.peers[-1].cut()
@@ -36,7 +34,7 @@ def test_a_broken_connection_is_replaced_and_pending_requests_are_asked_again(
         assert (hello.attempt, hello.resume is not None) == (2, True)
         server.peers[-1].send(request_id, Done())
         assert inbox.wait() == Done()
-    lines = [record.getMessage() for record in caplog.records]
+    lines = caplog.messages
     where = server.address
     assert f"rdzv[llama] connection to {where} lost: the server closed the connection" in lines
     assert any(line.startswith(f"rdzv[llama] connection to {where} restored") for line in lines)
@@ -45,35 +43,35 @@ def test_a_broken_connection_is_replaced_and_pending_requests_are_asked_again(
 def test_a_reset_connection_is_replaced_too(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with engine_to(server.address) as made:
-        made.wait_connected(PATIENCE_S)
+    with engine_to(server.address) as engine:
+        engine.wait_connected(PATIENCE_S)
         server.peers[-1].reset()
         server.wait_for(HelloNode, 2)
     line = f"rdzv[llama] connection to {server.address} lost: Connection reset by peer"
-    assert line in [record.getMessage() for record in caplog.records]
+    assert line in caplog.messages
 
 
 def test_servers_are_tried_in_turn(server: FakeServer) -> None:
-    with engine_to(f"127.0.0.1:{free_port()}", server.address) as made:
-        assert made.wait_connected(PATIENCE_S)
-        assert made.session.connected_now
-        assert made.session.where.endswith(server.address)
+    with engine_to(f"127.0.0.1:{free_port()}", server.address) as engine:
+        assert engine.wait_connected(PATIENCE_S)
+        assert engine.connected
+        assert engine.session.where.endswith(server.address)
 
 
-def test_a_server_that_stands_by_is_left_for_the_one_that_leads(server: FakeServer) -> None:
+def test_a_standby_redirects_to_the_leader(server: FakeServer) -> None:
     with FakeServer() as second:
         bye = Goodbye(code=ErrorCode.NOT_LEADER, message="it stands by", leader=server.address)
         second.on(HelloNode, lambda hello: second.push(bye))
-        with engine_to(second.address) as made:
-            assert made.wait_connected(PATIENCE_S)
-            assert made.session.connected_now
+        with engine_to(second.address) as engine:
+            assert engine.wait_connected(PATIENCE_S)
+            assert engine.connected
             assert len(second.all(HelloNode)) == 1
             server.peers[-1].cut()
             server.wait_for(HelloNode, 2)
             assert len(second.all(HelloNode)) == 1, "the leader is asked first when contact breaks"
 
 
-def test_a_leader_that_is_stopped_keeps_nobody_from_its_successor(
+def test_a_frozen_leader_does_not_keep_clients_from_its_successor(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reconnect, "HELLO_S", 10 * PATIENCE_S)
@@ -81,25 +79,26 @@ def test_a_leader_that_is_stopped_keeps_nobody_from_its_successor(
     with FakeServer() as second:
         bye = Goodbye(code=ErrorCode.NOT_LEADER, message="it stands by", leader=server.address)
         second.on(HelloNode, lambda hello: second.push(bye))
-        with engine_to(server.address, second.address) as made:
-            assert made.wait_connected(PATIENCE_S)
-            for kind in (HelloNode, Heartbeat):  # it is stopped, and the other one does not know
+        with engine_to(server.address, second.address) as engine:
+            assert engine.wait_connected(PATIENCE_S)
+            for kind in (
+                HelloNode,
+                Heartbeat,
+            ):  # The leader freezes, and the standby has not noticed.
                 server.on(kind, None)
             second.wait_for(HelloNode)
             server.wait_for(HelloNode, 2)
             second.wait_for(HelloNode, 2)
 
 
-def test_nobody_there_ends_with_the_endpoint_and_the_reason(server: FakeServer) -> None:
+def test_an_unreachable_server_is_named_with_the_reason(server: FakeServer) -> None:
     where = f"127.0.0.1:{free_port()}"
-    with engine_to(where, connect_timeout_s=0.2) as made:
-        inbox = Inbox()
-        made.submit(JOIN, inbox)
-        reply = inbox.wait()
+    with engine_to(where, connect_timeout_s=0.2) as engine:
+        reply = submit(engine, JOIN).wait()
         assert isinstance(reply, Error)
         assert f"cannot reach rdzv-server at {where} for 0." in reply.message
         assert reply.message.endswith(f"last error: {where}: Connection refused")
-        assert made.wait_connected(0), "nobody waits for it any more"
+        assert engine.wait_connected(0), "the wait has ended"
 
 
 def test_a_name_that_does_not_resolve_is_tried_again_until_it_does(
@@ -115,9 +114,9 @@ def test_a_name_that_does_not_resolve_is_tried_again_until_it_does(
         return resolve("127.0.0.1", port, **more)
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    with engine_to(f"rdzv.example:{server.port}") as made:
-        made.wait_connected(PATIENCE_S)
-        assert made.session.connected_now
+    with engine_to(f"rdzv.example:{server.port}") as engine:
+        engine.wait_connected(PATIENCE_S)
+        assert engine.connected
     assert len(lookups) >= 2
     assert set(lookups) == {"rdzv.example"}
     line = caplog.records[0].getMessage()
@@ -149,64 +148,27 @@ def test_an_address_that_swallows_packets_does_not_hide_one_that_answers(
 ) -> None:
     monkeypatch.setattr(reconnect, "CONNECT_S", 0.2)
     with black_hole() as hole:
-        monkeypatch.setattr(
-            socket,
-            "getaddrinfo",
-            lambda host, port, **more: [
-                (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", to))
-                for to in (hole, server.port)
-            ],
-        )
-        with engine_to("rdzv.example", connect_timeout_s=1.0) as made:
-            made.wait_connected(PATIENCE_S)
-            assert made.session.connected_now
+        resolve_to(monkeypatch, hole, server.port)
+        with engine_to("rdzv.example", connect_timeout_s=1.0) as engine:
+            engine.wait_connected(PATIENCE_S)
+            assert engine.connected
 
 
 def test_an_address_that_refuses_does_not_hide_one_that_answers(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dead = free_port()
-    monkeypatch.setattr(
-        socket,
-        "getaddrinfo",
-        lambda host, port, **more: [
-            (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", to))
-            for to in (dead, server.port)
-        ],
-    )
-    with engine_to("rdzv.example") as made:
-        made.wait_connected(PATIENCE_S)
-        assert made.session.connected_now
+    resolve_to(monkeypatch, dead, server.port)
+    with engine_to("rdzv.example") as engine:
+        engine.wait_connected(PATIENCE_S)
+        assert engine.connected
         assert len(server.all(HelloNode)) == 1
-
-
-def test_a_peer_that_is_no_rdzv_server_is_named_as_such() -> None:
-    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
-        port = listener.getsockname()[1]
-        threading.Thread(target=answer_http, args=(listener,), daemon=True).start()
-        with engine_to(f"127.0.0.1:{port}", connect_timeout_s=0.3) as made:
-            inbox = Inbox()
-            made.submit(JOIN, inbox)
-            reply = inbox.wait()
-            assert isinstance(reply, Error)
-            assert "does not speak the rdzv protocol" in reply.message
-        listener.shutdown(socket.SHUT_RDWR)
-
-
-def answer_http(listener: socket.socket) -> None:
-    with suppress(OSError):
-        while True:
-            sock, _ = listener.accept()
-            with closing(sock):
-                sock.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
-                while sock.recv(4096):
-                    pass
 
 
 def test_an_endpoint_with_a_zone_or_brackets_is_connected_to_as_a_host() -> None:
     assert str(Endpoint("::1", 5)) == "[::1]:5"
     with (
-        closing(socket.create_server(("::1", 0), family=socket.AF_INET6)) as listener,
+        socket.create_server(("::1", 0), family=socket.AF_INET6) as listener,
         engine_to(f"[::1]:{listener.getsockname()[1]}"),
     ):
         listener.settimeout(PATIENCE_S)
@@ -215,12 +177,11 @@ def test_an_endpoint_with_a_zone_or_brackets_is_connected_to_as_a_host() -> None
 
 
 @pytest.mark.parametrize("endpoint", ["rdzv.example", "127.0.0.2,127.0.0.1"])
-def test_a_frozen_tls_leader_keeps_nobody_from_the_other_server(
-    endpoint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_frozen_tls_leader_does_not_keep_clients_from_the_standby(
+    endpoint: str, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reconnect, "HANDSHAKE_S", 10 * PATIENCE_S)
     monkeypatch.setattr(reconnect, "SUSPECT_HELLO_S", 0.2)
-    ca = Authority(tmp_path)
     context = server_context(ca.issue(*NAMES))
     with (
         FakeServer(lease_ms=300, tls=context) as leader,

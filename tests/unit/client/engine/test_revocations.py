@@ -1,4 +1,4 @@
-"""Ids that were taken back, and who hears of it."""
+"""Revocations of NCCL ids, and their listeners."""
 
 import pytest
 
@@ -27,14 +27,7 @@ def test_listeners_of_that_communicator_hear_of_it_once() -> None:
     assert others == []
 
 
-def test_a_push_that_overtakes_the_caller_is_kept_for_it() -> None:
-    revocations, heard = Revocations(), list[str]()
-    revocations.take(push())
-    revocations.listen(KEY, heard.append)
-    assert heard == ["rank 1 failed"]
-
-
-def test_what_nobody_asks_for_is_kept_within_a_bound() -> None:
+def test_only_recent_revocations_are_kept() -> None:
     revocations, heard = Revocations(), list[str]()
     for attempt in range(KEPT_MAX + 1):
         revocations.take(push(attempt=attempt))

@@ -23,14 +23,14 @@ def test_all_are_tried_in_turn() -> None:
     assert order(ServerList(parse("a,b,c")), 5) == ["a", "b", "c", "a", "b"]
 
 
-def test_the_one_that_let_us_in_is_asked_first_and_then_the_others() -> None:
+def test_the_last_good_server_is_tried_first() -> None:
     servers = ServerList(parse("a,b"))
     assert order(servers, 2) == ["a", "b"]
     servers.welcomed()
     assert order(servers, 3) == ["b", "a", "b"]
 
 
-def test_a_leader_is_asked_once_and_need_not_be_among_those_that_were_named() -> None:
+def test_a_leader_is_tried_once_even_if_it_is_not_listed() -> None:
     servers = ServerList(parse("a,b"))
     assert order(servers, 1) == ["a"]
     again = ended(leader="[::1]:7")
@@ -38,13 +38,13 @@ def test_a_leader_is_asked_once_and_need_not_be_among_those_that_were_named() ->
     assert order(servers, 2, again) == ["b", "a"]
 
 
-def test_a_leader_s_name_that_cannot_be_one_is_passed_over() -> None:
+def test_an_invalid_leader_address_is_ignored() -> None:
     servers = ServerList(parse("a,b"))
     order(servers, 1)
     assert order(servers, 1, ended(leader="no leader: yet")) == ["b"]
 
 
-def test_one_that_has_fallen_silent_is_asked_after_the_others() -> None:
+def test_a_silent_server_is_tried_last() -> None:
     servers = ServerList(parse("a,b"))
     assert order(servers, 1) == ["a"]
     servers.welcomed()
@@ -53,13 +53,13 @@ def test_one_that_has_fallen_silent_is_asked_after_the_others() -> None:
     assert order(servers, 2, ended(silent=True)) == ["b", "a"]
 
 
-def test_one_alone_is_asked_again_however_silent_it_is() -> None:
+def test_a_single_server_is_retried_even_if_silent() -> None:
     servers = ServerList(parse("a"))
     order(servers, 1)
     assert order(servers, 2, ended(silent=True)) == ["a", "a"]
 
 
-def test_after_the_one_that_let_us_in_has_failed_it_is_not_its_turn_at_once() -> None:
+def test_a_server_that_just_failed_is_skipped() -> None:
     servers = ServerList(parse("a,b"))
     assert order(servers, 2) == ["a", "b"]
     servers.welcomed()  # by b; in turn it would be a, b, …
@@ -73,12 +73,12 @@ def test_after_the_one_that_let_us_in_has_failed_it_is_not_its_turn_at_once() ->
 
 
 def reached(servers: ServerList, again: Reconnect | None = None) -> tuple[str, bool]:
-    """The next one, and whether it is doubted; a name stands for an address here."""
+    """Return the next host and whether it is suspect."""
     host = servers.next(again or ended()).host
     return host, servers.reached({"a.example": "a"}.get(host, host))
 
 
-def test_one_that_has_fallen_silent_is_doubtful_when_another_says_that_it_leads() -> None:
+def test_a_redirect_to_the_silent_server_is_suspect() -> None:
     servers = ServerList(parse("a,b"))
     assert reached(servers) == ("a", False)
     servers.welcomed()
@@ -91,20 +91,20 @@ def test_one_that_has_fallen_silent_is_doubtful_when_another_says_that_it_leads(
     assert reached(servers) == ("a", False), "what was before the last welcome is forgotten"
 
 
-def test_a_leader_s_port_is_the_one_that_was_left_out() -> None:
+def test_an_explicit_port_matches_the_default_port() -> None:
     servers = ServerList(parse("a,b"))
     assert order(servers, 1) == ["a"]
     assert order(servers, 2, ended(leader="b:29500")) == ["b", "a"]
 
 
-def test_one_alone_is_not_doubted_there_is_nothing_to_hurry_to() -> None:
+def test_a_single_server_is_never_suspect() -> None:
     servers = ServerList(parse("a"))
     reached(servers)
     servers.welcomed()
     assert reached(servers, ended(silent=True)) == ("a", False)
 
 
-def test_the_addresses_of_a_name_take_turns_until_one_lets_us_in() -> None:
+def test_the_addresses_of_a_name_take_turns() -> None:
     servers = ServerList(parse("name"))
 
     def attempt(silent: bool = False) -> tuple[str, bool]:
@@ -119,10 +119,21 @@ def test_the_addresses_of_a_name_take_turns_until_one_lets_us_in() -> None:
     assert [attempt(silent=True), attempt(), attempt()] == [("a", False), ("c", False), ("b", True)]
 
 
-def test_a_standby_that_named_our_leader_stays_familiar() -> None:
+def test_a_standby_that_named_our_leader_is_in_our_cluster() -> None:
     servers = ServerList(parse("a,b"))
     order(servers, 1)
     servers.welcomed()
     assert order(servers, 2) == ["a", "b"]
     assert order(servers, 2, ended(leader="a")) == ["a", "b"]
     assert servers.same_cluster
+
+
+def test_our_cluster_is_the_server_that_admitted_us_and_its_redirects() -> None:
+    servers, again = ServerList(parse("a,b")), Reconnect(0, random.Random(1), 1, 1)
+    servers.next(again)
+    servers.welcomed()
+    seen = []
+    for leader in ("", "", "c", "", "b"):
+        again.leader = leader
+        seen.append((servers.next(again).host, servers.same_cluster))
+    assert seen == [("a", True), ("b", False), ("c", False), ("a", True), ("b", True)]

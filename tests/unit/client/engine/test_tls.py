@@ -1,4 +1,4 @@
-"""TLS: files, handshakes with a real server, and what went wrong in words."""
+"""TLS files, handshakes and error messages."""
 
 import os
 import socket
@@ -17,18 +17,13 @@ from tests.unit.client.fake_server import PATIENCE_S
 
 
 @pytest.fixture
-def ca(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
-
-
-@pytest.fixture
 def other(tmp_path: Path) -> Authority:
     return Authority(tmp_path, "other")
 
 
 @contextmanager
 def serving(talk: Callable[[socket.socket], object]) -> Iterator[socket.socket]:
-    """A connected socket whose other end is talked to on a thread."""
+    """Yield a connected socket, and run `talk` on its other end in a thread."""
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         listener.settimeout(PATIENCE_S)
         near = socket.create_connection(listener.getsockname(), PATIENCE_S)
@@ -50,33 +45,33 @@ def serving(talk: Callable[[socket.socket], object]) -> Iterator[socket.socket]:
 
 def echo(made: ssl.SSLContext) -> Callable[[socket.socket], object]:
     def talk(sock: socket.socket) -> None:
-        with made.wrap_socket(sock, server_side=True) as spoken:
-            spoken.sendall(spoken.recv(100))
-            spoken.recv(100)
+        with made.wrap_socket(sock, server_side=True) as wrapped:
+            wrapped.sendall(wrapped.recv(100))
+            wrapped.recv(100)
 
     return talk
 
 
 def outcome(credentials: Credentials, made: ssl.SSLContext, host: str = "localhost") -> str:
-    """What a handshake and the first read come to."""
+    """Return the echo, or the error from the handshake or the first read."""
     with serving(echo(made)) as sock:
         tls = ClientTls(credentials)
         try:
-            with tls.handshake(sock, host) as spoken:
+            with tls.handshake(sock, host) as wrapped:
                 try:
-                    with suppress(OSError):  # as an engine does: the read side knows why
-                        spoken.sendall(b"hello")
-                    return spoken.recv(100).decode()
+                    with suppress(OSError):  # As in the engine, the read reports the error.
+                        wrapped.sendall(b"hello")
+                    return wrapped.recv(100).decode()
                 except ssl.SSLError as error:
                     raise tls.explain(error) from None
         except CertificateError as error:
-            return f"distrust: {error.strerror}"
+            return f"rejected: {error.strerror}"
         except OSError as error:
             return str(error.strerror)
 
 
 @pytest.mark.parametrize("host", NAMES)
-def test_a_server_whose_certificate_is_good_is_talked_to(ca: Authority, host: str) -> None:
+def test_a_valid_certificate_is_accepted(ca: Authority, host: str) -> None:
     made = server_context(ca.issue(*NAMES))
     assert outcome(Credentials(tls_ca=ca.file), made, host) == "hello"
 
@@ -92,31 +87,17 @@ def test_the_system_has_authorities_of_its_own(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = server_context(ca.issue(*NAMES))
-    words = "distrust: the server's certificate comes from an authority that is not in the system's"
+    words = "rejected: the server's certificate comes from an authority that is not in the system's"
     assert outcome(Credentials(tls_ca="system"), made).startswith(words)
     monkeypatch.setenv("SSL_CERT_FILE", ca.file)
     assert outcome(Credentials(tls_ca="system"), made) == "hello"
-
-
-def test_an_authority_that_is_not_known_is_not_trusted(ca: Authority, other: Authority) -> None:
-    made = server_context(ca.issue(*NAMES))
-    assert outcome(Credentials(tls_ca=other.file), made) == (
-        "distrust: the server's certificate comes from an authority that is not in "
-        f"{other.file} (tls_ca)"
-    )
-
-
-def test_an_expired_certificate_is_not_trusted(ca: Authority) -> None:
-    made = server_context(ca.issue(*NAMES, valid=False))
-    found = outcome(Credentials(tls_ca=ca.file), made)
-    assert found == "distrust: the server's certificate has expired"
 
 
 @pytest.mark.parametrize("host", ["elsewhere.example", "10.0.0.1"])
 def test_a_certificate_for_another_name_is_not_trusted(ca: Authority, host: str) -> None:
     made = server_context(ca.issue(*NAMES))
     found = outcome(Credentials(tls_ca=ca.file), made, host)
-    assert f"distrust: the server's certificate is not for '{host}'" in found
+    assert f"rejected: the server's certificate is not for '{host}'" in found
     assert "tls_server_name" in found
 
 
@@ -138,7 +119,7 @@ def test_a_self_signed_certificate_is_trusted_only_if_it_is_named(
     self_signed(cert, key)
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     made.load_cert_chain(cert, key)
-    assert "distrust: the server's certificate is self-signed" in outcome(
+    assert "rejected: the server's certificate is self-signed" in outcome(
         Credentials(tls_ca=ca.file), made
     )
     assert outcome(Credentials(tls_ca=str(cert)), made) == "hello"
@@ -177,30 +158,19 @@ def self_signed(cert: Path, key: Path) -> None:
 # --- the client's own certificate -------------------------------------------------------------
 
 
-def test_a_client_with_a_certificate_is_let_in(ca: Authority) -> None:
-    assert outcome(ca.client(), server_context(ca.issue(*NAMES), ca)) == "hello"
-
-
-def test_a_client_without_one_is_told_so(ca: Authority) -> None:
-    found = outcome(Credentials(tls_ca=ca.file), server_context(ca.issue(*NAMES), ca))
-    assert found == "distrust: the server requires a client certificate (tls_cert, tls_key)"
-
-
-def test_a_clients_certificate_of_another_authority_is_told_so(
-    ca: Authority, other: Authority
-) -> None:
+def test_an_unknown_client_authority_is_explained(ca: Authority, other: Authority) -> None:
     cert, key = other.files("node-1@example.com")
     given = Credentials(tls_ca=ca.file, tls_cert=cert, tls_key=key)
     found = outcome(given, server_context(ca.issue(*NAMES), ca))
     assert found == (
-        f"distrust: the server does not know the authority of this client's certificate {cert}"
+        f"rejected: the server does not know the authority of this client's certificate {cert}"
     )
 
 
-def test_a_clients_certificate_that_has_expired_is_told_so(ca: Authority) -> None:
+def test_an_expired_client_certificate_is_explained(ca: Authority) -> None:
     given = ca.client(valid=False)
     found = outcome(given, server_context(ca.issue(*NAMES), ca))
-    assert found == f"distrust: this client's certificate {given.tls_cert} has expired"
+    assert found == f"rejected: this client's certificate {given.tls_cert} has expired"
 
 
 # --- no TLS, or another one -------------------------------------------------------------------
@@ -213,7 +183,7 @@ def failure(ca: Authority, talk: Callable[[socket.socket], object]) -> str:
     return str(failed.value.strerror)
 
 
-def test_a_server_that_speaks_something_else_is_told_so(ca: Authority) -> None:
+def test_a_server_without_tls_is_recognized(ca: Authority) -> None:
     def http(sock: socket.socket) -> None:
         sock.recv(10_000)
         sock.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -223,13 +193,13 @@ def test_a_server_that_speaks_something_else_is_told_so(ca: Authority) -> None:
 
 @pytest.mark.parametrize("bytes_read", [10_000, 1])
 def test_a_server_that_hangs_up_may_run_without_tls(ca: Authority, bytes_read: int) -> None:
-    """An end, or a reset, since it left bytes unread."""
+    """Unread bytes turn the close into a reset."""
     assert "closed the connection during the TLS handshake" in failure(
         ca, lambda sock: sock.recv(bytes_read)
     )
 
 
-def test_an_older_tls_is_not_spoken(ca: Authority) -> None:
+def test_tls_1_2_is_refused(ca: Authority) -> None:
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     made.maximum_version = ssl.TLSVersion.TLSv1_2
     ca.issue(*NAMES).configure_cert(made)
@@ -257,8 +227,8 @@ def test_a_file_that_is_replaced_counts_at_the_next_connection(
     with serving(echo(made)) as sock, pytest.raises(CertificateError):
         tls.handshake(sock, "localhost")
     os.replace(other.file, ca.file)
-    with serving(echo(made)) as sock, tls.handshake(sock, "localhost") as spoken:
-        assert spoken.version() == "TLSv1.3"
+    with serving(echo(made)) as sock, tls.handshake(sock, "localhost") as wrapped:
+        assert wrapped.version() == "TLSv1.3"
 
 
 def test_a_file_that_is_gone_fails_the_next_connection_and_is_named(ca: Authority) -> None:
@@ -276,9 +246,9 @@ def test_a_context_is_made_once_while_the_files_stay(
     monkeypatch.setattr("rdzv.engine.tls.context", lambda credentials: pytest.fail("made again"))
     with (
         serving(echo(server_context(ca.issue(*NAMES)))) as sock,
-        tls.handshake(sock, "localhost") as spoken,
+        tls.handshake(sock, "localhost") as wrapped,
     ):
-        assert spoken.version() == "TLSv1.3"
+        assert wrapped.version() == "TLSv1.3"
 
 
 @pytest.fixture

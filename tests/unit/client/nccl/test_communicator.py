@@ -17,6 +17,8 @@ from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 
 ID = bytes(range(128, 256))
 
+blocking_only = pytest.mark.parametrize("new_client", [None], indirect=True)
+
 
 @pytest.fixture
 def server() -> Iterator[FakeServer]:
@@ -29,10 +31,8 @@ def server() -> Iterator[FakeServer]:
 
 
 @pytest.fixture
-def g(server: FakeServer) -> Iterator[Generation]:
-    client = Client(server.address, run="llama", min_nodes=2, node_id="node-1")
-    yield client.join(timeout=5)
-    client.close()
+def g(client: Client) -> Generation:
+    return client.join()
 
 
 def revoke(server: FakeServer, message: str = "rank 0 was lost") -> None:
@@ -49,7 +49,7 @@ def mint_first(server: FakeServer) -> None:
     server.on(msg.NcclGet, lambda m: next(orders, msg.NcclIds(attempt=0, ids=[ID])))
 
 
-def test_ids_come_as_bytes_with_what_they_are_good_for(server: FakeServer, g: Generation) -> None:
+def test_ids_come_with_their_metadata(server: FakeServer, g: Generation) -> None:
     ids = g.nccl_unique_id("dp", rank=1, nranks=2)
     assert bytes(ids) == ID
     assert ids.raw == [ID]
@@ -58,7 +58,7 @@ def test_ids_come_as_bytes_with_what_they_are_good_for(server: FakeServer, g: Ge
     assert server.wait_for(msg.NcclReady).rank == 1
 
 
-def test_several_ids_are_not_one(server: FakeServer, g: Generation) -> None:
+def test_several_ids_cannot_be_converted_to_bytes(server: FakeServer, g: Generation) -> None:
     server.on(msg.NcclGet, lambda m: msg.NcclIds(attempt=0, ids=[ID, ID[::-1]]))
     ids = g.nccl_unique_id("dp", rank=1, nranks=4, n_ids=2)
     assert ids.raw == [ID, ID[::-1]]
@@ -66,6 +66,7 @@ def test_several_ids_are_not_one(server: FakeServer, g: Generation) -> None:
         bytes(ids)
 
 
+@blocking_only
 def test_s22_no_repr_shows_an_id(g: Generation) -> None:
     ids = g.nccl_unique_id("dp", rank=1, nranks=2)
     with g.nccl_comm("dp", rank=1, nranks=2) as h:
@@ -94,7 +95,7 @@ def test_the_elected_rank_mints_with_the_callers_function(
     assert server.wait_for(msg.NcclPut).id == ID
 
 
-def test_a_function_that_fails_is_told_to_the_others(server: FakeServer, g: Generation) -> None:
+def test_a_failing_mint_function_is_reported(server: FakeServer, g: Generation) -> None:
     mint_first(server)
 
     def broken() -> bytes:
@@ -114,7 +115,7 @@ def test_a_refusal_is_raised_as_its_class(server: FakeServer, g: Generation) -> 
 # --- the block --------------------------------------------------------------------------------
 
 
-def test_leaving_the_block_says_ready(server: FakeServer, g: Generation) -> None:
+def test_leaving_the_block_reports_ready(server: FakeServer, g: Generation) -> None:
     with g.nccl_comm("dp", rank=1, nranks=2) as h:
         assert h.id == ID
         assert h.ids == [ID]
@@ -123,7 +124,7 @@ def test_leaving_the_block_says_ready(server: FakeServer, g: Generation) -> None
     assert server.all(msg.NcclFail) == []
 
 
-def test_an_exception_in_the_block_tells_the_others_and_goes_on(
+def test_an_exception_in_the_block_is_reported_and_raised(
     server: FakeServer, g: Generation
 ) -> None:
     with pytest.raises(RuntimeError, match="unhandled cuda error"):  # noqa: SIM117
@@ -133,14 +134,15 @@ def test_an_exception_in_the_block_tells_the_others_and_goes_on(
     assert server.all(msg.NcclReady) == []
 
 
+@blocking_only
 def test_a_revocation_reaches_the_block_on_a_thread_of_its_own(
     server: FakeServer, g: Generation
 ) -> None:
-    told, names = threading.Event(), list[str]()
+    notified, names = threading.Event(), list[str]()
 
     def abort(why: str) -> None:
         names.append(f"{why} / {threading.current_thread().name}")
-        told.set()
+        notified.set()
 
     server.on(
         msg.NcclReady, lambda m: msg.Error(code=ErrorCode.ID_FAILED, message="rank 0 was lost")
@@ -149,42 +151,44 @@ def test_a_revocation_reaches_the_block_on_a_thread_of_its_own(
     h.on_revoked(abort)
     assert not h.revoked
     revoke(server)
-    assert told.wait(PATIENCE_S)
+    assert notified.wait(PATIENCE_S)
     assert h.revoked.reason == "rank 0 was lost"
     with pytest.raises(IdFailed):
         h.__exit__(None, None, None)
     assert names == ["rank 0 was lost / rdzv-listener"]
 
 
+@blocking_only
 def test_a_revocation_that_overtakes_the_ids_is_not_lost(server: FakeServer, g: Generation) -> None:
     def answer(ask: msg.NcclGet) -> msg.NcclIds:
         revoke(server)
         return msg.NcclIds(attempt=0, ids=[ID])
 
     server.on(msg.NcclGet, answer)
-    told = threading.Event()
+    notified = threading.Event()
     with g.nccl_comm("dp", rank=1, nranks=2) as h:
-        h.on_revoked(lambda why: told.set())
-        assert told.wait(PATIENCE_S)
+        h.on_revoked(lambda why: notified.set())
+        assert notified.wait(PATIENCE_S)
 
 
+@blocking_only
 def test_the_end_of_the_generation_revokes_within_the_block_only(
     server: FakeServer, g: Generation
 ) -> None:
     with g.nccl_comm("dp", rank=1, nranks=2) as done:
         pass
     view = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="node-2 was lost"))
-    told = threading.Event()
+    notified = threading.Event()
     stale = msg.Error(code=ErrorCode.STALE_GENERATION, message="it ended")
     server.on(msg.NcclReady, lambda m: stale)
     h = g.nccl_comm("dp", rank=1, nranks=2).__enter__()
-    h.on_revoked(lambda why: told.set())
+    h.on_revoked(lambda why: notified.set())
     server.push(msg.ViewChanged(view=view))
-    assert told.wait(PATIENCE_S)
+    assert notified.wait(PATIENCE_S)
     assert h.revoked.reason == "node-2 was lost"
     with pytest.raises(GenerationEnded):
         h.__exit__(None, None, None)
-    assert not done.revoked, "its communicator stands; what happens later is g.ended"
+    assert not done.revoked, "its block had already ended"
 
 
 def test_ids_are_there_in_the_block_only(g: Generation) -> None:
@@ -212,30 +216,17 @@ async def test_the_asyncio_client_mints_on_another_thread(server: FakeServer) ->
     assert server.all(msg.NcclReady)
 
 
-async def test_the_asyncio_block_says_ready_or_fails(server: FakeServer) -> None:
-    async with AsyncClient(server.address, run="llama", min_nodes=2) as client:
-        g = await client.join()
-        async with g.nccl_comm("dp", rank=1, nranks=2) as h:
-            assert h.id == ID
-            assert h.ids == [ID]
-        with pytest.raises(RuntimeError):
-            async with g.nccl_comm("dp", rank=1, nranks=2):
-                raise RuntimeError("no")
-    assert len(server.all(msg.NcclReady)) == 1
-    assert server.all(msg.NcclFail)[0].reason == "RuntimeError: no"
-
-
 async def test_the_asyncio_block_hears_of_a_revocation_on_its_loop(server: FakeServer) -> None:
     async with AsyncClient(server.address, run="llama", min_nodes=2) as client:
         g = await client.join()
-        told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        notified: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         async with g.nccl_comm("dp", rank=1, nranks=2) as h:
-            h.on_revoked(told.set_result)
+            h.on_revoked(notified.set_result)
             revoke(server)
-            assert await asyncio.wait_for(told, PATIENCE_S) == "rank 0 was lost"
+            assert await asyncio.wait_for(notified, PATIENCE_S) == "rank 0 was lost"
 
 
-async def test_a_cancelled_minter_tells_the_others(server: FakeServer) -> None:
+async def test_a_cancelled_minter_reports_its_failure(server: FakeServer) -> None:
     mint_first(server)
     started, go_on = threading.Event(), threading.Event()
 

@@ -19,7 +19,7 @@ OTHER = bytes(range(2, 130))
 
 @pytest.fixture(autouse=True)
 def no_library(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever is installed here: these tests say what there is to mint with."""
+    """Hide any NCCL that is installed."""
     monkeypatch.delenv("NCCL_COMM_ID", raising=False)
     monkeypatch.setattr(library, "version_here", lambda: 0)
 
@@ -87,15 +87,15 @@ def test_a_rank_that_mints_several_puts_each() -> None:
     assert isinstance(asked(flow.send(None)), NcclGet)
 
 
-def told_the_others(step: object) -> NcclFail:
+def reported(step: object) -> NcclFail:
     assert isinstance(step, Notify), step
     assert isinstance(step.message, NcclFail)
     return step.message
 
 
-def test_a_missing_library_is_told_to_the_others_before_it_is_raised() -> None:
+def test_a_missing_library_is_reported_before_it_is_raised() -> None:
     flow, _ = start(wanted())
-    fail = told_the_others(flow.send(NcclIds(attempt=0, mint=[0])))
+    fail = reported(flow.send(NcclIds(attempt=0, mint=[0])))
     assert fail.reason == "no NCCL library"
     with pytest.raises(MintFailed, match="no NCCL library"):
         flow.send(None)
@@ -105,31 +105,31 @@ def test_a_missing_library_is_told_to_the_others_before_it_is_raised() -> None:
     ("error", "raised"),
     [(ValueError("broken"), MintFailed), (KeyboardInterrupt(), KeyboardInterrupt)],
 )
-def test_whatever_a_mint_function_raises_is_told(
+def test_any_error_of_a_mint_function_is_reported(
     error: BaseException, raised: type[BaseException]
 ) -> None:
     flow, _ = start(wanted(mint=lambda: ID))
     assert isinstance(flow.send(NcclIds(attempt=0, mint=[0])), Mint)
-    fail = told_the_others(flow.throw(error))
+    fail = reported(flow.throw(error))
     assert type(error).__name__ in fail.reason
     with pytest.raises(raised):
         flow.send(None)
 
 
-def test_b35_what_is_no_id_never_goes_out() -> None:
+def test_b35_an_invalid_id_is_never_sent() -> None:
     flow, _ = start(wanted(mint=lambda: ID[:-1]))
     step = flow.send(NcclIds(attempt=0, mint=[0]))
     assert isinstance(step, Mint)
     with pytest.raises(ValueError, match="127 bytes") as caught:
         step.call()
-    fail = told_the_others(flow.throw(caught.value))
+    fail = reported(flow.throw(caught.value))
     assert "127 bytes; a unique id has 128" in fail.reason
 
 
-def test_an_id_that_the_server_refuses_is_told_to_the_others() -> None:
+def test_a_refused_id_is_reported() -> None:
     flow, _ = start(wanted(mint=lambda: ID))
     minted(flow, flow.send(NcclIds(attempt=0, mint=[0])))
-    fail = told_the_others(flow.throw(UnroutableRoot("root at 127.0.0.1")))
+    fail = reported(flow.throw(UnroutableRoot("root at 127.0.0.1")))
     assert fail.reason == "root at 127.0.0.1"
     with pytest.raises(UnroutableRoot):
         flow.send(None)
@@ -141,8 +141,8 @@ def test_b35_a_second_writer_does_not_spoil_the_first_ones_id(empty: bool) -> No
     minted(flow, flow.send(NcclIds(attempt=0, mint=[0])))
     again = asked(flow.throw(DuplicateId("it is there already")))
     assert isinstance(again, NcclGet)
-    if empty:  # the bytes were used elsewhere, and nobody has an id
-        told_the_others(flow.send(NcclIds(attempt=0, mint=[0])))
+    if empty:  # The id was used elsewhere, so the slot is still empty.
+        reported(flow.send(NcclIds(attempt=0, mint=[0])))
         with pytest.raises(DuplicateId):
             flow.send(None)
     else:
@@ -156,7 +156,7 @@ def test_an_error_of_the_get_is_raised_as_it_is() -> None:
         flow.throw(IdTimeout("too late"))
 
 
-def test_the_minter_says_its_version_with_the_first_request(
+def test_the_minter_sends_its_version_with_the_first_request(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(library, "find", lambda path=None: Source(lambda: ID, 22809, "x"))
@@ -179,10 +179,10 @@ def test_a_chosen_library_is_handed_on(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- NCCL_COMM_ID -----------------------------------------------------------------------------
 
 
-def test_a_minter_with_nccl_comm_id_tells_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_minter_with_nccl_comm_id_reports_its_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NCCL_COMM_ID", "10.0.0.1:5000")
     flow, _ = start(wanted(mint=lambda: ID))
-    assert "NCCL_COMM_ID" in told_the_others(flow.send(NcclIds(attempt=0, mint=[0]))).reason
+    assert "NCCL_COMM_ID" in reported(flow.send(NcclIds(attempt=0, mint=[0]))).reason
     with pytest.raises(UnroutableRoot):
         flow.send(None)
 
@@ -205,7 +205,9 @@ def test_auto_takes_one_id_for_128_ranks(nranks: int, count: int) -> None:
 @pytest.mark.parametrize(
     ("nranks", "n_ids", "elected"), [(5, 2, [0, 3]), (10, 3, [0, 4, 7]), (4, 1, [0])]
 )
-def test_who_mints_is_known_before_asking(nranks: int, n_ids: int, elected: list[int]) -> None:
+def test_a_rank_knows_in_advance_whether_it_mints(
+    nranks: int, n_ids: int, elected: list[int]
+) -> None:
     ranks = range(nranks)
     assert [r for r in ranks if wanted(r, nranks, n_ids=n_ids).elected] == elected
     assert [r for r in ranks if wanted(r, nranks, n_ids=n_ids, minter=1).elected] == [1]

@@ -50,7 +50,7 @@ def test_every_form_in_which_libraries_give_an_id(minted: object) -> None:
         (None, "NoneType"),
     ],
 )
-def test_b35_anything_else_is_refused_in_words(minted: object, text: str) -> None:
+def test_b35_other_values_are_refused(minted: object, text: str) -> None:
     with pytest.raises(ValueError, match=text):
         library.to_raw(minted)
 
@@ -102,7 +102,7 @@ def test_a_torch_with_nccl_inside_is_used_if_it_is_loaded() -> None:
     assert source.mint() == ID
 
 
-def test_a_torch_without_nccl_is_passed_by() -> None:
+def test_a_torch_without_nccl_is_skipped() -> None:
     torch = SimpleNamespace(_C=SimpleNamespace())
     assert not [s for _, s in library.candidates({}, {"torch": torch}) if not isinstance(s, str)]
 
@@ -132,7 +132,7 @@ def test_the_error_names_everything_that_was_tried(monkeypatch: pytest.MonkeyPat
     assert "mint=" in caught.value.action
 
 
-def test_a_library_that_is_not_nccl_is_passed_by(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_library_that_is_not_nccl_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     libc = "libc.so.6"
     with pytest.raises(MintFailed, match=r"ncclGetUniqueId"):
         library.find(libc)
@@ -148,7 +148,7 @@ def test_nccl_comm_id_is_seen(value: str | None, is_set: bool) -> None:
 
 
 def play(code: str, **environ: str) -> str:
-    """In a process of its own: NCCL raises limits and keeps threads."""
+    """Run in a new process, because NCCL raises limits and leaves threads behind."""
     done = subprocess.run(
         [sys.executable, "-c", code],
         env=os.environ | {"RDZV_NCCL_LIB": nccl_here.path(), "NCCL_SOCKET_IFNAME": "lo", **environ},
@@ -181,7 +181,7 @@ def test_nothing_is_loaded_to_tell_the_version() -> None:
 
 
 @needs_nccl
-def test_an_interface_that_does_not_exist_is_told_in_nccls_words() -> None:
+def test_an_nccl_error_includes_its_own_description() -> None:
     code = """
 from rdzv.nccl import library as n
 try:
@@ -189,6 +189,6 @@ try:
 except n.MintFailed as error:
     print(error.message)
 """
-    said = play(code, NCCL_SOCKET_IFNAME="=none9")
-    assert "ncclGetUniqueId" in said
-    assert "code " in said
+    output = play(code, NCCL_SOCKET_IFNAME="=none9")
+    assert "ncclGetUniqueId" in output
+    assert "code " in output

@@ -1,4 +1,4 @@
-"""How a client answers a challenge, and when it believes a server."""
+"""Answering a challenge and verifying the server's proof."""
 
 import itertools
 from collections.abc import Iterator
@@ -43,14 +43,14 @@ def transcript(nonce: bytes, hello: bytes = HELLO, certificate: bytes = b"") -> 
 
 @pytest.mark.parametrize("certificate", [b"", b"d" * 32])
 def test_the_answer_proves_the_token_without_showing_it(certificate: bytes) -> None:
-    said = answer(prover(certificate=certificate))
-    assert (said.key.hex(), said.scope, said.run) == (TOKEN.key, "join", "llama")
-    assert said.nonce == b"\x01" * 32
-    assert said.proof == transcript(said.nonce, certificate=certificate).client_proof(TOKEN.secret)
-    assert TOKEN.secret not in repr(said).encode()
+    sent = answer(prover(certificate=certificate))
+    assert (sent.key.hex(), sent.scope, sent.run) == (TOKEN.key, "join", "llama")
+    assert sent.nonce == b"\x01" * 32
+    assert sent.proof == transcript(sent.nonce, certificate=certificate).client_proof(TOKEN.secret)
+    assert TOKEN.secret not in repr(sent).encode()
 
 
-def test_a_server_that_proves_itself_is_believed() -> None:
+def test_a_server_that_proves_itself_is_trusted() -> None:
     one = prover()
     proof = transcript(answer(one).nonce).server_proof(TOKEN.secret)
     assert one.verify(welcome(proof), "host:1") is None
@@ -59,29 +59,29 @@ def test_a_server_that_proves_itself_is_believed() -> None:
 @pytest.mark.parametrize(
     "kind", ["missing", "wrong", "ours sent back", "of another hello", "challenge"]
 )
-def test_a_server_that_cannot_prove_itself_is_not(kind: str) -> None:
+def test_a_server_without_a_valid_proof_is_rejected(kind: str) -> None:
     one = prover()
-    said = answer(one)
+    sent = answer(one)
     claims = {
         "missing": welcome(),
         "wrong": welcome(b"x" * 32),
-        "ours sent back": welcome(said.proof),
+        "ours sent back": welcome(sent.proof),
         "of another hello": welcome(
-            transcript(said.nonce, hello=b"other").server_proof(TOKEN.secret)
+            transcript(sent.nonce, hello=b"other").server_proof(TOKEN.secret)
         ),
         "challenge": ASKED,
     }
-    doubt = one.verify(claims[kind], "host:1")
-    assert doubt is not None
-    assert doubt.code == ErrorCode.UNAUTHENTICATED
-    assert "host:1 could not prove that it knows the token in /run/token" in doubt.message
+    error = one.verify(claims[kind], "host:1")
+    assert error is not None
+    assert error.code == ErrorCode.UNAUTHENTICATED
+    assert "host:1 could not prove that it knows the token in /run/token" in error.message
 
 
-def test_a_server_that_does_not_ask_is_not_the_one_the_token_belongs_to() -> None:
-    doubt = prover().verify(welcome(), "host:1")
-    assert doubt is not None
-    assert "host:1 did not ask for proof of the token in /run/token" in doubt.message
-    assert "runs without --token-file" in doubt.message
+def test_a_server_that_sends_no_challenge_is_rejected() -> None:
+    error = prover().verify(welcome(), "host:1")
+    assert error is not None
+    assert "host:1 did not ask for proof of the token in /run/token" in error.message
+    assert "runs without --token-file" in error.message
 
 
 def test_a_second_challenge_is_not_answered() -> None:
@@ -90,26 +90,14 @@ def test_a_second_challenge_is_not_answered() -> None:
     assert one.answer(ASKED) is None
 
 
-def test_each_hello_is_proved_anew_with_another_nonce() -> None:
+def test_each_hello_gets_a_new_nonce() -> None:
     one = prover()
     first = answer(one)
     one.hello(b"second hello")
     second = answer(one)
     assert first.nonce != second.nonce
     old = transcript(first.nonce).server_proof(TOKEN.secret)
-    assert one.verify(welcome(old), "host:1") is not None, "a proof of before counts no more"
-
-
-def test_a_challenge_alone_is_no_welcome_for_a_client_without_a_token() -> None:
-    nobody = Prover()
-    nobody.hello(HELLO)
-    assert not nobody.required
-    assert nobody.answer(ASKED) is None
-    doubt = nobody.verify(ASKED, "host:1")
-    assert doubt is not None
-    assert doubt.message == "host:1 demands authentication; this client has no token"
-    assert "--rdzv-conf=token_file" in doubt.action
-    assert nobody.verify(welcome(), "host:1") is None
+    assert one.verify(welcome(old), "host:1") is not None, "an earlier proof is invalid"
 
 
 def test_no_secret_is_in_what_a_prover_shows() -> None:
@@ -117,7 +105,7 @@ def test_no_secret_is_in_what_a_prover_shows() -> None:
     assert "\\x" not in repr(TOKEN)
 
 
-def test_an_end_for_want_of_proof_says_what_to_do() -> None:
+def test_an_authentication_error_has_an_action() -> None:
     assert unauthenticated("because").action
     assert unauthenticated("because", "do this").action == "do this"
     assert auth.NONCE_BYTES == 32

@@ -1,9 +1,12 @@
-"""A session whose server demands proof, and one that demands it of its server."""
+"""Mutual authentication. A server that has not proved itself can only close the connection."""
 
 import itertools
 from typing import Any
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from rdzv.session.auth import Prover
 from rdzv.session.events import Answered, SessionState
@@ -12,9 +15,11 @@ from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode
 from tests.unit.client.driver import FENCE, JOIN, TOKEN, Driver, changes, joined
+from tests.unit.proto.strategies import often, structs
 
 SECRET = Token(EVERYTHING, b"s" * 32).derive(Grant(Scope.JOIN, "llama"))
 CHALLENGE = b"c" * 32
+FORGED = msg.Welcome(server="x", instance="x", epoch=9, session=1, token=TOKEN)
 
 
 class Guarded(Driver):
@@ -23,155 +28,141 @@ class Guarded(Driver):
     def __init__(self, **more: Any) -> None:
         super().__init__(**more)
         self._nonces = (bytes([number]) * 32 for number in itertools.count(1))
-        self.prover = self.fresh()
 
-    def fresh(self) -> Prover:
-        return Prover(SECRET, lambda: next(self._nonces), source="/run/token")
+    def connect(self, *, suspect: bool = False) -> list[tuple[int, msg.AnyRequest]]:
+        self.prover = Prover(SECRET, lambda: next(self._nonces), source="/run/token")
+        return super().connect(suspect=suspect)
 
     def challenged(self, hello_id: int) -> tuple[int, msg.Authenticate]:
         """The server asks for proof; returns what the session answers."""
-        self.say(hello_id, msg.Welcome(server="rdzv", instance="", epoch=0, challenge=CHALLENGE))
+        self.receive(
+            hello_id, msg.Welcome(server="rdzv", instance="", epoch=0, challenge=CHALLENGE)
+        )
         ((request_id, answer),) = self.sent()
         assert isinstance(answer, msg.Authenticate)
         return request_id, answer
 
+    def open(self) -> tuple[int, msg.Authenticate]:
+        ((hello_id, _),) = self.connect()
+        return self.challenged(hello_id)
+
     def proof(self, answer: msg.Authenticate, challenge: bytes = CHALLENGE) -> bytes:
-        """Of the server."""
+        """Check the client's proof and return the server's."""
         transcript = Transcript(self.hello_body, challenge, answer.nonce, SECRET.grant)
         assert answer.proof == transcript.client_proof(SECRET.secret), "the server would refuse it"
         return transcript.server_proof(SECRET.secret)
 
-    def believed(self, **fields: Any) -> None:
-        """The whole opening goes well."""
+    def authenticate(self, **fields: Any) -> None:
+        """Complete a successful handshake."""
         ((hello_id, _),) = self.connect()
         request_id, answer = self.challenged(hello_id)
         self.greet(request_id, proof=self.proof(answer), **fields)
         assert self.session.connected_now
 
 
+@pytest.fixture
+def guarded() -> Guarded:
+    return Guarded()
+
+
 def refusal(driver: Driver) -> msg.Error:
     assert driver.session.state is SessionState.OVER
-    assert driver.wants_out()
-    assert driver.session.failure is not None
-    assert driver.session.failure.code == ErrorCode.UNAUTHENTICATED
-    return driver.session.failure
+    assert driver.wants_disconnect()
+    assert driver.failure().code == ErrorCode.UNAUTHENTICATED
+    return driver.failure()
 
 
-def test_a_challenge_is_answered_under_a_new_id_and_the_second_welcome_counts() -> None:
-    driver = Guarded()
-    ((hello_id, _),) = driver.connect()
-    request_id, answer = driver.challenged(hello_id)
+def test_a_challenge_is_answered_under_a_new_id_and_the_second_welcome_counts(
+    guarded: Guarded,
+) -> None:
+    ((hello_id, _),) = guarded.connect()
+    request_id, answer = guarded.challenged(hello_id)
     assert request_id > hello_id
-    assert changes(driver.events()) == [], "a challenge is no welcome"
-    driver.greet(request_id, proof=driver.proof(answer), session=5)
-    assert driver.session.connected_now
-    assert driver.session.welcome is not None
-    assert driver.session.welcome.session == 5
+    assert changes(guarded.events()) == [], "a challenge is not a welcome"
+    guarded.greet(request_id, proof=guarded.proof(answer), session=5)
+    assert guarded.session.connected_now
+    assert guarded.session.welcome is not None
+    assert guarded.session.welcome.session == 5
 
 
-def test_the_proof_is_of_the_hello_as_it_was_sent_each_time() -> None:
-    driver = Guarded()
-    driver.believed()
-    driver.drop()
-    driver.prover = driver.fresh()
-    ((hello_id, hello),) = driver.connect()
+def test_the_proof_covers_each_new_hello(guarded: Guarded) -> None:
+    guarded.authenticate()
+    guarded.drop()
+    ((hello_id, hello),) = guarded.connect()
     assert isinstance(hello, msg.HelloNode)
     assert hello.resume is not None
-    request_id, answer = driver.challenged(hello_id)
-    driver.greet(request_id, proof=driver.proof(answer))
-    assert driver.session.connected_now
+    request_id, answer = guarded.challenged(hello_id)
+    guarded.greet(request_id, proof=guarded.proof(answer))
+    assert guarded.session.connected_now
 
 
 @pytest.mark.parametrize("kind", ["wrong", "missing", "ours", "of another connection"])
-def test_a_server_without_the_right_proof_ends_the_session(kind: str) -> None:
-    driver = Guarded()
-    waiting = driver.ask()
-    ((hello_id, _),) = driver.connect()
-    request_id, answer = driver.challenged(hello_id)
-    elsewhere = driver.proof(answer, CHALLENGE) if kind == "ours" else b""
+def test_a_server_without_the_right_proof_ends_the_session(guarded: Guarded, kind: str) -> None:
+    waiting = guarded.ask()
+    request_id, answer = guarded.open()
+    elsewhere = guarded.proof(answer, CHALLENGE) if kind == "ours" else b""
     proofs = {
         "wrong": b"x" * 32,
         "missing": None,
         "ours": answer.proof,
         "of another connection": Transcript(
-            driver.hello_body, b"d" * 32, answer.nonce, SECRET.grant
+            guarded.hello_body, b"d" * 32, answer.nonce, SECRET.grant
         ).server_proof(SECRET.secret),
     }
     assert proofs[kind] != elsewhere
-    driver.say(request_id, msg.Welcome(server="x", instance="x", epoch=9, session=1, proof=proofs[kind],
-                                   token=TOKEN))  # fmt: skip
-    why = refusal(driver)
+    guarded.receive(request_id, replace(FORGED, proof=proofs[kind]))
+    why = refusal(guarded)
     assert "could not prove that it knows the token in /run/token" in why.message
-    assert driver.session.welcome is None, "nothing of it was believed"
-    assert driver.answers() == {waiting: why}
-    assert driver.sent() == [], "no request goes to it"
+    assert guarded.session.welcome is None, "nothing of it was believed"
+    assert guarded.answers() == {waiting: why}
+    assert guarded.sent() == [], "no request goes to it"
 
 
-def test_a_server_that_does_not_ask_for_proof_ends_the_session() -> None:
-    driver = Guarded()
-    ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, msg.Welcome(server="x", instance="x", epoch=9, session=1, token=TOKEN))
-    assert "did not ask for proof of the token" in refusal(driver).message
-    assert driver.session.welcome is None
+def test_a_server_that_does_not_ask_for_proof_ends_the_session(guarded: Guarded) -> None:
+    guarded.answer_hello(FORGED)
+    assert "did not ask for proof of the token" in refusal(guarded).message
+    assert guarded.session.welcome is None
 
 
-def test_a_downgrade_is_refused_at_a_reconnect_too() -> None:
-    driver = Guarded()
-    driver.believed()
-    driver.drop()
-    driver.prover = driver.fresh()
-    ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, msg.Welcome(server="x", instance="x", epoch=9, session=1, token=TOKEN))
-    assert "did not ask for proof" in driver.session.last_error
-    assert driver.wants_out()
-    assert driver.session.state is SessionState.SUSPENDED, "the real server may come back"
+def test_a_downgrade_is_refused_at_a_reconnect_too(guarded: Guarded) -> None:
+    guarded.authenticate()
+    guarded.drop()
+    guarded.answer_hello(FORGED)
+    assert "did not ask for proof" in guarded.session.last_error
+    assert guarded.wants_disconnect()
+    assert guarded.session.state is SessionState.SUSPENDED, "the real server may come back"
 
 
-def test_a_challenge_without_a_token_names_what_is_missing() -> None:
-    driver = Driver()
-    ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, msg.Welcome(server="rdzv", instance="", epoch=0, challenge=CHALLENGE))
-    why = refusal(driver)
-    assert "demands authentication; this client has no token" in why.message
-    assert "RDZV_TOKEN_FILE" in why.action
-
-
-def test_a_refused_proof_is_final() -> None:
-    driver = Guarded()
-    ((hello_id, _),) = driver.connect()
-    request_id, _ = driver.challenged(hello_id)
-    driver.say(request_id, msg.Error(code=ErrorCode.UNAUTHENTICATED, message="unknown key"))
-    assert refusal(driver).message == "unknown key"
+def test_a_refused_proof_is_final(guarded: Guarded) -> None:
+    request_id, _ = guarded.open()
+    guarded.receive(request_id, msg.Error(code=ErrorCode.UNAUTHENTICATED, message="unknown key"))
+    assert refusal(guarded).message == "unknown key"
 
 
 @pytest.mark.parametrize("code", [ErrorCode.SERVER_BUSY, ErrorCode.SHUTTING_DOWN])
-def test_a_server_that_has_no_time_for_a_proof_is_asked_again(code: ErrorCode) -> None:
-    driver = Guarded()
-    ((hello_id, _),) = driver.connect()
-    request_id, _ = driver.challenged(hello_id)
-    driver.say(request_id, msg.Error(code=code, message="later", retry_after_ms=10))
-    driver.hang_up()
-    assert driver.session.state is SessionState.SUSPENDED
-    assert driver.session.reconnect.attempt_at is not None
+def test_a_busy_server_is_retried(guarded: Guarded, code: ErrorCode) -> None:
+    request_id, _ = guarded.open()
+    guarded.receive(request_id, msg.Error(code=code, message="later", retry_after_ms=10))
+    guarded.hang_up()
+    assert guarded.session.state is SessionState.SUSPENDED
+    assert guarded.session.reconnect.attempt_at is not None
 
 
-def test_the_deadline_of_a_hello_covers_the_answer_to_its_challenge() -> None:
-    driver = Guarded()
-    ((hello_id, _),) = driver.connect()
-    driver.advance(HELLO_S * 0.6)
-    driver.challenged(hello_id)
-    driver.advance(HELLO_S * 0.3)
-    assert not driver.wants_out()
-    driver.advance(HELLO_S * 0.2)
-    assert driver.wants_out()
-    assert "no answer to the hello" in driver.session.last_error
+def test_the_deadline_of_a_hello_covers_the_answer_to_its_challenge(guarded: Guarded) -> None:
+    ((hello_id, _),) = guarded.connect()
+    guarded.advance(HELLO_S * 0.6)
+    guarded.challenged(hello_id)
+    guarded.advance(HELLO_S * 0.3)
+    assert not guarded.wants_disconnect()
+    guarded.advance(HELLO_S * 0.2)
+    assert guarded.wants_disconnect()
+    assert "no answer to the hello" in guarded.session.last_error
 
 
-def test_the_deadline_ends_with_the_welcome() -> None:
-    driver = Guarded()
-    driver.believed()
-    driver.advance(HELLO_S)
-    assert not driver.wants_out()
+def test_the_deadline_ends_with_the_welcome(guarded: Guarded) -> None:
+    guarded.authenticate()
+    guarded.advance(HELLO_S)
+    assert not guarded.wants_disconnect()
 
 
 @pytest.mark.parametrize(
@@ -182,89 +173,158 @@ def test_the_deadline_ends_with_the_welcome() -> None:
         msg.Progress(joined=1, min_nodes=2, max_nodes=2),
     ],
 )
-def test_what_is_said_before_the_proof_is_not_believed(push: msg.AnyPush) -> None:
-    driver = Guarded()
-    get = driver.ask(msg.KvGet(fence=FENCE, key="k", timeout_ms=1))
-    ((hello_id, _),) = driver.connect()
-    before = driver.session.cache.view
+def test_messages_before_the_proof_are_ignored(guarded: Guarded, push: msg.AnyPush) -> None:
+    get = guarded.ask(msg.KvGet(fence=FENCE, key="k", timeout_ms=1))
+    ((hello_id, _),) = guarded.connect()
+    before = guarded.session.cache.view
     for request_id in (0, hello_id):
-        driver.say(request_id, push)
-    driver.say(get, msg.Done())
-    assert driver.events() == []
-    assert driver.session.cache.view == before
-    request_id, answer = driver.challenged(hello_id)
-    driver.say(get, msg.Done())
-    assert driver.events() == []
-    assert len(driver.greet(request_id, proof=driver.proof(answer))) == 1, "it is still to be asked"
-    driver.say(get, msg.Done())
-    assert [e for e in driver.events() if isinstance(e, Answered)] == [Answered(get, msg.Done())]
-
-
-def test_a_goodbye_before_the_proof_only_ends_the_connection() -> None:
-    driver = Guarded()
-    driver.connect()
-    driver.say(0, msg.Goodbye(code=ErrorCode.SERVER_BUSY, message="full", retry_after_ms=5))
-    driver.hang_up()
-    assert driver.session.state is SessionState.SUSPENDED
-    assert driver.session.last_error == "host:29500 said, without proof of the token: full"
-
-
-def test_a_lost_session_is_opened_anew_with_a_proof_of_its_own() -> None:
-    driver = Guarded()
-    driver.believed()
-    join = driver.ask()
-    driver.sent()
-    driver.drop()
-    driver.prover = driver.fresh()
-    ((hello_id, _),) = driver.connect()
-    request_id, first = driver.challenged(hello_id)
-    driver.say(
-        request_id,
-        msg.Error(code=ErrorCode.SESSION_LOST, message="gone", proof=driver.proof(first)),
+        guarded.receive(request_id, push)
+    guarded.receive(get, msg.Done())
+    assert guarded.events() == []
+    assert guarded.session.cache.view == before
+    request_id, answer = guarded.challenged(hello_id)
+    guarded.receive(get, msg.Done())
+    assert guarded.events() == []
+    assert len(guarded.greet(request_id, proof=guarded.proof(answer))) == 1, (
+        "it is still to be asked"
     )
-    ((hello_id, _),) = driver.sent()
-    request_id, second = driver.challenged(hello_id)
+    guarded.receive(get, msg.Done())
+    assert [e for e in guarded.events() if isinstance(e, Answered)] == [Answered(get, msg.Done())]
+
+
+def test_a_goodbye_before_the_proof_only_ends_the_connection(guarded: Guarded) -> None:
+    guarded.connect()
+    guarded.receive(0, msg.Goodbye(code=ErrorCode.SERVER_BUSY, message="full", retry_after_ms=5))
+    guarded.hang_up()
+    assert guarded.session.state is SessionState.SUSPENDED
+    assert guarded.session.last_error == "host:29500 said, without proof of the token: full"
+
+
+def test_a_new_session_needs_a_new_proof(guarded: Guarded) -> None:
+    guarded.authenticate()
+    join = guarded.ask()
+    guarded.sent()
+    guarded.drop()
+    request_id, first = guarded.open()
+    guarded.receive(
+        request_id,
+        msg.Error(code=ErrorCode.SESSION_LOST, message="gone", proof=guarded.proof(first)),
+    )
+    ((hello_id, _),) = guarded.sent()
+    request_id, second = guarded.challenged(hello_id)
     assert first.nonce != second.nonce
-    assert driver.greet(request_id, proof=driver.proof(second), session=9) == [(join, JOIN)]
-    driver.say(join, joined())
-    assert driver.answers()[join] == joined()
+    assert guarded.greet(request_id, proof=guarded.proof(second), session=9) == [(join, JOIN)]
+    guarded.receive(join, joined())
+    assert guarded.answers()[join] == joined()
 
 
 @pytest.mark.parametrize("met", [False, True])
-def test_a_certificate_that_is_refused_ends_a_session_only_before_the_first_contact(
-    met: bool,
-) -> None:
-    driver = Guarded()
+def test_a_rejected_certificate_is_final_only_at_first_contact(guarded: Guarded, met: bool) -> None:
     if met:
-        driver.believed()
-        driver.drop()
-    driver.session.connecting()
-    driver.session.certificate_rejected(driver.now, "host:1: it has expired", "renew it")
+        guarded.authenticate()
+        guarded.drop()
+    guarded.session.connecting()
+    guarded.session.certificate_rejected(guarded.now, "host:1: it has expired", "renew it")
     if met:
-        assert driver.session.state is SessionState.SUSPENDED
-        assert driver.session.last_error == "host:1: it has expired"
-        assert driver.session.reconnect.attempt_at is not None
+        assert guarded.session.state is SessionState.SUSPENDED
+        assert guarded.session.last_error == "host:1: it has expired"
+        assert guarded.session.reconnect.attempt_at is not None
     else:
-        assert driver.session.state is SessionState.OVER
-        assert driver.session.failure == msg.Error(
+        assert guarded.failure() == msg.Error(
             code=ErrorCode.UNAUTHENTICATED, message="host:1: it has expired", action="renew it"
         )
 
 
-def test_a_session_that_is_over_stays_so_whatever_a_certificate_is() -> None:
-    driver = Guarded()
-    driver.session.close("done")
-    failure = driver.session.failure
-    driver.session.certificate_rejected(driver.now, "it has expired", "renew it")
-    assert driver.session.failure == failure
+def test_a_rejected_certificate_does_not_change_an_ended_session(guarded: Guarded) -> None:
+    guarded.session.close("done")
+    failure = guarded.session.failure
+    guarded.session.certificate_rejected(guarded.now, "it has expired", "renew it")
+    assert guarded.session.failure == failure
 
 
-def test_a_tls_server_is_recognized_by_how_it_turns_a_plain_client_away() -> None:
-    driver = Driver()
+def test_a_tls_server_is_recognized_by_how_it_turns_a_plain_client_away(driver: Driver) -> None:
     driver.connect()
     driver.session.received(driver.now, b"\x15\x03\x01\x00\x02\x02\x46")
-    assert driver.wants_out()
+    assert driver.wants_disconnect()
     assert (
         driver.session.last_error
         == "host:29500 speaks TLS; this client has TLS turned off (tls_ca)"
     )
+
+
+# --- impostors --------------------------------------------------------------------------------
+
+
+def after(messages: list[Any], *, challenged: bool, to_request: bool = False) -> tuple[object, ...]:
+    """Return the visible state of a node that meets an impostor and then its real server."""
+    driver = Guarded()
+    session = driver.session
+    driver.authenticate()
+    driver.receive(driver.ask(), joined())
+    waiting = driver.ask(msg.KvGet(fence=FENCE, key="k", timeout_ms=1))
+    driver.drop()
+    ((request_id, _),) = driver.connect()
+    if challenged:
+        request_id, _ = driver.challenged(request_id)
+    for message in messages:
+        driver.receive(
+            0 if message.op in msg.PUSHES else waiting if to_request else request_id, message
+        )
+    driver.drop()
+    seen = session.state, session.cache.view, session.welcome, driver.events()
+    plan = session.reconnect.attempt_at, session.reconnect.give_up_at, session.reconnect.leader
+    ((hello_id, hello),) = driver.connect()
+    request_id, answer = driver.challenged(hello_id)
+    return seen, plan, hello, driver.greet(request_id, proof=driver.proof(answer))
+
+
+@pytest.mark.parametrize("op", [*msg.REPLIES, *msg.PUSHES])
+@settings(often, max_examples=12)
+@given(data=st.data(), challenged=st.booleans(), to_request=st.booleans())
+def test_no_message_of_an_impostor_changes_anything(
+    op: str, data: st.DataObject, challenged: bool, to_request: bool
+) -> None:
+    kind: Any = {**msg.REPLIES, **msg.PUSHES}[op]
+    messages = data.draw(st.lists(structs(kind), min_size=1, max_size=2))
+    assert after(messages, challenged=challenged, to_request=to_request) == after(
+        [], challenged=challenged
+    )
+
+
+@pytest.mark.parametrize("challenged", [False, True])
+def test_no_refusal_redirect_or_pause_of_an_impostor_changes_anything(challenged: bool) -> None:
+    for code in ErrorCode:
+        for refusal in (
+            msg.Error(code=code, message="no", retry_after_ms=10**9),
+            msg.Goodbye(
+                code=code, message="no", retry_after_ms=10**9, leader="evil:1", leaderless=True
+            ),
+        ):
+            assert after([refusal], challenged=challenged) == after([], challenged=challenged)
+
+
+def test_a_first_contact_fails_at_once_only_for_a_wrong_token_or_version() -> None:
+    final = set()
+    for code in ErrorCode:
+        driver = Guarded()
+        driver.answer_hello(msg.Error(code=code, message="no"))
+        if driver.session.over:
+            final.add(code)
+    assert final == {ErrorCode.UNAUTHENTICATED, ErrorCode.UNSUPPORTED}
+
+
+def test_a_proved_redirect_is_followed_and_a_proved_refusal_is_final(guarded: Guarded) -> None:
+    _, answer = guarded.open()
+    guarded.receive(
+        0,
+        msg.Goodbye(
+            code=ErrorCode.NOT_LEADER, message="", leader="b:1", proof=guarded.proof(answer)
+        ),
+    )
+    assert guarded.session.reconnect.leader == "b:1"
+    guarded.hang_up()
+    request_id, answer = guarded.open()
+    guarded.receive(
+        request_id, msg.Error(code=ErrorCode.FENCED, message="", proof=guarded.proof(answer))
+    )
+    assert guarded.session.state is SessionState.OVER

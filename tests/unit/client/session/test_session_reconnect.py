@@ -1,4 +1,4 @@
-"""Coming back after a break, and hanging up on what is no rdzv server."""
+"""Reconnecting, and hanging up on other services."""
 
 import pytest
 from msgspec.structs import replace
@@ -8,39 +8,40 @@ from rdzv.session.reconnect import GRACE_CAP_S, HELLO_S
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from tests.unit.client.driver import FENCE, HELLO, JOIN, TOKEN, Driver, changes, joined, only
-
-ADD = msg.KvAdd(fence=FENCE, key="n", delta=1)
-WORKER = msg.HelloWorker(
-    run="llama", node_id="node-1", fence=FENCE, rank=0, worker_token=TOKEN, incarnation=b"w" * 16
+from tests.unit.client.driver import (
+    ADD,
+    FENCE,
+    HELLO,
+    JOIN,
+    TOKEN,
+    WORKER,
+    Driver,
+    changes,
+    joined,
+    only,
 )
 
 
-def test_after_a_break_pending_requests_are_sent_again_under_their_ids_in_order() -> None:
-    driver = Driver()
-    driver.welcome()
-    ids = [driver.ask(m) for m in (JOIN, ADD, msg.KvSet(fence=FENCE, key="k", value=b"v"))]
-    driver.sent()
-    driver.say(ids[1], msg.KvNumber(value=1))
-    driver.drop()
-    during = driver.ask(msg.Leave(kind="drained"))
-    driver.now += 0.5
-    sent = driver.welcome(resumed=True)
+def test_pending_requests_are_resent_with_their_ids_in_order(online: Driver) -> None:
+    ids = [online.ask(m) for m in (JOIN, ADD, msg.KvSet(fence=FENCE, key="k", value=b"v"))]
+    online.sent()
+    online.receive(ids[1], msg.KvNumber(value=1))
+    online.drop()
+    during = online.ask(msg.Leave(kind="drained"))
+    online.now += 0.5
+    sent = online.welcome(resumed=True)
     assert [request_id for request_id, _ in sent] == [ids[0], ids[2], during]
     assert [type(message).op for _, message in sent] == ["join", "kv_set", "leave"]
 
 
-def test_the_next_hello_proves_the_session_and_counts_the_attempt() -> None:
-    driver = Driver()
-    driver.welcome()
-    driver.drop()
-    driver.drop("refused")
-    ((_, hello),) = driver.connect()
+def test_the_next_hello_proves_the_session_and_counts_the_attempt(online: Driver) -> None:
+    online.drop()
+    online.drop("refused")
+    ((_, hello),) = online.connect()
     assert hello == replace(HELLO, attempt=2, resume=msg.Resume(7, 3, TOKEN))
 
 
-def test_request_ids_are_never_used_twice_hellos_and_heartbeats_included() -> None:
-    driver = Driver()
+def test_request_ids_are_never_reused(driver: Driver) -> None:
     ids = [driver.ask()]
     for _ in range(3):
         ((hello_id, _),) = driver.connect()
@@ -55,62 +56,49 @@ def test_request_ids_are_never_used_twice_hellos_and_heartbeats_included() -> No
     assert ids == sorted(ids)
 
 
-def test_a_break_is_reported_with_its_reason_and_the_return_with_its_length() -> None:
-    driver = Driver()
-    driver.welcome()
-    driver.events()
-    driver.drop("reset by peer")
-    driver.now += 0.4
-    driver.drop("refused")
-    driver.now += 0.6
-    driver.welcome(resumed=True)
-    suspended, connected = changes(driver.events())
+def test_a_break_and_a_reconnect_are_reported(online: Driver) -> None:
+    online.drop("reset by peer")
+    online.now += 0.4
+    online.drop("refused")
+    online.now += 0.6
+    online.welcome(resumed=True)
+    suspended, connected = changes(online.events())
     assert suspended == StateChanged(SessionState.SUSPENDED, "reset by peer")
     assert connected.state is SessionState.CONNECTED
     assert connected.away_s == pytest.approx(1.0)
 
 
-def test_an_attempt_that_fails_is_not_reported_as_a_change() -> None:
-    driver = Driver()
-    driver.session.connecting()
-    driver.drop("refused")
+def test_an_attempt_that_fails_is_not_reported_as_a_change(driver: Driver) -> None:
+    driver.fail_attempt("refused")
     assert driver.events() == []
     assert driver.session.last_error == "refused"
 
 
-def test_bytes_of_a_broken_connection_are_not_mixed_with_those_of_the_next() -> None:
-    driver = Driver()
-    driver.welcome()
-    driver.session.received(driver.now, codec.encode(0, msg.Notice(message="half"))[:9])
-    driver.drop()
-    driver.welcome(resumed=True)
-    assert driver.session.connected_now
-    assert not driver.wants_out()
+def test_a_partial_frame_is_discarded_with_its_connection(online: Driver) -> None:
+    online.session.received(online.now, codec.encode(0, msg.Notice(message="half"))[:9])
+    online.drop()
+    online.welcome(resumed=True)
+    assert online.session.connected_now
+    assert not online.wants_disconnect()
 
 
-def test_what_was_not_sent_when_the_connection_broke_is_not_sent_twice_after_it() -> None:
-    driver = Driver()
-    driver.welcome()
-    request_id = driver.ask(ADD)
-    driver.drop()
-    assert [i for i, _ in driver.welcome(resumed=True)] == [request_id]
+def test_an_unsent_request_is_sent_once_after_a_reconnect(online: Driver) -> None:
+    request_id = online.ask(ADD)
+    online.drop()
+    assert [i for i, _ in online.welcome(resumed=True)] == [request_id]
 
 
-def test_a_push_that_was_lost_is_made_good_by_the_welcome() -> None:
-    driver = Driver()
-    driver.in_generation()
-    driver.drop()
+def test_the_welcome_makes_up_for_a_lost_push(member: Driver) -> None:
+    member.drop()
     ended = msg.View(fence=FENCE, waiting=2, ended=msg.Ended(kind="lost", reason="b is gone"))
-    driver.welcome(resumed=True, view=ended)
-    assert only(driver.events(), msg.View) == ended
+    member.welcome(resumed=True, view=ended)
+    assert only(member.events(), msg.View) == ended
 
 
-def test_a_welcome_to_another_generation_means_that_this_one_ended_meanwhile() -> None:
-    driver = Driver()
-    driver.in_generation()
-    driver.drop()
-    driver.welcome(resumed=True, view=msg.View())
-    view = only(driver.events(), msg.View)
+def test_a_welcome_without_this_generation_ends_it(member: Driver) -> None:
+    member.drop()
+    member.welcome(resumed=True, view=msg.View())
+    view = only(member.events(), msg.View)
     assert view.fence == FENCE
     assert view.ended is not None
     assert view.ended.kind == "superseded"
@@ -118,16 +106,14 @@ def test_a_welcome_to_another_generation_means_that_this_one_ended_meanwhile() -
     assert view.waiting == 1
 
 
-def test_a_newcomer_announced_while_the_assignment_was_lost_is_not_forgotten() -> None:
-    driver = Driver()
-    driver.in_generation()
-    rejoin = driver.ask()
-    driver.sent()
-    driver.drop()  # the answer was on its way
+def test_a_replayed_join_reply_keeps_the_waiting_count(member: Driver) -> None:
+    rejoin = member.ask()
+    member.sent()
+    member.drop()  # the answer was on its way
     later = msg.Fence(7, 2)
-    driver.welcome(resumed=True, view=msg.View(fence=later, waiting=1))
-    driver.say(rejoin, joined(later))
-    assert driver.session.cache.view == msg.View(fence=later, waiting=1)
+    member.welcome(resumed=True, view=msg.View(fence=later, waiting=1))
+    member.receive(rejoin, joined(later))
+    assert member.session.cache.view == msg.View(fence=later, waiting=1)
 
 
 def test_a_worker_resumes_too_and_an_admin_never_does() -> None:
@@ -146,74 +132,63 @@ def test_a_worker_resumes_too_and_an_admin_never_does() -> None:
     assert again == msg.HelloAdmin(client="test")
 
 
-def test_a_hello_that_is_not_answered_in_time_makes_the_session_hang_up() -> None:
-    driver = Driver()
+def test_an_unanswered_hello_times_out(driver: Driver) -> None:
     driver.connect()
     driver.advance(HELLO_S - 0.1)
-    assert not driver.wants_out()
+    assert not driver.wants_disconnect()
     assert driver.session.next_deadline() is not None
     driver.advance(0.1)
-    assert driver.wants_out()
+    assert driver.wants_disconnect()
     assert "no answer to the hello within 5 s" in driver.session.last_error
     driver.hang_up()
     assert driver.session.reconnect.attempt_at is not None
 
 
 @pytest.mark.parametrize("how", ["no answer in time", "broken"])
-def test_s33_after_a_hello_that_had_no_answer_the_next_attempt_is_within_the_grace(
-    how: str,
-) -> None:
-    """The server may have read it: then its grace of a second runs."""
+def test_s33_an_unanswered_hello_is_retried_within_the_grace(how: str) -> None:
+    """The server may have read it, which starts its grace of one second."""
     for seed in range(20):
         driver = Driver()
         driver.session.reconnect._rng.seed(seed)
         driver.welcome()
         driver.drop()
         for _ in range(10):  # the server was away before, so that pauses are long
-            driver.session.connecting()
-            driver.drop("connection refused")
+            driver.fail_attempt("connection refused")
         driver.connect()
         if how == "broken":
             driver.drop("connection reset")
         else:
             driver.advance(HELLO_S)
             driver.hang_up()
-        attempt_at = driver.session.reconnect.attempt_at
-        assert attempt_at is not None
-        assert attempt_at - driver.now <= GRACE_CAP_S
+        assert driver.next_attempt() - driver.now <= GRACE_CAP_S
 
 
 def test_a_hello_that_was_answered_does_not_shorten_the_pause() -> None:
-    """Thousands may wait at a server that stands by: their pauses are as after any attempt."""
+    """Thousands of clients may be waiting at a standby."""
     answered, refused = Driver(), Driver()
     for driver in (answered, refused):
         driver.welcome()
         driver.drop()
         for _ in range(10):
-            driver.session.connecting()
-            driver.drop("connection refused")
+            driver.fail_attempt("connection refused")
         driver.session.reconnect._rng.seed(3)
     answered.connect()
-    answered.say(0, msg.Goodbye(code=ErrorCode.NOT_LEADER, message="standing by"))
+    answered.receive(0, msg.Goodbye(code=ErrorCode.NOT_LEADER, message="standing by"))
     answered.hang_up()
-    refused.session.connecting()
-    refused.drop("connection refused")
+    refused.fail_attempt("connection refused")
     assert answered.session.reconnect.attempt_at == refused.session.reconnect.attempt_at
 
 
-def test_a_connection_that_is_closed_before_its_welcome_names_the_likely_cause() -> None:
-    driver = Driver()
+def test_a_silent_peer_gets_a_hint(driver: Driver) -> None:
     driver.connect()
     assert driver.session.last_error == (
         "host:29500 accepted the connection but does not answer: is it rdzv?"
     )
 
 
-def test_a_hello_answered_by_something_else_makes_the_session_hang_up() -> None:
-    driver = Driver()
-    ((hello_id, _),) = driver.connect()
-    driver.say(hello_id, msg.Done())
-    assert driver.wants_out()
+def test_a_wrong_reply_to_a_hello_ends_the_connection(driver: Driver) -> None:
+    driver.answer_hello(msg.Done())
+    assert driver.wants_disconnect()
     assert driver.session.last_error == "host:29500 answered a hello with done"
     assert driver.session.state is SessionState.SUSPENDED
 
@@ -229,21 +204,19 @@ def test_a_hello_answered_by_something_else_makes_the_session_hang_up() -> None:
         b"\xff" * 64,
     ],
 )
-def test_a_foreign_server_is_hung_up_on_and_named(data: bytes) -> None:
-    driver = Driver()
+def test_a_foreign_server_is_hung_up_on_and_named(driver: Driver, data: bytes) -> None:
     driver.connect()
     driver.session.received(driver.now, data)
     if data[:1] != b"\x15":  # a TLS alert reads as the start of a long frame: the hello times out
-        assert driver.wants_out()
+        assert driver.wants_disconnect()
         assert "host:29500 does not speak the rdzv protocol" in driver.session.last_error
     driver.advance(HELLO_S)
-    assert driver.wants_out()
+    assert driver.wants_disconnect()
     driver.hang_up()
     assert driver.session.state is SessionState.SUSPENDED, "it may be rdzv next time"
 
 
-def test_nothing_behind_rubbish_is_believed() -> None:
-    driver = Driver()
+def test_messages_after_garbage_are_ignored(driver: Driver) -> None:
     ((hello_id, _),) = driver.connect()
     rubbish = b"\0\0\0\x05hello" + codec.encode(0, msg.Notice(message="boo"))
     driver.session.received(driver.now, rubbish)
@@ -252,19 +225,18 @@ def test_nothing_behind_rubbish_is_believed() -> None:
 
 
 @pytest.mark.parametrize(("lease_ms", "timeout_s"), [(3000, 1.0), (15_000, 2.5)])
-def test_a_server_that_fell_silent_gets_a_sixth_of_the_lease_for_the_hello(
-    lease_ms: int, timeout_s: float
+def test_a_suspect_server_gets_a_shorter_hello_timeout(
+    driver: Driver, lease_ms: int, timeout_s: float
 ) -> None:
-    driver = Driver()
     driver.welcome(lease_ms=lease_ms)
     driver.drop()
     driver.connect(suspect=True)
     driver.advance(timeout_s - 0.01)
-    assert not driver.wants_out()
+    assert not driver.wants_disconnect()
     driver.advance(0.01)
-    assert driver.wants_out()
+    assert driver.wants_disconnect()
     assert driver.session.last_error == f"no answer to the hello within {timeout_s:g} s"
     driver.hang_up()
     driver.connect()
     driver.advance(HELLO_S - 0.01)
-    assert not driver.wants_out(), "the next server has the usual time"
+    assert not driver.wants_disconnect(), "the next server has the usual time"

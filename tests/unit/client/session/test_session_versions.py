@@ -1,4 +1,4 @@
-"""A session that may speak two versions of the protocol: with servers of the older, of both, and of the newer."""
+"""Version negotiation with older and newer servers."""
 
 import random
 from typing import Any, cast
@@ -26,13 +26,13 @@ PUSHED = [e for e in golden.load() if e["op"] in msg.PUSHES and e["op"] != msg.G
 
 
 class Line:
-    """A session, and its server by hand."""
+    """A session whose frames the test handles in any version."""
 
     def __init__(self, spoken: SupportedVersions) -> None:
         self.session = ClientSession(HELLO, random.Random(1), 100.0, where="host:1", spoken=spoken)
 
     def open(self) -> tuple[bytes, list[Any]]:
-        """A connection comes about; returns the preamble and the hello, as msgpack reads it."""
+        """Connect, and return the preamble and the unpacked hello."""
         self.session.connecting()
         self.session.connected(100.0)
         data = self.session.data_to_send()
@@ -40,15 +40,15 @@ class Line:
         return data[:8], msgpack.unpackb(hello)
 
     def welcome(self, server: Codec) -> list[Any]:
-        """The whole opening; returns the hello."""
+        """Complete the handshake and return the hello."""
         _, hello = self.open()
         welcome = msg.Welcome(
             server="rdzv test", instance="i", epoch=7, session=3, token=TOKEN, lease_ms=15_000
         )
-        self.say(server, hello[1], welcome)
+        self.receive(server, hello[1], welcome)
         return hello
 
-    def say(self, server: Codec, request_id: int, message: msg.Message) -> None:
+    def receive(self, server: Codec, request_id: int, message: msg.Message) -> None:
         self.session.received(100.0, server.encode(request_id, message))
 
     def sent(self) -> list[bytes]:
@@ -66,7 +66,7 @@ class Line:
 # --- the hello ------------------------------------------------------------------------------------
 
 
-def test_s34_a_client_of_one_version_says_its_hello_as_frozen() -> None:
+def test_s34_a_single_version_client_sends_the_frozen_hello() -> None:
     preamble, hello = Line(ONLY_1).open()
     assert preamble == b"RDZV\x01\0\0\0"
     assert "protocol_max" not in hello[3]
@@ -75,7 +75,7 @@ def test_s34_a_client_of_one_version_says_its_hello_as_frozen() -> None:
 @pytest.mark.parametrize(
     ("spoken", "oldest", "newest"), [(BOTH, 1, 2), (LATER, 2, 3), (ONLY_2, 2, None)]
 )
-def test_s34_a_hello_says_the_range_of_versions(
+def test_s34_a_hello_announces_the_range_of_versions(
     spoken: SupportedVersions, oldest: int, newest: int | None
 ) -> None:
     preamble, hello = Line(spoken).open()
@@ -108,7 +108,7 @@ def test_s34_every_push_of_a_server_of_version_1_is_understood(example: Example)
     assert not line.session.wants_disconnect
 
 
-def test_what_only_the_newer_version_has_is_answered_here_with_both_versions() -> None:
+def test_a_request_that_the_version_lacks_fails_locally() -> None:
     line = Line(BOTH)
     line.welcome(codec.CURRENT)
     line.session.request(PING)
@@ -121,8 +121,7 @@ def test_what_only_the_newer_version_has_is_answered_here_with_both_versions() -
     assert error.action
 
 
-def test_what_waited_for_a_connection_is_judged_when_the_version_is_known() -> None:
-    """Asked for before there was any server, and again while it was away."""
+def test_an_early_request_is_checked_once_the_version_is_known() -> None:
     line = Line(BOTH)
     line.session.request(PING)
     assert line.answers() == []
@@ -140,7 +139,7 @@ def test_what_waited_for_a_connection_is_judged_when_the_version_is_known() -> N
 # --- with a server of both ------------------------------------------------------------------------
 
 
-def test_s34_after_a_welcome_in_version_2_everything_is_said_in_it() -> None:
+def test_s34_the_version_of_the_welcome_is_used_afterwards() -> None:
     line = Line(BOTH)
     line.welcome(CODEC_2)
     assert line.session.wire.version == 2
@@ -148,17 +147,17 @@ def test_s34_after_a_welcome_in_version_2_everything_is_said_in_it() -> None:
     request_id = line.session.request(barrier)
     (body,) = line.sent()
     assert msgpack.unpackb(body) == [2, request_id, "barrier", {"name": "b", "within_ms": 5_000}]
-    line.say(CODEC_2, request_id, msg.Released(round=1, against=[1]))
+    line.receive(CODEC_2, request_id, msg.Released(round=1, against=[1]))
     assert line.answers() == [msg.Released(round=1)]
     ping_id = line.session.request(PING)
-    line.say(CODEC_2, ping_id, Pong(text="x"))
+    line.receive(CODEC_2, ping_id, Pong(text="x"))
     assert line.answers() == [Pong(text="x")]
-    line.say(CODEC_2, 0, Nudge(by="a"))
+    line.receive(CODEC_2, 0, Nudge(by="a"))
     assert line.session.connected_now
 
 
-def test_s34_a_server_that_is_exchanged_is_spoken_with_in_the_version_of_the_next_one() -> None:
-    """Forth and back, as an upgrade that is taken back."""
+def test_s34_each_connection_negotiates_its_own_version() -> None:
+    """The server is upgraded and then rolled back."""
     line = Line(BOTH)
     line.welcome(codec.CURRENT)
     request_id = line.session.request(msg.Barrier(name="b", timeout_ms=9))
@@ -174,10 +173,9 @@ def test_s34_a_server_that_is_exchanged_is_spoken_with_in_the_version_of_the_nex
 
 
 @pytest.mark.parametrize(("spoken", "server"), [(ONLY_1, CODEC_2), (LATER, codec.CURRENT)])
-def test_a_version_that_this_client_does_not_speak_is_not_believed(
+def test_an_unsupported_version_ends_only_the_connection(
     spoken: SupportedVersions, server: Codec
 ) -> None:
-    """No server does so, and whoever does may be nobody: it is tried again."""
     line = Line(spoken)
     line.welcome(server)
     assert line.session.wants_disconnect
@@ -192,7 +190,7 @@ def test_s34_no_version_in_common_is_final_and_both_sides_are_named() -> None:
     line = Line(LATER)
     line.open()
     text = "the client speaks protocol versions 2 to 3, this server version 1 (rdzv 0.1.0)"
-    line.say(codec.CURRENT, 0, msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
+    line.receive(codec.CURRENT, 0, msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
     assert line.session.state is SessionState.OVER
     assert line.session.failure == msg.Error(
         code=ErrorCode.UNSUPPORTED,
@@ -204,21 +202,21 @@ def test_s34_no_version_in_common_is_final_and_both_sides_are_named() -> None:
 # --- growth within a version ----------------------------------------------------------------------
 
 
-def test_a_push_that_is_newer_than_this_client_is_passed_over() -> None:
+def test_a_push_that_is_newer_than_this_client_is_skipped() -> None:
     line = Line(ONLY_1)
     line.welcome(codec.CURRENT)
     request_id = line.session.request(msg.KvGet(key="k"))
     new = msgpack.packb([1, 0, "weather", {"sky": "blue"}])
     line.session.received(100.0, len(new).to_bytes(4, "big") + new)
-    line.say(codec.CURRENT, 0, msg.Notice(message="hear"))
+    line.receive(codec.CURRENT, 0, msg.Notice(message="hear"))
     assert line.session.connected_now
     assert not line.session.wants_disconnect
     assert msg.Notice(message="hear") in line.session.events()
-    line.say(codec.CURRENT, request_id, msg.Error(code=ErrorCode.WAIT_TIMEOUT, message="no"))
+    line.receive(codec.CURRENT, request_id, msg.Error(code=ErrorCode.WAIT_TIMEOUT, message="no"))
     assert len(line.answers()) == 1
 
 
-def test_an_answer_that_is_no_message_is_still_a_fault_of_the_server() -> None:
+def test_a_malformed_reply_ends_the_connection() -> None:
     for body in ([1, 5, "weather", {}], [1, 0, "notice", {}], [1, 0]):
         line = Line(ONLY_1)
         line.welcome(codec.CURRENT)

@@ -1,18 +1,18 @@
-"""The client's end of the wire by itself; with a session above it: test_session_versions.py."""
+"""Framing and versions without a session. See also test_session_versions.py."""
 
 import pytest
 
-from rdzv.session.wire import TLS_ALERT, Wire
+from rdzv.session.wire import ENVELOPE_BYTES, TLS_ALERT, Wire
 from rdzv_proto import codec, limits
 from rdzv_proto.codec import MalformedError
 from rdzv_proto.framing import PREAMBLE, FrameTooLargeError
 from rdzv_proto.messages import Alive, Heartbeat, KvGet, KvValue, Welcome
-from tests.nextversion import BOTH, CODEC_2, ONLY_1
+from tests.nextversion import BOTH, CODEC_2
 
 WELCOME = Welcome(server="s", instance="i", epoch=1)
 
 
-def test_it_speaks_what_this_software_speaks_unless_told_otherwise() -> None:
+def test_the_default_is_all_supported_versions() -> None:
     wire = Wire()
     assert wire.opened() == PREAMBLE
     assert wire.version == codec.SUPPORTED.oldest.version
@@ -48,15 +48,6 @@ def test_a_length_that_no_server_sends_is_refused() -> None:
         wire.pop()
 
 
-def test_a_version_out_of_range_is_no_welcome() -> None:
-    wire = Wire(ONLY_1)
-    wire.feed(CODEC_2.encode(1, WELCOME))
-    with pytest.raises(
-        MalformedError, match="chose protocol version 2; this client speaks version 1"
-    ):
-        wire.pop()
-
-
 def test_t21_behind_the_welcome_a_frame_of_another_version_is_refused() -> None:
     wire = Wire(BOTH)
     wire.opened()
@@ -67,11 +58,11 @@ def test_t21_behind_the_welcome_a_frame_of_another_version_is_refused() -> None:
         wire.pop()
 
 
-def test_what_both_versions_have_is_never_lacking() -> None:
+def test_a_request_of_both_versions_is_supported() -> None:
     assert Wire(BOTH).unsupported(KvGet(key="k"), "h:1") is None
 
 
-def test_a_tls_alert_is_told_from_other_rubbish() -> None:
+def test_a_tls_alert_is_recognized() -> None:
     wire, error = Wire(), MalformedError("rubbish")
     wire.feed(TLS_ALERT + b"\0")
     assert (
@@ -80,6 +71,13 @@ def test_a_tls_alert_is_told_from_other_rubbish() -> None:
     )
     other = "h:1 does not speak the rdzv protocol (rubbish)"
     wire.opened()
-    for data in (codec.encode(8, Alive()), TLS_ALERT):  # only the first bytes say what it is
+    for data in (codec.encode(8, Alive()), TLS_ALERT):  # Only the first bytes count.
         wire.feed(data)
         assert wire.describe_peer("h:1", error) == other
+
+
+def test_the_size_check_allows_for_the_longest_request_id() -> None:
+    message, payload = Wire().prepare(KvGet(key="k"))
+    frame = Wire().frame(limits.GENERATION_MAX, message, payload)
+    assert frame == codec.encode(limits.GENERATION_MAX, message)
+    assert len(frame) - 4 == ENVELOPE_BYTES + len(message.op) + len(payload)

@@ -17,7 +17,7 @@ from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_proto.errors import ErrorCode
 from tests.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
-from tests.unit.client.inbox import signal_in_join
+from tests.unit.client.kit import signal_in_join
 from tests.unit.client.torch.agent import create, rank_0_server, with_master
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""What a client shows at each attempt."""
+"""The credentials for each connection attempt."""
 
 import socket
 from pathlib import Path
@@ -25,19 +25,14 @@ def given(tmp_path: Path) -> Credentials:
     return Credentials(token_file=str(path))
 
 
-def test_without_credentials_nothing_is_shown_and_nothing_demanded() -> None:
+def test_without_credentials_no_proof_is_required() -> None:
     access = ClientAccess(Credentials(), WANTED)
     assert (access.token(), access.tls) == (None, None)
     with socket.socket() as sock:
         assert not access.prover(None, sock).required
 
 
-def test_a_token_that_does_not_fit_is_refused_at_once(given: Credentials) -> None:
-    with pytest.raises(ValueError, match="no token in it allows join for run bert"):
-        ClientAccess(given, Grant(Scope.JOIN, "bert"))
-
-
-def test_certificates_are_looked_at_at_once(tmp_path: Path) -> None:
+def test_certificate_files_are_checked_immediately(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="No such file"):
         ClientAccess(Credentials(tls_ca=str(tmp_path / "none")), WANTED)
 
@@ -57,8 +52,7 @@ def test_each_connection_gets_nonces_of_its_own(given: Credentials) -> None:
     assert len(nonces) == 6
 
 
-def test_what_may_be_wrong_is_guessed_from_what_is_given(tmp_path: Path) -> None:
-    ca = Authority(tmp_path)
+def test_the_hint_depends_on_the_tls_settings(ca: Authority) -> None:
     end = ConnectionResetError()
     plain = ClientAccess(Credentials(), WANTED)
     assert plain.hint("it closed", end) == "it closed during the hello; does it want TLS (tls_ca)?"

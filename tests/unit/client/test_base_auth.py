@@ -1,11 +1,11 @@
-"""Clients of both kinds, and workers, before a server that demands proof."""
+"""Clients and workers with a server that requires a token."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from rdzv.aio import AsyncClient
 from rdzv.blocking import Client, Worker
 from rdzv.credentials import Credentials
 from rdzv.endpoint import parse
@@ -14,6 +14,7 @@ from rdzv.worker import WorkerEnvironment
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.messages import Authenticate, HelloWorker
 from tests.unit.client.fake_server import FENCE, FakeServer
+from tests.unit.client.kit import NewClient
 
 MASTER = Token(EVERYTHING, b"s" * 32)
 
@@ -33,48 +34,40 @@ def token_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(path)
 
 
-def test_a_client_takes_its_credentials_beside_its_other_options(
-    server: FakeServer, token_file: str
-) -> None:
-    with Client(server.address, run="llama", min_nodes=2, token_file=token_file) as client:
+def test_credentials_are_passed_like_other_options(new_client: NewClient, token_file: str) -> None:
+    with new_client(min_nodes=2, token_file=token_file) as client:
         assert client.join().world_size == 2
         assert client.credentials == Credentials(token_file=token_file)
 
 
 def test_the_environment_is_enough(
-    server: FakeServer, token_file: str, monkeypatch: pytest.MonkeyPatch
+    new_client: NewClient, token_file: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RDZV_TOKEN_FILE", token_file)
-    with Client(server.address, run="llama", min_nodes=2) as client:
+    with new_client(min_nodes=2) as client:
         assert client.join().world_size == 2
 
 
-async def test_an_async_client_takes_them_too(server: FakeServer, token_file: str) -> None:
-    options = {"min_nodes": 2, "token_file": token_file}
-    async with AsyncClient(server.address, run="llama", **options) as client:
-        generation = await client.join()
-        assert generation.world_size == 2
-
-
-def test_a_token_for_another_run_is_refused_before_anything_is_sent(
+def test_a_wrong_or_missing_token_is_refused_before_anything_is_sent(
     server: FakeServer, token_file: str
 ) -> None:
     with pytest.raises(ValueError, match="join for run bert; it contains: join for run llama"):
         Client(server.address, run="bert", token_file=token_file)
+    with pytest.raises(ValueError, match="No such file"):
+        Client(server.address, run="llama", token_file=token_file + ".missing")
     assert server.peers == []
 
 
 def test_without_a_token_the_error_says_what_to_do(server: FakeServer, token_file: str) -> None:
-    client = Client(server.address, run="llama")
-    try:
-        with pytest.raises(Unauthenticated, match="this client has no token") as refused:
-            client.connect()
-    finally:
-        client.close()
+    with (
+        closing(Client(server.address, run="llama")) as client,
+        pytest.raises(Unauthenticated, match="this client has no token") as refused,
+    ):
+        client.connect()
     assert "RDZV_TOKEN_FILE" in str(refused.value)
 
 
-def test_a_worker_finds_them_in_its_environment(
+def test_a_worker_finds_credentials_in_its_environment(
     server: FakeServer, token_file: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     environment = WorkerEnvironment(
@@ -91,10 +84,7 @@ def test_a_worker_finds_them_in_its_environment(
     assert (answer.scope, answer.run) == ("join", "llama")
 
 
-def test_no_secret_is_in_what_is_shown_of_a_client(server: FakeServer, token_file: str) -> None:
-    client = Client(server.address, run="llama", token_file=token_file)
-    try:
+def test_a_client_shows_no_secret(server: FakeServer, token_file: str) -> None:
+    with closing(Client(server.address, run="llama", token_file=token_file)) as client:
         text = f"{vars(client)} {client.credentials}"
-    finally:
-        client.close()
     assert Path(token_file).read_text().rpartition(":")[2] not in text

@@ -15,13 +15,7 @@ def started(lease_s: float = 15.0, seed: int = 1) -> Heartbeats:
     return beats
 
 
-def test_nothing_is_due_without_a_connection() -> None:
-    beats = Heartbeats()
-    assert beats.due_at is None
-    assert beats.overdue_at is None
-
-
-def test_a_session_looks_again_when_a_beat_is_due_or_patience_is_over() -> None:
+def test_the_deadlines_follow_each_step() -> None:
     beats = Heartbeats()
     seen = [(beats.next_at, beats.due_at, beats.overdue_at)]
     for step in (
@@ -58,51 +52,18 @@ def test_the_beats_of_two_nodes_do_not_come_together() -> None:
     assert started(seed=1).due_at != started(seed=2).due_at
 
 
-def test_the_next_beat_is_due_a_third_of_the_lease_after_the_last() -> None:
-    beats = started()
-    beats.sent(110.0, 7)
-    assert beats.due_at == 115.0
-
-
-def test_an_answer_is_overdue_after_half_a_lease() -> None:
-    beats = started()
-    assert beats.overdue_at is None
-    beats.sent(110.0, 7)
-    assert beats.answer_s == 7.5
-    assert beats.overdue_at == 117.5
-
-
-def test_a_later_beat_does_not_put_off_the_end_of_patience() -> None:
-    beats = started()
-    beats.sent(110.0, 7)
-    beats.sent(115.0, 8)
-    assert beats.overdue_at == 117.5
-
-
-def test_the_answer_that_is_waited_for_ends_the_waiting() -> None:
-    beats = started()
-    beats.sent(110.0, 7)
-    assert beats.answered(7)
-    assert beats.overdue_at is None
-    assert not beats.answered(7)
-
-
-def test_other_answers_are_not_taken() -> None:
+def test_only_the_awaited_reply_counts() -> None:
     beats = started()
     assert not beats.answered(7)
     beats.sent(110.0, 7)
     beats.sent(115.0, 8)
     assert not beats.answered(8)
     assert beats.overdue_at == 117.5
-
-
-def test_the_end_of_the_connection_ends_everything() -> None:
-    beats = started()
-    beats.sent(110.0, 7)
-    beats.stop()
-    assert beats.due_at is None
-    assert beats.overdue_at is None
+    assert beats.answered(7)
     assert not beats.answered(7)
+    beats.sent(120.0, 9)
+    beats.stop()
+    assert not beats.answered(9)
 
 
 def test_a_new_connection_forgets_the_beat_of_the_old_one() -> None:

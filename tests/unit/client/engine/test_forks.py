@@ -4,30 +4,29 @@ import os
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 from rdzv_proto.messages import KvSet
 from tests.unit.client.certificates import NAMES, Authority, server_context
 from tests.unit.client.fake_server import PATIENCE_S, FakeServer
 
-LIVE = """
+PRELUDE = """
 import os, sys
 from rdzv import Client
 client = Client(sys.argv[1], run="llama")
+"""
+
+LIVE = """
 client.join()
 child = os.fork()
 if child == 0:
     sys.stdin.read()  # lives until the test lets it go
     os._exit(0)
 print(child, flush=True)
-os._exit(0)  # like a kill: nothing is said, the kernel closes the files
+os._exit(0)  # Like a kill, this leaves the connection to the kernel.
 """
 
 ASK = """
-import os, sys
-from rdzv import Client
 from rdzv_proto.messages import Heartbeat
-client = Client(sys.argv[1], run="llama")
 client.join()
 child = os.fork()
 if child == 0:
@@ -41,9 +40,6 @@ sys.exit(os.waitstatus_to_exitcode(status))
 
 
 GO_ON = """
-import os, sys
-from rdzv import Client
-client = Client(sys.argv[1], run="llama")
 client.join()
 child = os.fork()
 if child == 0:
@@ -54,9 +50,6 @@ client.close()
 """
 
 UNUSED = """
-import os, sys
-from rdzv import Client
-client = Client(sys.argv[1], run="llama")
 child = os.fork()
 if child == 0:
     try:
@@ -71,20 +64,18 @@ sys.exit(os.waitstatus_to_exitcode(status))
 """
 
 
-def start(
-    code: str, server: FakeServer, environment: dict[str, str] | None = None
-) -> "subprocess.Popen[str]":
+def start(code: str, address: str, **environment: str) -> "subprocess.Popen[str]":
     return subprocess.Popen(
-        [sys.executable, "-W", "ignore", "-c", code, server.address],
+        [sys.executable, "-W", "ignore", "-c", PRELUDE + code, address],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
-        env=os.environ | (environment or {}),
+        env=os.environ | environment,
     )
 
 
 def test_the_death_of_the_parent_ends_the_connection_though_a_child_lives_on() -> None:
-    with FakeServer() as server, start(LIVE, server) as parent:
+    with FakeServer() as server, start(LIVE, server.address) as parent:
         assert parent.stdin is not None
         assert parent.stdout is not None
         child = int(parent.stdout.readline())
@@ -93,16 +84,15 @@ def test_the_death_of_the_parent_ends_the_connection_though_a_child_lives_on() -
         parent.stdin.close()
 
 
-def test_a_forked_child_is_told_that_the_connection_is_not_its_own() -> None:
-    with FakeServer() as server, start(ASK, server) as parent:
+def test_calls_in_a_forked_child_fail() -> None:
+    with FakeServer() as server, start(ASK, server.address) as parent:
         assert parent.wait(PATIENCE_S) == 0
 
 
-def test_a_forked_child_does_not_end_the_tls_of_its_parent(tmp_path: Path) -> None:
-    ca = Authority(tmp_path)
+def test_a_forked_child_does_not_end_the_tls_of_its_parent(ca: Authority) -> None:
     with (
         FakeServer(tls=server_context(ca.issue(*NAMES))) as server,
-        start(GO_ON, server, {"RDZV_TLS_CA": ca.file}) as parent,
+        start(GO_ON, server.address, RDZV_TLS_CA=ca.file) as parent,
     ):
         assert parent.wait(PATIENCE_S) == 0
         assert len(server.peers) == 1
@@ -110,15 +100,12 @@ def test_a_forked_child_does_not_end_the_tls_of_its_parent(tmp_path: Path) -> No
 
 
 def test_a_client_that_was_not_used_before_the_fork_is_the_parents_too() -> None:
-    with FakeServer() as server, start(UNUSED, server) as parent:
+    with FakeServer() as server, start(UNUSED, server.address) as parent:
         assert parent.wait(PATIENCE_S) == 0
         assert len(server.peers) == 1
 
 
 DIALLING = """
-import os, sys
-from rdzv import Client
-client = Client(sys.argv[1], run="llama")
 client._engine.start()
 sys.stdin.readline()
 if os.fork() == 0:
@@ -127,28 +114,15 @@ os._exit(0)
 """
 
 
-def test_a_child_forked_during_the_handshake_keeps_no_connection_open(tmp_path: Path) -> None:
+def test_a_child_forked_during_the_handshake_keeps_no_connection_open(ca: Authority) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(PATIENCE_S)
-        command = [
-            sys.executable,
-            "-W",
-            "ignore",
-            "-c",
-            DIALLING,
-            f"127.0.0.1:{listener.getsockname()[1]}",
-        ]
-        environment = os.environ | {"RDZV_TLS_CA": Authority(tmp_path).file}
-        with (
-            subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, bufsize=0
-            ) as parent,
-            listener.accept()[0] as peer,
-        ):
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        with start(DIALLING, address, RDZV_TLS_CA=ca.file) as parent, listener.accept()[0] as peer:
             assert parent.stdin is not None
             peer.settimeout(PATIENCE_S)
             assert peer.recv(1)
-            parent.stdin.write(b"\n")
+            print(file=parent.stdin, flush=True)
             while peer.recv(4096):  # This times out if the child holds the connection.
                 pass
             parent.communicate(timeout=PATIENCE_S)
