@@ -297,12 +297,12 @@ def command(**options: Any) -> None:
     from rdzv_server.net.listen import ListenError, is_loopback
     from rdzv_server.process import serve
     from rdzv_server.reload import LevelError
-    from rdzv_server.startup import AccessError, mend
+    from rdzv_server.startup import AccessError, repair_state
     from rdzv_server.storage.base import StorageError
 
     try:
         if only_repair:
-            click.echo(mend(config))
+            click.echo(repair_state(config))
             sys.exit(0)
         guarded = config.token_file or config.insecure_no_auth
         if not guarded and not is_loopback(config.host):

@@ -32,8 +32,8 @@ from rdzv_server.net.server import Server
 from rdzv_server.net.standby import Standby
 from rdzv_server.net.tcpstore import StorePorts
 from rdzv_server.reload import Levels, Reloadable, Reloads
-from rdzv_server.startup import Resources, join_cluster
-from rdzv_server.storage.base import Lead, Stored, new_epoch
+from rdzv_server.startup import Resources, join_cluster, new_identity, salvage
+from rdzv_server.storage.base import Lead, Stored
 from rdzv_server.systemd import Notifier
 
 if TYPE_CHECKING:
@@ -244,7 +244,7 @@ class Term:
             server = self._make_server(stored, lead)
         except UnreadableError as error:
             assert stored is not None, "nothing to read"
-            salvaged = stored.salvaged(error)
+            salvaged = salvage(stored, error)
             stored.records.clear()  # the caller holds them for as long as the server runs
             server = self._make_server(salvaged, lead)
         identity = server.tables.identity
@@ -301,18 +301,9 @@ class Term:
     def _make_server(self, stored: Stored | None, lead: Lead) -> Server:
         config, opened = self._config, self._opened
         tokens = opened.access.tokens
-        found = None if stored is None else stored.epoch
-        fresh = new_epoch()
-        identity = Identity(
-            version=f"rdzv {__version__}",
-            instance=self._instance,
-            epoch=fresh if found is None else found,
-            fresh_epoch=fresh,
-            key=secrets.token_bytes(32),
-        )
         return Server(
             config.settings(opened.state),
-            identity,
+            new_identity(self._instance, stored),
             StorePorts(config.host, *config.store_port_range()),
             tcpstore=config.tcpstore,
             gate=None if tokens is None else Gate(tokens),

@@ -9,21 +9,27 @@ Who may come in, as the configuration names it: tokens and certificates.
 
 import os
 import resource
+import secrets
 import socket
+import time
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from rdzv_proto import __version__
 from rdzv_proto.text import visible
 from rdzv_server import log
 from rdzv_server.config import OFF, Config
 from rdzv_server.core.durable import restoring
+from rdzv_server.core.settings import Identity
 from rdzv_server.log import say_migrated
 from rdzv_server.net.admission import Admission, capacity, connections_max
 from rdzv_server.net.auth import TokenBook
 from rdzv_server.net.listen import ListenError, bind, listeners
 from rdzv_server.reload import Reloadable, Reloads
-from rdzv_server.storage.base import StorageError, Stored, new_epoch, unreadable
+from rdzv_server.storage.base import StorageError, Stored
+from rdzv_server.storage.sqlite.files import refuse_network
 from rdzv_server.storage.sqlite.repair import repair
 from rdzv_server.storage.sqlite.store import SqliteStore
 from rdzv_server.tls import ServerTls
@@ -98,27 +104,67 @@ def open_stored(config: Config) -> Stored | None:
         return None
 
 
-def mend(config: Config) -> str:
-    """Keep what is whole of a damaged database; returns what was kept and dropped. Parts of a world may be
-    missing, so no generation goes on: the next start has a new epoch.
+def repair_state(config: Config) -> str:
+    """Repair the database and return the report.
 
-    Raises:
-        StorageError: there is none, or it cannot be mended.
+    Records may be missing or stale, so the new database begins a new epoch. No fence is reissued.
     """
     path = config.state_path() or config.state_path_default(os.environ)
     if path is None:
         raise StorageError("--repair needs --data-dir or --state sqlite:PATH", "access")
-    report = repair(path)
-    store = SqliteStore(path, force_network_fs=config.force_network_fs)
+    if not config.force_network_fs:
+        refuse_network(path.parent)
+    reasons: list[str] = []
+
+    def in_new_epoch(records: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        changes, reasons[:] = _set_aside(records, str(path))
+        return restoring.changed(records, changes)
+
+    lines = [str(repair(path, in_new_epoch))]
+    lines += [f"set aside: {visible(reason)}" for reason in reasons]
+    lines.append("a new epoch begins: runs and their keys are kept, and all jobs form again")
+    return "\n".join(lines)
+
+
+def salvage(stored: Stored, why: restoring.UnreadableError) -> Stored:
+    """Return the state in a new epoch, without the records that cannot be restored."""
     try:
-        changes, reasons = restoring.set_aside(store.load(), new_epoch())
-        store.commit(changes)
+        changes, reasons = _set_aside(stored.records, stored.place)
+    except StorageError:
+        stored.store.close()
+        raise
+    text = "the server begins a new epoch, and all jobs form again; please report this"
+    log.event("state_not_resumed", "error", place=stored.place, reason=str(why), text=text)
+    for reason in reasons:
+        log.event("state_set_aside", "error", place=stored.place, reason=reason)
+    return replace(stored, records=restoring.changed(stored.records, changes), unsaved=changes)
+
+
+def _set_aside(records: dict[bytes, bytes], place: str) -> tuple[restoring.Changes, list[str]]:
+    try:
+        return restoring.set_aside(records, new_epoch())
     except restoring.UnknownKindError as error:
-        raise unreadable(str(path), error) from None
-    finally:
-        store.close()
-    unread = "".join(f"set aside: {visible(reason)}\n" for reason in reasons)
-    return f"{report}\n{unread}it goes on in a new epoch: runs, keys of runs and closed runs are kept, generations are over"
+        raise StorageError(
+            f"{place}: {error}; was it written by another version?", "newer"
+        ) from None
+
+
+def new_identity(instance: str, stored: Stored | None) -> Identity:
+    """Continue the stored epoch, or begin one. Raises `UnreadableError` for a bad record."""
+    epoch = None if stored is None else restoring.epoch_of(stored.records)
+    fresh = new_epoch()
+    return Identity(
+        version=f"rdzv {__version__}",
+        instance=instance,
+        epoch=fresh if epoch is None else epoch,
+        fresh_epoch=fresh,
+        key=secrets.token_bytes(32),
+    )
+
+
+def new_epoch() -> int:
+    """Return an unused epoch. No other decision depends on the wall clock."""
+    return time.time_ns() // 1_000_000
 
 
 def _open(path: Path, config: Config) -> Stored:

@@ -5,13 +5,9 @@ That a server leads, and until when: known without any of what etcd needs.
 
 import asyncio
 import math
-import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Literal, Protocol
-
-from rdzv_server import log
-from rdzv_server.core.durable import restoring
 
 Changes = Mapping[bytes, bytes | None]
 """A record's key and its new value; None: the record is gone."""
@@ -108,46 +104,7 @@ class Stored:
     records: dict[bytes, bytes] = field(repr=False)
     place: str
     """For people."""
-    unsaved: restoring.Changes = field(default_factory=dict, repr=False)
+    unsaved: dict[bytes, bytes | None] = field(default_factory=dict, repr=False)
     """Changes that `records` has and the store has not. They are the server's first commit."""
     full: bool = False
     """Its disk had no room at the start."""
-
-    @property
-    def epoch(self) -> int | None:
-        """Of the server whose state this is; None if it is new.
-
-        Raises:
-            UnreadableError: the record that holds it cannot be read.
-        """
-        return restoring.epoch_of(self.records)
-
-    def salvaged(self, why: restoring.UnreadableError) -> "Stored":
-        """The same state in a new epoch, without the records that cannot be restored.
-
-        Raises:
-            StorageError: a later version wrote the records. The store is closed.
-        """
-        try:
-            changes, reasons = restoring.set_aside(self.records, new_epoch())
-        except restoring.UnknownKindError as error:
-            self.store.close()
-            raise unreadable(self.place, error) from None
-        log.event(
-            "state_not_resumed", "error", place=self.place, reason=str(why),
-            text="the server begins a new epoch, and all jobs form again; please report this",
-        )  # fmt: skip
-        for reason in reasons:
-            log.event("state_set_aside", "error", place=self.place, reason=reason)
-        return replace(self, records=restoring.changed(self.records, changes), unsaved=changes)
-
-
-def unreadable(place: str, error: Exception) -> StorageError:
-    """It is whole, and means nothing to this server."""
-    return StorageError(f"{place}: {error}; was it written by another version?", "newer")
-
-
-def new_epoch() -> int:
-    """An epoch that no earlier start has used. The one reading of the wall clock that
-    decides anything."""
-    return time.time_ns() // 1_000_000

@@ -17,21 +17,22 @@ from rdzv_proto.errors import Retry, info
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server import log, startup
 from rdzv_server.config import DATABASE, Config
-from rdzv_server.core.durable.restoring import UnreadableError
+from rdzv_server.core.durable.restoring import UnreadableError, epoch_of
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.records import StoredMeta, StoredSession, key_bytes, pack, unpack
 from rdzv_server.health import CommitNumbers
 from rdzv_server.net.listen import listeners
 from rdzv_server.net.server import Server
-from rdzv_server.startup import mend, open_stored
+from rdzv_server.startup import new_epoch, open_stored, repair_state
 from rdzv_server.storage import group_commit
-from rdzv_server.storage.base import Cause, StorageError, Stored, new_epoch, unreadable
+from rdzv_server.storage.base import Cause, StorageError, Stored
 from rdzv_server.storage.sqlite import files
 from rdzv_server.storage.sqlite.store import SqliteStore
 from tests import nextversion
 from tests.lab import EPOCH, RUN, Lab, policy
 from tests.unit.server.net.peers import Peer, Shell
 from tests.unit.server.net.waiting import pause, until
+from tests.unit.server.storage.kit import opened, take_snapshot
 
 META = key_bytes(("meta",))
 
@@ -77,7 +78,7 @@ def test_a_new_database_is_empty_and_has_no_epoch(tmp_path: Path) -> None:
     found = open_stored(Config(data_dir=str(tmp_path / "data")))
     assert found is not None
     assert found.records == {}
-    assert found.epoch is None
+    assert epoch_of(found.records) is None
     assert found.place == str(tmp_path / "data" / DATABASE)
     found.store.close()
 
@@ -89,7 +90,7 @@ def test_what_was_stored_is_there_with_its_epoch(tmp_path: Path) -> None:
     found = open_stored(Config(state=f"sqlite:{tmp_path}/x.db"))
     assert found is not None
     assert found.records == lab.stored
-    assert found.epoch == EPOCH
+    assert epoch_of(found.records) == EPOCH
     found.store.close()
 
 
@@ -105,7 +106,7 @@ def test_an_older_schema_is_brought_forward_with_a_line_in_the_log_and_an_older_
         for _ in range(2):
             found = open_stored(config)
             assert found is not None
-            assert found.epoch == EPOCH
+            assert epoch_of(found.records) == EPOCH
             assert set(found.records) == set(lab.stored)
             sessions = [v for k, v in found.records.items() if k.startswith(b"session")]
             assert len(sessions) == 2
@@ -130,7 +131,7 @@ def test_a_record_of_another_version_is_one_line_that_names_the_file(tmp_path: P
     found = open_stored(Config(state=f"sqlite:{path}"))
     assert found is not None
     with pytest.raises(StorageError, match="another version") as caught:
-        found.salvaged(UnreadableError())
+        startup.salvage(found, UnreadableError())
     assert str(path) in str(caught.value)
     assert caught.value.cause == "newer"
     assert "\n" not in str(caught.value)
@@ -205,7 +206,7 @@ def test_a_network_file_system_is_taken_only_when_that_is_asked_for(
         found = open_stored(config)
         assert found is not None
         found.store.close()
-        assert "kept" in mend(config)
+        assert "kept" in repair_state(config)
     else:
         with pytest.raises(StorageError, match="--force-network-fs"):
             open_stored(config)
@@ -246,31 +247,33 @@ def test_another_server_in_the_usual_place_is_an_error(
 def test_a_repair_needs_a_place() -> None:
     for config in (Config(state="memory"), Config(port=0)):
         with pytest.raises(StorageError, match="--repair needs"):
-            mend(config)
+            repair_state(config)
 
 
-def test_a_repair_begins_a_new_epoch_and_keeps_keys_of_runs(tmp_path: Path) -> None:
+@pytest.mark.parametrize("destroyed", [False, True])
+def test_a_repair_begins_a_new_epoch_and_keeps_keys_of_runs(
+    tmp_path: Path, destroyed: bool
+) -> None:
     lab = Lab()
     (a,) = lab.world("a", rules=policy(1))
     a.ask(msg.KvSet(key="k", value=b"v"))
-    fill(tmp_path / DATABASE, lab.stored)
+    with contextlib.closing(opened(tmp_path)[0]) as store:
+        store.commit(lab.stored)
+        take_snapshot(store)
+        store.commit({META: pack(StoredMeta(EPOCH, 0, 0, later_epoch=EPOCH + 9))})
+    if destroyed:
+        (tmp_path / DATABASE).write_bytes(b"rubbish")
     config = Config(data_dir=str(tmp_path))
-    text = mend(config)
+    text = repair_state(config)
     assert "new epoch" in text
     found = open_stored(config)
     assert found is not None
-    assert found.epoch is not None
-    assert found.epoch > EPOCH
+    assert (epoch_of(found.records) or 0) > EPOCH + 9
     kinds = {raw.partition(b"\0")[0] for raw in found.records}
     assert b"session" not in kinds
     assert b"generation" not in kinds
     assert key_bytes(("key", RUN, 0, "k")) in found.records
     found.store.close()
-
-
-def test_a_repair_of_nothing_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(StorageError):
-        mend(Config(data_dir=str(tmp_path / "empty")))
 
 
 def test_an_epoch_of_a_start_without_state_is_above_every_earlier_one() -> None:
@@ -541,12 +544,6 @@ def test_what_a_server_that_ends_does_not_answer_is_done_by_the_next_one() -> No
     lab.restart()
     a.resume()
     assert a.add("n", request_id=50) == msg.KvNumber(value=1, revision=1)
-
-
-def test_an_unreadable_store_is_said_to_be_of_another_version(tmp_path: Path) -> None:
-    error = unreadable(f"{tmp_path}/x", ValueError("record ('run', 'x'): bad"))
-    assert str(error).startswith(f"{tmp_path}/x: record ('run', 'x'): bad")
-    assert error.cause == "newer"
 
 
 @pytest.mark.parametrize("trouble_known", [True, False])

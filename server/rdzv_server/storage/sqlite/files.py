@@ -1,9 +1,4 @@
-"""The files of a database: their names, their rights, their one owner, and how they get to the disk.
-
-What a failing file, disk or database is called: errors of the system and of SQLite as `StorageError`.
-
-On which kind of file system a path lies.
-"""
+"""The files of a database: names, permissions, the lock, syncing, and errors for operators."""
 
 import contextlib
 import errno
@@ -16,7 +11,13 @@ from pathlib import Path
 
 from rdzv_server.storage.base import Cause, StorageError
 
-REPAIR = "restore a backup of all files of the database, or keep what is whole with `rdzv-server --repair`"
+FILE_MODE = 0o600
+DIRECTORY_MODE = 0o700
+
+_CHUNK = 1 << 20
+_PID_BYTES_MAX = 20
+
+REPAIR = "restore a backup of all database files, or run `rdzv-server --repair`"
 
 _ERRNOS: dict[int, Cause] = {
     errno.ENOSPC: "full",
@@ -50,25 +51,19 @@ _WORDS: tuple[tuple[str, Cause], ...] = (
     ("readonly", "access"),
     ("unable to open", "access"),
 )
-"""SQLite's own texts. Python 3.10 does not hand on the code."""
+"""SQLite's error messages, for Python 3.10, which does not expose the error code."""
 
 _ADVICE: dict[Cause, str] = {
     "full": "make room; a running server then goes on by itself",
-    "io": "see the kernel's log about the disk; it is tried again on the next change",
+    "io": "check the kernel log for disk errors; the server keeps retrying",
     "corrupt": REPAIR,
     "busy": "end the other program that has the file open (`fuser` names it)",
-    "access": "the server's user must own the files and may write in their directory",
+    "access": "the server's user must own the files and be able to write to their directory",
 }
 
 
 def translate(error: sqlite3.Error | OSError, path: str, doing: str) -> StorageError:
-    """The same for operators.
-
-    Args:
-        error: what was raised.
-        path: of the file, or of the database it belongs to.
-        doing: what was tried, as in "cannot `doing`".
-    """
+    """Return an error with advice for the operator. `doing` completes "cannot ..."."""
     if isinstance(error, OSError):
         cause = _ERRNOS.get(error.errno or 0, "io")
         why = "is a symbolic link" if error.errno == errno.ELOOP else error.strerror or str(error)
@@ -81,27 +76,24 @@ def translate(error: sqlite3.Error | OSError, path: str, doing: str) -> StorageE
 
 
 def corrupt(path: str, what: str) -> StorageError:
-    """Something is not as it was written."""
     return StorageError(f"{path}: {what}: {REPAIR}", "corrupt")
 
 
 def lost(path: str, what: str) -> StorageError:
-    """What is there is older than what was acknowledged."""
     return StorageError(f"{path}: {what}: {REPAIR}", "lost")
 
 
 def _of_sqlite(error: sqlite3.Error) -> Cause:
     code = getattr(error, "sqlite_errorcode", None)
     if isinstance(code, int):
-        # What SQLite calls an error of the program (1, and others that are not listed) comes of a
-        # statement that does not fit the tables: ours do, so the tables are not ours.
+        # Other codes mean that a statement does not fit the tables, so the tables are damaged.
         return _CODES.get(code & 0xFF, "corrupt")
     text = str(error).lower()
     return next((cause for words, cause in _WORDS if words in text), "corrupt")
 
 
 def _no_room(path: str) -> bool:
-    """SQLite calls some failures for want of space failures of the disk."""
+    """SQLite reports some failures on a full disk as I/O errors."""
     try:
         return os.statvfs(os.path.dirname(path) or ".").f_bavail == 0
     except OSError:
@@ -132,20 +124,14 @@ _NETWORK = frozenset(
         "wekafs",
     ]
 )
-"""Shared with other machines, or with a host: locks and shared memory may hold in one kernel only."""
+"""These are shared with another kernel, where our locks and shared memory may not apply."""
 
 _LOCAL_FUSE = frozenset({"fuseblk", "fuse.fuse-overlayfs", "fuse.ntfs-3g", "fuse.lxcfs"})
-"""Of file systems in user space these have their data on a local disk. The others mostly have not
-(sshfs, s3fs, glusterfs, …), so they are refused unless somebody says otherwise."""
+"""The FUSE file systems that use a local disk. Most others do not (sshfs, s3fs)."""
 
 
 def file_system(path: Path, mounts: str) -> str:
-    """The type of the file system that a path lies on.
-
-    Args:
-        path: absolute, without symbolic links.
-        mounts: the text of /proc/self/mountinfo.
-    """
+    """Return the file system type of a resolved path, given the text of mountinfo."""
     best, found = -1, "unknown"
     for line in mounts.splitlines():
         before, _, after = line.partition(" - ")
@@ -153,23 +139,18 @@ def file_system(path: Path, mounts: str) -> str:
         if len(fields) < 5 or not after:
             continue
         point = Path(_unescape(fields[4]))
-        # The later of two mounts on one place covers the earlier.
+        # A later mount at the same point hides an earlier one.
         if len(point.parts) >= best and (path == point or point in path.parents):
             best, found = len(point.parts), after.split(" ", 1)[0]
     return found
 
 
 def is_network(kind: str) -> bool:
-    """Whether a type of file system is, or may be, kept by another machine."""
     return kind in _NETWORK or (kind.startswith("fuse") and kind not in _LOCAL_FUSE)
 
 
 def refuse_network(directory: Path, mountinfo: Path = Path("/proc/self/mountinfo")) -> None:
-    """Let through only what is on a disk of this machine, as far as the system tells.
-
-    Raises:
-        StorageError: it is not.
-    """
+    """Raise `StorageError` if the directory is known to be on a network file system."""
     try:
         mounts = mountinfo.read_text(errors="surrogateescape")
     except OSError:
@@ -178,7 +159,7 @@ def refuse_network(directory: Path, mountinfo: Path = Path("/proc/self/mountinfo
     if is_network(kind):
         raise StorageError(
             f"{directory} is on a network file system ({kind}): SQLite's write-ahead log needs shared "
-            "memory and locks that these do not give, and loses data without: take a directory on a "
+            "memory and locks that may not work there, which can lose data. Use a directory on a "
             "local disk (`--data-dir`), `--state memory`, or risk it with `--force-network-fs`",
             "network",
         )
@@ -189,19 +170,8 @@ def _unescape(text: str) -> str:
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), text)
 
 
-FILE_MODE = 0o600
-DIRECTORY_MODE = 0o700
-
-_CHUNK = 1 << 20
-_PID_BYTES_MAX = 20
-
-
 class Files:
-    """Names of all files of one database.
-
-    Args:
-        path: of the database; as the operator wrote it, for messages.
-    """
+    """The names of all files that belong to one database."""
 
     def __init__(self, path: Path) -> None:
         self.database = str(path)
@@ -212,26 +182,22 @@ class Files:
         self.lock = f"{path}-lock"
         self.new = f"{path}-new"
         self.repaired = f"{path}-repaired"
+        self.snapshot = f"{path}-snapshot"
 
     @property
-    def of_new(self) -> list[str]:
-        """What a database in the making may have left behind."""
+    def leftovers(self) -> list[str]:
+        """The files that an interrupted creation can leave behind."""
         tails = ("", "-journal", "-wal", "-shm")
         return [*(self.new + tail for tail in tails), temporary(self.acked)]
 
     @property
     def kept(self) -> list[str]:
-        """The files that hold what was stored. Not the shared memory, which SQLite makes anew."""
-        return [self.wal, self.acked, self.database]
+        """The files that hold state. SQLite rebuilds the shared memory file."""
+        return [self.wal, self.acked, self.snapshot, self.database]
 
 
 class Lock:
-    """The right to use a database, held as long as this lives. The kernel gives it back when the
-    process ends, however it ends.
-
-    Raises:
-        StorageError: another server has it.
-    """
+    """The exclusive right to use a database. The kernel releases it when the process ends."""
 
     def __init__(self, files: Files) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -243,7 +209,7 @@ class Lock:
             _own(self._fd, files.lock)
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.ftruncate(self._fd, 0)
-            # Only for the message to a second server: a full disk must not keep us from starting.
+            # The pid only improves an error message, so a full disk must not stop the start.
             with contextlib.suppress(OSError):
                 os.pwrite(self._fd, b"%d\n" % os.getpid(), 0)
         except StorageError:
@@ -255,16 +221,15 @@ class Lock:
             raise refusal from None
 
     def guards(self, files: Files) -> bool:
-        """Whether the locked file is still the one that another server would try to lock."""
+        """Return whether another server would still try to lock this very file."""
         try:
             return os.path.samestat(os.fstat(self._fd), os.stat(files.lock))
         except OSError:
             return False
 
     def release(self) -> None:
-        """Let others have it. The file stays: removing it would let two servers lock two files of the
-        same name."""
-        # Said aloud: a child that another thread is just starting has a copy of the descriptor.
+        """Unlock, but keep the file: otherwise two servers could lock two files of one name."""
+        # Closing is not enough: a child that is being started has a copy of the descriptor.
         with contextlib.suppress(OSError):
             fcntl.flock(self._fd, fcntl.LOCK_UN)
         os.close(self._fd)
@@ -276,18 +241,14 @@ class Lock:
         with contextlib.suppress(OSError, ValueError):
             owner = f" (process {int(os.pread(self._fd, _PID_BYTES_MAX, 0))})"
         return StorageError(
-            f"{files.database} is in use by another server{owner}: stop that one, or take another "
+            f"{files.database} is in use by another server{owner}: stop that one, or use another "
             "directory",
             "owned",
         )
 
 
 def prepare_directory(directory: Path) -> None:
-    """Make the directory if it is not there; one that is there keeps the rights it has.
-
-    Raises:
-        StorageError: it cannot be made, or is none.
-    """
+    """Create the directory if needed. An existing one keeps its permissions."""
     try:
         if not directory.is_dir():
             directory.parent.mkdir(parents=True, exist_ok=True)
@@ -299,19 +260,13 @@ def prepare_directory(directory: Path) -> None:
 
 
 def check(path: str) -> bool:
-    """Look at a file before it is used, and close it to other users.
+    """Return whether the file exists, and make it private.
 
-    Never while SQLite has the file open: closing any descriptor of a file drops all of the process's
-    locks on it.
-
-    Returns:
-        Whether it is there.
-
-    Raises:
-        StorageError: it is a link, no plain file, or somebody else's.
+    Raises `StorageError` unless it is a regular file of this user. Never call it while SQLite has
+    the file open: closing any descriptor of a file drops all the process's locks on it.
     """
     try:
-        # O_NONBLOCK: a named pipe in its place must not make the server wait for ever.
+        # Without O_NONBLOCK, a named pipe would block the server forever.
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
     except FileNotFoundError:
         return False
@@ -325,14 +280,11 @@ def check(path: str) -> bool:
 
 
 def settle(path: str) -> None:
-    """Bring to the disk what a file holds, by writing the same bytes once more.
+    """Make a file durable by writing the same bytes again.
 
-    After a failed fsync the kernel takes the pages for clean, though the disk never got them: they are
-    read as if all were well, and no later fsync writes them. Whoever goes on from such a file has to
-    write it again first. The same is true after a crash, of which nobody knows what preceded it.
-
-    Raises:
-        StorageError: it cannot be written.
+    After a failed fsync, the kernel marks pages as clean although the disk never got them. They
+    read back correctly, but no later fsync writes them. This can also have happened just before a
+    crash.
     """
     try:
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -353,22 +305,16 @@ def settle(path: str) -> None:
 
 
 def write_at(fd: int, data: bytes, at: int) -> None:
-    """Write all of it, or raise OSError."""
     written = os.pwrite(fd, data, at)
     if written != len(data):
-        # The kernel says why only when nothing at all was written.
+        # The kernel reports the reason only when it writes nothing at all.
         written += os.pwrite(fd, data[written:], at + written)
     if written != len(data):
         raise OSError(errno.EIO, "short write")
 
 
 def replace(path: str, data: bytes) -> None:
-    """Write a whole file anew, so that after a crash it is the old one or the new one. The caller
-    syncs the directory.
-
-    Raises:
-        OSError: it cannot be written.
-    """
+    """Replace a file atomically. The caller syncs the directory."""
     new = temporary(path)
     with contextlib.suppress(FileNotFoundError):
         os.unlink(new)
@@ -382,7 +328,7 @@ def replace(path: str, data: bytes) -> None:
 
 
 def create(path: str) -> int:
-    """Make a file that was not there, for nobody else, whatever the umask."""
+    """Create a new private file, whatever the umask is."""
     flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     fd = os.open(path, flags, FILE_MODE)
     os.fchmod(fd, FILE_MODE)
@@ -390,7 +336,6 @@ def create(path: str) -> int:
 
 
 def sync(path: str) -> None:
-    """Bring a file to the disk."""
     fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -399,7 +344,6 @@ def sync(path: str) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Bring the names in a directory to the disk."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -408,14 +352,12 @@ def sync_directory(directory: Path) -> None:
 
 
 def remove(paths: list[str]) -> None:
-    """Remove what is there of these."""
     for path in paths:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
 
 
 def temporary(path: str) -> str:
-    """The name of a file in the making."""
     return f"{path}.tmp"
 
 

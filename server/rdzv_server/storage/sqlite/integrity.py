@@ -1,33 +1,26 @@
-"""Checksums over what is stored. SQLite has none of its own in the main file, and takes what follows a
-flipped bit in its write-ahead log for a log that ended there.
+"""Detects damaged records and lost commits. SQLite alone notices neither.
 
-Each record carries a checksum over its key, its value and the number of the commit that wrote it. One
-more row, `Meta`, holds the sum of them all, so that a record that is lost, doubled or older than it
-should be is noticed although every record there is good by itself.
+Each record has a checksum over its key, its value and the number of the commit that wrote it. The
+`Meta` row holds the sum of all checksums, which reveals missing, duplicate and stale records.
 
-The number of the last acknowledged commit, in a small file beside the database.
+SQLite treats damage in its write-ahead log as the end of the log. So a small file next to the
+database holds the number of the last acknowledged commit. Syncing that file would double the cost
+of a commit. After a power loss it may therefore be behind, but it is never ahead.
 
-It tells a log that ended from one that was damaged: SQLite recovers both without a word. The file is not
-fsynced with each commit, which would double its cost: it survives the death of the process, and after a
-loss of power it may say less than there is, never more.
-
-It has two slots, written in turn, so that one is always whole. When a slot is damaged, by a write that
-was torn, the other says n and the damaged one may have said n + 1, not more. A commit is on the disk
-before its number is written here; so with commit n + 1 in the database nothing is lost, and the server
-starts. Without it nobody can tell, and it refuses. It also refuses without the file: it is made, and
-brought to the disk, before the database is.
+The file has two slots that are written in turn. If one is torn and the other holds n, the torn one
+held at most n + 1. The server then starts only if the database has commit n + 1.
 """
 
 import os
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 
 from rdzv_server.storage.sqlite import files
 
 SUM_BYTES = 16
-"""Of a checksum. Against accidents, so 128 bits are plenty; whoever can write the file can forge them."""
+"""The checksums guard against accidents, not forgery, so 128 bits are plenty."""
 
 _MODULUS = 1 << (8 * SUM_BYTES)
 _META = struct.Struct(">QQQ16s16s16s")
@@ -36,14 +29,14 @@ _LENGTHS = struct.Struct(">QQ")
 
 @dataclass(frozen=True)
 class Meta:
-    """What is said of all records together.
+    """The row that summarizes all records.
 
     Args:
-        schema: version of the records' layout.
-        number: of the last commit.
-        rows: how many records there are.
-        identity: of the database; random, so that files of two databases are never mixed.
-        chain: hash over all commits since the database was made, in their order.
+        schema: the version of the records' layout.
+        number: the number of the last commit.
+        rows: the number of records.
+        identity: a random id, so that the files of two databases are never mixed.
+        chain: a hash over all commits, in order.
         digest: sum of the checksums of all records, modulo 2**128.
     """
 
@@ -55,19 +48,15 @@ class Meta:
     digest: int
 
     def seal(self) -> bytes:
-        """A checksum over all of it."""
+        """Return the checksum of this row."""
         digest = self.digest.to_bytes(SUM_BYTES, "big")
         fields = (self.schema, self.number, self.rows, self.identity, self.chain, digest)
         return blake2b(_META.pack(*fields), digest_size=SUM_BYTES, person=b"rdzv meta").digest()
 
 
 @dataclass
-class Step:
-    """The checksums of one commit as it is put together.
-
-    Args:
-        before: how things stood.
-    """
+class CommitSums:
+    """Accumulates the checksums of one commit."""
 
     before: Meta
 
@@ -78,28 +67,22 @@ class Step:
         self._chain = blake2b(self.before.chain, digest_size=SUM_BYTES, person=b"rdzv chain")
 
     def put(self, key: bytes, value: bytes) -> bytes:
-        """A record is there from now on.
-
-        Returns:
-            Its checksum.
-        """
+        """Add a record and return its checksum."""
         checksum = row_sum(key, value, self.number)
         self._chain.update(checksum)
         self._rows += 1
         self._digest += int.from_bytes(checksum, "big")
         return checksum
 
-    def gone(self, key: bytes) -> None:
-        """A record shall not be there any longer."""
+    def delete(self, key: bytes) -> None:
         self._chain.update(_sum(key, b"", self.number, b"rdzv gone"))
 
-    def replaced(self, checksum: bytes) -> None:
-        """This is what was there in the place of one that was put, or is gone."""
+    def subtract(self, checksum: bytes) -> None:
+        """Subtract the old version of a record that is overwritten or deleted."""
         self._rows -= 1
         self._digest -= int.from_bytes(checksum, "big")
 
     def after(self, schema: int | None = None) -> Meta:
-        """How things stand after it."""
         return replace(
             self.before,
             schema=self.before.schema if schema is None else schema,
@@ -111,12 +94,10 @@ class Step:
 
 
 def row_sum(key: bytes, value: bytes, number: int) -> bytes:
-    """The checksum of a record."""
     return _sum(key, value, number, b"rdzv row")
 
 
-def is_whole(key: object, number: object, checksum: object, value: object) -> bool:
-    """Whether a row is a record as it was written."""
+def is_intact(key: object, number: object, checksum: object, value: object) -> bool:
     return (
         isinstance(key, bytes)
         and isinstance(value, bytes)
@@ -126,36 +107,33 @@ def is_whole(key: object, number: object, checksum: object, value: object) -> bo
     )
 
 
-def gather(rows: Iterable[tuple[bytes, int, bytes, bytes]], meta: Meta) -> dict[bytes, bytes]:
-    """All records, out of rows in the order of their keys.
-
-    Raises:
-        ValueError: they are not those that were written; the text says what is wrong.
-    """
-    records: dict[bytes, bytes] = {}
-    digest = 0
+def verify(
+    rows: Iterable[tuple[bytes, int, bytes, bytes]], meta: Meta
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the records of rows sorted by key. Raise `ValueError` if any are bad or missing."""
+    count = digest = 0
     last: bytes | None = None
     for key, number, checksum, value in rows:
-        if not is_whole(key, number, checksum, value):
-            place = f"record {len(records) + 1} of {meta.rows} (a {kind(key)!r})"
+        if not is_intact(key, number, checksum, value):
+            place = f"record {count + 1} of {meta.rows} (a {kind(key)!r})"
             raise ValueError(f"{place} does not match its checksum")
-        # An order that is broken hides records from every search, though a scan still finds them.
+        # A wrong order hides records from lookups, although a scan still finds them.
         if last is not None and key <= last:
-            raise ValueError(f"record {len(records) + 1} of {meta.rows} is in the wrong place")
+            raise ValueError(f"record {count + 1} of {meta.rows} is in the wrong place")
         if number > meta.number:
             raise ValueError(f"a record of commit {number}, but the last one was {meta.number}")
         last = key
-        records[key] = value
+        count += 1
+        yield key, value
         digest += int.from_bytes(checksum, "big")
-    if len(records) != meta.rows:
-        raise ValueError(f"{len(records)} records, but {meta.rows} were stored")
+    if count != meta.rows:
+        raise ValueError(f"{count} records, but {meta.rows} were stored")
     if digest % _MODULUS != meta.digest:
         raise ValueError("a record is an older one than was stored last")
-    return records
 
 
 def kind(key: object) -> str:
-    """What a record is about: the part of its key before the first NUL or slash."""
+    """Return the part of the key before the first NUL or slash."""
     if not isinstance(key, bytes):
         return "?"
     return key.replace(b"\0", b"/").partition(b"/")[0][:32].decode("ascii", "backslashreplace")
@@ -170,126 +148,81 @@ def _sum(key: bytes, value: bytes, number: int, person: bytes) -> bytes:
 
 _MAGIC = b"rdzvack1"
 _SLOT = struct.Struct(">8sQ16s16s")
-_APART = 512
-"""Between slots: a sector, the most that a disk writes all or nothing."""
+_SLOT_DISTANCE = 512
+"""The slots are a sector apart, because a disk writes one sector atomically."""
 
 
 @dataclass(frozen=True)
 class Acked:
-    """What the file says.
-
-    Args:
-        number: of the last acknowledged commit.
-        identity: of the database.
-        chain: hash over all commits.
-        whole: False if a slot is damaged, and the number may be one higher.
-    """
+    """The last acknowledged commit. Unless both slots are `intact`, there may be one more."""
 
     number: int
     identity: bytes
     chain: bytes
-    whole: bool = True
+    intact: bool = True
 
 
 class AckedFile:
-    """The file while commits are made.
-
-    Args:
-        path: of the file; it has to be there.
-
-    Raises:
-        OSError: it cannot be opened.
-    """
+    """Writes the number of the last acknowledged commit to an existing file."""
 
     def __init__(self, path: str) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
 
     def write(self, meta: Meta) -> None:
-        """A commit is on the disk.
-
-        Raises:
-            OSError: it cannot be written.
-        """
-        files.write_at(self._fd, _pack(meta), meta.number % 2 * _APART)
+        """Record a commit that is already durable."""
+        files.write_at(self._fd, _pack(meta), meta.number % 2 * _SLOT_DISTANCE)
 
     def renew(self, meta: Meta) -> None:
-        """Make both slots whole, and bring them to the disk.
-
-        Raises:
-            OSError: they cannot be written.
-        """
+        """Rewrite and sync both slots."""
         for turn in (0, 1):
-            files.write_at(self._fd, _pack(meta), (meta.number + turn) % 2 * _APART)
+            files.write_at(self._fd, _pack(meta), (meta.number + turn) % 2 * _SLOT_DISTANCE)
             os.fsync(self._fd)
 
     def sync(self) -> None:
-        """Bring it to the disk.
-
-        Raises:
-            OSError: it cannot be written.
-        """
         os.fsync(self._fd)
 
     def close(self) -> None:
-        """Let go of it."""
         os.close(self._fd)
 
 
-def content(meta: Meta) -> bytes:
-    """A whole new file."""
-    return 2 * _pack(meta).ljust(_APART, b"\0")
+def acked_content(meta: Meta) -> bytes:
+    return 2 * _pack(meta).ljust(_SLOT_DISTANCE, b"\0")
 
 
-def read(path: str) -> Acked | None:
-    """What the file says; None if there is none.
-
-    Raises:
-        StorageError: it cannot be read, or nothing in it is whole.
-    """
+def read_acked(path: str) -> Acked | None:
+    """Return None if the file is missing. Raise `StorageError` if both slots are damaged."""
     if not files.check(path):
         return None
     try:
         with open(path, "rb") as file:
-            data = file.read(2 * _APART)
+            data = file.read(2 * _SLOT_DISTANCE)
     except OSError as error:
         raise files.translate(error, path, "read it") from None
-    slots = [slot for at in (0, _APART) if (slot := _unpack(data[at:])) is not None]
+    slots = [slot for at in (0, _SLOT_DISTANCE) if (slot := _unpack(data[at:])) is not None]
     if not slots:
-        raise files.corrupt(path, "it is damaged, so nobody knows whether commits are lost")
+        raise files.corrupt(path, "it is damaged, so commits may be lost")
     last = max(slots, key=lambda slot: slot.number)
     if len(slots) == 2 and slots[0].identity == slots[1].identity:
         return last
-    return Acked(last.number, last.identity, last.chain, whole=False)
+    return Acked(last.number, last.identity, last.chain, intact=False)
 
 
-def compare(path: str, last: Acked | None, meta: Meta, place: str = "") -> None:
-    """Hold what was recovered against what was acknowledged.
-
-    Args:
-        path: of the file.
-        last: what it says.
-        meta: what the database says.
-        place: where the log is damaged, if it is.
-
-    Raises:
-        StorageError: acknowledged commits are lost, or may be.
-    """
+def check_acked(path: str, last: Acked | None, meta: Meta) -> None:
+    """Raise `StorageError` if the database may lack an acknowledged commit."""
     if last is None:
-        raise files.corrupt(path, "it is missing, so nobody knows whether commits are lost")
+        raise files.corrupt(path, "it is missing, so commits may be lost")
     if last.identity != meta.identity:
-        raise files.corrupt(path, "it belongs to another database than the one beside it")
+        raise files.corrupt(path, "it belongs to another database")
     missing = last.number - meta.number
     if missing > 0:
         what = f"acknowledged commit {last.number} is" if missing == 1 else (
             f"{missing} acknowledged commits, {meta.number + 1} to {last.number}, are"
         )  # fmt: skip
-        raise files.lost(path, f"{what} lost{place}")
+        raise files.lost(path, f"{what} lost")
     if missing == 0 and last.chain != meta.chain:
-        raise files.corrupt(path, f"commit {meta.number} is another one than was acknowledged")
-    if missing == 0 and not last.whole:
-        raise files.corrupt(
-            path, f"it is damaged, so nobody knows whether commit {meta.number + 1} is lost"
-        )
+        raise files.corrupt(path, f"commit {meta.number} differs from the acknowledged one")
+    if missing == 0 and not last.intact:
+        raise files.corrupt(path, f"it is damaged, so commit {meta.number + 1} may be lost")
 
 
 def _pack(meta: Meta) -> bytes:

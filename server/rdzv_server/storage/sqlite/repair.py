@@ -1,281 +1,249 @@
-"""`rdzv-server --repair`: a new database with all that is whole in a damaged one.
+"""`rdzv-server --repair`: builds a new database from the intact records of a damaged one.
 
-Reading what can be read of a damaged database. Nothing here writes to its files.
+SQLite does the reading, and the checksums decide which rows are intact. Records that cannot be read
+come from the last snapshot, if there is one. The damaged files are renamed but never changed.
 """
 
 import os
 import sqlite3
-import struct
+import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 from rdzv_server.storage.base import StorageError
 from rdzv_server.storage.sqlite import files, integrity, schema
 from rdzv_server.storage.sqlite.files import Files, Lock
-from rdzv_server.storage.sqlite.integrity import Meta, is_whole, kind
-from rdzv_server.storage.sqlite.pages import INTERIOR, LEAF, TABLE_LEAF, Column, Image
-from rdzv_server.storage.sqlite.schema import CURRENT, DamageError, Schema, meta_of
+from rdzv_server.storage.sqlite.integrity import Acked, Meta
+from rdzv_server.storage.sqlite.schema import CURRENT, READ_ERRORS, DamageError, Schema
 
-_RECORD_COLUMNS = 4
+Records = dict[bytes, bytes]
+
+PREFIX_BYTES_MAX = 256
+"""The search around a bad page varies this many bytes of a key. Each costs 512 queries."""
+
+_ROW = "SELECT key, number, checksum, value FROM records WHERE key = ?"
+_NEXT = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT 1"
+_PREVIOUS = "SELECT key FROM records WHERE key < ? ORDER BY key DESC LIMIT 1"
 
 
 @dataclass
-class Found:
-    """What could be read.
-
-    Args:
-        records: those that are as they were written.
-        dropped: those that are not, by kind.
-        unread: pages that hold neither records nor parts of one.
-        doubtful: nobody knows which pages are free, so records that were removed may have come back.
-        meta: what was said of all records together, if that is whole.
-    """
-
-    records: dict[bytes, bytes] = field(default_factory=dict)
-    dropped: Counter[str] = field(default_factory=Counter)
-    unread: int = 0
-    doubtful: bool = False
-    meta: Meta | None = None
-
-
-def read(all_files: Files) -> Found:
-    """All that can be read. The caller holds the lock.
-
-    Raises:
-        OSError: the files cannot be read at all.
-    """
-    return _Reader(Image(_content(all_files.database), _content(all_files.wal))).read()
-
-
-class _Reader:
-    """Goes through the pages as they lie, not through the tree: a bad page costs what is in it, and not
-    what is below it. The checksums say what a record is."""
-
-    def __init__(self, image: Image) -> None:
-        self._image = image
-        self._found = Found()
-        self._numbers: dict[bytes, int] = {}
-        self._bad: list[bytes] = []
-
-    def read(self) -> Found:
-        found = self._found
-        try:
-            free = self._image.free()
-        except (ValueError, struct.error):
-            free = set()
-            found.doubtful = True
-        # The first page is SQLite's own.
-        unread = set(range(2, self._image.count + 1)) - free
-        for number in sorted(unread):
-            unread -= self._read_page(number)
-        found.unread = len(unread)
-        # An older form of a record that is there is none that was dropped.
-        for key in self._bad:
-            if key not in found.records:
-                found.dropped[kind(key)] += 1
-        return found
-
-    def _read_page(self, number: int) -> set[int]:
-        """Returns: the pages that are explained by this one."""
-        try:
-            first = self._image.page(number)[0]
-        except ValueError:
-            return set()
-        if first == TABLE_LEAF:
-            for columns, _ in self._image.cells(number):
-                self._take_meta(columns)
-            return {number}
-        if first not in (INTERIOR, LEAF):
-            return set()
-        explained = {number}
-        for columns, further in self._image.cells(number):
-            if self._take(columns):
-                explained.update(further)
-        return explained
-
-    def _take(self, columns: list[Column] | None) -> bool:
-        if columns is None or len(columns) != _RECORD_COLUMNS:
-            self._found.dropped["?"] += 1
-            return False
-        key, number, checksum, value = columns
-        if not is_whole(key, number, checksum, value):
-            self._bad.append(key if isinstance(key, bytes) else b"?")
-            return False
-        assert isinstance(key, bytes)
-        assert isinstance(value, bytes)
-        assert isinstance(number, int)
-        if number >= self._numbers.get(key, 0):
-            self._numbers[key] = number
-            self._found.records[key] = value
-        return True
-
-    def _take_meta(self, columns: list[Column] | None) -> None:
-        if columns is not None:
-            try:
-                # The first column is the row's number, which SQLite keeps elsewhere.
-                self._found.meta = meta_of(columns[1:])
-            except DamageError:
-                return
-
-
-def _content(path: str) -> bytes:
-    try:
-        with open(path, "rb") as file:
-            return file.read()
-    except FileNotFoundError:
-        return b""
-
-
-@dataclass(frozen=True)
 class RepairReport:
-    """What a repair did.
-
-    Args:
-        path: of the database.
-        kept: records in the new one, by kind (the part of their key before the first NUL or slash).
-        dropped: records that were found damaged, by kind.
-        missing: records that were stored and not found; None if nobody knows.
-        lost_commits: acknowledged commits of which nothing is left; None if nobody knows.
-        unread: pages of which nothing could be read.
-        doubtful: records that were removed long ago may be among those that were kept.
-        saved_as: where the files of before are now.
-        resumed: an earlier repair was brought to its end, and only `kept` is known.
-    """
+    """The outcome of a repair. Records are counted by kind, and None means unknown."""
 
     path: str
-    kept: Mapping[str, int]
+    kept: Mapping[str, int] = field(default_factory=dict)
     dropped: Mapping[str, int] = field(default_factory=dict)
     missing: int | None = None
     lost_commits: int | None = None
-    unread: int = 0
-    doubtful: bool = False
+    snapshot: str = "not needed"
     saved_as: tuple[str, ...] = ()
     resumed: bool = False
 
     def __str__(self) -> str:
         lines = [f"{self.path}: kept {_counts(self.kept)}"]
         if self.resumed:
-            lines.append("this is what an earlier repair, which was interrupted, had found")
+            lines.append("this completes an earlier repair that was interrupted")
         else:
             lines.append(f"damaged and dropped: {_counts(self.dropped)}")
-            lines.append(f"pages of which nothing could be read: {self.unread}")
-            if self.doubtful:
-                lines.append(
-                    "the list of free pages is damaged: records removed before may be back"
-                )
-            lines.append(f"records that are not there any longer: {_known(self.missing)}")
+            lines.append(f"records that could not be found: {_known(self.missing)}")
             lines.append(f"acknowledged commits that are lost: {_known(self.lost_commits)}")
-        lines += [f"the file of before is {name}" for name in self.saved_as]
+            lines.append(f"snapshot: {self.snapshot}")
+        lines += [f"an old file was saved as {name}" for name in self.saved_as]
         return "\n".join(lines)
 
 
-def repair(path: str | os.PathLike[str], *, layout: Schema = CURRENT) -> RepairReport:
-    """Make a new database of what is whole. The files of before are kept under other names.
+def repair(
+    path: Path, rewrite: Callable[[Records], Records] = dict, *, layout: Schema = CURRENT
+) -> RepairReport:
+    """Replace the database with a new one, or raise `StorageError`.
 
-    Interrupted anywhere, it leaves the old files in their place, or a server that refuses to start until
-    the repair is called again.
-
-    Raises:
-        StorageError: a server has it, there is no database, it is of a later version, or no new one can
-            be written.
+    The records pass through `rewrite` before they are stored. After an interruption, either the old
+    files are still in place, or the server refuses to start until the repair is run again.
     """
-    all_files = Files(Path(path))
-    if not all_files.directory.is_dir():
-        raise StorageError(f"{all_files.database}: there is no database", "access")
-    lock = Lock(all_files)
+    paths = Files(path)
+    if not any(map(os.path.lexists, (paths.database, paths.repaired, paths.snapshot))):
+        raise StorageError(f"{paths.database}: there is no database", "access")
+    lock = Lock(paths)
     try:
-        if files.check(all_files.repaired):
-            return _resume(all_files)
-        if not files.check(all_files.database):
-            raise StorageError(f"{all_files.database}: there is no database", "access")
-        files.check(all_files.wal)
-        files.check(all_files.shm)
-        return _repair(all_files, layout)
+        if files.check(paths.repaired):
+            return _resume(paths)
+        for name in (*paths.kept, paths.shm):
+            files.check(name)
+        records, report = _recover(paths, layout)
+        meta = schema.create(paths, paths.new, layout.version, rewrite(records).items())
+        os.rename(paths.new, paths.repaired)
+        files.sync_directory(paths.directory)
+        report.saved_as = _install(paths, meta)
+        return report
     except (OSError, sqlite3.Error) as error:
-        raise files.translate(error, all_files.database, "repair it") from None
+        raise files.translate(error, paths.database, "repair it") from None
     finally:
         lock.release()
 
 
-def _repair(all_files: Files, layout: Schema) -> RepairReport:
-    lost_from: int | None = None
+class _Salvage:
+    """Reads the rows that SQLite can still reach in a damaged database."""
+
+    def __init__(self, paths: Files) -> None:
+        self.records: Records = {}
+        self.numbers: dict[bytes, int] = {}
+        """The commit that wrote each record."""
+        self.damaged: set[bytes] = set()
+        self.meta: Meta | None = None
+        self._visited: set[tuple[str, bytes]] = set()
+        self._prefixes: set[bytes] = set()
+        try:
+            self._connection = schema.connect_without_room(paths)
+        except READ_ERRORS:
+            self._connection = sqlite3.connect(":memory:")  # every query will fail
+        with suppress(*READ_ERRORS):
+            # With this, SQLite accepts a file that is shorter than its header claims.
+            self._connection.execute("PRAGMA writable_schema = ON")
+            self.meta = schema.read_meta(self._connection)
+        try:
+            for row in schema.read_rows(self._connection):
+                self._add(*row)
+        except READ_ERRORS:
+            self.search([b"", *self.records])
+
+    def search(self, keys: Iterable[bytes]) -> None:
+        """Walk in both directions from each key. A scan ends at a bad page, but seeks can skip it."""
+        starts = list(keys)
+        while starts:
+            start = starts.pop()
+            for query in (_NEXT, _PREVIOUS):
+                edge = self._walk(query, start)
+                if edge is None:
+                    continue
+                prefixes = {edge[:size] for size in range(PREFIX_BYTES_MAX)} - self._prefixes
+                self._prefixes |= prefixes
+                starts += [prefix + bytes([byte]) for prefix in prefixes for byte in range(256)]
+
+    def may_exist(self, key: bytes) -> bool:
+        """Read one row. Return False only if the database shows that there is none."""
+        with suppress(*READ_ERRORS):
+            row = self._connection.execute(_ROW, (key,)).fetchone()
+            if row is None:
+                return False
+            self._add(*row)
+        return True
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def _walk(self, query: str, key: bytes) -> bytes | None:
+        """Return the key next to a bad page, if the walk meets one."""
+        try:
+            while isinstance(key, bytes) and (query, key) not in self._visited:
+                self._visited.add((query, key))
+                (key,) = self._connection.execute(query, (key,)).fetchone() or (key,)
+                if key not in self.records:
+                    self.may_exist(key)
+        except READ_ERRORS:
+            return key if key in self.records else b""
+        return None
+
+    def _add(self, key: Any, number: Any, checksum: Any, value: Any) -> None:
+        if not integrity.is_intact(key, number, checksum, value):
+            self.damaged.add(key)
+        elif number >= self.numbers.get(key, 0):
+            self.records[key], self.numbers[key] = value, number
+
+
+def _recover(paths: Files, layout: Schema) -> tuple[Records, RepairReport]:
+    """Collect the records and migrate them to the current version."""
+    report, acked = RepairReport(paths.database), None
     try:
-        last = integrity.read(all_files.acked)
-        lost_from = None if last is None else last.number
+        acked = integrity.read_acked(paths.acked)
     except StorageError as error:
         if error.cause != "corrupt":
             raise
-    found = read(all_files)
-    if found.meta is not None and found.meta.schema > layout.version:
-        raise StorageError(
-            f"{all_files.database} has schema version {found.meta.schema}, and this server knows "
-            f"versions up to {layout.version}: repair it with the later version that wrote it",
-            "newer",
-        )
-    # A version that cannot be read: the oldest, since a migration may be repeated but not left out.
-    version = found.meta.schema if found.meta is not None else layout.oldest
-    meta = schema.create(all_files, all_files.new, version, found.records.items())
-    os.rename(all_files.new, all_files.repaired)
-    files.sync_directory(all_files.directory)
-    return _report(all_files, found, lost_from, _install(all_files, meta))
+    with closing(_Salvage(paths)) as found:
+        meta = found.meta
+        if not meta or len(found.records) < meta.rows or (acked and acked.number > meta.number):
+            try:
+                report.snapshot = _fill_gaps(found, paths.snapshot, acked)
+            except READ_ERRORS as error:
+                report.snapshot = f"not used ({error})"
+    meta, records = found.meta, found.records
+    dropped = found.damaged - records.keys()
+    report.kept, report.dropped = _kinds(records), _kinds(dropped)
+    if meta is not None:
+        report.missing = max(meta.rows - len(records) - len(dropped), 0)
+        report.lost_commits = None if acked is None else max(acked.number - meta.number, 0)
+    # If the version is unknown, assume the oldest: a migration may be repeated but not skipped.
+    version = layout.oldest if meta is None else meta.schema
+    layout.check(paths.database, version, back="run its `--repair`")
+    layout.forward(version, records)
+    return records, report
 
 
-def _install(all_files: Files, meta: Meta) -> tuple[str, ...]:
-    """Put the new database in its place. A server refuses to start while the name of before is there,
-    so that no step in between is taken for a state; in particular the old log must not be found beside
-    the new database, which it would be written into."""
+def _fill_gaps(found: _Salvage, path: str, acked: Acked | None) -> str:
+    """Add records from the snapshot, and return a line for the report."""
+    if not os.path.exists(path):
+        return "there is none"
+    with closing(schema.connect_immutable(path)) as connection:
+        meta = schema.read_meta(connection)
+        records = dict(integrity.verify(schema.read_rows(connection), meta))
+    witnesses = [each for each in (found.meta, acked) if each is not None]
+    if not witnesses or witnesses[0].identity != meta.identity:
+        raise DamageError("it may belong to another database")
+    if found.meta is not None and found.meta.schema != meta.schema:
+        raise DamageError("it has another schema version")
+    found.search(records.keys() - found.records.keys())
+    if found.meta is not None and found.meta.number < meta.number:
+        # The log is damaged, and the snapshot is newer than the readable part.
+        found.records = {k: v for k, v in found.records.items() if found.numbers[k] > meta.number}
+        found.meta = meta
+    else:
+        records = {key: value for key, value in records.items() if found.may_exist(key)}
+        if found.meta is None and not found.records:
+            found.meta = meta
+    restored = _counts(_kinds(records.keys() - found.records.keys()))
+    found.records = records | found.records
+    age = timedelta(seconds=max(0, time.time_ns() - os.stat(path).st_mtime_ns) // 10**9)
+    return f"restored {restored} from commit {meta.number}, taken {age} (h:mm:ss) ago"
+
+
+def _install(paths: Files, meta: Meta) -> tuple[str, ...]:
+    """Move the new database into place.
+
+    The server refuses to start until the last rename. Otherwise it could apply the old log to the
+    new database.
+    """
     number = 1
-    while any(os.path.lexists(_saved(name, number)) for name in all_files.kept):
+    while any(os.path.lexists(_saved(name, number)) for name in paths.kept):
         number += 1
-    saved = [name for name in all_files.kept if os.path.lexists(name)]
+    saved = [name for name in paths.kept if os.path.lexists(name)]
     for name in saved:
         os.rename(name, _saved(name, number))
-    files.remove([all_files.shm])
-    files.replace(all_files.acked, integrity.content(meta))
-    files.sync_directory(all_files.directory)
-    os.rename(all_files.repaired, all_files.database)
-    files.sync_directory(all_files.directory)
+    files.remove([paths.shm])
+    files.replace(paths.acked, integrity.acked_content(meta))
+    files.sync_directory(paths.directory)
+    os.rename(paths.repaired, paths.database)
+    files.sync_directory(paths.directory)
     return tuple(_saved(name, number) for name in saved)
 
 
-def _resume(all_files: Files) -> RepairReport:
-    """The decision of an earlier repair stands: its database was whole before it got that name."""
-    with closing(schema.connect(all_files.repaired, writing=False)) as connection:
+def _resume(paths: Files) -> RepairReport:
+    """Finish an interrupted repair. Its database was complete before it got this name."""
+    with closing(schema.connect_immutable(paths.repaired)) as connection:
         try:
             meta = schema.read_meta(connection)
-        except schema.DamageError as error:
-            raise files.corrupt(all_files.repaired, str(error)) from None
+        except DamageError as error:
+            raise files.corrupt(paths.repaired, str(error)) from None
         kept = _kinds(row[0] for row in schema.read_rows(connection))
-    files.remove([f"{all_files.repaired}-wal", f"{all_files.repaired}-shm"])
-    saved_as = _install(all_files, meta)
-    return RepairReport(all_files.database, kept, saved_as=saved_as, resumed=True)
-
-
-def _report(
-    all_files: Files, found: Found, last_number: int | None, saved_as: tuple[str, ...]
-) -> RepairReport:
-    missing = lost = None
-    if found.meta is not None:
-        missing = max(found.meta.rows - len(found.records) - sum(found.dropped.values()), 0)
-        if last_number is not None:
-            lost = max(last_number - found.meta.number, 0)
-    return RepairReport(
-        path=all_files.database,
-        kept=_kinds(found.records),
-        dropped=dict(found.dropped),
-        missing=missing,
-        lost_commits=lost,
-        unread=found.unread,
-        doubtful=found.doubtful,
-        saved_as=saved_as,
-    )
+    saved_as = _install(paths, meta)
+    return RepairReport(paths.database, kept, saved_as=saved_as, resumed=True)
 
 
 def _kinds(keys: Iterable[bytes]) -> dict[str, int]:
-    return dict(sorted(Counter(map(kind, keys)).items()))
+    return dict(sorted(Counter(map(integrity.kind, keys)).items()))
 
 
 def _saved(name: str, number: int) -> str:

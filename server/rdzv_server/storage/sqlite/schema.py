@@ -1,50 +1,34 @@
-"""The tables of a database, how a new one is made, and how an older one is brought forward."""
+"""The SQL tables, and the versions and migrations of the records in them."""
 
 import os
 import secrets
 import sqlite3
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 
 from rdzv_server.storage.base import Changes, StorageError
 from rdzv_server.storage.sqlite import files
 from rdzv_server.storage.sqlite.files import Files
-from rdzv_server.storage.sqlite.integrity import SUM_BYTES, Meta, Step
+from rdzv_server.storage.sqlite.integrity import SUM_BYTES, CommitSums, Meta
 
 Migration = Callable[[dict[bytes, bytes]], Changes]
-"""What has to change in the records of one version to make them those of the next. It is given all
-records, verified; the changes of all migrations are one commit, together with the new version."""
+"""Takes all records of one version and returns the changes that lead to the next version."""
 
 
 @dataclass(frozen=True)
 class Schema:
-    """The layout of records.
-
-    Args:
-        version: the one this server writes.
-        migrations: from each older version to the next, from the oldest that is brought forward.
-    """
+    """The record version that this server writes, and a migration from each older one."""
 
     version: int
     migrations: Mapping[int, Migration] = field(default_factory=dict)
 
     @property
     def oldest(self) -> int:
-        """The oldest version that can be brought forward."""
         return min([*self.migrations, self.version])
 
     def check(self, place: str, version: int, *, back: str) -> None:
-        """Whether records of a version can be read.
-
-        Args:
-            place: of the records, for people.
-            version: of them.
-            back: how to get back to an older server, for people.
-
-        Raises:
-            StorageError: they are too new or too old.
-        """
+        """Raise `StorageError` for an unsupported version. `back` explains how to downgrade."""
         has = f"{place} has schema version {version}, and this server"
         if version > self.version:
             raise StorageError(
@@ -60,15 +44,7 @@ class Schema:
             )
 
     def forward(self, version: int, records: dict[bytes, bytes]) -> dict[bytes, bytes | None]:
-        """Make records of an older version those of this one.
-
-        Args:
-            version: of the records, from `oldest`.
-            records: all of them; changed.
-
-        Returns:
-            What has changed.
-        """
+        """Migrate the records in place and return the changes, which must be one commit."""
         changes: dict[bytes, bytes | None] = {}
         for step in range(version, self.version):
             for key, value in self.migrations[step](dict(records)).items():
@@ -81,22 +57,23 @@ class Schema:
 
 
 CURRENT: Schema = Schema(version=2, migrations={1: lambda records: {}})
-"""Version 2 only adds: fences in a later epoch, records that are set aside, and chunks in etcd. A server of version 1
-would misread them, so the number keeps it out."""
+"""Version 2 only adds things: fences in a later epoch, records that are set aside, and chunks in
+etcd. A server of version 1 would misread them, so the number keeps it out.
+"""
 
 SQLITE_MIN = (3, 37, 0)
-"""The first with STRICT tables."""
+"""The first version with STRICT tables."""
 
 PAGE_BYTES = 4096
-"""SQLite's default; said aloud because it cannot be changed later."""
+"""This is SQLite's default. It is set explicitly because it cannot be changed later."""
 
 _CREATE_META = (
     "CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), schema INTEGER NOT NULL,"
     " number INTEGER NOT NULL, rows INTEGER NOT NULL, identity BLOB NOT NULL, chain BLOB NOT NULL,"
     " digest BLOB NOT NULL, seal BLOB NOT NULL) STRICT"
 )
-# A table without row ids is one tree: reading it from end to end visits all that searches rely on. The
-# checksum comes before the value, so that replacing a record of 8 MiB does not read it.
+# A table without row ids is a single tree, so a scan checks every page that lookups use. The
+# checksum comes before the value, so that replacing an 8 MiB record does not read it.
 _CREATE_RECORDS = (
     "CREATE TABLE records (key BLOB PRIMARY KEY, number INTEGER NOT NULL, checksum BLOB NOT NULL,"
     " value BLOB NOT NULL) STRICT, WITHOUT ROWID"
@@ -113,25 +90,26 @@ _UPDATE_META = (
 
 
 class DamageError(Exception):
-    """A table does not hold what it must."""
+    """The content of a table is invalid."""
+
+
+READ_ERRORS = (sqlite3.Error, DamageError, ValueError, MemoryError)
+"""Reading a damaged file raises these. A wrong length can make SQLite report a lack of memory."""
 
 
 def connect(
     path: str, *, writing: bool, busy_s: float = 5.0, options: str = ""
 ) -> sqlite3.Connection:
-    """A connection as all of them are: nothing is done that was not asked for.
+    """Open an existing database in autocommit mode.
 
-    Args:
-        path: of the database.
-        writing: False: it can change neither the database nor its log, not even when it is closed.
-        busy_s: how long to wait for another program that holds a lock, as a backup does for moments.
-        options: further parameters of the URI, each with its `&`.
+    Without `writing`, even closing the connection changes neither the database nor its log.
+    `busy_s` is the wait for another program's lock. `options` is appended to the URI.
     """
     uri = f"file:{_quote(path)}?mode={'rw' if writing else 'ro'}{options}"
     connection = sqlite3.connect(
         uri, uri=True, timeout=busy_s, isolation_level=None, check_same_thread=False
     )
-    # Text that is not UTF-8 comes only of damage; it must not raise before it is looked at.
+    # Damaged text may not be UTF-8, and must not raise before it is checked.
     connection.text_factory = bytes
     try:
         connection.execute("PRAGMA cell_size_check = ON")
@@ -142,29 +120,30 @@ def connect(
     return connection
 
 
-def connect_without_room(all_files: Files) -> sqlite3.Connection:
-    """A connection that only reads, and needs no free byte on the disk.
+def connect_immutable(path: str) -> sqlite3.Connection:
+    """Read a file that has no write-ahead log and that no program is changing."""
+    return connect(path, writing=False, options="&immutable=1")
 
-    An ordinary one makes a file of 32 KiB for the index of the write-ahead log. This one keeps the index in memory
-    and takes no locks, so the caller must hold the lock of the database.
+
+def connect_without_room(paths: Files) -> sqlite3.Connection:
+    """Open a read-only connection that needs no disk space.
+
+    A normal connection creates a 32 KiB index of the write-ahead log. This one keeps the index in
+    memory and takes no locks, so the caller must hold the database's lock.
     """
-    if not os.path.exists(all_files.wal) or not os.path.getsize(all_files.wal):
-        return connect(all_files.database, writing=False, options="&immutable=1")
-    connection = connect(all_files.database, writing=False, options="&vfs=unix-none")
+    # SQLite would delete the log of an empty database.
+    if not all(
+        os.path.exists(name) and os.path.getsize(name) for name in (paths.database, paths.wal)
+    ):
+        return connect_immutable(paths.database)
+    connection = connect(paths.database, writing=False, options="&vfs=unix-none")
     connection.execute("PRAGMA locking_mode = EXCLUSIVE")
     return connection
 
 
-def create(
-    all_files: Files, path: str, version: int, records: Iterable[tuple[bytes, bytes]]
-) -> Meta:
-    """Make a database file, whole and on the disk, but not its name: the caller renames it and syncs the
-    directory.
-
-    Raises:
-        OSError, sqlite3.Error: it cannot be made.
-    """
-    files.remove(all_files.of_new)
+def create(paths: Files, path: str, version: int, records: Iterable[tuple[bytes, bytes]]) -> Meta:
+    """Create and sync a database file. The caller renames it and syncs the directory."""
+    files.remove(paths.leftovers)
     os.close(files.create(path))
     with closing(connect(path, writing=True)) as connection:
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES:d}")
@@ -176,7 +155,7 @@ def create(
         connection.execute(_INSERT_META, _row(meta))
         changes = dict(records)
         if changes:
-            step = Step(meta)
+            step = CommitSums(meta)
             write(connection, step, changes)
             meta = finish(connection, meta, step.after())
         connection.execute("COMMIT")
@@ -185,8 +164,8 @@ def create(
     return meta
 
 
-def write(connection: sqlite3.Connection, step: Step, changes: Changes) -> None:
-    """Write records, within a transaction. In the order of their keys: neighbours share pages."""
+def write(connection: sqlite3.Connection, step: CommitSums, changes: Changes) -> None:
+    """Write records inside a transaction. They are sorted because neighbors share pages."""
     rows: list[tuple[bytes, int, bytes, bytes]] = []
     gone: list[tuple[bytes]] = []
     find = "SELECT checksum FROM records WHERE key = ?"
@@ -194,9 +173,9 @@ def write(connection: sqlite3.Connection, step: Step, changes: Changes) -> None:
         value = changes[key]
         found = connection.execute(find, (key,)).fetchone()
         if found is not None:
-            step.replaced(found[0])
+            step.subtract(found[0])
         if value is None:
-            step.gone(key)
+            step.delete(key)
             gone.append((key,))
         else:
             rows.append((key, step.number, step.put(key, value), value))
@@ -205,11 +184,7 @@ def write(connection: sqlite3.Connection, step: Step, changes: Changes) -> None:
 
 
 def finish(connection: sqlite3.Connection, before: Meta, after: Meta) -> Meta:
-    """Write what is said of all records together, in the same transaction.
-
-    Raises:
-        DamageError: it was not what it had to be before; somebody else wrote to the database.
-    """
+    """Update the meta row in the same transaction, unless another program has changed it."""
     changed = connection.execute(_UPDATE_META, (*_row(after), before.seal())).rowcount
     if changed != 1:
         raise DamageError("another program changed it while the server ran")
@@ -217,42 +192,22 @@ def finish(connection: sqlite3.Connection, before: Meta, after: Meta) -> Meta:
 
 
 def read_version(connection: sqlite3.Connection) -> int:
-    """The version of a database, of which nothing else need be known.
-
-    Raises:
-        DamageError: it says none.
-    """
+    """Read only the version, because a later version may have changed the other columns."""
     found = connection.execute("SELECT schema FROM meta").fetchall()
     if len(found) != 1 or not isinstance(found[0][0], int):
-        raise DamageError("it says no version")
+        raise DamageError("it has no version")
     version: int = found[0][0]
     return version
 
 
 def read_meta(connection: sqlite3.Connection) -> Meta:
-    """What is said of all records together, verified.
-
-    Raises:
-        DamageError: it is not what was written.
-    """
+    """Return the verified meta row, or raise `DamageError`."""
     found = connection.execute(
         "SELECT schema, number, rows, identity, chain, digest, seal FROM meta"
     ).fetchall()
     if len(found) != 1:
-        raise DamageError(f"{len(found)} rows where one must be")
-    return meta_of(found[0])
-
-
-def meta_of(columns: Sequence[object]) -> Meta:
-    """What a row says of all records together.
-
-    Raises:
-        DamageError: it is not what was written.
-    """
-    try:
-        version, number, rows, identity, chain, digest, seal = columns
-    except ValueError:
-        raise DamageError("the row that describes all others has other columns") from None
+        raise DamageError(f"{len(found)} meta rows instead of one")
+    version, number, rows, identity, chain, digest, seal = found[0]
     if (
         isinstance(version, int)
         and isinstance(number, int)
@@ -266,11 +221,10 @@ def meta_of(columns: Sequence[object]) -> Meta:
         meta = Meta(version, number, rows, identity, chain, int.from_bytes(digest, "big"))
         if meta.seal() == seal:
             return meta
-    raise DamageError("the row that describes all others does not match its checksum")
+    raise DamageError("the meta row does not match its checksum")
 
 
 def read_rows(connection: sqlite3.Connection) -> Iterable[tuple[bytes, int, bytes, bytes]]:
-    """All rows, in the order in which they lie."""
     return connection.execute("SELECT key, number, checksum, value FROM records ORDER BY key")
 
 
@@ -280,6 +234,6 @@ def _row(meta: Meta) -> tuple[int, int, int, bytes, bytes, bytes, bytes]:
 
 
 def _quote(path: str) -> str:
-    """A path within a URI, in which these three mean something."""
+    """Escape the characters that have a meaning in a URI."""
     absolute = os.path.abspath(path)
     return absolute.replace("%", "%25").replace("?", "%3f").replace("#", "%23")

@@ -29,7 +29,7 @@ def crashed(source: Path, target: Path) -> Path:
     """The files as they are, elsewhere."""
     target.mkdir()
     for path in source.iterdir():
-        if path.name in (NAME, f"{NAME}-wal", f"{NAME}-acked"):
+        if path.name in (NAME, f"{NAME}-wal", f"{NAME}-acked", f"{NAME}-snapshot"):
             shutil.copyfile(path, target / path.name)
     return target
 
@@ -38,3 +38,9 @@ def flip(path: Path, at: int) -> None:
     data = bytearray(path.read_bytes())
     data[at] ^= 4
     path.write_bytes(data)
+
+
+def take_snapshot(store: SqliteStore) -> None:
+    assert store._database is not None
+    assert store._database._snapshotter is not None
+    store._database._snapshotter.take()

@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv_server.storage.sqlite.integrity import Meta, Step, gather, is_whole, kind, row_sum
+from rdzv_server.storage.sqlite.integrity import CommitSums, Meta, is_intact, kind, row_sum, verify
 
 EMPTY = Meta(schema=1, number=0, rows=0, identity=b"i" * 16, chain=b"c" * 16, digest=0)
 
@@ -14,7 +14,7 @@ def row(key: bytes, value: bytes, number: int = 1) -> Row:
 
 
 def committed(before: Meta, records: dict[bytes, bytes]) -> Meta:
-    step = Step(before)
+    step = CommitSums(before)
     for key, value in records.items():
         step.put(key, value)
     return step.after()
@@ -26,7 +26,7 @@ ROWS = [row(key, value) for key, value in RECORDS.items()]
 
 
 def test_what_was_written_is_read() -> None:
-    assert gather(ROWS, META) == RECORDS
+    assert dict(verify(ROWS, META)) == RECORDS
 
 
 @pytest.mark.parametrize(
@@ -45,33 +45,33 @@ def test_what_was_written_is_read() -> None:
 )
 def test_s27_lost_altered_doubled_and_stale_records_are_found(rows: list[Row], why: str) -> None:
     with pytest.raises(ValueError, match=why):
-        gather(rows, META)
+        dict(verify(rows, META))
 
 
 def test_values_of_another_type_are_no_records() -> None:
-    assert is_whole(b"a", 1, row_sum(b"a", b"1", 1), b"1")
-    assert not is_whole("a", 1, row_sum(b"a", b"1", 1), b"1")
-    assert not is_whole(b"a", -1, b"", b"1")
-    assert not is_whole(b"a", None, b"", b"1")
-    assert not is_whole(b"a", 1, None, b"1")
+    assert is_intact(b"a", 1, row_sum(b"a", b"1", 1), b"1")
+    assert not is_intact("a", 1, row_sum(b"a", b"1", 1), b"1")
+    assert not is_intact(b"a", -1, b"", b"1")
+    assert not is_intact(b"a", None, b"", b"1")
+    assert not is_intact(b"a", 1, None, b"1")
 
 
 def test_a_record_that_is_replaced_or_gone_no_longer_counts() -> None:
-    step = Step(META)
-    step.replaced(ROWS[0][2])
+    step = CommitSums(META)
+    step.subtract(ROWS[0][2])
     step.put(b"a", b"new")
-    step.replaced(ROWS[1][2])
-    step.gone(b"b")
+    step.subtract(ROWS[1][2])
+    step.delete(b"b")
     after = step.after()
     assert after.rows == 2
-    assert gather([row(b"a", b"new", 2), ROWS[2]], after) == {b"a": b"new", b"c": b"3"}
+    assert dict(verify([row(b"a", b"new", 2), ROWS[2]], after)) == {b"a": b"new", b"c": b"3"}
     with pytest.raises(ValueError, match="older one"):
-        gather([ROWS[0], ROWS[2]], after)
+        dict(verify([ROWS[0], ROWS[2]], after))
 
 
 def test_equal_content_by_another_way_has_another_chain() -> None:
-    step = Step(EMPTY)
-    step.gone(b"x")
+    step = CommitSums(EMPTY)
+    step.delete(b"x")
     for key, value in RECORDS.items():
         step.put(key, value)
     other = step.after()

@@ -17,7 +17,7 @@ def after(number: int) -> Meta:
 @pytest.fixture
 def path(tmp_path: Path) -> str:
     name = str(tmp_path / "rdzv.db-acked")
-    files.replace(name, integrity.content(after(7)))
+    files.replace(name, integrity.acked_content(after(7)))
     return name
 
 
@@ -36,56 +36,58 @@ def write(path: str, *numbers: int) -> None:
 
 
 def test_the_last_number_is_read(path: str) -> None:
-    assert integrity.read(path) == Acked(7, META.identity, after(7).chain)
+    assert integrity.read_acked(path) == Acked(7, META.identity, after(7).chain)
     write(path, 8, 9)
-    assert integrity.read(path) == Acked(9, META.identity, after(9).chain)
+    assert integrity.read_acked(path) == Acked(9, META.identity, after(9).chain)
 
 
 def test_s27_less_than_was_acknowledged_is_refused(path: str) -> None:
-    last = integrity.read(path)
+    last = integrity.read_acked(path)
     for number, text in (
         (6, "acknowledged commit 7 is lost"),
         (4, "3 acknowledged commits, 5 to 7"),
     ):
         with pytest.raises(StorageError, match=text) as caught:
-            integrity.compare(path, last, after(number))
+            integrity.check_acked(path, last, after(number))
         assert caught.value.cause == "lost"
         assert path in str(caught.value)
-    integrity.compare(path, last, after(7))
-    integrity.compare(path, last, after(8))
+    integrity.check_acked(path, last, after(7))
+    integrity.check_acked(path, last, after(8))
 
 
 def test_s27_the_same_number_of_another_history_is_refused(path: str) -> None:
-    with pytest.raises(StorageError, match="another one than was acknowledged"):
-        integrity.compare(path, integrity.read(path), replace(after(7), chain=b"x" * 16))
+    with pytest.raises(StorageError, match="differs from the acknowledged"):
+        integrity.check_acked(path, integrity.read_acked(path), replace(after(7), chain=b"x" * 16))
     with pytest.raises(StorageError, match="another database"):
-        integrity.compare(path, integrity.read(path), replace(after(9), identity=b"x" * 16))
+        integrity.check_acked(
+            path, integrity.read_acked(path), replace(after(9), identity=b"x" * 16)
+        )
 
 
 def test_a_missing_file_is_refused(tmp_path: Path) -> None:
     name = str(tmp_path / "none")
-    assert integrity.read(name) is None
+    assert integrity.read_acked(name) is None
     with pytest.raises(StorageError, match="it is missing"):
-        integrity.compare(name, None, META)
+        integrity.check_acked(name, None, META)
 
 
 def test_s27_a_torn_write_is_let_through_since_its_commit_is_there(path: str) -> None:
     write(path, 8, 9)
     damage(path, 512 + 20)  # of 9, an odd number
-    last = integrity.read(path)
-    assert last == Acked(8, META.identity, after(8).chain, whole=False)
-    integrity.compare(path, last, after(9))
-    with pytest.raises(StorageError, match="nobody knows whether commit 9 is lost"):
-        integrity.compare(path, last, after(8))
+    last = integrity.read_acked(path)
+    assert last == Acked(8, META.identity, after(8).chain, intact=False)
+    integrity.check_acked(path, last, after(9))
+    with pytest.raises(StorageError, match="commit 9 may be lost"):
+        integrity.check_acked(path, last, after(8))
     with pytest.raises(StorageError, match="acknowledged commit 8 is lost"):
-        integrity.compare(path, last, after(7))
+        integrity.check_acked(path, last, after(7))
 
 
 def test_a_file_without_a_whole_slot_is_refused(path: str) -> None:
     damage(path, 3)
     damage(path, 512 + 3)
     with pytest.raises(StorageError, match="it is damaged") as caught:
-        integrity.read(path)
+        integrity.read_acked(path)
     assert caught.value.cause == "corrupt"
 
 
@@ -94,11 +96,11 @@ def test_a_file_that_is_too_short_is_never_whole(path: str, length: int) -> None
     Path(path).write_bytes(Path(path).read_bytes()[:length])
     if length < 64:
         with pytest.raises(StorageError):
-            integrity.read(path)
+            integrity.read_acked(path)
     else:
-        last = integrity.read(path)
+        last = integrity.read_acked(path)
         assert last is not None
-        assert not last.whole
+        assert not last.intact
 
 
 def test_a_start_makes_both_slots_whole(path: str) -> None:
@@ -106,8 +108,8 @@ def test_a_start_makes_both_slots_whole(path: str) -> None:
     file = AckedFile(path)
     file.renew(after(12))
     file.close()
-    assert integrity.read(path) == Acked(12, META.identity, after(12).chain)
+    assert integrity.read_acked(path) == Acked(12, META.identity, after(12).chain)
     damage(path, 512)
-    last = integrity.read(path)
+    last = integrity.read_acked(path)
     assert last is not None
     assert last.number == 12

@@ -1,14 +1,21 @@
+"""Repairs, and the snapshots that they fall back on."""
+
 import os
+import sqlite3
+import threading
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from rdzv_server.storage.base import StorageError
-from rdzv_server.storage.sqlite import files, repair
+from rdzv_server.storage.sqlite import files, repair, snapshot
 from rdzv_server.storage.sqlite import store as sqlite
 from rdzv_server.storage.sqlite.repair import RepairReport
 from rdzv_server.storage.sqlite.schema import Schema
-from tests.unit.server.storage.kit import NAME, crashed, flip, held, opened
+from tests.kit.wait import until
+from tests.unit.server.storage.kit import NAME, crashed, flip, held, opened, take_snapshot
 
 RECORDS = {b"run/a": b"Q" * 100, b"run/b": b"R" * 100, b"kv\0a/x": b"S" * 100, b"epoch": b"7"}
 
@@ -36,7 +43,7 @@ def test_s27_a_repair_keeps_what_is_whole_and_says_what_it_dropped(data: Path) -
         opened(data)
     report = mend(data)
     assert (report.kept, report.dropped) == ({"epoch": 1, "kv": 1, "run": 1}, {"run": 1})
-    assert (report.missing, report.lost_commits, report.unread) == (0, 0, 0)
+    assert (report.missing, report.lost_commits) == (0, 0)
     assert held(data) == {key: value for key, value in RECORDS.items() if key != b"run/b"}
     saved = data / f"{NAME}.damaged-1"
     assert str(saved) in report.saved_as
@@ -166,4 +173,147 @@ def test_a_full_disk_leaves_the_old_files(data: Path, monkeypatch: pytest.Monkey
         with pytest.raises(StorageError) as caught:
             mend(data)
     assert caught.value.cause == "full"
+    assert held(data) == RECORDS
+
+
+PAGE = 4096
+MANY = {b"kv\0run-%d/key-%05d" % (n % 7, n): bytes([n % 251]) * 200 for n in range(1000)}
+SNAPSHOT = f"{NAME}-snapshot"
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[sqlite.SqliteStore]:
+    """An open store with about 80 pages and a snapshot of them."""
+    with closing(opened(tmp_path)[0]) as store:
+        store.commit(MANY)
+        take_snapshot(store)
+        yield store
+
+
+def spoil_leaves(path: Path, chosen: slice) -> int:
+    """Destroy some leaf pages and return how many rows they held."""
+    content, rows = bytearray(path.read_bytes()), 0
+    for at in [at for at in range(0, len(content), PAGE) if content[at] == 10][chosen]:
+        rows += int.from_bytes(content[at + 3 : at + 5], "big")
+        content[at : at + 100] = b"\xee" * 100
+    path.write_bytes(content)
+    return rows
+
+
+@pytest.mark.parametrize("chosen", [slice(1), slice(3, 4), slice(3, None, 7), slice(3, None, 3)])
+def test_a_bad_page_costs_only_its_own_rows(
+    store: sqlite.SqliteStore, tmp_path: Path, chosen: slice
+) -> None:
+    store.close()
+    (tmp_path / SNAPSHOT).unlink()
+    lost = spoil_leaves(tmp_path / NAME, chosen)
+    assert mend(tmp_path).missing == lost
+    assert held(tmp_path).items() < MANY.items()
+
+
+def test_the_snapshot_fills_gaps_but_undoes_no_readable_change(
+    store: sqlite.SqliteStore, tmp_path: Path
+) -> None:
+    store.commit({min(MANY): None, max(MANY): b"new", b"z": bytes(100_000)})
+    store.close()
+    expected = held(tmp_path)
+    lost = spoil_leaves(tmp_path / NAME, slice(10, 30, 5))
+    taken = (tmp_path / SNAPSHOT).stat().st_mtime - 7200
+    os.utime(tmp_path / SNAPSHOT, (taken, taken))
+    assert f"(kv {lost}) from commit 1, taken 2:0" in str(mend(tmp_path))
+    assert held(tmp_path) == expected
+
+
+@pytest.mark.parametrize("content", [None, b"", b"rubbish"])
+@pytest.mark.parametrize("name", [NAME, f"{NAME}-wal"])
+def test_the_snapshot_replaces_a_destroyed_file(
+    store: sqlite.SqliteStore, tmp_path: Path, name: str, content: bytes | None
+) -> None:
+    store.commit({b"later": b""})
+    if name == NAME:
+        store.close()
+    copy = crashed(tmp_path, tmp_path / "copy")
+    (copy / name).unlink()
+    if content is not None:
+        (copy / name).write_bytes(content)
+    assert mend(copy).lost_commits == 1
+    assert held(copy) == MANY
+
+
+def test_the_log_of_an_emptied_database_is_saved(store: sqlite.SqliteStore, tmp_path: Path) -> None:
+    copy = crashed(tmp_path, tmp_path / "copy")
+    (copy / NAME).write_bytes(b"")
+    mend(copy)
+    assert f"{NAME}-wal.damaged-1" in names(copy)
+
+
+@pytest.mark.parametrize("case", ["foreign", "unproven", "damaged"])
+def test_a_doubtful_snapshot_is_not_used(
+    store: sqlite.SqliteStore, tmp_path: Path, data: Path, case: str
+) -> None:
+    store.close()
+    (tmp_path / NAME).write_bytes(b"rubbish")
+    if case == "foreign":
+        (data / NAME).rename(tmp_path / SNAPSHOT)
+    elif case == "unproven":
+        (tmp_path / f"{NAME}-acked").unlink()
+    else:
+        spoil_leaves(tmp_path / SNAPSHOT, slice(3, 4))
+    assert mend(tmp_path).snapshot.startswith("not used")
+    assert held(tmp_path) == {}
+
+
+@pytest.mark.parametrize("case", ["unchanged", "full", "failing", "damaged", "moved"])
+def test_only_a_newer_and_intact_copy_replaces_the_snapshot(
+    store: sqlite.SqliteStore,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    case: str,
+) -> None:
+    before = (tmp_path / SNAPSHOT).stat()
+    if case != "unchanged":
+        store.commit({b"a": b"1"})
+    if case == "full":
+        monkeypatch.setattr(snapshot, "SPARE_BYTES", 1 << 62)
+    elif case == "failing":
+        monkeypatch.setattr(os, "fsync", lambda _: os.close(-1))
+    elif case == "damaged":
+        with closing(sqlite3.connect(tmp_path / NAME, isolation_level=None)) as other:
+            other.execute("UPDATE records SET number = 0")
+    elif case == "moved":
+        (tmp_path / f"{NAME}-acked").unlink()
+    take_snapshot(store)
+    (path,) = tmp_path.glob(f"{SNAPSHOT}*")
+    assert os.path.samestat(path.stat(), before)
+    assert before.st_mode & 0o777 == 0o600
+    assert ("snapshot_failed" in capsys.readouterr().err) == (case != "unchanged")
+    if case != "moved":
+        store.commit({b"a": b"2"})
+
+
+def test_commits_continue_while_a_snapshot_hangs(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hanging, released = threading.Event(), threading.Event()
+
+    def fsync(_: int) -> None:
+        if threading.current_thread().name == "rdzv-snapshot":
+            snapshot.INTERVAL_S = 3600
+            hanging.set()
+            released.wait(60)
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(snapshot, "INTERVAL_S", 0)
+    monkeypatch.setattr(snapshot, "STEP_PAGES", 1)
+    monkeypatch.setattr(sqlite, "_LOG_BYTES_MAX", 1)
+    (data / f"{SNAPSHOT}.tmp").write_bytes(b"left by a crash")
+    with closing(opened(data)[0]) as store:
+        assert hanging.wait(30)
+        store.commit(MANY)
+        assert not (data / SNAPSHOT).exists()
+        released.set()
+        until((data / SNAPSHOT).exists, 30, "the snapshot is complete")
+    (data / NAME).unlink()
+    mend(data)
     assert held(data) == RECORDS

@@ -9,7 +9,7 @@ import pytest
 
 from rdzv_server.storage.sqlite import schema
 from rdzv_server.storage.sqlite.files import Files
-from rdzv_server.storage.sqlite.integrity import Step, gather
+from rdzv_server.storage.sqlite.integrity import CommitSums, verify
 from rdzv_server.storage.sqlite.schema import DamageError
 
 
@@ -33,7 +33,7 @@ def test_a_new_database_is_one_file_that_says_everything(
     assert stat.S_IMODE(os.stat(path).st_mode) == 0o600
     meta = schema.read_meta(connection)
     assert (meta.schema, meta.number, meta.rows) == (1, 1, 2)
-    assert gather(schema.read_rows(connection), meta) == {b"a": b"1", b"b": b"2"}
+    assert dict(verify(schema.read_rows(connection), meta)) == {b"a": b"1", b"b": b"2"}
     assert schema.read_version(connection) == 1
 
 
@@ -47,7 +47,7 @@ def test_two_databases_have_two_identities(tmp_path: Path) -> None:
 
 def test_what_an_earlier_attempt_left_is_in_nobodys_way(tmp_path: Path) -> None:
     files = Files(tmp_path / "rdzv.db")
-    for name in files.of_new:
+    for name in files.leftovers:
         Path(name).write_bytes(b"rubbish")
     schema.create(files, files.new, 1, ())
     assert [entry.name for entry in tmp_path.iterdir()] == ["rdzv.db-new"]
@@ -94,12 +94,12 @@ def test_a_database_without_a_version_is_damaged(connection: sqlite3.Connection)
 
 def test_a_write_by_somebody_else_is_noticed(connection: sqlite3.Connection) -> None:
     before = schema.read_meta(connection)
-    step = Step(before)
+    step = CommitSums(before)
     schema.write(connection, step, {b"a": b"other"})
     after = schema.finish(connection, before, step.after())
     assert schema.read_meta(connection) == after
     with pytest.raises(DamageError, match="another program"):
-        schema.finish(connection, before, Step(before).after())
+        schema.finish(connection, before, CommitSums(before).after())
 
 
 def test_s27_the_tables_take_no_other_types(connection: sqlite3.Connection) -> None:

@@ -315,7 +315,7 @@ def test_s27_a_log_that_is_shorter_than_acknowledged_is_refused(
     flip(copy / f"{NAME}-wal", 10_000)
     with pytest.raises(StorageError) as caught:
         opened(copy)
-    for words in ("acknowledged commits", f"{NAME}-wal can be read up to byte", "--repair"):
+    for words in ("acknowledged commits", "--repair"):
         assert words in str(caught.value)
     assert caught.value.cause == "lost"
 
