@@ -1,1 +1,1 @@
-"""The rdzv server: a pure state machine (`core`) in a thin asyncio shell (`shell`)."""
+"""The rdzv server: a pure state machine (`core`) with sockets and storage around it."""

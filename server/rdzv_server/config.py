@@ -1,11 +1,10 @@
-"""The server's configuration, checked as a whole."""
+"""The server's options and their checks. Each field of `Config` becomes a flag and a variable."""
 
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
-
-import msgspec
+from typing import Literal, TypeVar
 
 from rdzv_proto import PORT_DEFAULT
 from rdzv_server.core.settings import Settings
@@ -13,89 +12,136 @@ from rdzv_server.storage.etcd import place
 from rdzv_server.storage.etcd.place import SCHEME, EtcdCredentials, Place
 
 OFF = "off"
-
-
-def check(text: str) -> None:
-    """Whether `--http-port` is a port, `off`, or empty for the default.
-
-    Raises:
-        ValueError
-    """
-    if text not in ("", OFF) and not (text.isascii() and text.isdigit() and int(text) <= 65535):
-        raise ValueError(f"--http-port {text}: must be a port (0 takes a free one) or off")
-
-
 DATABASE = "rdzv.db"
-"""In a data directory."""
-
 WILDCARDS = frozenset(("0.0.0.0", "::", ""))  # nosec B104 (compared with, not listened on)
 
 LEADER_LEASE_S_MIN, LEADER_LEASE_S_MAX = 2, 60
-"""etcd grants no shorter one with its usual settings; with a longer one a job waits too long for a new leader."""
+"""By default etcd grants no shorter lease. With a longer one, jobs wait too long for a leader."""
+
+T = TypeVar("T")
 
 
-class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What `rdzv-server` was told. Durations in seconds."""
+def _option(default: T, text: str, metavar: str | None = None, **bounds: int) -> T:
+    return field(default=default, metadata={"help": text, "metavar": metavar, "bounds": bounds})
 
-    host: str = "127.0.0.1"
-    port: int = PORT_DEFAULT
-    token_file: str = ""
-    """Empty: nobody has to prove anything."""
-    tls_cert: str = ""
-    """Empty: no TLS."""
-    tls_key: str = ""
-    """Empty: it is in the file of the certificate."""
-    tls_client_ca: str = ""
-    """Empty: clients need no certificate."""
-    http_port: str = ""
-    """A port, `off`, or empty: one above `port`."""
-    http_host: str = ""
-    """Empty: as `host`."""
-    metrics_runs: bool = False
-    insecure_no_auth: bool = False
-    store_ports: str = ""
-    """`LOW-HIGH`, or empty: any free ports."""
-    store_mib: int = Settings().store_mib
-    tcpstore: bool = False
-    state: str = ""
-    """`memory`, `sqlite:PATH` or `etcd://HOST:PORT,…/PREFIX`; empty: SQLite in the data directory."""
-    data_dir: str = ""
-    """Empty: see `state_path_default`."""
-    force_network_fs: bool = False
-    """Keep it on a network file system too."""
-    advertise: str = ""
-    """HOST or HOST:PORT that clients are sent to; empty: `host` and `port`."""
-    leader_lease_s: float = 5.0
-    cluster_id: str = "rdzv"
-    etcd_ca: str = ""
-    etcd_cert: str = ""
-    etcd_key: str = ""
-    etcd_user: str = ""
-    etcd_password_file: str = ""
-    reconnect_grace_s: float = 1.0
-    scale_up_delay_s: float = 1.0
-    flap_window_s: float = 600.0
-    run_keep_s: float = 600.0
-    log_format: Literal["text", "json"] = "text"
-    log_level: Literal["debug", "info", "warning", "error"] = "info"
-    log_level_file: str = ""
-    """Empty: none; the level stays what it is."""
-    loop: Literal["auto", "uvloop", "asyncio"] = "auto"
 
-    def check_http(self) -> None:
-        """What is said of the HTTP side.
+@dataclass(frozen=True, kw_only=True)
+class Config:
+    """The options of `rdzv-server`. An empty string means that an option was not given."""
 
-        Raises:
-            ValueError
-        """
-        check(self.http_port)
+    host: str = _option("127.0.0.1", "Address to listen on.", "HOST")
+    port: int = _option(
+        PORT_DEFAULT, "Port to listen on. 0 picks a free one, which READY shows.", min=0, max=65535
+    )
+    token_file: str = _option(
+        "",
+        "Require one of the tokens in this file, one per line. Create it with "
+        "`rdzv token new > FILE`. It is reloaded on SIGHUP and when it changes.",
+        "FILE",
+    )
+    tls_cert: str = _option(
+        "", "Require TLS 1.3 with this PEM certificate chain. Reloaded like the token file.", "FILE"
+    )
+    tls_key: str = _option("", "Private key for --tls-cert, if it is in a separate file.", "FILE")
+    tls_client_ca: str = _option(
+        "",
+        "Require client certificates from these authorities. A certificate must name the "
+        "client's node id, or the host name in that id.",
+        "FILE",
+    )
+    http_port: str = _option(
+        "",
+        "Port for /healthz, /readyz and /metrics, which use plain HTTP and need no token. "
+        "The default is --port plus one. 0 picks a free port.",
+        "PORT|off",
+    )
+    http_host: str = _option("", "Address for the HTTP port. The default is --host.", "HOST")
+    metrics_runs: bool = _option(
+        False, "Name up to 100 runs in /metrics. Anyone who reaches that port can read the names."
+    )
+    insecure_no_auth: bool = _option(False, "Allow a --host other than loopback without a token.")
+    store_ports: str = _option(
+        "", "Ports for worker_store=server, one per live run. The default is any port.", "LOW-HIGH"
+    )
+    store_mib: int = _option(
+        Settings().store_mib,
+        "Memory for one run's worker store, in MiB. A gloo group of N workers needs 8*N*N bytes.",
+        min=1,
+    )
+    tcpstore: bool = _option(
+        False,
+        "Also serve TCPStore clients (MASTER_ADDR, --rdzv-backend=c10d) on the main port. They "
+        "share one store, which is emptied when the last one leaves. Excludes tokens and TLS.",
+    )
+    data_dir: str = _option(
+        "",
+        "Keep state in SQLite in this folder, so that jobs survive a restart. The default is "
+        "$STATE_DIRECTORY, or else a folder in ~/.local/state/rdzv. With --port 0 it is memory.",
+        "DIR",
+    )
+    state: str = _option(
+        "",
+        "Where to keep state, instead of --data-dir. With memory, a restart ends all generations. "
+        "Servers with the same etcd://HOST:PORT[,HOST:PORT…]/PREFIX form a cluster: one leads, "
+        "and the others redirect clients to it.",
+        "memory|sqlite:PATH|etcd://…",
+    )
+    advertise: str = _option(
+        "", "With etcd: the address for clients. The default is --host and --port.", "HOST[:PORT]"
+    )
+    leader_lease_s: float = _option(
+        5.0, "With etcd: replace a leader that is silent this long. Whole seconds, 2s to 60s."
+    )
+    cluster_id: str = _option(
+        "rdzv", "With etcd: the cluster's name, which all servers of a prefix must share.", "NAME"
+    )
+    etcd_ca: str = _option("", "Use TLS with etcd, and trust these authorities (PEM).", "FILE")
+    etcd_cert: str = _option("", "Client certificate for etcd (PEM).", "FILE")
+    etcd_key: str = _option("", "Private key for --etcd-cert, if it is in a separate file.", "FILE")
+    etcd_user: str = _option("", "User name for etcd.", "NAME")
+    etcd_password_file: str = _option("", "File with the password of --etcd-user.", "FILE")
+    force_network_fs: bool = _option(
+        False, "Allow state on a network file system, where a crash can lose acknowledged changes."
+    )
+    repair: bool = _option(False, "Repair a damaged database, report what was lost, and exit.")
+    reconnect_grace_s: float = _option(
+        1.0, "Time for a node to reconnect after its connection closes, before it counts as lost."
+    )
+    scale_up_delay_s: float = _option(
+        1.0, "Announce newcomers to a live run once no more have arrived for this long."
+    )
+    flap_window_s: float = _option(
+        600.0,
+        "If three newcomers join and leave a run within this time, later ones wait this long. "
+        "The wait doubles each time. 0s turns this off.",
+    )
+    run_keep_s: float = _option(
+        600.0, "How long ended runs stay in the status, and closed ones refuse joins."
+    )
+    log_format: Literal["text", "json"] = _option(
+        "text", "Log each event to stderr as key=value pairs or as JSON."
+    )
+    log_level: Literal["debug", "info", "warning", "error"] = _option(
+        "info", "Lowest level to log. info covers runs and nodes; debug adds every connection."
+    )
+    log_level_file: str = _option(
+        "",
+        "Read the log level from this file, on SIGHUP and when it changes. If it is missing or "
+        "empty, --log-level applies.",
+        "FILE",
+    )
+    loop: Literal["auto", "uvloop", "asyncio"] = _option(
+        "auto", "Event loop. auto uses uvloop if it is installed."
+    )
 
-    def check_access(self) -> None:
-        """Settings of who may come in that contradict each other.
-
-        Raises:
-            ValueError
-        """
+    def check(self) -> None:
+        """Raise `ValueError` if an option is invalid or contradicts another."""
+        self.settings()
+        self.state_path()
+        self.store_port_range()
+        port = self.http_port
+        if port not in ("", OFF) and not (port.isascii() and port.isdigit() and int(port) <= 65535):
+            raise ValueError(f"--http-port {port}: must be a port (0 picks a free one) or off")
         if self.token_file and self.insecure_no_auth:
             raise ValueError(
                 "--token-file and --insecure-no-auth contradict each other: with a token file every "
@@ -103,23 +149,19 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             )
         if self.token_file and self.tcpstore:
             raise ValueError(
-                "--tcpstore goes not together with --token-file: torch's TCPStore protocol cannot "
-                "authenticate anybody, so whoever reaches the port would get past the token. Jobs "
+                "--tcpstore cannot be combined with --token-file: torch's TCPStore protocol cannot "
+                "authenticate clients, so anyone who reaches the port would bypass the token. Jobs "
                 "that use --rdzv-backend=rdzv need no --tcpstore"
             )
         if self.tls_cert and self.tcpstore:
             raise ValueError(
-                "--tcpstore goes not together with --tls-cert: TCPStore clients speak no TLS"
+                "--tcpstore cannot be combined with --tls-cert: TCPStore clients do not support TLS"
             )
         if not self.tls_cert and (self.tls_key or self.tls_client_ca):
             raise ValueError("--tls-key and --tls-client-ca need --tls-cert")
 
     def store_port_range(self) -> tuple[int, int]:
-        """Ports for workers' stores, both ends included; (0, 0) for any free port.
-
-        Raises:
-            ValueError: that is no range of ports.
-        """
+        """Return the inclusive range of ports for worker stores, or (0, 0) for any port."""
         if not self.store_ports:
             return 0, 0
         found = re.fullmatch(r"\s*(\d{1,5})\s*-\s*(\d{1,5})\s*", self.store_ports)
@@ -132,20 +174,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return low, high
 
     def state_path(self) -> Path | None:
-        """The database that was named; None: none was.
-
-        Raises:
-            ValueError: that is no way to keep state, or two ways.
-        """
+        """Return the database that the options name, if any."""
+        if self.data_dir and self.state not in ("", "memory"):
+            raise ValueError("--state cannot be combined with --data-dir")
         if self.state.startswith(SCHEME):
             self._check_etcd()
             return None
         if not self.state or self.state == "memory":
             return Path(self.data_dir) / DATABASE if self.data_dir and not self.state else None
-        if self.data_dir:
-            raise ValueError(
-                "--state and --data-dir both say where state is kept; give one of them"
-            )
         kind, _, path = self.state.partition(":")
         if kind != "sqlite" or not path:
             raise ValueError(
@@ -154,15 +190,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return Path(path)
 
     def etcd_place(self) -> Place | None:
-        """The part of etcd that was named; None: none was.
-
-        Raises:
-            ValueError: that is none.
-        """
         return place.parse(self.state) if self.state.startswith(SCHEME) else None
 
     def etcd_credentials(self) -> EtcdCredentials:
-        """How to get into etcd."""
         ca, cert, key, password = (
             Path(p) if p else None
             for p in (self.etcd_ca, self.etcd_cert, self.etcd_key, self.etcd_password_file)
@@ -170,32 +200,23 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return EtcdCredentials(ca, cert, key, self.etcd_user, password)
 
     def address(self) -> str:
-        """Where clients find this server, as HOST:PORT."""
+        """Return the HOST:PORT at which clients reach this server."""
         host = self.advertise or self.host
         if host.startswith("[") or host.count(":") == 1:
             return host if not host.endswith("]") else f"{host}:{self.port}"
         return f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
 
     def _check_etcd(self) -> None:
-        """Settings of a cluster of servers.
-
-        Raises:
-            ValueError
-        """
         place.parse(self.state)
-        if self.data_dir:
-            raise ValueError(
-                "--state and --data-dir both say where state is kept; give one of them"
-            )
         if not self.port:
             raise ValueError(
-                "--port 0 goes not together with --state etcd://: clients must know the addresses of all "
+                "--port 0 cannot be combined with --state etcd://: clients must know the addresses of all "
                 "servers beforehand"
             )
         if not self.advertise and self.host in WILDCARDS:
             raise ValueError(
                 f"--host {self.host} with --state etcd:// needs --advertise HOST: clients are sent to the "
-                "server that leads, and it cannot be known by that address"
+                "leader, and they cannot connect to a wildcard address"
             )
         if not LEADER_LEASE_S_MIN <= self.leader_lease_s <= LEADER_LEASE_S_MAX:
             raise ValueError(
@@ -210,12 +231,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ValueError("--etcd-user and --etcd-password-file go together")
 
     def state_path_default(self, environ: Mapping[str, str]) -> Path | None:
-        """Where state is kept if nothing was said: a folder of the service, or of the user, for each address.
-        None where that makes no sense: a free port is another one next time.
-
-        Args:
-            environ: of the process.
-        """
+        """Return the default database. There is none for port 0, which differs on each start."""
         if self.state or not self.port:
             return None
         if service := environ.get("STATE_DIRECTORY", "").partition(":")[0]:
@@ -229,14 +245,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return Path(home) / "rdzv" / f"{self.host}-{self.port}".replace("/", "_") / DATABASE
 
     def settings(self, state: str = "memory") -> Settings:
-        """The part that the core needs.
-
-        Args:
-            state: where state is kept, for people.
-
-        Raises:
-            ValueError: a value is out of its range.
-        """
+        """Return the core's settings. `state` names the kind of storage."""
         return Settings(
             reconnect_grace_s=self.reconnect_grace_s,
             scale_up_delay_s=self.scale_up_delay_s,

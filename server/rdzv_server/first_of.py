@@ -1,13 +1,15 @@
-"""Waiting for whichever of several things comes first."""
+"""Waits for the first of several awaitables."""
 
 import asyncio
 from collections.abc import Awaitable
 
 
-async def first_of(*ways: Awaitable[object]) -> None:
-    """Wait until one of them is through. The others are cancelled, and over when this returns; how each of them
-    ended is told by its own task or future, if the caller has one."""
-    tasks = [asyncio.ensure_future(way) for way in ways]
+async def first_of(*awaitables: Awaitable[object]) -> None:
+    """Wait until one finishes, then cancel the others and wait for them too.
+
+    Results and exceptions are not passed on. A caller that needs them passes a task.
+    """
+    tasks = [asyncio.ensure_future(each) for each in awaitables]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:

@@ -1,12 +1,4 @@
-"""Warns when the server gets too little processor time.
-
-Stalls do not count against any lease, so a server that stalls again and again notices dead nodes late. The line
-that a single stall leaves in the log does not say that.
-
-Whether the server serves, and if not, why: what `/readyz` and metrics say alike.
-
-Counting durations, cheap enough to do it always.
-"""
+"""The server's view of its own health: readiness, latencies and CPU starvation."""
 
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -17,108 +9,15 @@ from rdzv_server import log
 from rdzv_server.core.state.clock import RunClock
 
 LAG_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""Bounds for how late the event loop is: 5 ms is a full turn of one connection (`turns`), 200 ms is what
-the core calls a stall."""
+"""Buckets for event loop lag. One connection may use 5 ms per turn, and 200 ms is a stall."""
 
 COMMIT_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""Bounds for commits: from an NVMe disk (below a millisecond) to one that hangs."""
-
-
-class Histogram:
-    """A histogram. One thread observes; any thread may read, and sees each number as it is then.
-
-    Args:
-        bounds_s: upper bounds in seconds, rising; one more bucket takes what is above.
-    """
-
-    __slots__ = ("bounds_s", "counts", "sum_s")
-
-    def __init__(self, bounds_s: Sequence[float]) -> None:
-        self.bounds_s = tuple(bounds_s)
-        self.counts = [0] * (len(self.bounds_s) + 1)
-        self.sum_s = 0.0
-
-    def observe(self, duration_s: float) -> None:
-        """Count one. About 0.2 µs."""
-        self.counts[bisect_left(self.bounds_s, duration_s)] += 1
-        self.sum_s += duration_s
-
-    def copy(self) -> "Histogram":
-        """As it is now."""
-        made = Histogram(self.bounds_s)
-        made.counts, made.sum_s = list(self.counts), self.sum_s
-        return made
-
-    def cumulative(self) -> list[tuple[str, float]]:
-        """Bound and how many were not above it, as Prometheus wants them."""
-        rows: list[tuple[str, float]] = []
-        total = 0
-        for bound, count in zip((*map(str, self.bounds_s), "+Inf"), self.counts, strict=True):
-            total += count
-            rows.append((bound, total))
-        return rows
-
+"""Buckets for commit times, from an NVMe disk to one that hangs."""
 
 REASON_CHARS_MAX = 256
-"""One line that people read in a probe's event."""
+"""A reason must fit on one line of a probe's event."""
 
 STATES = ("starting", "serving", "read_only", "standby", "shutting_down")
-"""All that `state` can be."""
-
-
-class Health:
-    """Set by whoever knows; read by the HTTP side. Starts as `starting`.
-
-    The reasons are shown to anybody who can reach the HTTP port: no names of runs, keys or secrets.
-    """
-
-    def __init__(self) -> None:
-        self.started = False
-        """It listens, and what was stored has been read."""
-        self.stopping = False
-        self.read_only = ""
-        """Why nothing can be stored now; empty: it can."""
-        self.standby = ""
-        """Who leads, where another server does; empty: this one."""
-        self.cannot_lead = ""
-        """Why this standby cannot take over; empty: it can."""
-
-    @property
-    def state(self) -> str:
-        """One of `STATES`."""
-        if self.stopping:
-            return "shutting_down"
-        if not self.started:
-            return "starting"
-        if self.standby:
-            return "standby"
-        return "read_only" if self.read_only else "serving"
-
-    @property
-    def reason(self) -> str:
-        """Why it does not serve, in one line; empty if it does."""
-        why = f": {self.cannot_lead}" if self.cannot_lead else ""
-        said = {
-            "starting": "starting: what was stored is being read",
-            "serving": "",
-            "read_only": f"read-only: {self.read_only}",
-            "standby": f"standby: {self.standby} leads{why}",
-            "shutting_down": "shutting down",
-        }[self.state]
-        return visible(said, REASON_CHARS_MAX)
-
-
-@dataclass
-class CommitNumbers:
-    """For metrics."""
-
-    latency: Histogram = field(default_factory=lambda: Histogram(COMMIT_S))
-    failures: int = 0
-
-    def took(self, seconds: float) -> None:
-        """A commit was made."""
-        self.latency.observe(seconds)
-
 
 WINDOW_S = 5.0
 """A third of the default lease, so that the warning comes before the first late expiry."""
@@ -130,15 +29,84 @@ SHARE_MIN = 0.2
 """With this share of a window lost, the default lease of 15 s takes almost 19 s."""
 
 
+class Histogram:
+    """Counts durations in buckets, cheaply enough to be always on. Only one thread may observe."""
+
+    __slots__ = ("bounds_s", "counts", "sum_s")
+
+    def __init__(self, bounds_s: Sequence[float]) -> None:
+        self.bounds_s = tuple(bounds_s)
+        self.counts = [0] * (len(self.bounds_s) + 1)
+        self.sum_s = 0.0
+
+    def observe(self, duration_s: float) -> None:
+        self.counts[bisect_left(self.bounds_s, duration_s)] += 1
+        self.sum_s += duration_s
+
+    def cumulative(self) -> list[tuple[str, float]]:
+        """Return each upper bound with the count up to it, as Prometheus expects."""
+        rows: list[tuple[str, float]] = []
+        total = 0
+        for bound, count in zip((*map(str, self.bounds_s), "+Inf"), self.counts, strict=True):
+            total += count
+            rows.append((bound, total))
+        return rows
+
+
+class Health:
+    """The state that `/readyz` and the metrics report.
+
+    Anyone who reaches the HTTP port can read the reasons. They must not name runs, keys or secrets.
+    """
+
+    def __init__(self) -> None:
+        self.started = False
+        """The server has loaded its state and is listening."""
+        self.stopping = False
+        self.read_only = ""
+        """The reason why nothing can be stored, if any."""
+        self.standby = ""
+        """The leader's address, if this server is a standby."""
+        self.cannot_lead = ""
+        """The reason why this standby cannot take over, if any."""
+
+    @property
+    def state(self) -> str:
+        if self.stopping:
+            return "shutting_down"
+        if not self.started:
+            return "starting"
+        if self.standby:
+            return "standby"
+        return "read_only" if self.read_only else "serving"
+
+    @property
+    def reason(self) -> str:
+        """One line that explains why the server is not serving. It is empty otherwise."""
+        why = f": {self.cannot_lead}" if self.cannot_lead else ""
+        text = {
+            "starting": "starting: loading the stored state",
+            "serving": "",
+            "read_only": f"read-only: {self.read_only}",
+            "standby": f"standby: {self.standby} leads{why}",
+            "shutting_down": "shutting down",
+        }[self.state]
+        return visible(text, REASON_CHARS_MAX)
+
+
+@dataclass
+class CommitStats:
+    """Commit times and failures, for the metrics."""
+
+    latency: Histogram = field(default_factory=lambda: Histogram(COMMIT_S))
+    failures: int = 0
+
+
 class Starvation:
-    """Judges the stalls of one window of time after the other.
+    """Sets `warning` while the server gets too little CPU time.
 
-    Args:
-        clock: counts the stalls.
-        now: monotonic seconds.
-
-    Attributes:
-        warning: for the operator. It is empty if the last window was fine.
+    Stalls do not count against leases, so a server that stalls repeatedly notices dead nodes late.
+    The log line for a single stall does not show that.
     """
 
     def __init__(self, clock: RunClock, now: float) -> None:

@@ -1,18 +1,11 @@
-"""Standard output and standard error that never block and never raise.
+"""The server's log: one line per event on stderr, as logfmt or JSON.
 
-A terminal closes, a pipe loses its reader, a disk fills up or hangs. So the server replaces `sys.stdout` and
-`sys.stderr` with streams that only queue text, and a thread for each does the writing. That covers the log, the READY
-line, and whatever asyncio, `warnings` or a library prints. O_NONBLOCK would not do: files ignore it, and it would
-also change the terminal of the shell that started the server.
+Every text is escaped and shortened here, so a client can neither forge a line nor make it huge.
 
-Structured logs on stderr: one line per event, with run, node and fence on each.
-
-Everything a client may have written is escaped and cut here, whatever its message allowed, and quoted by
-the renderer: a line cannot be forged, and none is endless (T16).
-
-Writing a line never raises, and in the server it never blocks (`output`). Lines that are lost are counted.
-
-At most so many log lines per second from the outside world.
+Logging never blocks and never raises, although terminals close and disks fill up or hang. The
+server replaces `sys.stdout` and `sys.stderr` with streams that queue text for a thread, and counts
+the lines that are lost. That also covers what libraries print. O_NONBLOCK would not work: files
+ignore it, and it would affect the user's terminal.
 """
 
 import atexit
@@ -34,13 +27,29 @@ from rdzv_proto.text import visible
 from rdzv_server.core.events import Report
 
 QUEUED_BYTES_MAX = 4 << 20
-"""About 20,000 lines, which is what the largest job logs when it starts. Further lines are dropped."""
+"""This holds the 20,000 lines that the largest job logs at its start. Further lines are dropped."""
 
 BLOCKED_S = 1.0
 """A write that takes longer counts as blocked. A reader that is only busy comes back sooner."""
 
 DRAIN_S = 2.0
-"""How long the exit waits for queued lines. The whole shutdown must fit into the 10 s that Docker allows."""
+"""The exit waits this long for queued lines. Docker allows 10 s for the whole shutdown."""
+
+THROTTLE_S = 1.0
+"""A port scan must not fill the disk."""
+
+TEXT_CHARS_MAX = 512
+"""One value has room for a sentence with three names of the maximum length."""
+
+Format = Literal["text", "json"]
+_FIRST = ("timestamp", "level", "event", "run", "node", "fence")
+LEVELS = {"debug": 0, "info": 1, "warning": 2, "error": 3}
+
+_format: Format = "text"
+_level = "info"
+
+_failed = 0
+"""Counts the lines that were lost because formatting or queueing them raised."""
 
 
 class Output(io.TextIOBase):
@@ -75,11 +84,10 @@ class Output(io.TextIOBase):
         """Why lines are not being written. It is empty if they are."""
         since = self._writing_since
         if since is not None and time.monotonic() - since > BLOCKED_S:
-            return "nobody reads it, or its disk hangs"
+            return "it is not being read, or its disk hangs"
         return self._error
 
     def writable(self) -> bool:
-        """It always takes text."""
         return True
 
     def write(self, text: str) -> int:
@@ -94,7 +102,7 @@ class Output(io.TextIOBase):
         return len(text)
 
     def finish(self, timeout_s: float) -> None:
-        """Let the thread write what is queued and end. Wait at most so long for it."""
+        """Wait for the thread to write the queued text and exit."""
         self._queue.put(None)
         self._thread.join(timeout_s)
 
@@ -103,7 +111,7 @@ class Output(io.TextIOBase):
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         reported = 0
         while True:
-            # A busy event loop gives up the GIL only every 5 ms, so one line for each write would fall behind.
+            # Write in batches, because a busy event loop releases the GIL only every 5 ms.
             batch = [self._queue.get()]
             batch += [self._queue.get() for _ in range(self._queue.qsize())]
             data = b"".join(filter(None, batch))
@@ -148,7 +156,7 @@ class Output(io.TextIOBase):
 
 def install() -> None:
     """Replace both streams for the rest of the process. Call it before any file is opened."""
-    # If a standard descriptor is closed, the next file or socket would get its number, and the log with it.
+    # If a standard descriptor is closed, the next socket would get its number and the log.
     while (fd := os.open(os.devnull, os.O_RDONLY)) <= 2:
         pass
     os.close(fd)
@@ -162,20 +170,6 @@ def drain(timeout_s: float = DRAIN_S) -> None:
     for stream in (sys.stderr, sys.stdout):
         if isinstance(stream, Output):
             stream.finish(max(0.0, deadline - time.monotonic()))
-
-
-TEXT_CHARS_MAX = 512
-"""Of one value: a sentence of ours with three names of the longest kind."""
-
-Format = Literal["text", "json"]
-_FIRST = ("timestamp", "level", "event", "run", "node", "fence")
-LEVELS = {"debug": 0, "info": 1, "warning": 2, "error": 3}
-
-_format: Format = "text"
-_level = "info"
-
-_failed = 0
-"""Counts the lines that were lost because formatting or queueing them raised."""
 
 
 def set_up(form: Format, level: str) -> None:
@@ -197,7 +191,7 @@ def level() -> str:
 
 
 def debug(name: str, **fields: object) -> None:
-    """Write an event that is told only when somebody looks closely; costs next to nothing otherwise."""
+    """Write a debug event. At other levels this costs almost nothing."""
     if _level == "debug":
         event(name, "debug", **fields)
 
@@ -209,7 +203,7 @@ def write(report: Report) -> None:
 
 
 def event(name: str, level: str = "info", **fields: object) -> None:
-    """Write an event of the shell itself."""
+    """Write an event that does not come from the core."""
     _line(name, level, {"run": "-", "node": "-", "fence": "-", **fields})
 
 
@@ -258,45 +252,28 @@ def _report_gap(lines: int) -> None:
     event("log_lines_lost", "error", lines=lines, text="the log could not be written for a while")
 
 
-LINE_S = 1.0
-"""A port scan must not fill the disk."""
-
-
-class Limiter:
-    """Lets one line through per `LINE_S` and counts the others."""
+class Throttle:
+    """Counts events that strangers can cause, and logs each kind at most once per interval."""
 
     def __init__(self) -> None:
-        self._next = 0.0
-        self._held = 0
+        self.counts: Counter[str] = Counter()
+        self._suppressed: Counter[str] = Counter()
+        self._next_at: dict[str, float] = {}
 
-    def pass_at(self, now: float) -> int | None:
-        """None: keep quiet. Otherwise the number of lines that were held back before this one."""
-        if now < self._next:
-            self._held += 1
-            return None
-        held, self._held, self._next = self._held, 0, now + LINE_S
-        return held
-
-
-class Lines:
-    """Lines about what comes from outside: one a second of each event, and how many there would have been."""
-
-    def __init__(self) -> None:
-        self._limiters: dict[str, Limiter] = {}
-        self.told: Counter[str] = Counter()
-        """Events that `tell` was given, let through or not."""
-
-    def tell(self, name: str, level: str, fields: Mapping[str, object]) -> None:
-        """A line for the log, at most one a second of each event."""
-        self.told[name] += 1
-        held = self._limiters.setdefault(name, Limiter()).pass_at(time.monotonic())
-        if held is not None:
-            more = {"suppressed": held} if held else {}
-            event(name, level, **fields, **more)
+    def report(self, name: str, level: str, fields: Mapping[str, object]) -> None:
+        self.counts[name] += 1
+        now = time.monotonic()
+        if now < self._next_at.get(name, 0.0):
+            self._suppressed[name] += 1
+            return
+        self._next_at[name] = now + THROTTLE_S
+        if suppressed := self._suppressed.pop(name, 0):
+            fields = {**fields, "suppressed": suppressed}
+        event(name, level, **fields)
 
 
-def say_migrated(versions: tuple[int, int] | None, records: int) -> None:
-    """That records were brought forward, if they were."""
+def log_migration(versions: tuple[int, int] | None, records: int) -> None:
+    """Log a schema migration, if there was one."""
     if versions is not None:
         text = "a server that knows only the older schema refuses it from now on"
         event("state_migrated", was=versions[0], now=versions[1], records=records, text=text)

@@ -1,9 +1,4 @@
-"""The server's process: standing by where there are several servers, serving, and the end of it.
-
-From a configuration to a running server and back to an exit code.
-
-Run on uvloop where it can be had, else on asyncio's own loop.
-"""
+"""The life of the server process: start, stand by, serve and stop."""
 
 import asyncio
 import contextlib
@@ -12,224 +7,154 @@ import secrets
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from rdzv_proto import __version__, codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Goodbye
 from rdzv_server import log
 from rdzv_server.config import Config
-from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable.restoring import UnreadableError
 from rdzv_server.core.settings import Identity
+from rdzv_server.core.state.tables import Tables
 from rdzv_server.first_of import first_of
 from rdzv_server.health import Health
-from rdzv_server.http.snapshot import Sources
-from rdzv_server.log import Lines
+from rdzv_server.log import Throttle
 from rdzv_server.net.accept import Acceptor
 from rdzv_server.net.auth import Gate
 from rdzv_server.net.server import Server
 from rdzv_server.net.standby import Standby
 from rdzv_server.net.tcpstore import StorePorts
-from rdzv_server.reload import Levels, Reloadable, Reloads
+from rdzv_server.reload import LogLevel, Reloadable
 from rdzv_server.startup import Resources, join_cluster, new_identity, salvage
 from rdzv_server.storage.base import Lead, Stored
 from rdzv_server.systemd import Notifier
 
 if TYPE_CHECKING:
-    from rdzv_server.http.server import Side
+    from rdzv_server.http.metrics import Metrics
     from rdzv_server.storage.etcd.cluster import Cluster
-
-T = TypeVar("T")
-LoopName = Literal["auto", "uvloop", "asyncio"]
-
-
-def pick(name: LoopName) -> str:
-    """The loop that `run` will use: `uvloop` or `asyncio`.
-
-    Raises:
-        ImportError: if uvloop was asked for by name and is not installed.
-    """
-    if name == "asyncio":
-        return "asyncio"
-    try:
-        import uvloop  # noqa: F401
-    except ImportError:
-        if name == "uvloop":
-            raise
-        return "asyncio"
-    return "uvloop"
-
-
-def run(main: Coroutine[Any, Any, T], name: str) -> T:
-    """Run a coroutine to its end on the loop that `pick` named."""
-    if name == "uvloop":
-        import uvloop
-
-        result: T = uvloop.run(main)
-        return result
-    return asyncio.run(main)
-
 
 _BUSY = codec.SUPPORTED.oldest.encode(
     0,
     Goodbye(
         code=ErrorCode.SERVER_BUSY,
-        message="the server has as many connections as it may have",
+        message="the server has reached its connection limit",
         retry_after_ms=1_000,
     ),
 )
 
 LAST_LINE_S = 0.5
-"""A second signal asks for the end at once. The line that says so gets this long to be written."""
+"""After a second signal, the last log line gets this long to be written."""
 
 GARBAGE_OBJECTS = 20_000
-"""Made between two searches for garbage in cycles, of which a server makes little: a few MiB at most. With Python's 700
-all that lives is walked over again and again while a large world forms: a fifth of the time that everybody waits for
-it (150 ms of one step for 9,000 nodes, 120 with this)."""
+"""Allocations between garbage collections. The server makes at most a few MiB of cyclic garbage.
+With Python's default of 700, collections take a fifth of the time in which a large world forms (150
+ms instead of 120 ms for 9,000 nodes).
+"""
 
 
-class Process:
-    """A server process, with one event loop after the other if it leads several times.
+def serve(config: Config) -> int:
+    """Run the server until a signal stops it, and return the exit code.
 
-    Args:
-        config: of the server.
-        levels: of its log.
+    A deposed leader starts over with a new event loop and none of its former state.
+
+    Raises:
+        ListenError, AccessError, StorageError, LevelError: the server cannot start.
+        ImportError: `--loop uvloop` was given, and uvloop is missing.
     """
+    process = Process(config, LogLevel(config))
+    run = _loop_runner(config.loop)
 
-    def __init__(self, config: Config, levels: Levels) -> None:
-        self._config, self._levels = config, levels
-        self._notifier = Notifier()
-        self._ready_said = False
-        self._owed: set[str] = set()
+    async def run_term(resources: Resources) -> bool:
+        return await Term(process, resources).run()
 
-    async def serve(self, opened: Resources) -> int | None:
-        """From what was opened to the end of it.
+    while not run(run_term(Resources(config))):
+        gc.unfreeze()
+    log.event("stopped")
+    return 0
 
-        Returns:
-            Exit code; None if another server leads, and this one is to begin anew.
 
-        Raises:
-            StorageError: etcd cannot be used.
-        """
-        cluster = join_cluster(self._config, self._owed)
-        files = self._levels.reloadable()
-        if cluster is not None and cluster.tls_files:
-            files.append(Reloadable("certificate for etcd", cluster.tls_files, cluster.reload))
-        reloads = opened.access.reloads(*files)
-        once = Term(self._config, opened, cluster, reloads, self._notifier, self._say_ready)
+def _loop_runner(name: str) -> Callable[[Coroutine[Any, Any, bool]], bool]:
+    if name != "asyncio":
         try:
-            with _on_hangup(once.reload):
-                await once.run(first=not self._ready_said)
-        finally:
-            await once.close()
-        if not once.stopped:
-            return None
-        self._notifier.stop_watchdog()
-        log.event("stopped")
-        return 0
+            import uvloop
+        except ImportError:
+            if name == "uvloop":
+                raise
+            log.event("uvloop_missing", text="running on asyncio's own loop")
+        else:
+            return lambda main: uvloop.run(main)
+    return asyncio.run
 
-    def _say_ready(self, opened: Resources, epoch: int, instance: str) -> None:
-        """The one line on stdout; scripts wait for it. Its form is fixed."""
-        if self._ready_said:
-            return
-        self._ready_said = True
-        config, port = self._config, opened.port
-        if config.insecure_no_auth:
-            log.event(
-                "insecure", "warning", host=config.host, port=port,
-                text="no authentication: whoever reaches this port can join and end runs",
-            )  # fmt: skip
-        http_port = opened.http[0].getsockname()[1] if opened.http else "off"
-        line = (
-            f"READY host={config.host} port={port} http_port={http_port} instance={instance} "
-            f"epoch={epoch} state={opened.state}"
-        )
-        sys.stdout.write(line + "\n")
-        log.event("ready", host=config.host, port=port, instance=instance, epoch=epoch)
+
+@dataclass
+class Process:
+    """The state that outlives a term."""
+
+    config: Config
+    levels: LogLevel
+    announced: bool = False
+    owed_leases: set[str] = field(default_factory=set)
 
 
 class Term:
-    """One time from standing by to the end.
+    """One term: from standby until shutdown or loss of leadership."""
 
-    Args:
-        config: of the server.
-        opened: what it needs from outside.
-        cluster: its part, where there are several servers.
-        reloads: what is read again on SIGHUP.
-        notifier: to systemd.
-        ready: says READY, if nobody has.
-    """
-
-    def __init__(
-        self,
-        config: Config,
-        opened: Resources,
-        cluster: "Cluster | None",
-        reloads: Reloads,
-        notifier: Notifier,
-        ready: Callable[[Resources, int, str], None],
-    ) -> None:
-        self._config, self._opened, self._notifier = config, opened, notifier
-        self._ready = ready
-        self._health, self._lines = Health(), Lines()
+    def __init__(self, process: Process, resources: Resources) -> None:
+        self._process, self._config, self._resources = process, process.config, resources
+        self._health, self._throttle, self._notifier = Health(), Throttle(), Notifier()
         self._instance = secrets.token_hex(8)
         self._stop = asyncio.Event()
         self._signals: list[signal.Signals] = []
-        self._reloads = reloads
-        self._status = self._serving = f"serving on {config.host}:{opened.port}"
-        self._cluster = cluster
-        self._side: Side | None = None
-        self._sources: Sources | None = None
+        self._status = self._serving = f"serving on {self._config.host}:{resources.port}"
+        self._metrics: Metrics | None = None
+        cluster = self._cluster = join_cluster(self._config, process.owed_leases)
+        files = process.levels.reloadable()
+        if cluster is not None and cluster.tls_files:
+            files.append(Reloadable("certificate for etcd", cluster.tls_files, cluster.reload))
+        self._reloader = resources.access.reloader(*files)
 
     @property
     def stopped(self) -> bool:
-        """A signal ended it."""
         return self._stop.is_set()
 
-    async def run(self, *, first: bool) -> None:
-        """Stand by, if there are several servers, and serve.
-
-        Args:
-            first: of the process; then etcd has to be there.
-        """
-        _on_signals(self._stop, self._signals)
-        self._reloads.start()
-        self._side = self._open_side()
-        stored, lead = self._opened.stored, Lead()
-        if self._cluster is not None:
-            if first:
-                await self._cluster.check()
-            turn = await self._stand_by(self._cluster)
-            if turn is None:
-                return
-            stored, lead = turn
-        await self._serve(stored, lead)
-
-    async def close(self) -> None:
-        """Let go of what is left."""
-        self._reloads.stop()
-        if self._side is not None:
-            await self._side.close()
-        if self._cluster is not None:
-            await self._cluster.close()
-        for sock in self._opened.sockets:
-            sock.close()
+    async def run(self) -> bool:
+        """Return True if a signal ended the term, and False if leadership was lost."""
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self._notifier.stop_watchdog)
+            for sock in self._resources.sockets:
+                stack.callback(sock.close)
+            if self._cluster is not None:
+                stack.push_async_callback(self._cluster.close)
+            _on_signals(self._stop, self._signals)
+            if self._resources.http:
+                await self._start_http(stack)
+            self._reloader.start()
+            stack.callback(self._reloader.stop)
+            stack.enter_context(_on_hangup(self.reload))
+            if self._cluster is None:
+                await self._serve(self._resources.stored, Lead())
+            elif turn := await self._stand_by(self._cluster):
+                await self._serve(*turn)
+        return self.stopped
 
     async def _stand_by(self, cluster: "Cluster") -> tuple[Stored, Lead] | None:
-        """Until it is this server's turn; None if a signal came before that."""
-        opened = self._opened
+        """Wait to become the leader. Return None if a signal comes first."""
+        if not self._process.announced:
+            await cluster.check()  # later terms wait for etcd instead of failing
+        resources = self._resources
         standby = Standby(
             cluster,
-            opened.sockets,
-            opened.admission,
+            resources.sockets,
+            resources.admission,
             self._health,
-            self._lines.tell,
-            self._say_status,
-            tokens=opened.access.tokens,
-            certificate=opened.access.tls,
+            self._throttle.report,
+            self._set_status,
+            tokens=resources.access.tokens,
+            certificate=resources.access.tls,
         )
-        turn = asyncio.create_task(standby.turn(lambda: self._listens(0)))
+        turn = asyncio.create_task(standby.turn(lambda: self._announce(0)))
         await first_of(turn, self._stop.wait())
         won = not self.stopped
         if not won:
@@ -238,8 +163,8 @@ class Term:
         return turn.result() if won else None
 
     async def _serve(self, stored: Stored | None, lead: Lead) -> None:
-        """Until a signal comes, or another server leads."""
-        opened = self._opened
+        """Serve until a signal arrives or leadership is lost."""
+        resources = self._resources
         try:
             server = self._make_server(stored, lead)
         except UnreadableError as error:
@@ -248,20 +173,23 @@ class Term:
             stored.records.clear()  # the caller holds them for as long as the server runs
             server = self._make_server(salvaged, lead)
         identity = server.tables.identity
-        self._show(server, stored)
-        tls = opened.access.tls
+        if self._metrics is not None:
+            self._metrics.tables = server.tables
+            self._metrics.requests = lambda: server.requests
+            self._metrics.commits = None if stored is None else server.commits
+        tls = resources.access.tls
         acceptor = Acceptor(
-            opened.sockets, server.protocol, opened.admission, self._lines.tell,
+            resources.sockets, server.protocol, resources.admission, self._throttle.report,
             tls=None if tls is None else lambda: tls.context, behind=server.behind, busy=_BUSY,
         )  # fmt: skip
         acceptor.start()
         self._status = self._serving
-        self._listens(identity.epoch)
+        self._announce(identity.epoch)
         if self._cluster is not None:
             log.event("leading", address=self._cluster.address, epoch=identity.epoch)
         gc.collect()
         gc.set_threshold(GARBAGE_OBJECTS)
-        gc.freeze()  # what lives now lives for ever: full collections need not walk it
+        gc.freeze()  # these objects are permanent, so full collections can skip them
         await first_of(self._stop.wait(), lead.over.wait())
         if self.stopped:
             self._stopping()
@@ -273,12 +201,28 @@ class Term:
             await acceptor.close()
             await server.abandon()
 
-    def _listens(self, epoch: int) -> None:
-        """Clients are answered from now on, by this server or with the name of the one that leads (epoch 0)."""
+    def _announce(self, epoch: int) -> None:
+        """Announce that clients get answers. A standby, which only redirects them, has epoch 0."""
         self._health.started = True
-        self._ready(self._opened, epoch, self._instance)
+        if not self._process.announced:
+            self._process.announced = True
+            self._print_ready(epoch)
         self._notifier.ready(self._status)
         self._notifier.start_watchdog()
+
+    def _print_ready(self, epoch: int) -> None:
+        """Print the only line on stdout. Scripts wait for it, so its format is fixed."""
+        resources = self._resources
+        host, port = self._config.host, resources.port
+        if self._config.insecure_no_auth:
+            text = "no authentication: anyone who reaches this port can join and end runs"
+            log.event("insecure", "warning", host=host, port=port, text=text)
+        http_port = resources.http[0].getsockname()[1] if resources.http else "off"
+        sys.stdout.write(
+            f"READY host={host} port={port} http_port={http_port} instance={self._instance} "
+            f"epoch={epoch} state={resources.state}\n"
+        )
+        log.event("ready", host=host, port=port, instance=self._instance, epoch=epoch)
 
     def _stopping(self) -> None:
         log.event("signal", signal=self._signals[0].name)
@@ -286,70 +230,51 @@ class Term:
         self._notifier.stopping()
 
     def reload(self) -> None:
-        """Read the files again."""
         self._notifier.reloading()
-        self._reloads.request(self._reloaded)
+        self._reloader.request(self._reloaded)
 
     def _reloaded(self) -> None:
         if not self.stopped:
             self._notifier.ready(self._status)
 
-    def _say_status(self, text: str) -> None:
+    def _set_status(self, text: str) -> None:
         self._status = text
         self._notifier.status(text)
 
     def _make_server(self, stored: Stored | None, lead: Lead) -> Server:
-        config, opened = self._config, self._opened
-        tokens = opened.access.tokens
+        config, resources = self._config, self._resources
+        tokens = resources.access.tokens
         return Server(
-            config.settings(opened.state),
+            config.settings(resources.state),
             new_identity(self._instance, stored),
             StorePorts(config.host, *config.store_port_range()),
             tcpstore=config.tcpstore,
             gate=None if tokens is None else Gate(tokens),
-            admission=opened.admission,
+            admission=resources.admission,
             stored=stored,
             health=self._health,
             lead=lead,
-            lines=self._lines,
+            throttle=self._throttle,
         )
 
-    def _open_side(self) -> "Side | None":
-        """Health and metrics, if they are to be had: of a server without any runs, until it serves."""
-        config, opened = self._config, self._opened
-        if not opened.http:
-            return None
-        from rdzv_server.http.server import Side
+    async def _start_http(self, stack: contextlib.AsyncExitStack) -> None:
+        from rdzv_server.http.metrics import Metrics
+        from rdzv_server.http.server import HttpServer
 
-        nobody = Identity(version=f"rdzv {__version__}", instance=self._instance, epoch=0, key=b"")
-        self._sources = Sources(
-            tables=Coordinator(config.settings(opened.state), nobody).tables,
-            admission=opened.admission,
-            health=self._health,
-            requests=lambda: 0,
-            refusals=self._lines.told,
-            insecure=config.insecure_no_auth,
-            name_runs=config.metrics_runs,
-            storage=opened.state,
-            log_lost=log.lost,
-            log_trouble=log.trouble,
+        config, resources = self._config, self._resources
+        identity = Identity(f"rdzv {__version__}", self._instance, epoch=0, key=b"")
+        empty = Tables(config.settings(resources.state), identity)
+        self._metrics = Metrics(
+            config, empty, resources.admission, self._health, self._throttle.counts
         )
-        side = Side(opened.http, self._sources, self._lines.tell, most=opened.http_most)
-        side.start()
-        return side
-
-    def _show(self, server: Server, stored: Stored | None) -> None:
-        """The numbers of a server that serves."""
-        if self._sources is not None:
-            self._sources.tables = server.tables
-            self._sources.requests = lambda: server.requests
-            self._sources.commits = None if stored is None else server.commits
+        server = HttpServer(self._metrics, self._throttle.report, resources.http_limit)
+        stack.push_async_callback(server.close)
+        await server.start(resources.http)
 
 
 @contextlib.contextmanager
 def _on_hangup(reload: Callable[[], None]) -> Iterator[None]:
-    """The loop's own handlers will not do: when it closes, it restores the default, and SIGHUP would kill a server
-    that is about to stand by again."""
+    """Handle SIGHUP without the loop, which would restore the fatal default between two terms."""
     running = asyncio.get_running_loop()
     before = signal.signal(signal.SIGHUP, lambda *_: running.call_soon_threadsafe(reload))
     signal.siginterrupt(signal.SIGHUP, False)
@@ -359,12 +284,12 @@ def _on_hangup(reload: Callable[[], None]) -> Iterator[None]:
         signal.signal(signal.SIGHUP, before)
 
 
-def _on_signals(stop: asyncio.Event, came: list[signal.Signals]) -> None:
+def _on_signals(stop: asyncio.Event, received: list[signal.Signals]) -> None:
     running = asyncio.get_running_loop()
 
     def on_signal(number: signal.Signals) -> None:
-        came.append(number)
-        if len(came) > 1:
+        received.append(number)
+        if len(received) > 1:
             log.event("killed", "warning", signal=number.name)
             _exit_now()
         stop.set()
@@ -377,26 +302,3 @@ def _exit_now() -> None:
     log.drain(LAST_LINE_S)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.raise_signal(signal.SIGTERM)
-
-
-def serve(config: Config) -> int:
-    """Run the server until a signal ends it.
-
-    A server of a cluster that led and does not any more begins anew, with nothing of what it was: as if it had
-    just been started.
-
-    Returns:
-        Exit code: 0 after an orderly shutdown.
-
-    Raises:
-        ListenError, AccessError, StorageError, LevelError: it cannot start; see `Opened` and `Levels`.
-        ImportError: uvloop was asked for by name and is missing.
-    """
-    levels = Levels(config)
-    name = pick(config.loop)
-    if name == "asyncio" and config.loop == "auto":
-        log.event("uvloop_missing", text="running on asyncio's own loop")
-    process = Process(config, levels)
-    while (code := run(process.serve(Resources(config)), name)) is None:
-        gc.unfreeze()
-    return code

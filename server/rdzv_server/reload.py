@@ -1,13 +1,7 @@
-"""Tokens and certificates are taken anew when their files change, or on SIGHUP.
+"""Reloads tokens, certificates and the log level on SIGHUP, or when their files change.
 
-Secrets that an orchestrator mounts are exchanged without any signal, so the files are looked at as well.
-What cannot be read is logged, and what was there before stays in force.
-A thread reads the files, because their disk may hang.
-
-The level of the log, from a file that may change while the server runs.
-
-Neither flags nor the environment of a process can be changed from outside; a file can, and SIGHUP makes the server read
-it again, as it does with tokens and certificates.
+The files are polled because orchestrators replace mounted secrets without a signal. A thread reads
+them, because their disk may hang. A bad file is logged, and the previous value stays in force.
 """
 
 import asyncio
@@ -19,40 +13,40 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from rdzv_proto import files as small_file
+from rdzv_proto import files
 from rdzv_proto.text import visible
 from rdzv_server import log
 from rdzv_server.config import Config
 
-LOOK_S = 30.0
-"""Between two looks at the files: a token that must go should be gone within a minute."""
+POLL_S = 30.0
+"""A revoked token should stop working within a minute."""
 
 HANG_S = 5.0
-"""Reading a few small files takes milliseconds, even over a network. After this long the log says that it hangs."""
+"""A few small files take milliseconds to read. After this long, the log reports a hang."""
 
-_KEPT = "what was there before stays in force"
+BYTES_MAX = 64
+"""A level is one word. The rest of a wrong file need not be read or logged."""
 
-_Seen = tuple[tuple[int, int, int] | None, ...]
+_KEPT = "the previous value stays in force"
+
+_Stamps = tuple[tuple[int, int, int] | None, ...]
 
 
 @dataclass
 class Reloadable:
-    """Something that was read from files."""
+    """A setting that comes from files."""
 
     what: str
     paths: Sequence[Path]
     reload: Callable[[], None]
-    """Raises ValueError, with a text for the operator, and changes nothing then. It runs beside the event loop,
-    so it puts what it read in force with one assignment."""
-    seen: _Seen = ()
-
-
-class Reloads:
-    """Keeps several of them current.
-
-    Args:
-        items: what to keep.
+    """It runs in a thread, so it must apply the new value with a single assignment. On failure it
+    changes nothing and raises `ValueError` with a text for the operator.
     """
+    stamps: _Stamps = ()
+
+
+class Reloader:
+    """Polls the files of several settings and reloads them."""
 
     def __init__(self, items: Sequence[Reloadable]) -> None:
         self._items = list(items)
@@ -60,37 +54,33 @@ class Reloads:
         self._reading = self._stopped = False
         self._requested: Callable[[], None] | None = None
         for item in self._items:
-            item.seen = _look(item.paths)
+            item.stamps = _stamps(item.paths)
 
     def start(self) -> None:
-        """Look at the files from now on."""
         if self._items:
-            self._after(LOOK_S, self._read)
+            self._after(POLL_S, self._read)
 
     def stop(self) -> None:
-        """Look no more."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
 
     def request(self, done: Callable[[], None]) -> None:
-        """Have everything read again (SIGHUP), and call `done` after that. Requests that pile up count as one."""
+        """Reload everything, then call `done`. Requests that pile up count as one."""
         self._requested = done
         if not self._reading:
             self._read()
 
-    def all(self) -> None:
-        """Take everything anew. It blocks."""
+    def reload_all(self) -> None:
         _reload(self._items)
 
-    def changed(self) -> None:
-        """Take anew what has changed. It blocks."""
-        _reload([item for item in self._items if _look(item.paths) != item.seen])
+    def reload_changed(self) -> None:
+        _reload([item for item in self._items if _stamps(item.paths) != item.stamps])
 
     def _read(self) -> None:
         loop = asyncio.get_running_loop()
         done, self._requested = self._requested, None
-        read = self.changed if done is None else self.all
+        read = self.reload_changed if done is None else self.reload_all
 
         def work() -> None:
             try:
@@ -111,14 +101,14 @@ class Reloads:
         if done is not None:
             done()
         if self._requested is None:
-            self._after(LOOK_S, self._read)
+            self._after(POLL_S, self._read)
         else:
             self._read()
 
     def _hangs(self) -> None:
-        files = ", ".join(str(path) for item in self._items for path in item.paths)
+        names = ", ".join(str(path) for item in self._items for path in item.paths)
         reason = f"reading has not finished after {HANG_S:g} s: check the disk of these files"
-        log.event("reload_failed", "error", reason=reason, files=files, text=_KEPT)
+        log.event("reload_failed", "error", reason=reason, files=names, text=_KEPT)
 
     def _after(self, delay_s: float, action: Callable[[], None]) -> None:
         if self._timer is not None:
@@ -127,20 +117,20 @@ class Reloads:
 
 
 def _reload(items: Sequence[Reloadable]) -> None:
-    """The lines come last: whoever reads one of them can rely on all files being in force."""
+    """Log only at the end, so that a reader of any line can rely on all files being in force."""
     for item, reason in [(item, _try(item)) for item in items]:
-        files = ", ".join(str(path) for path in item.paths)
+        names = ", ".join(str(path) for path in item.paths)
         if reason is None:
-            log.event("reloaded", what=item.what, files=files)
+            log.event("reloaded", what=item.what, files=names)
         else:
             log.event(
-                "reload_failed", "error", what=item.what, reason=reason, files=files, text=_KEPT
+                "reload_failed", "error", what=item.what, reason=reason, files=names, text=_KEPT
             )
 
 
 def _try(item: Reloadable) -> str | None:
     """Reload one item. Return the reason if that fails."""
-    item.seen = _look(item.paths)
+    item.stamps = _stamps(item.paths)
     try:
         item.reload()
     except ValueError as error:
@@ -148,7 +138,7 @@ def _try(item: Reloadable) -> str | None:
     return None
 
 
-def _look(paths: Sequence[Path]) -> _Seen:
+def _stamps(paths: Sequence[Path]) -> _Stamps:
     return tuple(_stamp(path) for path in paths)
 
 
@@ -160,26 +150,15 @@ def _stamp(path: Path) -> tuple[int, int, int] | None:
     return found.st_mtime_ns, found.st_ino, found.st_size
 
 
-BYTES_MAX = 64
-"""A level is one word; more of a wrong file need not be read, nor repeated in the log."""
-
-
 class LevelError(Exception):
-    """The file cannot be used; the text is for the operator."""
+    """The log level file is unusable at startup."""
 
 
-class Levels:
-    """Keeps the log at the level that the configuration names.
-
-    Args:
-        config: of the server. Its `log_level` counts where there is no file, or nothing in it.
-
-    Raises:
-        LevelError: what is in the file is no level, or it cannot be read.
-    """
+class LogLevel:
+    """Sets up the log. The level comes from `--log-level-file`, or else from `--log-level`."""
 
     def __init__(self, config: Config) -> None:
-        self._otherwise = config.log_level
+        self._default = config.log_level
         self._path = Path(config.log_level_file) if config.log_level_file else None
         try:
             level = self._wanted()
@@ -188,17 +167,12 @@ class Levels:
         log.set_up(config.log_format, level)
 
     def reloadable(self) -> list[Reloadable]:
-        """What keeps it current; empty if there is no file."""
         if self._path is None:
             return []
         return [Reloadable("log level", [self._path], self.reload)]
 
     def reload(self) -> None:
-        """Read the file again. The change is told at whichever of both levels lets the line through.
-
-        Raises:
-            ValueError: it is no level. That of before stays.
-        """
+        """Read the file again. A change is logged under the more verbose of the two levels."""
         was, now = log.level(), self._wanted()
         if was == now:
             return
@@ -211,19 +185,18 @@ class Levels:
     def _wanted(self) -> str:
         text = "" if self._path is None else _read(self._path)
         if not text:
-            return self._otherwise
+            return self._default
         if text.lower() not in log.LEVELS:
             shown = visible(text, BYTES_MAX)
             raise ValueError(
-                f"log level file {self._path}: {shown!r} is no level; it must be {', '.join(log.LEVELS)}"
+                f"log level file {self._path}: {shown!r} is not a level; it must be {', '.join(log.LEVELS)}"
             )
         return text.lower()
 
 
 def _read(path: Path) -> str:
-    """What is in the file; empty if there is none."""
     try:
-        content, mode = small_file.read(path, BYTES_MAX)
+        content, mode = files.read(path, BYTES_MAX)
     except FileNotFoundError:
         return ""
     except OSError as error:

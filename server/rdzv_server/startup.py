@@ -1,11 +1,4 @@
-"""Opening what the server keeps its state in, as the configuration names it.
-
-Where the HTTP side listens, and whether it can: what `--http-port` and `--http-host` mean.
-
-Everything that a start may fail for, opened before anything runs.
-
-Who may come in, as the configuration names it: tokens and certificates.
-"""
+"""Opens everything that a start can fail on: credentials, stored state and ports."""
 
 import os
 import resource
@@ -13,7 +6,6 @@ import secrets
 import socket
 import time
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,11 +15,11 @@ from rdzv_server import log
 from rdzv_server.config import OFF, Config
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.settings import Identity
-from rdzv_server.log import say_migrated
-from rdzv_server.net.admission import Admission, capacity, connections_max
+from rdzv_server.log import log_migration
+from rdzv_server.net.admission import Admission, capacity
 from rdzv_server.net.auth import TokenBook
 from rdzv_server.net.listen import ListenError, bind, listeners
-from rdzv_server.reload import Reloadable, Reloads
+from rdzv_server.reload import Reloadable, Reloader
 from rdzv_server.storage.base import StorageError, Stored
 from rdzv_server.storage.sqlite.files import refuse_network
 from rdzv_server.storage.sqlite.repair import repair
@@ -37,20 +29,19 @@ from rdzv_server.tls import ServerTls
 if TYPE_CHECKING:
     from rdzv_server.storage.etcd.cluster import Cluster
 
+HTTP_CONNECTIONS_MAX = 64
+"""Probes and scrapes take milliseconds, so this is plenty."""
+
+_FALLBACK_CAUSES = ("access", "network", "unsupported")
+"""For these causes, state falls back from the default directory to memory."""
+
 
 class AccessError(Exception):
-    """A token file or certificate cannot be used; the text is for the operator."""
+    """A token file or certificate is unusable at startup."""
 
 
 class ServerAccess:
-    """Who may come in: tokens and certificates, as the configuration names them.
-
-    Args:
-        config: of the server.
-
-    Raises:
-        AccessError
-    """
+    """The tokens and the certificate that the configuration names."""
 
     def __init__(self, config: Config) -> None:
         self.tokens: TokenBook | None = None
@@ -64,26 +55,18 @@ class ServerAccess:
         except ValueError as error:
             raise AccessError(str(error)) from None
 
-    def reloads(self, *more: Reloadable) -> Reloads:
-        """What keeps them current, and what else is read from files."""
+    def reloader(self, *more: Reloadable) -> Reloader:
+        """Return a reloader for the credentials and the given settings."""
         items = list(more)
         if self.tokens is not None:
             items.append(Reloadable("tokens", [self.tokens.path], self.tokens.reload))
         if self.tls is not None:
             items.append(Reloadable("certificate", self.tls.paths, self.tls.reload))
-        return Reloads(items)
-
-
-_NOT_HERE = ("access", "network", "unsupported")
-"""Why a place that nobody named is not used."""
+        return Reloader(items)
 
 
 def open_stored(config: Config) -> Stored | None:
-    """What the configuration names, or the usual place; None: state ends with the process.
-
-    Raises:
-        StorageError: it cannot be used; the text is for the operator.
-    """
+    """Open the SQLite database. Return None if state is kept in memory or in etcd."""
     path = config.state_path()
     if path is not None:
         return _open(path, config)
@@ -91,13 +74,13 @@ def open_stored(config: Config) -> Stored | None:
     if path is None:
         if not config.state:
             log.event(
-                "state_in_memory", "warning", text="a free port is another one after a restart"
+                "state_in_memory", "warning", text="with --port 0, state is not kept by default"
             )
         return None
     try:
         return _open(path, config)
     except StorageError as error:
-        if error.cause not in _NOT_HERE:
+        if error.cause not in _FALLBACK_CAUSES:
             raise
         text = f"{error}; a restart of the server will end all generations (--data-dir names another place)"
         log.event("state_in_memory", "warning", text=text)
@@ -171,45 +154,22 @@ def _open(path: Path, config: Config) -> Stored:
     store = SqliteStore(path, force_network_fs=config.force_network_fs)
     try:
         stored = Stored(store, store.load(), str(path), full=store.full)
-        say_migrated(store.migrated, len(stored.records))
+        log_migration(store.migrated, len(stored.records))
         return stored
     except BaseException:
         store.close()
         raise
 
 
-NEEDS = ("aiohttp", "prometheus_client")
-"""Packages of the extra `http`."""
-
-
-def open_sockets(text: str, host: str, main_port: int) -> list[socket.socket]:
-    """Bound and listening sockets; none if there is to be no HTTP side.
-
-    Args:
-        text: `--http-port`. Empty: one above the main port, or none where that cannot be.
-        host: name or address.
-        main_port: as it was asked for; 0 stands for any, and so does the default then.
-
-    Raises:
-        ListenError: it was asked for and cannot be had; or the port is in use.
-    """
-    from rdzv_server import log
-
-    if text == OFF:
+def http_sockets(config: Config) -> list[socket.socket]:
+    """Return the listening sockets of the HTTP port, or none if it is off."""
+    if config.http_port == OFF:
         return []
-    missing = [name for name in NEEDS if find_spec(name) is None]
-    if missing and text:
-        raise ListenError(
-            f'--http-port {text} needs the extra "http": pip install "rdzv[server,http]"'
-        )
-    if missing:
-        why = f'without the extra "http" there is no /healthz, /readyz and /metrics: {missing[0]} is missing'
-        log.event("http_off", text=why)
+    host = config.http_host or config.host
+    port = int(config.http_port) if config.http_port else config.port and config.port + 1
+    if port > 65535:
+        log.event("http_off", text="there is no port above 65535; choose one with --http-port")
         return []
-    if not text and main_port == 65535:
-        log.event("http_off", text="there is no port above 65535; --http-port can name one")
-        return []
-    port = int(text) if text else main_port and main_port + 1
     try:
         return bind(host, port)
     except OSError as error:
@@ -220,16 +180,7 @@ def open_sockets(text: str, host: str, main_port: int) -> list[socket.socket]:
 
 
 class Resources:
-    """What a server needs from outside.
-
-    Args:
-        config: of the server.
-
-    Raises:
-        ListenError: an address cannot be listened on.
-        AccessError: a token file or certificate cannot be used.
-        StorageError: the state cannot be read.
-    """
+    """The files and sockets of one term. Raises `AccessError`, `StorageError` or `ListenError`."""
 
     def __init__(self, config: Config) -> None:
         self.access = ServerAccess(config)
@@ -238,19 +189,23 @@ class Resources:
         self.state = (
             "etcd" if named else "memory" if self.stored is None else self.stored.store.name
         )
-        """Where state is kept, for people."""
         self.sockets = listeners(config.host, config.port)
-        self.http = open_sockets(config.http_port, config.http_host or config.host, config.port)
+        self.http = http_sockets(config)
         if self.http:
-            import rdzv_server.http.server  # noqa: F401 (a quarter of a second: a stall, in the loop)
-        most = capacity(_raise_nofile())
-        self.http_most = connections_max(most) if self.http else 0
-        self.admission = Admission(max(1, most - self.http_most))
+            import rdzv_server.http.server  # noqa: F401 (loading it later would stall the loop)
+        total = capacity(_raise_nofile())
+        self.http_limit = http_limit(total) if self.http else 0
+        self.admission = Admission(max(1, total - self.http_limit))
         self.port: int = self.sockets[0].getsockname()[1]
 
 
+def http_limit(total: int) -> int:
+    """Return the HTTP port's share of all connections. The main port gets the rest."""
+    return max(1, min(HTTP_CONNECTIONS_MAX, total // 16))
+
+
 def _raise_nofile() -> int:
-    """Each node costs a descriptor: take all that the hard limit gives. Returns the limit."""
+    """Raise the limit on open files as far as allowed and return it. Each node needs one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -258,26 +213,13 @@ def _raise_nofile() -> int:
     return hard
 
 
-def join_cluster(config: "Config", owed: set[str]) -> "Cluster | None":
-    """This server's part in the cluster that the configuration names; None: it is alone.
-
-    Args:
-        config: of the server.
-        owed: what this process still owes etcd; see `Cluster`.
-
-    Raises:
-        StorageError: what etcd needs is not installed, or a file cannot be used.
-    """
+def join_cluster(config: Config, owed: set[str]) -> "Cluster | None":
+    """Connect to the cluster, if one is configured. See `Election` for `owed`."""
     found = config.etcd_place()
     if found is None:
         return None
-    try:
-        from rdzv_server.storage.etcd.cluster import Cluster
-    except ModuleNotFoundError as error:
-        if error.name != "aiohttp":
-            raise
-        text = '--state etcd:// needs the extra "http": pip install "rdzv[server,http]"'
-        raise StorageError(text, "unsupported") from None
+    from rdzv_server.storage.etcd.cluster import Cluster  # aiohttp is slow to load
+
     return Cluster(
         found, config.etcd_credentials(),
         address=config.address(), lease_s=config.leader_lease_s, name=config.cluster_id,

@@ -1,7 +1,7 @@
-"""Tells systemd how the server is: sd_notify(3), and the watchdog.
+"""Reports the server's state to systemd with sd_notify(3), and pings its watchdog.
 
-The watchdog's ping comes from the event loop: a loop that hangs does not send it, and systemd starts the
-server anew. Nothing here raises, and without systemd nothing is done.
+The event loop sends the pings, so systemd restarts a server whose loop hangs. Nothing here raises,
+and without systemd nothing happens.
 """
 
 import asyncio
@@ -18,11 +18,7 @@ STATUS_CHARS_MAX = 256
 
 
 class Notifier:
-    """Says it to the socket that systemd named.
-
-    Args:
-        environment: NOTIFY_SOCKET, WATCHDOG_USEC and WATCHDOG_PID of it.
-    """
+    """A client for systemd's notification socket."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         path = environment.get("NOTIFY_SOCKET", "")
@@ -31,23 +27,19 @@ class Notifier:
         self._timer: asyncio.TimerHandle | None = None
 
     def ready(self, status: str) -> None:
-        """It listens; also the end of a reload."""
+        """Report that the start or a reload is complete."""
         self._send("READY=1", f"STATUS={_line(status)}")
 
     def status(self, text: str) -> None:
-        """For people."""
         self._send(f"STATUS={_line(text)}")
 
     def reloading(self) -> None:
-        """Files are read again, until `ready`."""
         self._send("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self) -> None:
-        """It shuts down."""
         self._send("STOPPING=1", "STATUS=shutting down")
 
     def start_watchdog(self) -> None:
-        """Ping from now on, from the running loop, if systemd wants it: twice in its time."""
         self.stop_watchdog()
         if self._ping_s:
             self._send("WATCHDOG=1")
@@ -55,7 +47,6 @@ class Notifier:
             self._timer = loop.call_later(self._ping_s, self.start_watchdog)
 
     def stop_watchdog(self) -> None:
-        """Ping no more."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -63,7 +54,7 @@ class Notifier:
     def _send(self, *lines: str) -> None:
         if not self._address:
             return
-        # A path may be too long, or no path at all; a full socket must not hold up the loop.
+        # The path may be invalid, and a full socket must not block the loop.
         with contextlib.suppress(OSError, ValueError):
             kind = socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
             with socket.socket(socket.AF_UNIX, kind) as sock:
@@ -71,12 +62,12 @@ class Notifier:
 
 
 def _line(text: str) -> str:
-    """On one line, or it could say something else to systemd."""
+    """Escape newlines, which would start another command."""
     return visible(text, STATUS_CHARS_MAX)
 
 
 def _ping_s(environment: Mapping[str, str]) -> float:
-    """Half of the watchdog's time; 0 if there is none, or it is meant for another process."""
+    """Return half the watchdog's timeout, or 0 if this process has no watchdog."""
     usec, pid = environment.get("WATCHDOG_USEC", ""), environment.get("WATCHDOG_PID", "")
     if not usec.isascii() or not usec.isdigit() or pid not in ("", str(os.getpid())):
         return 0.0

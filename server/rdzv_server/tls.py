@@ -1,7 +1,4 @@
-"""TLS of the main port: TLS 1.3 only, certificates that can be exchanged while the server runs.
-
-Private keys of this server, as TLS takes them: at its own ports, and towards etcd.
-"""
+"""TLS 1.3 for the main port, with certificates that can be replaced while the server runs."""
 
 import os
 import ssl
@@ -12,17 +9,7 @@ from rdzv_proto.auth import certificate_digest, check_private
 
 
 def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
-    """Take a certificate and its key.
-
-    Args:
-        context: to take it into.
-        cert: its chain.
-        key: its private key; None: it is in the file of the certificate.
-
-    Raises:
-        ValueError: others can read the key, or it is encrypted.
-        OSError, ssl.SSLError: it cannot be used.
-    """
+    """Load a certificate and its key. Raise `ValueError` if the key is not private or is encrypted."""
     holds = key or cert
     check_private(os.stat(holds).st_mode, "it holds the key", str(holds))
     context.load_cert_chain(cert, key, password=_no_password)
@@ -40,39 +27,28 @@ class TlsContext(ssl.SSLContext):
 
 
 class ServerTls:
-    """Certificate, key, and who must have a certificate as well.
+    """The server's TLS context. Loading raises `ValueError` if a file is unusable.
 
-    Args:
-        cert: chain in PEM, the server's own certificate first.
-        key: its private key in PEM; None if it is in `cert`.
-        client_ca: authorities in PEM whose certificates clients must have; None: they need none.
-
-    Raises:
-        ValueError: a file cannot be read, or they do not belong together.
+    Without `key`, the key is in the certificate's file. With `client_ca`, clients need
+    certificates.
     """
 
     def __init__(self, cert: Path, key: Path | None, client_ca: Path | None) -> None:
         self.cert, self.key, self.client_ca = cert, key, client_ca
         self.context = self._load()
-        """For the next connection."""
 
     @property
     def paths(self) -> list[Path]:
-        """Files whose change is a new certificate."""
         return [path for path in (self.cert, self.key, self.client_ca) if path is not None]
 
     def reload(self) -> None:
-        """Take what the files hold now, for connections from now on.
-
-        Raises:
-            ValueError: as at the start; the certificate of before stays in use.
-        """
+        """Use the current files for new connections. On failure the old certificate stays."""
         self.context = self._load()
 
     def _load(self) -> TlsContext:
         context = TlsContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # A ticket would let a certificate in for hours after it expired or its authority was removed.
+        # A ticket would admit a client for hours after its certificate became invalid.
         context.num_tickets = 0
         context.options |= ssl.OP_NO_RENEGOTIATION
         what, path = "certificate", self.cert
@@ -94,14 +70,16 @@ class ServerTls:
 
 
 def own_digest(ssl_object: Any) -> bytes:
-    """Of the server's certificate on one connection; empty without TLS."""
+    """Return the digest of the server's certificate on a connection. It is empty without TLS."""
     context = getattr(ssl_object, "context", None)
     return context.digest if isinstance(context, TlsContext) else b""
 
 
 def peer_names(ssl_object: Any) -> tuple[str, ...] | None:
-    """Whom the client's certificate is for: its DNS, address and URI names, or its common name if it has
-    none of these. None if no certificate was asked for."""
+    """Return the names in the client's certificate, or None if none was required.
+
+    The common name counts only if there are no DNS, address or URI names.
+    """
     if ssl_object is None or ssl_object.context.verify_mode is not ssl.CERT_REQUIRED:
         return None
     found = ssl_object.getpeercert() or {}

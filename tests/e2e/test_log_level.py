@@ -38,8 +38,8 @@ def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_p
 
     path.write_text("loud\n")
     line = server.reload("reload_failed")
-    assert f"log level file {path}: 'loud' is no level" in line
-    assert "what was there before stays in force" in line
+    assert f"log level file {path}: 'loud' is not a level" in line
+    assert "the previous value stays in force" in line
     assert server.run("levels") is not None, "it keeps serving"
 
     path.unlink()
@@ -55,5 +55,5 @@ def test_an_unknown_level_prevents_the_start(tmp_path: Path, given: str) -> None
     flags = ["--log-level-file", str(path)] if given == "flag" else []
     variables = {} if flags else {"RDZV_LOG_LEVEL_FILE": str(path)}
     assert refusal(*flags, **variables) == (
-        f"rdzv-server: log level file {path}: 'verbose' is no level; it must be debug, info, warning, error\n"
+        f"rdzv-server: log level file {path}: 'verbose' is not a level; it must be debug, info, warning, error\n"
     )

@@ -229,7 +229,7 @@ print(s.recv(4) or 'closed')
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        (("--tcpstore",), "--tcpstore goes not together with --token-file"),
+        (("--tcpstore",), "--tcpstore cannot be combined with --token-file"),
         (("--insecure-no-auth",), "contradict each other"),
         (("--tls-key", "k"), "need --tls-cert"),
     ],

@@ -1,6 +1,4 @@
-"""The HTTP side: health and metrics on a port of their own, read-only.
+"""Health checks and metrics on a separate, read-only port.
 
-`side` starts and stops it, `door` takes connections within limits, `pages` answers requests, `metrics`
-renders numbers. Those four need the extra `http` (aiohttp, prometheus-client). `health`, `numbers` and
-`buckets` need nothing: the server keeps them whether or not anybody can ask for them.
+The server imports this package only when it needs it, because aiohttp takes 0.25 s to load.
 """

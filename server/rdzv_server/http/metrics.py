@@ -1,137 +1,206 @@
-"""Numbers as Prometheus reads them: names, help texts, labels. Rendered in a thread of its own.
+"""The Prometheus metrics. They are read between two steps of the core and rendered in a thread.
 
-Names end in their unit, counters in `_total`. Labels are closed lists, but for a run's name when asked for.
-
-How late the event loop is: whether anything holds it up.
+They add no work to a request, because the server keeps these numbers anyway. Label values come from
+fixed lists, so a client cannot create a series. Runs are named only if the operator asks for it, and
+nodes, keys and secrets never are.
 """
 
 import asyncio
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
     HistogramMetricFamily,
     Metric,
 )
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
-from prometheus_client.registry import Collector
+from prometheus_client.registry import Collector, CollectorRegistry
 
-from rdzv_server.health import STATES, Histogram
-from rdzv_server.http.snapshot import RunNumbers, Snapshot
+from rdzv_server import log
+from rdzv_server.config import Config
+from rdzv_server.core.state.runs import Phase
+from rdzv_server.core.state.tables import Tables
+from rdzv_server.health import LAG_S, STATES, CommitStats, Health, Histogram
+from rdzv_server.net.admission import Admission
 
-EVERY_S = 0.25
-"""Four wake-ups a second cost nothing measurable, and meet any hold-up of a quarter of a second."""
+LAG_INTERVAL_S = 0.25
+"""Four timers a second cost nothing measurable, and catch every delay of this length."""
+
+CACHE_S = 1.0
+"""A page is reused this long, so any number of scrapers costs a few milliseconds per second."""
+
+RUNS_NAMED_MAX = 100
+"""Scrapers keep every series, so only the oldest runs are named. The rest count as `other`."""
+
+OTHER = "other"
+
+PHASES = (*(phase.value for phase in Phase), "idle")
+"""An idle run has keys, but no node has joined it."""
+
+ENDS = (
+    "lost", "failed", "drained", "rejoined", "replaced", "scale_up", "closed", "finished",
+    "server_restarted",
+)  # fmt: skip
+"""The ways in which a generation can end (`rdzv_proto.messages.Ended`)."""
+
+REFUSALS = (
+    "foreign_protocol", "version_refused", "malformed_request", "frame_too_large", "half_frame",
+    "slow_reader", "auth_failed", "handshake_failed",
+)  # fmt: skip
+"""The log events for refused input."""
 
 
-class Lag:
-    """Sets a timer again and again, and looks how late it fires.
+@dataclass
+class Metrics:
+    """Produces the metrics page. A standby has empty tables until it becomes the leader."""
 
-    Args:
-        seen: where that is counted.
-    """
+    config: Config
+    tables: Tables
+    admission: Admission
+    health: Health
+    event_counts: Mapping[str, int]
+    requests: Callable[[], int] = lambda: 0
+    commits: CommitStats | None = None
 
-    def __init__(self, seen: Histogram) -> None:
-        self._seen = seen
+    def __post_init__(self) -> None:
+        self.lag = Histogram(LAG_S)
         self._timer: asyncio.TimerHandle | None = None
-        self._due_at = 0.0
-
-    def start(self) -> None:
-        """From now on, on the running loop."""
-        loop = asyncio.get_running_loop()
-        self._due_at = loop.time() + EVERY_S
-        self._timer = loop.call_at(self._due_at, self._fired, loop)
-
-    def stop(self) -> None:
-        """Not any more."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _fired(self, loop: asyncio.AbstractEventLoop) -> None:
-        # uvloop's clock has whole milliseconds, and its timers fire up to one of them early.
-        self._seen.observe(max(0.0, loop.time() - self._due_at))
-        self.start()
-
-
-CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
-"""Every Prometheus and every agent that imitates one reads this form."""
-
-FRESH_S = 1.0
-"""Who asks within a second of somebody else gets the same page: however many ask, rendering takes a few
-milliseconds a second. Prometheus asks every 15 to 60 s."""
-
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-
-
-class _Page(Collector):
-    """One snapshot, for one rendering."""
-
-    def __init__(self, snapshot: Snapshot) -> None:
-        self._snapshot = snapshot
-
-    def collect(self) -> Iterator[Metric]:
-        """All families."""
-        yield from _server(self._snapshot)
-        yield from _process()
-        yield from _connections(self._snapshot)
-        yield from _runs(self._snapshot)
-        yield from _named(self._snapshot.named)
-        yield from _work(self._snapshot)
-        yield from _storage(self._snapshot)
-
-
-def render(snapshot: Snapshot) -> bytes:
-    """The page, from a registry of its own: the global one holds what other libraries put there."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Page(snapshot))
-    return generate_latest(registry)
-
-
-class Renderer:
-    """Makes pages off the loop, one at a time and at most one each `FRESH_S`.
-
-    Args:
-        take: reads the numbers; called in the thread of the loop.
-        clock: monotonic seconds.
-    """
-
-    def __init__(
-        self, take: Callable[[], Snapshot], clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._take = take
-        self._clock = clock
         self._thread = ThreadPoolExecutor(1, "rdzv-metrics")
         self._page: asyncio.Future[bytes] | None = None
-        self._made_at = 0.0
+        self._collected_at = 0.0
 
-    async def page(self) -> bytes:
-        """The present page. All who wait for one share it.
+    def start(self) -> None:
+        """Keep measuring how late the event loop runs a timer."""
+        loop = asyncio.get_running_loop()
+        due_at = loop.time() + LAG_INTERVAL_S
 
-        Raises:
-            RuntimeError: it is closed.
-        """
-        now = self._clock()
-        if self._page is None or now - self._made_at >= FRESH_S or _failed(self._page):
-            self._made_at = now
-            loop = asyncio.get_running_loop()
-            self._page = loop.run_in_executor(self._thread, render, self._take())
-        return await asyncio.shield(self._page)  # who goes away must not take it from the others
+        def measure() -> None:
+            self.lag.observe(max(0.0, loop.time() - due_at))  # uvloop can be 1 ms early
+            self.start()
+
+        self._timer = loop.call_at(due_at, measure)
 
     def close(self) -> None:
-        """Render nothing any more. A page that is being made is finished."""
-        self._thread.shutdown(wait=True, cancel_futures=True)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._thread.shutdown(cancel_futures=True)
+
+    async def page(self) -> bytes:
+        """Return the current page. Callers share it, so one that is cancelled must not cancel it."""
+        loop, page = asyncio.get_running_loop(), self._page
+        expired = loop.time() - self._collected_at >= CACHE_S
+        if page is None or expired or (page.done() and page.exception()):
+            self._collected_at = loop.time()
+            page = self._page = loop.run_in_executor(self._thread, render, self.collect())
+        return await asyncio.shield(page)
+
+    def collect(self) -> list[Metric]:
+        return [*self._server(), *self._connections(), *self._runs(), *self._work()]
+
+    def _server(self) -> Iterator[Metric]:
+        tables, identity, clock = self.tables, self.tables.identity, self.tables.clock
+        labels = ("version", "instance", "storage")
+        info = GaugeMetricFamily("rdzv_info", "Describes this server; always 1.", labels=labels)
+        version = identity.version.removeprefix("rdzv ")
+        info.add_metric((version, identity.instance, tables.settings.state), 1)
+        yield info
+        yield _gauge(
+            "rdzv_epoch", "The state's epoch; it changes if state is lost.", identity.epoch
+        )
+        running_s = 0.0 if tables.started_at is None else tables.t - tables.started_at
+        yield _gauge("rdzv_uptime_seconds", "Time since the start.", running_s + clock.stalled_s)
+        yield _gauge("rdzv_insecure", "1 with --insecure-no-auth.", self.config.insecure_no_auth)
+        states = {state: state == self.health.state for state in STATES}
+        yield _gauges("rdzv_state", "1 for the server's current state.", "state", states)
+        yield _histogram("rdzv_loop_lag_seconds", "How late the event loop ran a timer.", self.lag)
+        yield _counter("rdzv_stalls_total", "Times that the whole server paused.", clock.stalls)
+        yield _counter("rdzv_stalled_seconds_total", "Time lost in stalls.", clock.stalled_s)
+        yield _counter("rdzv_log_lines_lost_total", "Log lines that were not written.", log.lost())
+        yield _gauge("rdzv_log_failing", "1 while logging fails or blocks.", bool(log.trouble()))
+
+    def _connections(self) -> Iterator[Metric]:
+        admission, tables = self.admission, self.tables
+        yield _gauge("rdzv_connections", "Open connections and store ports.", admission.connections)
+        yield _gauge("rdzv_connections_limit", "The connection limit.", admission.connections_max)
+        yield _gauge("rdzv_openings", "Connections without a valid hello yet.", admission.openings)
+        yield _counter(
+            "rdzv_openings_evicted_total", "Openings cut to make room.", admission.evicted
+        )
+        yield _counter(
+            "rdzv_turned_away_total", "Connections refused at the limit.", admission.turned_away
+        )
+        yield _gauge("rdzv_sessions", "Nodes and workers, connected or not.", len(tables.sessions))
+        yield _counter("rdzv_auth_denied_total", "Failed authentications.", tables.denied)
+        refusals = {event: self.event_counts.get(event, 0) for event in REFUSALS}
+        yield _counters("rdzv_refused_total", "Refused input, by log event.", "event", refusals)
+
+    def _runs(self) -> Iterator[Metric]:
+        phases = dict.fromkeys(PHASES, 0)
+        members, participants, standbys = Counter[str](), Counter[str](), Counter[str]()
+        for run in self.tables.runs.values():
+            phases["idle" if run.policy is None else run.phase.value] += 1
+            if not run.members:
+                continue
+            name = run.id if len(members) < RUNS_NAMED_MAX else OTHER
+            members[name] += len(run.members)
+            if run.generation is not None and run.generation.ended is None:
+                participants[name] += len(run.generation.participants)
+                standbys[name] += len(run.joins)
+        yield _gauges("rdzv_runs", "Runs by phase.", "phase", phases)
+        for total, by_run, text, counts in (
+            ("rdzv_members", "rdzv_run_members", "Nodes in a run.", members),
+            ("rdzv_participants", "rdzv_run_participants", "Nodes with a live rank.", participants),
+            ("rdzv_standbys", "rdzv_run_standbys", "Nodes waiting to enter a live run.", standbys),
+        ):
+            yield _gauge(total, text, counts.total())
+            if self.config.metrics_runs and members:
+                yield _gauges(by_run, text, "run", {name: counts[name] for name in members})
+
+    def _work(self) -> Iterator[Metric]:
+        totals, commits = self.tables.totals, self.commits
+        yield _counter(
+            "rdzv_generations_formed_total", "Generations formed.", totals.generations_formed
+        )
+        ends = {kind: totals.generations_ended[kind] for kind in ENDS}
+        ends[OTHER] = totals.generations_ended.total() - sum(ends.values())
+        yield _counters("rdzv_generations_ended_total", "Generations ended.", "kind", ends)
+        yield _counter("rdzv_requests_total", "Requests received.", self.requests())
+        rounds = {"released": totals.rounds_released, "failed": totals.rounds_failed}
+        yield _counters("rdzv_barrier_rounds_total", "Barrier rounds decided.", "outcome", rounds)
+        if commits is not None:
+            yield _histogram("rdzv_commit_seconds", "Time to store a commit.", commits.latency)
+            text = "Times that commits began to fail or hang."
+            yield _counter("rdzv_commit_failures_total", text, commits.failures)
 
 
-def _failed(page: "asyncio.Future[bytes]") -> bool:
-    return page.done() and (page.cancelled() or page.exception() is not None)
+@dataclass(eq=False)
+class _Page(Collector):
+    """Adds the process's metrics. The stock collector needs /proc/stat, which our unit hides."""
+
+    families: list[Metric]
+
+    def collect(self) -> Iterator[Metric]:
+        yield from self.families
+        yield _counter("process_cpu_seconds_total", "Processor time used.", time.process_time())
+        try:
+            with open("/proc/self/statm", "rb") as file:
+                resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        except (OSError, ValueError, IndexError):
+            return
+        yield _gauge("process_resident_memory_bytes", "Memory in use.", resident)
 
 
-# --- families -------------------------------------------------------------------------------------
+def render(families: list[Metric]) -> bytes:
+    """Use a private registry, because other libraries add their metrics to the global one."""
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(_Page(families))
+    return generate_latest(registry)
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:
@@ -158,110 +227,3 @@ def _filled(family: CounterMetricFamily | GaugeMetricFamily, values: Mapping[str
 
 def _histogram(name: str, text: str, seen: Histogram) -> Metric:
     return HistogramMetricFamily(name, text, buckets=seen.cumulative(), sum_value=seen.sum_s)
-
-
-def _server(s: Snapshot) -> Iterable[Metric]:
-    info = GaugeMetricFamily(
-        "rdzv_info", "About this start of the server; always 1.",
-        labels=("version", "instance", "storage"),
-    )  # fmt: skip
-    info.add_metric((s.version, s.instance, s.storage), 1)
-    yield info
-    yield _gauge(
-        "rdzv_epoch",
-        "Epoch in which the state began; a new one means that the server forgot.",
-        s.epoch,
-    )
-    yield _gauge("rdzv_uptime_seconds", "Time since the start.", s.uptime_s)
-    yield _gauge(
-        "rdzv_insecure", "1 if nobody has to prove who they are to join and end runs.", s.insecure
-    )
-    yield _gauges(
-        "rdzv_state", "What the server does now: 1 for one state, 0 for the others.", "state",
-        {state: state == s.state for state in STATES},
-    )  # fmt: skip
-    yield _histogram("rdzv_loop_lag_seconds", "How late the event loop ran a timer.", s.lag)
-    yield _counter("rdzv_stalls_total", "Times that the whole server did not run.", s.stalls)
-    yield _counter(
-        "rdzv_stalled_seconds_total", "Time that it did not run; deadlines moved by as much.",
-        s.stalled_s,
-    )  # fmt: skip
-    yield _counter("rdzv_log_lines_lost_total", "Log lines that could not be written.", s.log_lost)
-    yield _gauge("rdzv_log_failing", "1 while writing the log fails or blocks.", s.log_failing)
-
-
-def _process() -> Iterable[Metric]:
-    # prometheus_client's own collector needs /proc/stat, which the systemd unit hides.
-    yield _counter("process_cpu_seconds_total", "Processor time used.", time.process_time())
-    try:
-        with open("/proc/self/statm", "rb") as file:
-            resident = int(file.read().split()[1]) * _PAGE_BYTES
-    except (OSError, ValueError, IndexError):
-        return
-    yield _gauge("process_resident_memory_bytes", "Memory in use.", resident)
-
-
-def _connections(s: Snapshot) -> Iterable[Metric]:
-    yield _gauge("rdzv_connections", "Open connections, ports of stores among them.", s.connections)
-    yield _gauge(
-        "rdzv_connections_limit", "Connections that may be open at a time.", s.connections_max
-    )
-    yield _gauge("rdzv_openings", "Connections that have not said a good hello yet.", s.openings)
-    yield _counter(
-        "rdzv_openings_evicted_total", "Connections cut to make room before their hello.", s.evicted
-    )
-    yield _counter(
-        "rdzv_turned_away_total", "Connections told that the server is full.", s.turned_away
-    )
-    yield _gauge("rdzv_sessions", "Nodes and workers that are known, connected or not.", s.sessions)
-    yield _counter(
-        "rdzv_auth_denied_total", "Attempts with a wrong token, proof or certificate.", s.denied
-    )
-    yield _counters(
-        "rdzv_refused_total", "Input that was refused, and connections cut for it.", "event",
-        s.refusals,
-    )  # fmt: skip
-
-
-def _runs(s: Snapshot) -> Iterable[Metric]:
-    yield _gauges("rdzv_runs", "Runs by phase.", "phase", s.phases)
-    yield _gauge("rdzv_members", "Nodes in all runs.", s.all_runs.members)
-    yield _gauge(
-        "rdzv_participants", "Nodes with a rank in a live generation.", s.all_runs.participants
-    )
-    yield _gauge("rdzv_standbys", "Nodes that wait beside a live generation.", s.all_runs.standbys)
-    yield _counter(
-        "rdzv_generations_formed_total", "Generations that formed.", s.generations_formed
-    )
-    yield _counters(
-        "rdzv_generations_ended_total", "Generations that ended, by why.", "kind",
-        s.generations_ended,
-    )  # fmt: skip
-
-
-def _named(runs: Mapping[str, RunNumbers]) -> Iterable[Metric]:
-    if runs:
-        label = "run"
-        yield _gauges("rdzv_run_members", "Nodes of a run.", label,
-                      {run: each.members for run, each in runs.items()})  # fmt: skip
-        yield _gauges("rdzv_run_participants", "Nodes with a rank in its live generation.", label,
-                      {run: each.participants for run, each in runs.items()})  # fmt: skip
-        yield _gauges("rdzv_run_standbys", "Nodes that wait beside it.", label,
-                      {run: each.standbys for run, each in runs.items()})  # fmt: skip
-
-
-def _work(s: Snapshot) -> Iterable[Metric]:
-    yield _counter("rdzv_requests_total", "Requests that were read.", s.requests)
-    yield _counters(
-        "rdzv_barrier_rounds_total", "Barrier rounds that were decided.", "outcome",
-        {"released": s.rounds_released, "failed": s.rounds_failed},
-    )  # fmt: skip
-
-
-def _storage(s: Snapshot) -> Iterable[Metric]:
-    if s.commits is not None:
-        yield _histogram("rdzv_commit_seconds", "Time until a commit was on the disk.", s.commits)
-        yield _counter(
-            "rdzv_commit_failures_total", "Times that commits began to fail or hang.",
-            s.commit_failures,
-        )  # fmt: skip

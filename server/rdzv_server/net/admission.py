@@ -14,16 +14,6 @@ from collections import Counter
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 
-CONNECTIONS_MAX = 64
-"""At a time. A probe and a scrape take milliseconds, so this is dozens of each in the same moment."""
-
-
-def connections_max(capacity: int) -> int:
-    """How many the HTTP side may have, of all connections that the process can have: at most a sixteenth.
-    The main port gets the others."""
-    return max(1, min(CONNECTIONS_MAX, capacity // 16))
-
-
 RESERVE = 64
 """Descriptors kept for logs, listeners, the loop, databases, and for refusing a connection."""
 

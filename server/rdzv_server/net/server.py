@@ -20,8 +20,8 @@ from rdzv_server.core import events
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.tcpstore import SHARED
-from rdzv_server.health import CommitNumbers, Health, Starvation
-from rdzv_server.log import Lines
+from rdzv_server.health import CommitStats, Health, Starvation
+from rdzv_server.log import Throttle
 from rdzv_server.net import read_only
 from rdzv_server.net.accept import Reporter
 from rdzv_server.net.admission import UNLIMITED, Admission
@@ -53,7 +53,7 @@ class Server:
         stored: the storage and its contents. Without it, state ends with the process.
         health: is updated when the storage fails or recovers.
         lead: this server's leadership. When it ends, the server sends nothing more.
-        lines: the rate-limited log for events that clients can cause.
+        throttle: the rate-limited log for events that clients can cause.
     """
 
     def __init__(
@@ -68,13 +68,13 @@ class Server:
         stored: Stored | None = None,
         health: Health | None = None,
         lead: Lead | None = None,
-        lines: Lines | None = None,
+        throttle: Throttle | None = None,
     ) -> None:
         self._tcpstore = tcpstore
         self.gate = gate
         self.delays = Delays(random.Random(secrets.token_bytes(8)))  # nosec B311 (jitter only)
         self.admission = admission or Admission(UNLIMITED, UNLIMITED)
-        self.report: Reporter = (lines or Lines()).tell
+        self.report: Reporter = (throttle or Throttle()).report
         self._health = health or Health()
         self._lead = lead or Lead()
 
@@ -88,9 +88,11 @@ class Server:
         else:
             first = self.core.tick(time.monotonic())
 
-        self.commits = CommitNumbers()
+        self.commits = CommitStats()
         store = None if stored is None else stored.store
-        self._group_commit = GroupCommit(store, self._execute, self._trouble, self.commits.took)
+        self._group_commit = GroupCommit(
+            store, self._execute, self._trouble, self.commits.latency.observe
+        )
         self._timer = Timer(self.core, self._tick)
         loop = asyncio.get_running_loop()
         self.pace = Pace(loop.call_soon, loop.call_later, self._begin, self._timer.arm)

@@ -25,7 +25,7 @@ from rdzv_proto.framing import (
 from rdzv_proto.messages import Authenticate, Error, Goodbye
 from rdzv_server import log, tls
 from rdzv_server.health import Health
-from rdzv_server.log import say_migrated
+from rdzv_server.log import log_migration
 from rdzv_server.net.accept import Abortable, Acceptor, Reporter
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook, wrong_proof
@@ -313,7 +313,7 @@ class Standby:
 
         store, records, lead = await self._cluster.win(on_leader, self._on_trouble)
         self._health.standby = ""
-        say_migrated(store.migrated, len(records))
+        log_migration(store.migrated, len(records))
         return Stored(store, records, self._cluster.where), lead
 
     async def over(self, *, leads: bool) -> None:

@@ -1,1 +1,1 @@
-"""Where the server's records live. `base` says what a store is; `sqlite` is the one on a local disk."""
+"""Stores the server's records in SQLite or etcd, without knowing what they mean."""

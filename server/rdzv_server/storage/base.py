@@ -1,7 +1,4 @@
-"""What a store of records is, whatever it is made of.
-
-That a server leads, and until when: known without any of what etcd needs.
-"""
+"""The interface between the server and its record stores."""
 
 import asyncio
 import math
@@ -10,32 +7,26 @@ from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 Changes = Mapping[bytes, bytes | None]
-"""A record's key and its new value; None: the record is gone."""
+"""Maps each key to its new value, or to None to delete the record."""
 
 Cause = Literal[
     "full",  # no space left, or a quota is used up
     "io",  # the device or the file system failed
-    "corrupt",  # what is stored is not what was written
-    "lost",  # what is stored is whole, but older than what was acknowledged
+    "corrupt",  # the state is damaged
+    "lost",  # the state is intact, but lacks acknowledged commits
     "owned",  # another server, or another cluster, has it
     "deposed",  # another server of this cluster leads by now
     "busy",  # another program holds a lock on it
     "access",  # rights, owner, a symbolic link, a read-only file system
     "network",  # a file system that cannot keep it safe
     "newer",  # written by a later version of the server
-    "older",  # written by a version too old to be brought forward
+    "older",  # written by a version too old to migrate
     "unsupported",  # the SQLite library here is too old
 ]
-"""Why a store failed, for programs."""
 
 
 class StorageError(Exception):
-    """A store failed. The text is for the operator: which file, why, what to do.
-
-    Args:
-        text: one line.
-        cause: the same for programs.
-    """
+    """A store failed. The message tells the operator in one line where, why and what to do."""
 
     def __init__(self, text: str, cause: Cause) -> None:
         super().__init__(text)
@@ -47,49 +38,42 @@ class RecordStore(Protocol):
 
     @property
     def name(self) -> str:
-        """What READY and `rdzv status` call it."""
+        """The name that READY and `rdzv status` show."""
 
     def load(self) -> dict[bytes, bytes]:
-        """Everything that is stored, verified. Once, before the first commit.
-
-        Raises:
-            StorageError: it cannot be read, or is not what was written.
-        """
+        """Return all records or raise `StorageError`. Call it once, before the first commit."""
 
     def commit(self, changes: Changes) -> None:
-        """Store changes, all or none; they are durable when this returns.
+        """Store the changes atomically and durably.
 
-        Raises:
-            StorageError: nothing of it counts as done. It may have reached the disk nevertheless, as
-                with any failure of a disk: the caller commits the same changes again, alone or with
-                later ones, which has the effect of once.
+        After a `StorageError` they may or may not be on disk. The caller must commit them again,
+        alone or together with later changes.
         """
 
     def tidy(self) -> None:
-        """Do what need not hold up a commit: nobody waits for one now. Never raises."""
+        """Do maintenance while no commit is waiting. It never raises."""
 
     def close(self) -> None:
-        """Let go of everything. Never raises."""
+        """Release all resources. It never raises."""
 
 
 @dataclass
 class Lead:
-    """That a server leads: for ever where there is only one."""
+    """A server's leadership. Without a cluster it never ends."""
 
     until: float = math.inf
-    """Monotonic seconds. From then on it must say nothing more."""
+    """After this monotonic time, the server must not send anything."""
     why: str = ""
-    """Why it ended."""
     over: asyncio.Event = field(default_factory=asyncio.Event)
 
     def end(self, why: str) -> None:
-        """It leads no more. The first reason counts."""
+        """End the leadership. Only the first reason is kept."""
         if not self.over.is_set():
             self.until, self.why = -math.inf, why
             self.over.set()
 
     def lapsed(self, now: float) -> bool:
-        """Whether it must be silent."""
+        """Return whether the leadership is over, and end it if its time has run out."""
         if now < self.until:
             return False
         self.end("its lease was not renewed in time")
@@ -98,13 +82,13 @@ class Lead:
 
 @dataclass(frozen=True)
 class Stored:
-    """A store, and what it held at the start."""
+    """An open store and the records that it held at startup."""
 
     store: RecordStore
     records: dict[bytes, bytes] = field(repr=False)
     place: str
-    """For people."""
+    """The path or URL, for messages."""
     unsaved: dict[bytes, bytes | None] = field(default_factory=dict, repr=False)
-    """Changes that `records` has and the store has not. They are the server's first commit."""
+    """Changes that are in `records` but not in the store yet. They become the first commit."""
     full: bool = False
-    """Its disk had no room at the start."""
+    """The disk was full at startup."""

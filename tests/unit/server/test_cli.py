@@ -42,9 +42,9 @@ def test_a_wrong_value_names_the_flag(flag: str, value: str) -> None:
     "ports", ["29600", "29700-29600", "0-10", "29600-70000", "a-b", "29600-29700-29800", "-5-10"]
 )
 def test_a_wrong_range_of_store_ports_is_one_line(ports: str) -> None:
-    result = run("--port", "0", f"--store-ports={ports}")
-    assert result.returncode == 2
-    assert result.stderr == (
+    result = CliRunner().invoke(command, ["--host=0.0.0.0", f"--store-ports={ports}"])
+    assert result.exit_code == 2
+    assert result.output == (
         f"rdzv-server: --store-ports {ports}: must be LOW-HIGH with 1 <= LOW <= HIGH <= 65535, as in "
         "29600-29699\n"
     )
@@ -98,6 +98,7 @@ def test_a_missing_extra_is_one_line(monkeypatch: pytest.MonkeyPatch, flags: lis
 
 def test_without_uvloop_it_runs_on_asyncio_and_says_so(tmp_path: Path) -> None:
     (tmp_path / "uvloop.py").write_text("raise ImportError('no uvloop here')\n")
+    (tmp_path / "aiohttp.py").write_text("raise SystemExit('aiohttp was loaded without need')\n")
     path = {"PYTHONPATH": f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}"}
     refused = run("--port", "0", "--loop", "uvloop", **path)
     assert refused.returncode == 2
@@ -128,3 +129,11 @@ def test_the_help_shows_each_flag_with_its_variable() -> None:
     for option in command.params:
         if option.name not in ("version", "help"):
             assert str(option.envvar) in text, option.name
+
+
+def test_flags_and_variables_reach_the_config(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "environ", {"RDZV_RUN_KEEP": "1m", "RDZV_TCPSTORE": "1"})
+    params = command.make_context("rdzv-server", ["--metrics-runs", "--flap-window=2"]).params
+    assert Config(**params) == Config(
+        run_keep_s=60, tcpstore=True, metrics_runs=True, flap_window_s=2
+    )

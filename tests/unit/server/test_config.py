@@ -42,7 +42,7 @@ def test_a_state_that_is_no_way_to_keep_it_is_named(state: str) -> None:
 
 @pytest.mark.parametrize("state", ["sqlite:x.db", "etcd://h/p"])
 def test_two_places_for_state_contradict_each_other(state: str) -> None:
-    with pytest.raises(ValueError, match="--state and --data-dir both say"):
+    with pytest.raises(ValueError, match="--state cannot be combined with --data-dir"):
         Config(state=state, data_dir=HERE).state_path()
 
 
@@ -64,7 +64,7 @@ def test_a_cluster_s_state_is_in_etcd_and_in_no_file() -> None:
     ("config", "text"),
     [
         (Config(state="etcd://h"), "keeps this cluster's keys apart"),
-        (Config(state=ETCD, port=0), "--port 0 goes not together with --state etcd://"),
+        (Config(state=ETCD, port=0), "--port 0 cannot be combined with --state etcd://"),
         (Config(state=ETCD, host="0.0.0.0"), "needs --advertise HOST"),
         (Config(state=ETCD, host="::"), "needs --advertise HOST"),
         (Config(state=ETCD, leader_lease_s=1.9), "must be from 2s to 60s"),
@@ -176,8 +176,8 @@ def test_there_is_no_usual_place_for_a_user_without_a_home(
             Config(token_file="t", insecure_no_auth=True),
             "--token-file and --insecure-no-auth contradict",
         ),
-        (Config(token_file="t", tcpstore=True), "--tcpstore goes not together with --token-file"),
-        (Config(tls_cert="c", tcpstore=True), "--tcpstore goes not together with --tls-cert"),
+        (Config(token_file="t", tcpstore=True), "--tcpstore cannot be combined with --token-file"),
+        (Config(tls_cert="c", tcpstore=True), "--tcpstore cannot be combined with --tls-cert"),
         (Config(tls_key="k"), "need --tls-cert"),
         (Config(tls_client_ca="ca"), "need --tls-cert"),
         (Config(tls_key="k", tls_client_ca="ca"), "need --tls-cert"),
@@ -185,7 +185,7 @@ def test_there_is_no_usual_place_for_a_user_without_a_home(
 )
 def test_flags_that_contradict_each_other_are_named(config: Config, text: str) -> None:
     with pytest.raises(ValueError, match=text):
-        config.check_access()
+        config.check()
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,7 @@ def test_flags_that_contradict_each_other_are_named(config: Config, text: str) -
     ],
 )
 def test_flags_that_go_together(config: Config) -> None:
-    config.check_access()
+    config.check()
 
 
 # --- the rest ---------------------------------------------------------------------------------
@@ -209,13 +209,13 @@ def test_flags_that_go_together(config: Config) -> None:
 
 @pytest.mark.parametrize("port", ["", "off", "0", "9000", "65535"])
 def test_a_port_for_http(port: str) -> None:
-    Config(http_port=port).check_http()
+    Config(http_port=port).check()
 
 
-@pytest.mark.parametrize("port", ["on", "-1", "65536", "9 000", "OFF", "٣"])
+@pytest.mark.parametrize("port", ["on", "-1", "65536", "9 000", "OFF", "off ", "29501x", "٣"])
 def test_what_is_no_port_for_http_is_named(port: str) -> None:
     with pytest.raises(ValueError, match="--http-port"):
-        Config(http_port=port).check_http()
+        Config(http_port=port).check()
 
 
 def test_the_core_gets_what_concerns_it() -> None:
@@ -232,11 +232,6 @@ def test_the_core_gets_what_concerns_it() -> None:
 def test_a_negative_time_is_named(name: str) -> None:
     with pytest.raises(ValueError, match=name):
         msgspec.convert({name: -1.0}, Config).settings()
-
-
-def test_a_setting_that_is_not_known_is_refused_and_named() -> None:
-    with pytest.raises(msgspec.ValidationError, match="stat_path"):
-        msgspec.convert({"stat_path": "x"}, Config)
 
 
 def test_a_configuration_does_not_change() -> None:

@@ -1,8 +1,20 @@
 """Whether the server serves, and why not."""
 
+import itertools
+
 import pytest
 
-from rdzv_server.health import REASON_CHARS_MAX, STATES, Health
+from rdzv_server import log
+from rdzv_server.core.state.clock import RunClock
+from rdzv_server.health import (
+    COMMIT_S,
+    LAG_S,
+    REASON_CHARS_MAX,
+    STATES,
+    Health,
+    Histogram,
+    Starvation,
+)
 
 
 def test_a_server_is_starting_until_it_says_otherwise() -> None:
@@ -62,3 +74,54 @@ def test_a_reason_is_one_short_line_whatever_an_error_says() -> None:
 def test_every_state_has_its_name_in_the_list() -> None:
     assert len(set(STATES)) == len(STATES)
     assert Health().state in STATES
+
+
+def test_a_bound_belongs_to_its_bucket_and_the_last_one_takes_the_rest() -> None:
+    seen = Histogram((0.1, 1.0))
+    for duration_s in (0.05, 0.1, 0.11, 1.0, 1.01, 99):
+        seen.observe(duration_s)
+    assert seen.counts == [2, 2, 2]
+    assert seen.cumulative() == [("0.1", 2), ("1.0", 4), ("+Inf", 6)]
+    assert round(seen.sum_s, 6) == 101.27
+
+
+def test_a_copy_does_not_change_any_more() -> None:
+    seen = Histogram((0.1,))
+    seen.observe(1)
+    copy = seen.copy()
+    seen.observe(1)
+    assert (copy.counts, copy.sum_s) == ([0, 1], 1)
+    assert (seen.counts, seen.sum_s) == ([0, 2], 2)
+
+
+def test_bounds_rise() -> None:
+    for bounds in (LAG_S, COMMIT_S):
+        assert list(bounds) == sorted(set(bounds))
+
+
+STARVED = [0.3, 0.05] * 40
+FINE = [0.1] * 120
+
+
+@pytest.mark.parametrize(
+    ("gaps", "told"),
+    [
+        (STARVED, ["server_starved"]),
+        (STARVED + FINE, ["server_starved", "server_starved_no_more"]),
+        ([*FINE, 60.0, *FINE], []),
+        ([0.25] * 3 + FINE, []),
+    ],
+    ids=["starved", "recovered", "one long pause", "a few short stalls"],
+)
+def test_only_lasting_starvation_is_told_and_only_once(
+    monkeypatch: pytest.MonkeyPatch, gaps: list[float], told: list[str]
+) -> None:
+    events: list[str] = []
+    monkeypatch.setattr(log, "event", lambda name, *level, **fields: events.append(name))
+    clock = RunClock()
+    starvation = Starvation(clock, 0.0)
+    for now in itertools.accumulate(gaps, initial=0.0):
+        clock.advance(now)
+        starvation.check(now)
+    assert events == told
+    assert ("2.3 times as long" in starvation.warning) == (told == ["server_starved"])

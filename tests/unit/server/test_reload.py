@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from rdzv_server import log, reload
-from rdzv_server.reload import Reloadable, Reloads
+from rdzv_server.reload import Reloadable, Reloader
 from tests.unit.server.net.waiting import PATIENCE_S, until
 
 
@@ -33,29 +33,29 @@ def thing(tmp_path: Path) -> Thing:
 
 
 @pytest.fixture
-def reloads(thing: Thing) -> Reloads:
-    return Reloads([Reloadable("thing", [thing.path], thing.load)])
+def reloader(thing: Thing) -> Reloader:
+    return Reloader([Reloadable("thing", [thing.path], thing.load)])
 
 
 Lines = list[tuple[str, dict[str, object]]]
 
 
-def test_a_changed_file_is_taken_anew_once(thing: Thing, reloads: Reloads, lines: Lines) -> None:
+def test_a_changed_file_is_taken_anew_once(thing: Thing, reloader: Reloader, lines: Lines) -> None:
     thing.path.write_text("22")
-    reloads.changed()
-    reloads.changed()
+    reloader.reload_changed()
+    reloader.reload_changed()
     assert (thing.content, thing.loads) == ("22", 2)
     assert [event for event, _ in lines] == ["reloaded"]
 
 
-def test_nothing_changed_nothing_read(thing: Thing, reloads: Reloads, lines: Lines) -> None:
-    reloads.changed()
+def test_nothing_changed_nothing_read(thing: Thing, reloader: Reloader, lines: Lines) -> None:
+    reloader.reload_changed()
     assert thing.loads == 1
     assert not lines
 
 
 def test_a_file_that_was_exchanged_is_noticed_whatever_its_time(
-    thing: Thing, reloads: Reloads, lines: Lines
+    thing: Thing, reloader: Reloader, lines: Lines
 ) -> None:
     import os
 
@@ -64,27 +64,27 @@ def test_a_file_that_was_exchanged_is_noticed_whatever_its_time(
     found = thing.path.stat()
     os.utime(new, ns=(found.st_atime_ns, found.st_mtime_ns))
     new.replace(thing.path)
-    reloads.changed()
+    reloader.reload_changed()
     assert thing.content == "2"
 
 
-def test_a_signal_takes_everything_anew(thing: Thing, reloads: Reloads, lines: Lines) -> None:
-    reloads.all()
+def test_a_signal_takes_everything_anew(thing: Thing, reloader: Reloader, lines: Lines) -> None:
+    reloader.reload_all()
     assert thing.loads == 2
 
 
 def test_what_cannot_be_read_is_logged_and_nothing_changes(
-    thing: Thing, reloads: Reloads, lines: Lines
+    thing: Thing, reloader: Reloader, lines: Lines
 ) -> None:
     thing.path.unlink()
-    reloads.changed()
-    reloads.changed()
+    reloader.reload_changed()
+    reloader.reload_changed()
     assert thing.content == "1"
     ((event, fields),) = lines
     assert event == "reload_failed"
     assert fields["reason"] == "it is gone"
     thing.path.write_text("3")
-    reloads.changed()
+    reloader.reload_changed()
     assert thing.content == "3"
 
 
@@ -98,12 +98,12 @@ async def test_a_reload_that_hangs_is_told_and_signals_meanwhile_count_as_one(
     def read() -> None:
         disk_works.wait(PATIENCE_S)
 
-    reloads = Reloads([Reloadable("thing", [], read)])
+    reloader = Reloader([Reloadable("thing", [], read)])
     for _ in range(3):
-        reloads.request(lambda: done.append(True))
+        reloader.request(lambda: done.append(True))
     await until(lambda: bool(lines))
     assert "has not finished" in str(lines[0][1]["reason"])
     disk_works.set()
     await until(lambda: len(done) == 2)
-    reloads.stop()
+    reloader.stop()
     assert [event for event, _ in lines].count("reloaded") == 2

@@ -12,7 +12,7 @@ import pytest
 
 from rdzv_server import log
 from rdzv_server.config import Config
-from rdzv_server.reload import BYTES_MAX, LevelError, Levels, Reloads
+from rdzv_server.reload import BYTES_MAX, LevelError, LogLevel, Reloader
 
 Level = Literal["debug", "info", "warning", "error"]
 
@@ -28,12 +28,12 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "log-level"
 
 
-def levels(path: Path, otherwise: Level = "info") -> Levels:
-    return Levels(Config(log_level=otherwise, log_level_file=str(path)))
+def levels(path: Path, otherwise: Level = "info") -> LogLevel:
+    return LogLevel(Config(log_level=otherwise, log_level_file=str(path)))
 
 
 def heard() -> list[str]:
-    """Levels whose events are written."""
+    """LogLevel whose events are written."""
     with contextlib.redirect_stderr(io.StringIO()) as lines:
         for level in log.LEVELS:
             log.event("x", level)
@@ -45,7 +45,7 @@ ALL = ["debug", "info", "warning", "error"]
 
 @pytest.mark.parametrize("level", ALL)
 def test_without_a_file_the_flag_counts(level: Level) -> None:
-    made = Levels(Config(log_level=level))
+    made = LogLevel(Config(log_level=level))
     assert made.reloadable() == []
     assert log.level() == level
     assert heard() == ALL[ALL.index(level) :]
@@ -109,19 +109,19 @@ def test_what_is_no_level_stops_a_start_and_is_one_line_at_a_reload(
     path: Path, capsys: pytest.CaptureFixture[str], text: str | bytes, shown: str
 ) -> None:
     made = levels(path, "warning")
-    reloads = Reloads(made.reloadable())
+    reloader = Reloader(made.reloadable())
     path.write_bytes(text.encode() if isinstance(text, str) else text)
-    reloads.changed()
+    reloader.reload_changed()
     assert log.level() == "warning", "that of before stays"
     err = capsys.readouterr().err
     assert err.count("\n") == 1
     assert err[:-1].isprintable()
-    for part in ("event=reload_failed", str(path), shown, "is no level; it must be debug, info"):
+    for part in ("event=reload_failed", str(path), shown, "is not a level; it must be debug, info"):
         assert part in err
-    assert "what was there before stays in force" in err
-    reloads.changed()
+    assert "the previous value stays in force" in err
+    reloader.reload_changed()
     assert not capsys.readouterr().err, "the same file is not told again"
-    with pytest.raises(LevelError, match="is no level"):
+    with pytest.raises(LevelError, match="is not a level"):
         levels(path)
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -20,8 +21,7 @@ from rdzv_server.config import DATABASE, Config
 from rdzv_server.core.durable.restoring import UnreadableError, epoch_of
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.records import StoredMeta, StoredSession, key_bytes, pack, unpack
-from rdzv_server.health import CommitNumbers
-from rdzv_server.net.listen import listeners
+from rdzv_server.net.listen import ListenError, listeners
 from rdzv_server.net.server import Server
 from rdzv_server.startup import new_epoch, open_stored, repair_state
 from rdzv_server.storage import group_commit
@@ -30,17 +30,20 @@ from rdzv_server.storage.sqlite import files
 from rdzv_server.storage.sqlite.store import SqliteStore
 from tests import nextversion
 from tests.lab import EPOCH, RUN, Lab, policy
+from tests.ports import free_ports
 from tests.unit.server.net.peers import Peer, Shell
 from tests.unit.server.net.waiting import pause, until
 from tests.unit.server.storage.kit import opened, take_snapshot
+
+Logged = list[tuple[str, str, dict[str, object]]]
 
 META = key_bytes(("meta",))
 
 
 @pytest.fixture(autouse=True)
-def lines(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, dict[str, object]]]:
+def lines(monkeypatch: pytest.MonkeyPatch) -> Logged:
     """What was logged."""
-    seen: list[tuple[str, str, dict[str, object]]] = []
+    seen: Logged = []
 
     def note(name: str, level: str = "info", **more: object) -> None:
         seen.append((name, level, more))
@@ -60,16 +63,12 @@ def fill(path: Path, records: Mapping[bytes, bytes]) -> None:
     store.close()
 
 
-def test_memory_opens_nothing_and_says_nothing(
-    lines: list[tuple[str, str, dict[str, object]]],
-) -> None:
+def test_memory_opens_nothing_and_says_nothing(lines: Logged) -> None:
     assert open_stored(Config(state="memory")) is None
     assert lines == []
 
 
-def test_a_free_port_has_its_state_in_memory_with_a_warning(
-    lines: list[tuple[str, str, dict[str, object]]],
-) -> None:
+def test_a_free_port_has_its_state_in_memory_with_a_warning(lines: Logged) -> None:
     assert open_stored(Config(port=0)) is None
     assert [(event, level) for event, level, _ in lines] == [("state_in_memory", "warning")]
 
@@ -95,7 +94,7 @@ def test_what_was_stored_is_there_with_its_epoch(tmp_path: Path) -> None:
 
 
 def test_an_older_schema_is_brought_forward_with_a_line_in_the_log_and_an_older_server_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: list[tuple[str, str, dict[str, object]]]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: Logged
 ) -> None:
     lab = Lab()
     lab.world("a", "b", rules=policy(2))
@@ -177,10 +176,7 @@ def test_the_usual_place_is_used_when_nothing_was_said(
 
 @pytest.mark.parametrize("cause", ["access", "network", "unsupported"])
 def test_a_usual_place_that_cannot_be_used_is_a_warning(
-    cause: Cause,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    lines: list[tuple[str, str, dict[str, object]]],
+    cause: Cause, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: Logged
 ) -> None:
     def refuse(path: Path, *, force_network_fs: bool) -> SqliteStore:
         raise StorageError(f"{path}: not for you", cause)
@@ -280,14 +276,6 @@ def test_an_epoch_of_a_start_without_state_is_above_every_earlier_one() -> None:
     first = new_epoch()
     assert first > 1_700_000_000_000
     assert new_epoch() >= first
-
-
-def test_commits_are_counted() -> None:
-    numbers = CommitNumbers()
-    numbers.took(0.003)
-    numbers.took(0.004)
-    assert sum(numbers.latency.counts) == 2
-    assert numbers.failures == 0
 
 
 # --- a server that begins with it -------------------------------------------------------------
@@ -589,3 +577,39 @@ async def test_a_new_client_is_told_why_nothing_can_be_stored(starts: Starts, lo
     assert isinstance(refusal, msg.Error)
     assert "no space left" in refusal.message
     assert info(refusal.code).retry is Retry.LATER
+
+
+def http_ports(http_port: str, port: int) -> list[int]:
+    with contextlib.ExitStack() as stack:
+        sockets = startup.http_sockets(Config(http_port=http_port, port=port))
+        return [stack.enter_context(sock).getsockname()[1] for sock in sockets]
+
+
+def test_the_http_port_follows_the_main_port_unless_it_is_given() -> None:
+    main, above = free_ports(2)
+    assert http_ports("", main) == [above]
+    assert http_ports("", 0)[0] > 1
+    assert http_ports(str(main), 29500) == [main]
+    assert http_ports("0", 29500)[0] not in (0, 29501)
+    assert http_ports("off", 29500) == []
+
+
+def test_http_gets_a_small_share_of_the_descriptors() -> None:
+    assert [startup.http_limit(total) for total in (1 << 20, 960, 64, 1)] == [64, 60, 4, 1]
+
+
+def test_a_port_in_use_is_told_in_one_line_that_names_the_way_out() -> None:
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        taken.listen()
+        port = taken.getsockname()[1]
+        with pytest.raises(ListenError) as caught:
+            http_ports(str(port), 0)
+    assert f"127.0.0.1:{port} for HTTP" in str(caught.value)
+    assert "--http-port" in str(caught.value)
+    assert "\n" not in str(caught.value)
+
+
+def test_http_is_off_above_the_last_port(lines: Logged) -> None:
+    assert http_ports("", 65535) == []
+    assert lines[0][0] == "http_off"

@@ -141,14 +141,14 @@ def test_tokens_and_certificate_are_kept_current(
     access = ServerAccess(Config(token_file=str(token), tls_cert=str(cert)))
     assert access.tokens is not None
     assert access.tls is not None
-    reloads, old_context = access.reloads(), access.tls.context
+    reloader, old_context = access.reloader(), access.tls.context
     other = Token(EVERYTHING, b"o" * 32)
     write(token, f"{TOKEN.text()}\n{other.text()}\n")
-    reloads.changed()
+    reloader.reload_changed()
     assert access.tokens.keys == [TOKEN.key, other.key]
     assert access.tls.context is old_context
     authority.issue_cert("server", "more").private_key_and_cert_chain_pem.write_to_path(str(cert))
-    reloads.changed()
+    reloader.reload_changed()
     assert access.tls.context is not old_context
     assert [(event, more["what"]) for event, more in lines] == [
         ("reloaded", "tokens"),
@@ -161,9 +161,9 @@ def test_a_token_file_that_became_unusable_changes_nothing(
 ) -> None:
     access = ServerAccess(Config(token_file=str(token)))
     assert access.tokens is not None
-    reloads = access.reloads()
+    reloader = access.reloader()
     write(token, "rubbish")
-    reloads.all()
+    reloader.reload_all()
     assert access.tokens.keys == [TOKEN.key]
     assert [event for event, _ in lines] == ["reload_failed"]
     assert TOKEN.text() not in str(lines)
@@ -172,8 +172,8 @@ def test_a_token_file_that_became_unusable_changes_nothing(
 def test_without_anything_named_there_is_nothing_to_keep_current(
     lines: list[tuple[str, dict[str, object]]],
 ) -> None:
-    reloads = ServerAccess(Config()).reloads()
-    reloads.start()  # no timer, so no loop is needed
-    reloads.all()
-    reloads.stop()
+    reloader = ServerAccess(Config()).reloader()
+    reloader.start()  # no timer, so no loop is needed
+    reloader.reload_all()
+    reloader.stop()
     assert lines == []

@@ -1,4 +1,4 @@
-"""This server's part in a cluster: etcd, the election, and the store of whoever leads."""
+"""Combines the election and the store for one server of a cluster."""
 
 import asyncio
 import contextlib
@@ -6,26 +6,14 @@ import math
 from collections.abc import Callable
 
 from rdzv_server.storage.base import Lead, StorageError
-from rdzv_server.storage.etcd.election import LOOK_S, Election, Term, Told
+from rdzv_server.storage.etcd.election import POLL_S, Claim, Election, LeaderCallback
 from rdzv_server.storage.etcd.gateway import Gateway, pause
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from rdzv_server.storage.etcd.store import EtcdStore, check_cluster
 
 
 class Cluster:
-    """One server's part, from the start of an event loop to its end.
-
-    Args:
-        place: of the cluster in etcd.
-        credentials: for etcd.
-        address: own, as HOST:PORT.
-        lease_s: of the leader.
-        name: of the cluster.
-        owed: leases of this process that could not be given back yet; one set for all of its clusters.
-
-    Raises:
-        StorageError: a file of the credentials cannot be used.
-    """
+    """This server's membership during one claim. See `Election` for the arguments."""
 
     def __init__(
         self,
@@ -41,47 +29,35 @@ class Cluster:
         self.tls_files = credentials.tls_files
         self._gateway = Gateway(place, credentials, lease_s)
         self._election = Election(self._gateway, place, address, math.ceil(lease_s), owed)
-        self._term: Term | None = None
-        self._keeping: asyncio.Task[None] | None = None
+        self._claim: Claim | None = None
+        self._renewal: asyncio.Task[None] | None = None
 
     @property
     def where(self) -> str:
-        """For people."""
         return self._place.name
 
     @property
     def leaderless(self) -> bool:
-        """See `Election.leaderless`."""
         return self._election.leaderless
 
     def reload(self) -> None:
-        """See `Gateway.reload`."""
         self._gateway.reload()
 
     async def check(self) -> str:
-        """Whether etcd answers and the prefix is ours. Returns who leads, as HOST:PORT; empty: nobody.
-
-        Raises:
-            StorageError
-        """
+        """Raise `StorageError` unless etcd answers and the prefix is ours. Return the leader."""
         await check_cluster(self._gateway, self._place, self._name)
         leader, _ = await self._election.leader()
         return leader
 
     async def win(
-        self, told: Told, trouble: Callable[[str], None]
+        self, on_leader: LeaderCallback, on_trouble: Callable[[str], None]
     ) -> tuple[EtcdStore, dict[bytes, bytes], Lead]:
-        """Stand by until this server leads; returns its store, and what is in it.
-
-        Args:
-            told: who leads now, again and again, and whether it renews its lease.
-            trouble: why etcd cannot be asked, or an empty text.
-        """
+        """Wait to become the leader, then load the records. See `Election.win`."""
         while True:
-            term, lead = await self._election.win(told, trouble)
-            self._term = term
-            self._keeping = asyncio.create_task(self._election.keep(term, lead))
-            store = EtcdStore(self._gateway, self._place, term, lead, self._name)
+            claim, lead = await self._election.win(on_leader, on_trouble)
+            self._claim = claim
+            self._renewal = asyncio.create_task(self._election.keep(claim, lead))
+            store = EtcdStore(self._gateway, self._place, claim, lead, self._name)
             try:
                 records = await asyncio.to_thread(store.load)
             except StorageError as error:
@@ -89,25 +65,24 @@ class Cluster:
                 if error.cause in ("owned", "corrupt", "newer", "older"):
                     raise
                 self._election.leaderless = True
-                trouble(str(error))
-                await pause(LOOK_S)
+                on_trouble(str(error))
+                await pause(POLL_S)
             else:
                 self._election.leaderless = False
-                trouble("")
+                on_trouble("")
                 return store, records, lead
 
     async def resign(self) -> None:
         """Let another server lead at once."""
-        term, self._term = self._term, None
-        if self._keeping is not None:
-            self._keeping.cancel()
+        claim, self._claim = self._claim, None
+        if self._renewal is not None:
+            self._renewal.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._keeping
-            self._keeping = None
-        if term is not None:
-            await self._election.resign(term)
+                await self._renewal
+            self._renewal = None
+        if claim is not None:
+            await self._election.resign(claim)
 
     async def close(self) -> None:
-        """Let go of everything; a lease that is still held is given back."""
         await self.resign()
         await self._gateway.close()

@@ -1,8 +1,7 @@
-"""Whose turn it is: the leader key under a lease, whose create_revision is the fence in every write.
+"""Leader election with a key under an etcd lease. The key's create_revision fences every write.
 
-A server that leads keeps its lease alive, and counts by its own clock how long that is sure to hold: from when it
-asked, not from when etcd answered, and with a margin. When that time is over it does not lead any more, whatever
-etcd may say later (SEMANTICS S30).
+The leader times its lease on its own clock, from the moment it sent the request and with a margin.
+When that time is up it stops leading, whatever etcd answers later.
 """
 
 import asyncio
@@ -17,40 +16,34 @@ from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.gateway import Gateway, encoded, first, pause, value_of
 from rdzv_server.storage.etcd.place import Place
 
-LOOK_S = 0.1
-"""Between two looks at who leads, of a server that stands by: ten small reads a second. What is left of the second that a
-change of leaders may take beyond the lease, etcd needs to notice that it ran out (0.5 s) and to write that down, and
-the new leader to read what is stored and to let its clients in."""
+POLL_S = 0.1
+"""A standby polls the leader key this often. A failover may take one second longer than the lease.
+etcd needs half of that to notice the expiry, and the new leader must still load the state.
+"""
 
 MARGIN = 0.1
-"""Of the lease: for clocks that run unlike, and for what happens between a look at the clock and a send."""
+"""This share of the lease covers clock drift and the time between a check and a send."""
 
-LEASE_S_MIN = 2
-"""etcd's own least lease with its usual settings."""
-
-
-Told = Callable[[str, bool], None]
+LeaderCallback = Callable[[str, bool], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Term:
-    """One time of leading."""
+class Claim:
+    """Identifies one won election in etcd."""
 
     fence: int
-    """create_revision of the leader key: no other term has it."""
+    """The create_revision of the leader key, which is unique."""
     lease: str
 
 
 class Election:
-    """The part of one server.
+    """One server's part in the election.
 
     Args:
-        gateway: to etcd.
-        place: of the cluster.
-        address: own, as HOST:PORT; what clients are sent to.
-        lease_s: asked for; what etcd grants counts.
-        owed: leases of this process that could not be given back yet. A leader that lost etcd for a while would
-            otherwise wait for the end of its own lease, which etcd lengthens when it elects a leader of its own.
+        address: the HOST:PORT that clients are redirected to.
+        lease_s: the lease to request. etcd may grant another.
+        owed: the leases that this process has not managed to revoke. Without this, a leader that
+            lost etcd for a while would have to wait for its own old lease to expire.
     """
 
     def __init__(
@@ -60,14 +53,12 @@ class Election:
         self._key = encoded(place.key(b"leader"))
         self._lease_s = float(lease_s)
         self.leaderless = False
-        """etcd says that nobody leads, and the last attempt to take over failed. A full etcd does that."""
+        """There is no leader, and the last attempt to take over failed, as on a full etcd."""
 
     async def leader(self) -> tuple[str, bool]:
-        """Who leads (HOST:PORT), and whether it renews its lease: it does so when a third has passed, so less than
-        half of it is left only when it cannot. Empty and False: nobody leads.
+        """Return the leader's address, if any, and whether it is renewing its lease.
 
-        Raises:
-            StorageError: etcd does not answer.
+        A healthy leader renews after a third of the lease, so it always has more than half left.
         """
         answer = await self._gateway.call("kv/range", {"key": self._key}, self._lease_s)
         found = first(answer)
@@ -78,13 +69,15 @@ class Election:
         alive = float(left.get("TTL", -1)) >= float(left.get("grantedTTL", 0)) / 2
         return value_of(found).decode(errors="replace"), alive
 
-    async def win(self, told: Told, trouble: Callable[[str], None]) -> tuple[Term, Lead]:
-        """Stand by until this server leads.
+    async def win(
+        self, on_leader: LeaderCallback, on_trouble: Callable[[str], None]
+    ) -> tuple[Claim, Lead]:
+        """Wait until this server is the leader.
 
         Args:
-            told: who leads now, with every look, and whether it renews its lease; empty if nobody does.
-            trouble: why etcd cannot be asked or lets nobody lead. An empty text when it answers again; after a
-                failed takeover only once another server leads.
+            on_leader: receives the result of `leader` after every poll.
+            on_trouble: receives the reason why etcd is unusable, or an empty text when it works. A
+                failed takeover is cleared only when another server leads.
         """
         while True:
             vacant = False
@@ -95,18 +88,18 @@ class Election:
                 vacant = not leader
                 self.leaderless &= vacant
                 if not self.leaderless:
-                    trouble("")
-                told(leader, alive)
-                if vacant and (won := await self._run()) is not None:
+                    on_trouble("")
+                on_leader(leader, alive)
+                if vacant and (won := await self._campaign()) is not None:
                     return won
             except StorageError as error:
                 self.leaderless = vacant
-                trouble(str(error))
-                told("", False)
-            await pause(LOOK_S)
+                on_trouble(str(error))
+                on_leader("", False)
+            await pause(POLL_S)
 
-    async def _run(self) -> tuple[Term, Lead] | None:
-        """Try to become the leader while there is none."""
+    async def _campaign(self) -> tuple[Claim, Lead] | None:
+        """Try to take the vacant leader key."""
         asked_at = time.monotonic()
         grant = await self._gateway.call(
             "lease/grant", {"TTL": str(int(self._lease_s))}, self._lease_s
@@ -125,18 +118,18 @@ class Election:
         }  # fmt: skip
         answer = await self._gateway.call("kv/txn", body, self._lease_s)
         found = first(answer["responses"][-1].get("response_range", {}))
-        # Where the answer to a first attempt was lost, the second finds our own key.
+        # If the reply to a first attempt was lost, the retry finds our own key.
         if found is None or str(found.get("lease", "")) != lease:
             await self._revoke(lease)
             return None
-        lead = Lead(asked_at + self._sure_s)
-        return Term(int(found["create_revision"]), lease), lead
+        lead = Lead(asked_at + self._safe_s)
+        return Claim(int(found["create_revision"]), lease), lead
 
-    async def keep(self, term: Term, lead: Lead) -> None:
-        """Renew the lease until the end of the lead, which this brings about if the lease is gone.
+    async def keep(self, claim: Claim, lead: Lead) -> None:
+        """Keep renewing the lease, and end the leadership if that fails.
 
-        It is renewed at once when etcd has elected a leader of its own: that one makes every lease longer by the time
-        of an election (1 s), and if this server dies before it renews, its successor comes so much later.
+        When etcd elects a leader of its own, it extends every lease by a second. We then renew at
+        once, so that a failover does not take that much longer.
         """
         elected = self._gateway.elected
         while not lead.over.is_set():
@@ -145,7 +138,7 @@ class Election:
             if lead.lapsed(asked_at):
                 return
             try:
-                answer = await self._renew(term, max(0.1, lead.until - asked_at))
+                answer = await self._renew(claim, max(0.1, lead.until - asked_at))
             except StorageError as error:
                 lead.end(str(error))
                 return
@@ -154,24 +147,19 @@ class Election:
             if int(answer.get("result", {}).get("TTL", 0)) <= 0:
                 lead.end("etcd ended its lease")
                 return
-            lead.until = max(lead.until, asked_at + self._sure_s)
+            lead.until = max(lead.until, asked_at + self._safe_s)
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(elected.wait(), self._lease_s / 3)
 
-    async def _renew(self, term: Term, deadline_s: float) -> dict[str, Any] | None:
-        """Ask for more time. None: etcd has a new leader, and whoever was asked before may still wait for the old one.
-
-        Raises:
-            StorageError: no answer, or a refusal.
-        """
-        call = self._gateway.call("lease/keepalive", {"ID": term.lease}, deadline_s)
+    async def _renew(self, claim: Claim, deadline_s: float) -> dict[str, Any] | None:
+        """Return None if etcd changes its leader, because the request may be stuck at the old one."""
+        call = self._gateway.call("lease/keepalive", {"ID": claim.lease}, deadline_s)
         renewal = asyncio.create_task(call)
         await first_of(renewal, self._gateway.elected.wait())
         return None if renewal.cancelled() else renewal.result()
 
-    async def resign(self, term: Term) -> None:
-        """Let another one lead at once."""
-        await self._revoke(term.lease)
+    async def resign(self, claim: Claim) -> None:
+        await self._revoke(claim.lease)
 
     async def _revoke(self, lease: str) -> None:
         self._owed.add(lease)
@@ -183,5 +171,5 @@ class Election:
         self._owed.discard(lease)
 
     @property
-    def _sure_s(self) -> float:
+    def _safe_s(self) -> float:
         return self._lease_s * (1 - MARGIN)

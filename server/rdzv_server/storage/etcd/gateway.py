@@ -1,7 +1,7 @@
-"""etcd's own JSON gateway (`/v3/…`) through aiohttp: calls, several members, sign-in, and what errors mean.
+"""A client for etcd's JSON gateway (`/v3/…`), with sign-in and failover between members.
 
-What the gateway does that its documentation does not say loudly: 64-bit numbers are strings; fields that are
-false, 0 or empty are left out; errors come as HTTP 4xx or 5xx with a JSON body that has a gRPC code.
+The gateway sends 64-bit numbers as strings and omits fields that are false, 0 or empty. Errors are
+HTTP 4xx or 5xx responses whose JSON body has a gRPC code.
 """
 
 import asyncio
@@ -19,57 +19,49 @@ from rdzv_server.storage.base import Cause, StorageError
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 
 ATTEMPT_S = 1.5
-"""For one member, at most: longer than etcd takes to elect a leader of its own (1 s)."""
+"""The longest wait for one member. It exceeds the second that etcd's own election takes."""
 
 ATTEMPTS_IN_LEASE = 4
-"""So many members can be asked before the lease runs out, although each says nothing."""
+"""This many silent members can be tried before the lease runs out."""
 
 PAUSE_S = 0.1
-"""After all members failed, before they are asked again."""
+"""The delay before another round after all members have failed."""
 
 AT_ONCE_BYTES_MAX = 1 << 20
 """A larger request is streamed: aiohttp warns that writing it at once holds up the event loop."""
 
 TEXT_CHARS_MAX = 300
-"""Of an error's text: it goes on one line of the log."""
+"""An error must fit on one line of the log."""
 
 _UNAVAILABLE = frozenset((4, 14))
-"""gRPC: deadline exceeded, unavailable. Another member may know more."""
+"""The gRPC codes DEADLINE_EXCEEDED and UNAVAILABLE. Another member may succeed."""
 
 _UNAUTHENTICATED = 16
-_PASSING = ("leader changed", "no leader", "request timed out", "too many requests")
+_TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests")
 
 Body = Mapping[str, Any]
 
 
 def encoded(data: bytes) -> str:
-    """Bytes as the gateway wants them."""
     return base64.b64encode(data).decode()
 
 
 def decoded(text: str) -> bytes:
-    """Bytes as the gateway tells them."""
     return base64.b64decode(text)
 
 
 def first(answer: Body) -> dict[str, Any] | None:
-    """The first row of what a range holds; None if there is none."""
+    """Return the first row of a range response, if any."""
     rows = answer.get("kvs") or []
     return rows[0] if rows else None
 
 
 def value_of(row: Body) -> bytes:
-    """What a row holds; an empty value is left out of it."""
     return decoded(row.get("value", ""))
 
 
 class RefusedError(Exception):
-    """etcd understood, and said no.
-
-    Args:
-        code: of gRPC.
-        text: etcd's own.
-    """
+    """etcd rejected a request with this gRPC code."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -77,61 +69,36 @@ class RefusedError(Exception):
 
 
 class Gateway:
-    """All members of one etcd cluster. Used from one event loop.
-
-    Attributes:
-        elected: set when the members have a new leader of their own.
-
-    Args:
-        place: where they are.
-        credentials: how to get in.
-        lease_s: of the leader.
-
-    Raises:
-        StorageError: a certificate cannot be used.
-    """
+    """Calls the members of one etcd cluster. It sets `elected` when they change their leader."""
 
     def __init__(self, place: Place, credentials: EtcdCredentials, lease_s: float) -> None:
         self._credentials = credentials
         scheme = "https" if credentials.tls else "http"
         self._urls = [f"{scheme}://{endpoint}" for endpoint in place.endpoints]
         self._place = place
-        self._at = 0
+        self._member = 0
         """The member that answered last."""
         self._token = ""
         self.elected = asyncio.Event()
         self._raft_term = 0
-        """Of etcd's own leader, the newest that was told."""
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
         self._tls = credentials.context()
         self._session = aiohttp.ClientSession(trust_env=False)
 
     def reload(self) -> None:
-        """Read the TLS files again, for all later calls. Any thread may call this.
-
-        Raises:
-            ValueError: a file cannot be used; nothing has changed.
-        """
+        """Reload the TLS files from any thread. On failure, keep the old ones and raise."""
         try:
             self._tls = self._credentials.context()
         except StorageError as error:
             raise ValueError(str(error)) from None
 
     async def close(self) -> None:
-        """Let go of all connections."""
         await self._session.close()
 
     async def call(self, path: str, body: Body, deadline_s: float) -> dict[str, Any]:
-        """One call, at whichever member answers. It may take effect although it fails, and more than once:
-        what it asks for must bear that.
+        """Try the members in turn. Raise `StorageError` on a refusal or after `deadline_s`.
 
-        Args:
-            path: below /v3/.
-            body: of the request.
-            deadline_s: for all attempts together.
-
-        Raises:
-            StorageError: no member answered in time, or etcd refused.
+        The request must be idempotent: it can take effect more than once, even if the call fails.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + deadline_s
@@ -142,15 +109,15 @@ class Gateway:
             tried += 1
             try:
                 return await self._ask(
-                    self._urls[self._at], path, body, min(left_s, self._attempt_s)
+                    self._urls[self._member], path, body, min(left_s, self._attempt_s)
                 )
             except RefusedError as error:
-                if not _passing(error):
-                    raise _meaning(self._place, error) from None
+                if not _is_transient(error):
+                    raise _translate(self._place, error) from None
                 failure = str(error)
             except (aiohttp.ClientError, asyncio.TimeoutError, OSError) as error:
-                failure = self._words(error)
-            self._at = (self._at + 1) % len(self._urls)
+                failure = self._describe(error)
+            self._member = (self._member + 1) % len(self._urls)
         failure = visible(failure, TEXT_CHARS_MAX)
         raise StorageError(
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
@@ -204,23 +171,23 @@ class Gateway:
             self.elected.set()
         self._raft_term = max(self._raft_term, term)
 
-    def _words(self, error: BaseException) -> str:
+    def _describe(self, error: BaseException) -> str:
         if isinstance(error, asyncio.TimeoutError):
             return f"no answer within {self._attempt_s:g} s"
         return str(error) or type(error).__name__
 
 
 async def pause(seconds: float) -> None:
-    """Wait: another system is asked again, and has nothing that could be waited on."""
+    """Sleep between polls of etcd, where there is no condition to wait for."""
     await asyncio.sleep(seconds)  # noqa: TID251
 
 
-def _passing(error: RefusedError) -> bool:
-    return error.code in _UNAVAILABLE or any(text in str(error) for text in _PASSING)
+def _is_transient(error: RefusedError) -> bool:
+    return error.code in _UNAVAILABLE or any(text in str(error) for text in _TRANSIENT)
 
 
-def _meaning(place: Place, error: RefusedError) -> StorageError:
-    """What etcd's refusal means for the operator."""
+def _translate(place: Place, error: RefusedError) -> StorageError:
+    """Add advice for the operator to a refusal."""
     text, cause = visible(str(error), TEXT_CHARS_MAX), _cause(error)
     hint = {
         "full": " (compact and defragment it, raise --quota-backend-bytes, then `etcdctl alarm disarm`; "

@@ -1,10 +1,10 @@
-"""Where in etcd a cluster of servers has its state, and how they get in: pure, but for files of secrets."""
+"""The etcd URL and the credentials of a cluster."""
 
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
-from rdzv_proto import files as small_file
+from rdzv_proto import files
 from rdzv_proto.auth import check_private
 from rdzv_server.storage.base import StorageError
 from rdzv_server.tls import load_chain
@@ -12,34 +12,26 @@ from rdzv_server.tls import load_chain
 SCHEME = "etcd://"
 PORT_DEFAULT = 2379
 SECRET_BYTES_MAX = 4096
-"""Of a password file: a password, not a file given by mistake."""
+"""A longer password file was probably named by mistake."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """`etcd://h1:2379,h2:2379/prefix`."""
+    """A parsed `etcd://h1:2379,h2:2379/prefix`. The prefix has no slash at either end."""
 
     endpoints: tuple[str, ...]
-    """HOST:PORT each."""
     prefix: str
-    """Without slashes at its ends."""
 
     @property
     def name(self) -> str:
-        """For people."""
         return f"{SCHEME}{','.join(self.endpoints)}/{self.prefix}"
 
     def key(self, *parts: bytes) -> bytes:
-        """A key of this cluster."""
         return b"/".join((b"/" + self.prefix.encode(), *parts))
 
 
 def parse(text: str) -> Place:
-    """Read `--state etcd://…`.
-
-    Raises:
-        ValueError: with the right form.
-    """
+    """Parse `--state etcd://…`, or raise `ValueError` with the expected form."""
     form = "must be etcd://HOST:PORT[,HOST:PORT…]/PREFIX"
     hosts, slash, prefix = text.removeprefix(SCHEME).partition("/")
     prefix = prefix.strip("/")
@@ -61,38 +53,31 @@ def _endpoint(host: str, text: str, form: str) -> str:
         name, port = host, str(PORT_DEFAULT)
     bare = ":" in name and not (name.startswith("[") and name.endswith("]"))
     if not name or bare or not (port.isascii() and port.isdigit() and 0 < int(port) <= 65535):
-        raise ValueError(f"--state {text}: {host!r} is no address; {form}")
+        raise ValueError(f"--state {text}: {host!r} is not an address; {form}")
     return f"{name}:{port}"
 
 
 @dataclass(frozen=True, slots=True)
 class EtcdCredentials:
-    """How to get into etcd. Files are read when a connection or a sign-in needs them."""
+    """The credentials for etcd. Files are read on demand, and bad ones raise `StorageError`."""
 
     ca: Path | None = None
-    """Authorities to trust; None with a certificate: those of the system."""
+    """The default is the system's authorities."""
     cert: Path | None = None
     key: Path | None = None
-    """None: it is in the file of the certificate."""
+    """By default the key is in the certificate's file."""
     user: str = ""
     password_file: Path | None = None
 
     @property
     def tls(self) -> bool:
-        """Speak TLS."""
         return self.ca is not None or self.cert is not None
 
     @property
     def tls_files(self) -> list[Path]:
-        """The files that `context` reads."""
         return [path for path in (self.ca, self.cert, self.key) if path]
 
     def context(self) -> ssl.SSLContext | None:
-        """For connections; None for plain ones.
-
-        Raises:
-            StorageError: a file cannot be used.
-        """
         if not self.tls:
             return None
         try:
@@ -100,30 +85,25 @@ class EtcdCredentials:
             if self.cert is not None:
                 load_chain(context, self.cert, self.key)
         except (OSError, ssl.SSLError, ValueError) as error:
-            files = ", ".join(str(path) for path in self.tls_files)
+            names = ", ".join(str(path) for path in self.tls_files)
             why = getattr(error, "strerror", None) or str(error)
-            raise StorageError(f"{files}: TLS for etcd cannot use it: {why}", "access") from None
+            raise StorageError(f"{names}: TLS for etcd cannot use it: {why}", "access") from None
         return context
 
     def password(self) -> str:
-        """Of the user.
-
-        Raises:
-            StorageError: the file cannot be used.
-        """
         path = self.password_file
         assert path is not None, "a user has a password file; the configuration saw to that"
         try:
-            content, mode = small_file.read(path, SECRET_BYTES_MAX + 1)
+            content, mode = files.read(path, SECRET_BYTES_MAX + 1)
             check_private(mode, f"password file {path}", str(path))
             secret = content.decode().rstrip("\r\n")
         except UnicodeDecodeError:
-            raise StorageError(f"{path}: cannot be read: it is no text", "access") from None
+            raise StorageError(f"{path}: cannot be read: it is not text", "access") from None
         except OSError as error:
             raise StorageError(f"{path}: cannot be read: {error.strerror}", "access") from None
         except ValueError as error:
             raise StorageError(str(error), "access") from None
         if not secret or len(secret) > SECRET_BYTES_MAX:
-            what = "is empty" if not secret else "is no password: it is too long"
+            what = "is empty" if not secret else "is not a password: it is too long"
             raise StorageError(f"{path}: {what}", "access")
         return secret

@@ -1,12 +1,12 @@
-"""Records in etcd, written by the one server that leads.
+"""The etcd record store, which only the leader writes to.
 
-Every write is one transaction that compares two keys. The leader key's create_revision is the fence: who was
-deposed writes nothing. The key `head` holds the name of the last write, so that a write whose answer was lost,
-and that arrives late, cannot come after a later one.
+Every write is a transaction that compares two keys. The leader key's create_revision keeps a
+deposed leader out. The key `head` names the last write, so a delayed write cannot overwrite a later
+one.
 
-etcd takes at most 128 operations and 1.5 MiB in a transaction. A larger commit is laid down first, in parts, then
-made valid by a marker, then brought into the records; `load` finishes what was interrupted. A record that is too
-large for one transaction is kept in several rows, its chunks. So whatever a marker makes valid can be brought in.
+etcd allows 128 operations and 1.5 MiB per transaction. A larger commit is staged in parts, made
+valid by a marker, and then applied to the records. `load` finishes an interrupted one. A record
+that is too large for a transaction is split into chunks, so every valid commit can be applied.
 """
 
 import asyncio
@@ -19,87 +19,75 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from rdzv_server.storage.base import Changes, Lead, StorageError
-from rdzv_server.storage.etcd.election import Term
+from rdzv_server.storage.etcd.election import Claim
 from rdzv_server.storage.etcd.gateway import Gateway, decoded, encoded, first, value_of
 from rdzv_server.storage.etcd.place import Place
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 
 OPERATIONS_MAX = 100
-"""In a transaction; etcd's --max-txn-ops is 128, and its keys of ours come on top."""
+"""etcd's --max-txn-ops is 128, and our own keys need some of those."""
 
 BYTES_MAX = 1_200_000
-"""Of keys and values in a transaction; etcd's --max-request-bytes is 1.5 MiB."""
+"""The keys and values of a transaction must stay below etcd's --max-request-bytes of 1.5 MiB."""
 
 ROW_BYTES_MAX = 1_100_000
-"""A larger record is stored in chunks. A value of 1 MiB stays one row, and any row fits a transaction with its key."""
+"""Larger records are chunked. A 1 MiB value stays one row, and any row fits a transaction."""
 
 PAGE = 500
-"""Rows read at once, at most."""
+"""The most rows that one request reads."""
 
 PAGE_S = 2.0
-"""A page of several rows that takes longer is asked for again with fewer: 500 rows can be half a gigabyte."""
+"""A page that takes longer is retried with fewer rows, because 500 rows can be half a gigabyte."""
 
 SCHEMA = b"\xc1schema"
-"""The record with the version of all others. No name of theirs begins so: msgpack never uses that byte."""
+"""The key of the schema version. No other key begins with this byte, which msgpack never uses."""
 
 CHUNK = b"\xc1chunk"
-"""Begins the name of a chunk; its number (six digits) and the name of its record follow. Chunks lie among the records,
-so that a server that does not know them refuses to start and does not overlook a record."""
+"""A chunk's key is this prefix, six digits, and the record's key. Chunks are stored among the
+records, so that an older server refuses to start instead of overlooking a record.
+"""
 
-PATIENCE_S = 10.0
-"""For reading a page at the start, and for the marker."""
+TIMEOUT_S = 10.0
+"""The longest wait for one read or write."""
 
 _Operation = dict[str, Any]
 T = TypeVar("T")
 
 
 class EtcdStore:
-    """One cluster's records. Its calls come from a thread beside the event loop of the gateway.
+    """The `RecordStore` of a cluster's leader. It ends `lead` when a write is fenced off.
 
-    Args:
-        gateway: to etcd.
-        place: of the cluster.
-        term: of the server that writes.
-        lead: ended when a write is refused because another one leads.
-        cluster: its name; a prefix in which another cluster's name stands is refused.
-        layout: version and migrations of the records.
+    Create it in the gateway's event loop, and call it from another thread.
     """
+
+    name = "etcd"
 
     def __init__(
         self,
         gateway: Gateway,
         place: Place,
-        term: Term,
+        claim: Claim,
         lead: Lead,
         cluster: str,
         layout: Schema = CURRENT,
     ) -> None:
-        self._gateway, self._place, self._term, self._lead = gateway, place, term, lead
+        self._gateway, self._place, self._claim, self._lead = gateway, place, claim, lead
+        self._key = place.key
         self._cluster, self._layout = cluster, layout
         self.migrated: tuple[int, int] | None = None
-        """Schema versions, of before and now, if `load` brought the records forward."""
+        """The old and the new schema version, if `load` migrated the records."""
         self._loop = asyncio.get_running_loop()
         self._head = ""
-        """Name of the last write."""
+        """The name of the last write."""
         self._unsure: set[str] = set()
-        """Names of writes after it whose answer was lost."""
+        """The names of later writes whose replies were lost."""
         self._names = itertools.count(1)
         self._unfinished = False
-        """A large commit may be valid and not in the records yet."""
+        """A large commit may be valid but not applied yet."""
         self._chunks: dict[bytes, int] = {}
         """How many chunks of a record may be in etcd, counting writes whose answer was lost."""
 
-    @property
-    def name(self) -> str:
-        """What READY and `rdzv status` call it."""
-        return "etcd"
-
     def load(self) -> dict[bytes, bytes]:
-        """Everything that is stored. Once, before the first commit.
-
-        Raises:
-            StorageError: etcd does not answer, the prefix is another's, or another server leads by now.
-        """
         self._await(check_cluster(self._gateway, self._place, self._cluster))
         head = self._get(b"head")
         self._head = "" if head is None else head.decode()
@@ -116,13 +104,8 @@ class EtcdStore:
         return records
 
     def commit(self, changes: Changes) -> None:
-        """Store changes, all or none.
-
-        Raises:
-            StorageError: nothing of it counts as done; commit it again, alone or with later changes.
-        """
         if self._unfinished:
-            self._write([])  # whatever is under way behind it comes too late now
+            self._write([])  # this fences off writes that are still in flight
             self._finish()
         batches = list(_batches(self._rows(changes)))
         if len(batches) == 1:
@@ -131,24 +114,24 @@ class EtcdStore:
             return
         self._drop_parts()
         data = msgspec.msgpack.encode(list(changes.items()))
-        # Parts are as large as batches, so an etcd with a lower limit refuses before the marker is written.
+        # Parts are as large as batches, so an etcd with a lower limit refuses before the marker.
         parts = _split(data, BYTES_MAX)
         for number, part in enumerate(parts):
             self._write([self._put(self._part(number), part)])
         digest = hashlib.sha256(data).digest()
         self._unfinished = True
         self._write([self._put(self._key(b"large"), msgspec.msgpack.encode((len(parts), digest)))])
-        self._bring_in(batches)
+        self._apply(batches)
         self._written(changes)
 
     def tidy(self) -> None:
-        """Nothing: compaction is etcd's and its operator's."""
+        """Compaction is left to etcd and its operator."""
 
     def close(self) -> None:
-        """Nothing: the gateway is closed by who opened it."""
+        """The cluster owns the gateway and closes it."""
 
     def _migrate(self, was: int, records: dict[bytes, bytes]) -> None:
-        """Bring records of an older version forward, in one commit, together with their version."""
+        """Migrate older records and their version in one commit."""
         now = self._layout.version
         back = "restore a snapshot of etcd from before the upgrade"
         self._layout.check(self._place.name, was, back=back)
@@ -182,7 +165,7 @@ class EtcdStore:
         base = self._key(b"records", b"")
         records: dict[bytes, bytes] = {}
         chunks: dict[bytes, list[bytes]] = {}
-        for row, value in self._below(base):
+        for row, value in self._scan(base):
             if row.startswith(base + CHUNK):
                 name = row.removeprefix(base + CHUNK)
                 number, key = int(name[:6]), name[6:]
@@ -195,7 +178,7 @@ class EtcdStore:
     # --- large commits ------------------------------------------------------------------------
 
     def _finish(self) -> Changes:
-        """Bring in a large commit that became valid, and drop one that did not. Returns what was brought in."""
+        """Apply and return a large commit that has its marker. Discard one that has none."""
         marker = self._get(b"large")
         if marker is None:
             self._unfinished = False
@@ -208,11 +191,11 @@ class EtcdStore:
             text = f"{self._place.name}: the parts of a large commit are not what was written"
             raise StorageError(text, "corrupt")
         changes = dict(msgspec.msgpack.decode(data, type=list[tuple[bytes, bytes | None]]))
-        self._bring_in(list(_batches(self._rows(changes))))
+        self._apply(list(_batches(self._rows(changes))))
         self._written(changes)
         return changes
 
-    def _bring_in(self, batches: list[dict[bytes, bytes | None]]) -> None:
+    def _apply(self, batches: list[dict[bytes, bytes | None]]) -> None:
         for batch in batches:
             self._write(self._operations(batch))
         self._write([self._delete(self._key(b"large"))])
@@ -231,8 +214,8 @@ class EtcdStore:
     # --- one transaction ----------------------------------------------------------------------
 
     def _write(self, operations: list[_Operation]) -> None:
-        """Do operations, all or none, if this server leads and nobody wrote since."""
-        name = f"{self._term.fence}.{next(self._names)}"
+        """Run the operations atomically, if this server leads and made the last write."""
+        name = f"{self._claim.fence}.{next(self._names)}"
         while True:
             answer = self._transact(name, operations)
             if answer.get("succeeded"):
@@ -240,39 +223,39 @@ class EtcdStore:
             leader, head = (
                 first(response.get("response_range", {})) for response in answer["responses"]
             )
-            if leader is None or int(leader["create_revision"]) != self._term.fence:
+            if leader is None or int(leader["create_revision"]) != self._claim.fence:
                 self._deposed()
             found = "" if head is None else value_of(head).decode()
             if found == name:
                 break  # an earlier attempt of this very call got through
             if found not in self._unsure:
-                # Memory and etcd disagree, and no retry mends that. The next leader loads what etcd has.
+                # Memory and etcd disagree, so retrying is useless. The next leader reloads.
                 self._deposed(
-                    f"etcd was restored, or somebody else wrote {found!r} after {self._head!r}"
+                    f"etcd was restored, or another program wrote {found!r} after {self._head!r}"
                 )
-            self._head = found  # a write that counted as failed got through; go on behind it
+            self._head = found  # a write that counted as failed got through; continue after it
         self._head = name
         self._unsure.clear()
 
     def _transact(self, name: str, operations: list[_Operation]) -> dict[str, Any]:
         leader, head = encoded(self._key(b"leader")), encoded(self._key(b"head"))
-        behind: dict[str, Any] = {"key": head, "result": "EQUAL"}
+        same_head: dict[str, Any] = {"key": head, "result": "EQUAL"}
         if self._head:
-            behind |= {"target": "VALUE", "value": encoded(self._head.encode())}
+            same_head |= {"target": "VALUE", "value": encoded(self._head.encode())}
         else:
-            behind |= {"target": "CREATE", "create_revision": "0"}
+            same_head |= {"target": "CREATE", "create_revision": "0"}
         body = {
             "compare": [
                 {
                     "key": leader, "target": "CREATE", "result": "EQUAL",
-                    "create_revision": str(self._term.fence),
+                    "create_revision": str(self._claim.fence),
                 },
-                behind,
+                same_head,
             ],
             "success": [self._put(self._key(b"head"), name.encode()), *operations],
             "failure": [{"request_range": {"key": leader}}, {"request_range": {"key": head}}],
         }  # fmt: skip
-        left_s = min(PATIENCE_S, self._lead.until - time.monotonic())
+        left_s = min(TIMEOUT_S, self._lead.until - time.monotonic())
         if left_s <= 0:
             self._deposed()
         try:
@@ -282,7 +265,6 @@ class EtcdStore:
             raise
 
     def _deposed(self, why: str = "another server leads by now") -> NoReturn:
-        """Nothing may be written any more."""
         text = f"{self._place.name}: {why}"
         self._loop.call_soon_threadsafe(self._lead.end, text)
         raise StorageError(text, "deposed")
@@ -294,16 +276,16 @@ class EtcdStore:
         found = first(answer)
         return None if found is None else value_of(found)
 
-    def _below(self, base: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """All keys with a prefix, as they were at one moment."""
+    def _scan(self, base: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield all rows with the prefix, at a single revision."""
         low, revision, limit = base, "0", PAGE
         while True:
-            ask = {
+            request = {
                 "key": encoded(low), "range_end": encoded(_end(base)), "limit": str(limit),
                 "revision": revision,
             }  # fmt: skip
             try:
-                answer = self._read(ask, PATIENCE_S if limit == 1 else PAGE_S)
+                answer = self._read(request, TIMEOUT_S if limit == 1 else PAGE_S)
             except StorageError as error:
                 if limit == 1 or not (error.cause == "io" or "larger than max" in str(error)):
                     raise
@@ -319,17 +301,14 @@ class EtcdStore:
             if sum(len(row.get("value", "")) for row in found) < BYTES_MAX:
                 limit = min(PAGE, limit * 2)
 
-    def _read(self, ask: Mapping[str, Any], patience_s: float = PATIENCE_S) -> dict[str, Any]:
-        return self._await(self._gateway.call("kv/range", ask, patience_s))
+    def _read(self, request: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
+        return self._await(self._gateway.call("kv/range", request, timeout_s))
 
     def _await(self, call: Coroutine[Any, Any, T]) -> T:
-        """From the thread: a call in the loop, to its end, which each of them has a deadline for."""
+        """Run a call in the event loop and wait for it. Every call has its own deadline."""
         return asyncio.run_coroutine_threadsafe(call, self._loop).result()
 
     # --- operations ---------------------------------------------------------------------------
-
-    def _key(self, *parts: bytes) -> bytes:
-        return self._place.key(*parts)
 
     def _operations(self, changes: Changes) -> list[_Operation]:
         keys = ((self._key(b"records", key), value) for key, value in changes.items())
@@ -345,13 +324,9 @@ class EtcdStore:
 
 
 async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> None:
-    """Whether a prefix is this cluster's, or nobody's.
-
-    Raises:
-        StorageError: another cluster, or another program, has it (SEMANTICS T23).
-    """
-    ask: dict[str, Any] = {"key": encoded(place.key(b"cluster"))}
-    found = first(await gateway.call("kv/range", ask, PATIENCE_S))
+    """Raise `StorageError` if another cluster or program uses the prefix."""
+    request: dict[str, Any] = {"key": encoded(place.key(b"cluster"))}
+    found = first(await gateway.call("kv/range", request, TIMEOUT_S))
     if found is not None:
         there = value_of(found).decode(errors="replace")
         if there != cluster:
@@ -362,8 +337,13 @@ async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> None:
             )
         return
     base = place.key(b"")
-    ask = {"key": encoded(base), "range_end": encoded(_end(base)), "limit": "2", "keys_only": True}
-    answer = await gateway.call("kv/range", ask, PATIENCE_S)
+    request = {
+        "key": encoded(base),
+        "range_end": encoded(_end(base)),
+        "limit": "2",
+        "keys_only": True,
+    }
+    answer = await gateway.call("kv/range", request, TIMEOUT_S)
     strange = [decoded(row["key"]) for row in answer.get("kvs") or []]
     for key in strange:
         if key != place.key(b"leader"):
@@ -375,7 +355,7 @@ async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> None:
 
 
 def _batches(changes: Changes) -> Iterator[dict[bytes, bytes | None]]:
-    """Parts that fit in a transaction; at least one."""
+    """Yield at least one batch. Each fits into a transaction."""
     batch: dict[bytes, bytes | None] = {}
     size = 0
     for key, value in changes.items():
@@ -397,5 +377,5 @@ def _chunk(key: bytes, number: int) -> bytes:
 
 
 def _end(prefix: bytes) -> bytes:
-    """The first key behind all that begin with a prefix, which ends with a slash."""
+    """Return the end of the range for a prefix that ends with a slash."""
     return prefix[:-1] + b"0"

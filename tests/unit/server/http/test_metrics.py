@@ -5,17 +5,24 @@ import re
 import shutil
 import subprocess
 import threading
-from dataclasses import replace
+import time
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from rdzv_server.health import COMMIT_S, Histogram
+from rdzv_proto import messages
+from rdzv_server import core
+from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.tables import Totals
+from rdzv_server.health import CommitStats
 from rdzv_server.http import metrics
-from rdzv_server.http.metrics import FRESH_S, Renderer, render
-from rdzv_server.http.snapshot import RunNumbers, Snapshot
-from tests.lab import Lab, policy
-from tests.unit.server.http.kit import sources
+from rdzv_server.http.metrics import ENDS, OTHER, RUNS_NAMED_MAX, Metrics, render
+from tests.lab import EPOCH, Lab, policy
+from tests.unit.server.http.kit import metrics_of
+from tests.unit.server.net.waiting import pause, until
 
 LABELS = {
     "version", "instance", "storage", "state", "phase", "kind", "event", "outcome", "le", "run",
@@ -23,13 +30,23 @@ LABELS = {
 """All that there are (T18): none is a node, a key or a secret."""
 
 
-def full() -> Snapshot:
-    """With everything that can be shown."""
-    taken = sources().take()
-    commits = Histogram(COMMIT_S)
-    commits.observe(0.003)
-    named = {"llama": RunNumbers(3, 2, 1), 'a"b\\c': RunNumbers(1, 0, 0)}
-    return replace(taken, commits=commits, named=named, storage="sqlite")
+def full() -> Metrics:
+    """Return metrics in which every family appears."""
+    lab = Lab()
+    lab.world("a", "b", rules=policy(2, 2), run="llama")
+    lab.node("c", run="llama", rules=policy(2, 2)).join()
+    lab.node("d", run="forming", rules=policy(2, 2)).join()
+    lab.advance(1)
+    lab.stall(3)
+    tables = lab.core.tables
+    tables.runs["forming"].id = 'a"b\\c'
+    tables.runs["empty"] = Run("empty", 0)
+    tables.denied, tables.totals = 7, Totals(5, Counter(lost=2, made_up=3, another=4), 11, 12)
+    made = metrics_of(lab, metrics_runs=True)
+    made.event_counts, made.requests = {"slow_reader": 4, "made_up": 9}, lambda: 41
+    made.commits = CommitStats(failures=3)
+    made.commits.latency.observe(0.003)
+    return made
 
 
 def values(page: bytes) -> dict[str, float]:
@@ -43,20 +60,23 @@ def test_promtool_has_nothing_to_say() -> None:
     if promtool is None:
         pytest.skip("needs promtool, which is not installed (Debian package prometheus)")
     ran = subprocess.run(
-        (promtool, "check", "metrics"), check=False, input=render(full()), capture_output=True
+        (promtool, "check", "metrics"),
+        check=False,
+        input=render(full().collect()),
+        capture_output=True,
     )
     assert (ran.stdout + ran.stderr).decode() == ""
     assert ran.returncode == 0
 
 
 def test_every_family_has_a_help_text_and_its_unit_in_its_name() -> None:
-    for family in text_string_to_metric_families(render(full()).decode()):
+    for family in text_string_to_metric_families(render(full().collect()).decode()):
         assert family.documentation.endswith("."), family.name
         assert re.match("(rdzv|process)_[a-z_]+$", family.name), family.name
         assert not re.search("_(ms|s|count|kib)$", family.name), family.name
         if family.type == "histogram":
             assert family.name.endswith("_seconds")
-    page = render(full()).decode()
+    page = render(full().collect()).decode()
     assert len(re.findall("^# HELP ", page, re.MULTILINE)) == len(
         re.findall("^# TYPE ", page, re.MULTILINE)
     )
@@ -65,11 +85,11 @@ def test_every_family_has_a_help_text_and_its_unit_in_its_name() -> None:
 def test_t18_no_label_is_a_node_a_key_or_a_secret_and_only_the_runs_can_be_named() -> None:
     lab = Lab()
     lab.world("node-of-alice", "node-of-bob", rules=policy(2, 2), run="secret-project")
-    page = render(sources(lab).take()).decode()
+    page = render(metrics_of(lab).collect()).decode()
     assert "secret-project" not in page
     assert "alice" not in page
     assert "run=" not in page
-    families = text_string_to_metric_families(render(full()).decode())
+    families = text_string_to_metric_families(render(full().collect()).decode())
     assert {label for f in families for s in f.samples for label in s.labels} <= LABELS
 
 
@@ -77,85 +97,114 @@ def test_t18_a_server_with_thousands_of_nodes_shows_as_many_series_as_an_empty_o
     lab = Lab()
     for number in range(20):
         lab.world("a", "b", rules=policy(2, 2), run=f"run-{number}")
-    assert len(values(render(sources(lab).take()))) == len(values(render(sources().take())))
+    assert len(values(render(metrics_of(lab).collect()))) == len(
+        values(render(metrics_of().collect()))
+    )
 
 
 @pytest.mark.parametrize("insecure", [False, True])
 def test_t1_whether_anybody_may_join_is_a_metric(insecure: bool) -> None:
-    assert values(render(sources(insecure=insecure).take()))["rdzv_insecure"] == insecure
+    assert (
+        values(render(metrics_of(insecure_no_auth=insecure).collect()))["rdzv_insecure"] == insecure
+    )
 
 
 def test_the_state_is_one_of_all_states() -> None:
-    found = values(render(sources().take()))
+    found = values(render(metrics_of().collect()))
     states = {name: value for name, value in found.items() if name.startswith("rdzv_state")}
     assert states.pop('rdzv_state{state="serving"}') == 1
     assert len(states) == 4
     assert not any(states.values())
 
 
-def test_numbers_are_where_people_look_for_them() -> None:
-    found = values(render(replace(full(), requests=41, connections=7, epoch=1_795_000_000_123)))
-    assert found["rdzv_requests_total"] == 41
-    assert found["rdzv_connections"] == 7
-    assert found["rdzv_epoch"] == 1_795_000_000_123
-    assert found['rdzv_commit_seconds_bucket{le="0.005"}'] == 1
-    assert found['rdzv_commit_seconds_bucket{le="0.0025"}'] == 0
-    assert found["rdzv_commit_seconds_count"] == 1
-    assert found['rdzv_run_standbys{run="llama"}'] == 1
-    assert found['rdzv_run_members{run="a\\"b\\\\c"}'] == 1
+def test_each_number_comes_from_its_source() -> None:
+    found = values(render(full().collect()))
+    expected = {
+        "requests_total": 41,
+        "connections_limit": 1000,
+        "epoch": EPOCH,
+        "sessions": 4,
+        "members": 4,
+        "participants": 2,
+        "standbys": 1,
+        "stalls_total": 1,
+        "auth_denied_total": 7,
+        "generations_formed_total": 5,
+        'generations_ended_total{kind="lost"}': 2,
+        'generations_ended_total{kind="other"}': 7,
+        'barrier_rounds_total{outcome="released"}': 11,
+        'barrier_rounds_total{outcome="failed"}': 12,
+        'refused_total{event="slow_reader"}': 4,
+        'refused_total{event="half_frame"}': 0,
+        'commit_seconds_bucket{le="0.005"}': 1,
+        'commit_seconds_bucket{le="0.0025"}': 0,
+        "commit_failures_total": 3,
+        'run_standbys{run="llama"}': 1,
+        'run_members{run="a\\"b\\\\c"}': 1,
+    }
+    for phase in ("forming", "last_call", "live", "ended", "closed", "idle"):
+        expected[f'runs{{phase="{phase}"}}'] = phase in ("forming", "live", "idle")
+    assert {name: found[f"rdzv_{name}"] for name in expected} == expected
+    assert 2.5 < found["rdzv_stalled_seconds_total"] <= 3
+    assert found["rdzv_uptime_seconds"] > 3.9
     assert found["process_resident_memory_bytes"] > 1e6
+    assert not [name for name in found if "made_up" in name or "empty" in name]
+    assert b"rdzv_commit" not in render(metrics_of().collect())
 
 
-async def test_a_page_is_rendered_in_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    seen: list[int] = []
-
-    def note(snapshot: Snapshot) -> bytes:
-        seen.append(threading.get_ident())
-        return render(snapshot)
-
-    monkeypatch.setattr(metrics, "render", note)
-    renderer = Renderer(sources().take)
-    assert b"rdzv_info" in await renderer.page()
-    renderer.close()
-    assert len(seen) == 1
-    assert seen[0] != threading.get_ident()
+@pytest.mark.parametrize(("first", "others"), [("first", 5), (OTHER, 6)])
+def test_t18_runs_above_the_limit_share_one_series(first: str, others: int) -> None:
+    lab = Lab()
+    for run in (first, *(f"r{number}" for number in range(RUNS_NAMED_MAX + 4))):
+        lab.node("a", run=run, rules=policy(2, 2)).join()
+    page = render(metrics_of(lab, metrics_runs=True).collect())
+    assert page.count(b"rdzv_run_members{") == RUNS_NAMED_MAX + (first != OTHER)
+    assert values(page)['rdzv_run_members{run="other"}'] == others
 
 
-async def test_all_who_ask_within_a_second_share_one_page() -> None:
-    now, taken = 100.0, 0
-
-    def take() -> Snapshot:
-        nonlocal taken
-        taken += 1
-        return sources().take()
-
-    renderer = Renderer(take, lambda: now)
-    pages = await asyncio.gather(*(renderer.page() for _ in range(50)))
-    assert len(set(pages)) == taken == 1
-    now += FRESH_S
-    await renderer.page()
-    assert taken == 2
-    renderer.close()
+def test_the_kinds_are_those_that_the_protocol_names_for_the_server() -> None:
+    text = Path(messages.__file__).read_text()
+    told = text.partition("kind: OptionalName")[2].partition("and on the client side")[0]
+    assert {word for word in ENDS if f"`{word}`" in told} == set(ENDS)
+    assert told.count("`") == 2 * len(ENDS)
 
 
-async def test_who_goes_away_does_not_take_the_page_from_the_others() -> None:
-    renderer = Renderer(sources().take)
-    first = asyncio.ensure_future(renderer.page())
-    second = asyncio.ensure_future(renderer.page())
-    await asyncio.wait([first], timeout=0)
-    first.cancel()
-    assert b"rdzv_info" in await second
-    renderer.close()
+def test_every_kind_that_the_server_writes_is_told_apart() -> None:
+    (folder,) = core.__path__
+    sources = [path.read_text() for path in Path(folder).rglob("*.py")]
+    kinds = {kind for text in sources for kind in re.findall(r'kind="(\w+)"', text)}
+    assert kinds
+    assert kinds <= set(ENDS)
 
 
-async def test_a_page_that_failed_is_made_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(snapshot: Snapshot) -> bytes:
-        raise OSError("no thread, no memory")
+async def test_callers_share_one_page_from_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: list[int] = []
+    monkeypatch.setattr(metrics, "CACHE_S", 100)
+    monkeypatch.setattr(metrics, "render", lambda _: 1 / 0)
+    with closing(metrics_of()) as made:
+        with pytest.raises(ZeroDivisionError):
+            await made.page()  # a failure is not cached
+        monkeypatch.setattr(metrics, "render", lambda _: threads.append(threading.get_ident()))
+        first, *others = [asyncio.create_task(made.page()) for _ in range(50)]
+        await asyncio.wait([first], timeout=0)
+        first.cancel()
+        await asyncio.gather(*others)
+        assert len(threads) == 1
+        monkeypatch.setattr(metrics, "CACHE_S", 0)
+        await made.page()
+    assert len(threads) == 2
+    assert threading.get_ident() not in threads
 
-    renderer = Renderer(sources().take)
-    with monkeypatch.context() as patched:
-        patched.setattr(metrics, "render", fail)
-        with pytest.raises(OSError, match="no thread"):
-            await renderer.page()
-    assert b"rdzv_info" in await renderer.page()
-    renderer.close()
+
+async def test_loop_lag_is_measured_until_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metrics, "LAG_INTERVAL_S", 0.01)
+    with closing(metrics_of()) as made:
+        made.start()
+        earlier = made.collect()
+        time.sleep(0.1)  # this blocks the loop
+        await until(lambda: sum(made.lag.counts) > 1)
+    count = sum(made.lag.counts)
+    await pause(0.03)
+    assert sum(made.lag.counts) == count
+    assert 0.08 < made.lag.sum_s < 5
+    assert values(render(earlier))["rdzv_loop_lag_seconds_count"] == 0

@@ -1,208 +1,245 @@
-"""Limits of the HTTP side's connections."""
+"""The HTTP pages and the limit on their connections."""
 
 import asyncio
 import contextlib
-import errno
 import os
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
 
 import pytest
 
-from rdzv_server.http import server as door
-from rdzv_server.http.server import Door, Gone
-from rdzv_server.net.admission import CONNECTIONS_MAX, connections_max
+from rdzv_server.http import server
+from rdzv_server.http.server import FIELD_BYTES_MAX, FIELDS_MAX, LINE_BYTES_MAX, HttpServer
 from rdzv_server.net.listen import bind
-from tests.unit.server.http.kit import Log
-from tests.unit.server.net.waiting import PATIENCE_S, pause, until
+from tests.unit.server.http.kit import metrics_of
+from tests.unit.server.net.waiting import PATIENCE_S, until
 
-REQUEST = b"GET / HTTP/1.1\r\n\r\n"
-
-
-class Guest(asyncio.Protocol):
-    """The server's end; says nothing."""
-
-    def __init__(self, gone: Gone) -> None:
-        self._gone = gone
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._gone()
+LIMIT = 32
 
 
-Open = Callable[..., "tuple[Door, int]"]
+@dataclass
+class Response:
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+
+def get(path: str, method: str = "GET", *lines: str) -> bytes:
+    return "\r\n".join((f"{method} {path} HTTP/1.1", "Host: x", *lines, "", "")).encode()
+
+
+async def read_all(sock: socket.socket) -> bytes:
+    data, loop = b"", asyncio.get_running_loop()
+    with contextlib.suppress(ConnectionError):
+        while chunk := await asyncio.wait_for(loop.sock_recv(sock, 65536), PATIENCE_S):
+            data += chunk
+    return data
+
+
+class Running(contextlib.ExitStack):
+    def __init__(self, port: int) -> None:
+        super().__init__()
+        self.port, self.metrics = port, metrics_of()
+        self.health = self.metrics.health
+        self.events: list[str] = []
+        self.server = HttpServer(self.metrics, lambda name, *_: self.events.append(name), LIMIT)
+
+    def connect(self, data: bytes, source: str = "127.0.0.1") -> socket.socket:
+        sock = socket.create_connection(("127.0.0.1", self.port), PATIENCE_S, (source, 0))
+        sock.sendall(data)
+        sock.setblocking(False)
+        return self.enter_context(sock)
+
+    async def ask(self, request: bytes) -> Response:
+        head, _, body = (await read_all(self.connect(request))).partition(b"\r\n\r\n")
+        first, *lines = head.decode().split("\r\n")
+        return Response(int(first.split()[1]), dict(line.split(": ", 1) for line in lines), body)
+
+    async def get(self, path: str, method: str = "GET", *lines: str) -> Response:
+        return await self.ask(get(path, method, *lines))
 
 
 @pytest.fixture
-async def log() -> Log:
-    return Log()
+async def running(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
+    monkeypatch.setattr(server, "LIFETIME_S", 100)
+    monkeypatch.setattr("rdzv_server.http.metrics.CACHE_S", 100)
+    sockets = bind("127.0.0.1", 0)
+    with Running(sockets[0].getsockname()[1]) as running:
+        await running.server.start(sockets)
+        yield running
+        await running.server.close()
 
 
-@pytest.fixture
-async def make(log: Log) -> AsyncIterator[Open]:
-    doors: list[Door] = []
-
-    def made(sockets: list[socket.socket] | None = None, **more: float) -> tuple[Door, int]:
-        listening = sockets or bind("127.0.0.1", 0)
-        doors.append(Door(listening, Guest, log, **more))  # type: ignore[arg-type]
-        doors[-1].start()
-        return doors[-1], listening[0].getsockname()[1]
-
-    yield made
-    for each in doors:
-        await each.close(0)
+@pytest.mark.parametrize("path", ["/healthz", "/readyz", "/healthz?x=1"])
+async def test_a_healthy_server_answers_ok(running: Running, path: str) -> None:
+    found = await running.get(path)
+    assert (found.status, found.body) == (200, b"ok\n")
 
 
-@pytest.fixture
-def clients() -> Iterator[list[socket.socket]]:
-    made: list[socket.socket] = []
-    yield made
-    for each in made:
-        each.close()
+async def test_health_is_good_as_long_as_the_loop_answers(running: Running) -> None:
+    for running.health.started in (False, True):
+        for running.health.stopping in (False, True):
+            assert (await running.get("/healthz")).status == 200
 
 
-def connect(port: int, source: str = "127.0.0.1", says: bytes = REQUEST) -> socket.socket:
-    sock = socket.create_connection(("127.0.0.1", port), PATIENCE_S, (source, 0))
-    sock.sendall(says)
-    sock.setblocking(False)
-    return sock
-
-
-async def closed(sock: socket.socket) -> bool:
-    """Wait until the server has closed it."""
-    with sock, contextlib.suppress(ConnectionError):
-        loop = asyncio.get_running_loop()
-        return await asyncio.wait_for(loop.sock_recv(sock, 1), PATIENCE_S) == b""
-    return True
-
-
-async def test_the_surplus_is_closed_at_once_and_the_others_stay(
-    make: Open, log: Log, clients: list[socket.socket]
+@pytest.mark.parametrize(
+    ("what", "value", "words"),
+    [
+        ("started", False, b"starting"),
+        ("stopping", True, b"shutting down"),
+        ("read_only", "no space left on device", b"read-only: no space left on device"),
+        ("standby", "10.0.0.7:29500", b"standby: 10.0.0.7:29500 leads"),
+    ],
+)
+async def test_a_server_that_does_not_serve_says_why_in_one_line(
+    running: Running, what: str, value: object, words: bytes
 ) -> None:
-    door, port = make(most=3)
-    for _ in range(3):
-        clients.append(connect(port))
-    await until(lambda: door.connections == 3)
-    assert await closed(connect(port))
-    assert door.connections == 3
-    assert log.events == ["http_full"]
-    clients.pop().close()
-    await until(lambda: door.connections == 2)
-    clients.append(connect(port))
-    await until(lambda: door.connections == 3)
+    before = getattr(running.health, what)
+    setattr(running.health, what, value)
+    found = await running.get("/readyz")
+    assert found.status == 503
+    assert words in found.body
+    assert found.body.count(b"\n") == 1
+    setattr(running.health, what, before)
+    assert (await running.get("/readyz")).status == 200
 
 
-@pytest.mark.parametrize("says", [b"", b"G", REQUEST[:-1]])
-async def test_idle_connections_use_up_neither_the_places_nor_the_rate_of_their_address(
-    make: Open, log: Log, monkeypatch: pytest.MonkeyPatch, clients: list[socket.socket], says: bytes
+async def test_metrics_are_text_that_prometheus_reads(running: Running) -> None:
+    found = await running.get("/metrics")
+    assert found.status == 200
+    assert found.headers["Content-Type"] == "text/plain; version=0.0.4; charset=utf-8"
+    assert found.body.startswith(b"# HELP ")
+    assert found.body.endswith(b"\n")
+
+
+@pytest.mark.parametrize("path", ["/healthz", "/readyz", "/metrics"])
+async def test_head_has_the_headers_and_no_body(running: Running, path: str) -> None:
+    full, head = await running.get(path), await running.get(path, "HEAD")
+    assert head.status == full.status == 200
+    assert head.body == b""
+    assert head.headers["Content-Length"] == full.headers["Content-Length"]
+
+
+@pytest.mark.parametrize(
+    "method", ["POST", "PUT", "DELETE", "OPTIONS", "PATCH", "TRACE", "CONNECT"]
+)
+async def test_nothing_can_be_changed(running: Running, method: str) -> None:
+    found = await running.get("/metrics", method)
+    assert found.status == 405
+    assert found.headers["Allow"] == "GET, HEAD"
+
+
+@pytest.mark.parametrize("path", ["/", "/metrics/", "/../metrics", "/api/v1", "//metrics", "/%00"])
+async def test_there_is_nothing_else(running: Running, path: str) -> None:
+    assert (await running.get(path)).status == 404
+
+
+@pytest.mark.parametrize("path", ["/healthz", "/readyz", "/metrics", "/nothing"])
+async def test_no_answer_is_kept_guessed_at_or_loads_anything(running: Running, path: str) -> None:
+    found = await running.get(path, "GET", "Origin: http://evil.test")
+    assert found.headers["Cache-Control"] == "no-store"
+    assert found.headers["X-Content-Type-Options"] == "nosniff"
+    assert found.headers["Content-Security-Policy"] == "default-src 'none'"
+    assert found.headers["Server"] == "rdzv"
+    assert found.headers["Connection"] == "close"
+    assert not [name for name in found.headers if name.lower().startswith("access-control")]
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\r\n\r\n",
+        b"RDZV\x01\x00\x00\x00\r\n\r\n",
+        get("/" + "a" * LINE_BYTES_MAX),
+        get("/healthz", "GET", "Cookie: " + "a" * (FIELD_BYTES_MAX + 1)),
+        get("/healthz", "GET", *(f"X-{n}: 1" for n in range(FIELDS_MAX + 1))),
+        get("/healthz", "GET", "Content-Length: nonsense"),
+        get("/<script>alert(1)</script> x"),
+    ],
+    ids=["tls", "rdzv", "line", "field", "fields", "length", "script"],
+)
+async def test_what_is_no_request_is_refused_without_an_echo_and_with_one_line(
+    running: Running, request_bytes: bytes
 ) -> None:
-    monkeypatch.setattr(door, "BURST", 1)
-    monkeypatch.setattr(door, "RATE_PER_S", 0.0)
-    made, port = make(most=3)
-    clients += [connect(port, says=REQUEST if number == 5 else says) for number in range(12)]
-    assert await closed(clients[9])
-    with pytest.raises(BlockingIOError):
-        clients[5].recv(1)  # it is still open
-    assert made.connections <= 3
-    assert not log.events
+    found = await running.ask(request_bytes)
+    assert (found.status, found.body) == (400, b"bad request\n")
+    assert found.headers["Content-Security-Policy"] == "default-src 'none'"
+    assert running.events == ["http_refused"]
 
 
-async def test_a_connection_is_cut_whatever_it_does(make: Open) -> None:
-    door, port = make(life_s=0.2)
-    sock = connect(port)
-    await until(lambda: door.connections == 1)
-    assert await closed(sock)
-    await until(lambda: door.connections == 0)
+async def test_a_body_is_not_waited_for(running: Running) -> None:
+    found = await running.get("/healthz", "GET", "Content-Length: 1000000000")
+    assert found.status == 200
 
 
-async def test_one_address_cannot_take_what_all_may_have(
-    make: Open, monkeypatch: pytest.MonkeyPatch, clients: list[socket.socket]
+async def test_only_the_first_of_several_requests_is_answered(running: Running) -> None:
+    found = await running.ask(get("/healthz") * 50)
+    assert found.body == b"ok\n"
+
+
+async def test_a_fault_in_a_page_tells_the_log_and_not_the_asker(running: Running) -> None:
+    running.metrics.close()
+    found = await running.get("/metrics")
+    assert found.status == 500
+    assert b"server's log" in found.body
+    assert b"executor" not in found.body
+    assert running.events == ["http_fault"]
+    assert (await running.get("/healthz")).status == 200
+
+
+@pytest.mark.parametrize("data", [b"", b"G", get("/healthz")[:-2]])
+async def test_idle_connections_take_few_descriptors_and_evict_no_probe(
+    running: Running, data: bytes
 ) -> None:
-    monkeypatch.setattr(door, "BURST", 2)
-    monkeypatch.setattr(door, "RATE_PER_S", 0.0)
-    made, port = make()
-    for _ in range(2):
-        clients.append(connect(port))
-    await until(lambda: made.connections == 2)
-    assert await closed(connect(port))
-    clients.append(connect(port, "127.0.0.2"))
-    await until(lambda: made.connections == 3)
-
-
-async def test_a_flood_leaves_the_loop_alone(make: Open, log: Log) -> None:
-    made, port = make(most=1)
-    keep = connect(port)
-    await until(lambda: made.connections == 1)
+    slow = running.connect(b"", "127.0.0.2")
     for _ in range(200):
-        connect(port).close()
-    await until(lambda: bool(log.events))
-    # It rests after each turn that refused somebody, so a flood costs a bounded number of turns.
-    await pause(0.2)
-    assert len(log.events) <= 8
-    keep.close()
+        running.connect(data)
+    counts = [len(os.listdir("/proc/self/fd"))]
+    running.server.report = lambda *_: counts.append(len(os.listdir("/proc/self/fd")))
+    assert (await running.get("/healthz")).status == 200
+    assert LIMIT <= max(counts) - min(counts) <= LIMIT + 12
+    slow.send(get("/healthz"))
+    assert b"200 OK" in await read_all(slow)
 
 
-async def test_addresses_are_forgotten_beyond_a_number(
-    make: Open, monkeypatch: pytest.MonkeyPatch
+async def test_requests_in_progress_keep_their_places(
+    running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(door, "HOSTS_KEPT", 3)
-    made, _ = make()
-    for number in range(10):
-        made._allowed(f"10.0.0.{number}")
-    assert list(made._hosts) == ["10.0.0.7", "10.0.0.8", "10.0.0.9"]
+    pages: asyncio.Queue[bytes] = asyncio.Queue()
+    monkeypatch.setattr(running.metrics, "page", pages.get)
+    busy = [running.connect(get("/metrics")) for _ in range(LIMIT)]
+    await until(lambda: len(running.server.connections) == LIMIT and not running.server._idle)
+    assert await read_all(running.connect(get("/healthz"))) == b""
+    assert running.events == ["http_full"]
+    for _ in busy:
+        pages.put_nowait(b"page")
+    for sock in busy:
+        assert (await read_all(sock)).endswith(b"page")
+    assert (await running.get("/healthz")).status == 200
 
 
-class Failing(socket.socket):
-    """A listening socket without descriptors left."""
-
-    calls = 0
-    failing = True
-
-    def accept(self) -> tuple[socket.socket, object]:
-        self.calls += 1
-        if self.failing:
-            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        return super().accept()
-
-
-async def test_without_descriptors_it_rests_says_so_and_goes_on(
-    make: Open, log: Log, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("data", [b"", b"GET /", get("/metrics")])
+@pytest.mark.parametrize("closing", [False, True])
+async def test_the_timeout_and_a_shutdown_cut_any_connection(
+    running: Running, monkeypatch: pytest.MonkeyPatch, data: bytes, closing: bool
 ) -> None:
-    monkeypatch.setattr(door, "EXHAUSTED_PAUSE_S", 0.1)
-    sock = Failing(socket.AF_INET, socket.SOCK_STREAM)
-    sock.bind(("127.0.0.1", 0))
-    sock.listen()
-    sock.setblocking(False)
-    made, port = make([sock])
-    client = connect(port)
-    await until(lambda: bool(log.events))
-    assert log.events[0] == "http_accept_failed"
-    assert sock.calls < 10
-    sock.failing = False
-    await until(lambda: made.connections == 1)
-    client.close()
+    monkeypatch.setattr(running.metrics, "page", asyncio.Event().wait)
+    monkeypatch.setattr(running.server._runner, "_shutdown_timeout", 0.01)
+    sock = running.connect(data)
+    if closing:
+        await until(lambda: bool(running.server.connections))
+        await running.server.close()
+        with pytest.raises(ConnectionError):
+            running.connect(b"")
+    else:
+        monkeypatch.setattr(server, "LIFETIME_S", 0.05)
+    assert await read_all(sock) == b""
 
 
-async def test_closing_waits_for_answers_and_then_cuts(make: Open) -> None:
-    made, port = make()
-    sock = connect(port)
-    await until(lambda: made.connections == 1)
-    await made.close(0.05)
-    assert await closed(sock)
-    await until(lambda: made.connections == 0)
-    with pytest.raises(ConnectionError):
-        connect(port)
-
-
-async def test_closing_with_nobody_there_takes_no_time(make: Open) -> None:
-    made, _ = make()
-    loop = asyncio.get_running_loop()
-    before = loop.time()
-    await made.close(5)
-    assert loop.time() - before < 2
-
-
-def test_the_share_of_all_descriptors_is_small_and_never_none() -> None:
-    assert connections_max(1 << 20) == CONNECTIONS_MAX
-    assert connections_max(960) == 60
-    assert connections_max(64) == 4
-    assert connections_max(1) == 1
+async def test_a_client_that_disconnects_early_is_not_an_error(running: Running) -> None:
+    for _ in range(20):
+        running.connect(get("/metrics")).close()
+    assert (await running.get("/metrics")).status == 200
+    await until(lambda: not running.server._open)
+    assert not running.events

@@ -5,7 +5,7 @@ import time
 from typing import cast
 
 from rdzv_server.storage.base import Lead, StorageError
-from rdzv_server.storage.etcd.election import MARGIN, Election, Term
+from rdzv_server.storage.etcd.election import MARGIN, Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import Place
 from tests.unit.server.net.waiting import until
@@ -19,7 +19,7 @@ def candidate(etcd: FakeGateway, address: str) -> Election:
     return Election(cast("Gateway", etcd), PLACE, address, 3, set())
 
 
-async def win(election: Election, seen: list[tuple[str, bool]] | None = None) -> tuple[Term, Lead]:
+async def win(election: Election, seen: list[tuple[str, bool]] | None = None) -> tuple[Claim, Lead]:
     seen = [] if seen is None else seen
     won = election.win(lambda *told: seen.append(told), lambda text: None)
     return await asyncio.wait_for(won, PATIENCE_S)

@@ -34,9 +34,9 @@ def test_a_place_is_members_and_a_prefix(text: str, place: Place) -> None:
         ("etcd://h", "the prefix keeps this cluster's keys apart"),
         ("etcd://h/", "the prefix keeps"),
         ("etcd:///p", "must be etcd://HOST:PORT"),
-        ("etcd://h:0/p", "'h:0' is no address"),
-        ("etcd://h:x/p", "'h:x' is no address"),
-        ("etcd://::1:2/p", "'::1:2' is no address"),
+        ("etcd://h:0/p", "'h:0' is not an address"),
+        ("etcd://h:x/p", "'h:x' is not an address"),
+        ("etcd://::1:2/p", "'::1:2' is not an address"),
         ("etcd://h/a\x07b", "printable"),
     ],
 )

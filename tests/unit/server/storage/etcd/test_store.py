@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from rdzv_server.storage.base import Changes, Lead, StorageError
-from rdzv_server.storage.etcd.election import Election, Term
+from rdzv_server.storage.etcd.election import Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import Place
 from rdzv_server.storage.etcd.store import OPERATIONS_MAX, EtcdStore
@@ -28,7 +28,7 @@ class Cluster:
 
     def __init__(self) -> None:
         self.etcd = FakeGateway()
-        self.term: Term | None = None
+        self.term: Claim | None = None
         self.lead: Lead | None = None
 
     async def next(self, cluster: str = "rdzv", layout: Schema = CURRENT) -> EtcdStore:
@@ -119,7 +119,7 @@ async def test_a_foreign_write_ends_the_lead_and_the_next_leader_goes_on() -> No
     cluster = Cluster()
     store, _ = await cluster.loaded()
     cluster.etcd.rows[b"/p/head"].value = b"somebody"
-    with pytest.raises(StorageError, match="somebody else wrote 'somebody'") as caught:
+    with pytest.raises(StorageError, match="another program wrote 'somebody'") as caught:
         await off(store.commit, {b"a": b"1"})
     assert caught.value.cause == "deposed"
     assert cluster.lead is not None
