@@ -1,1 +1,1 @@
-"""Crashes and faults of the disk under the store: every byte, every system call."""
+"""Tests the SQLite store against damage at every byte and failures at every system call."""

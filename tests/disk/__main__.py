@@ -1,7 +1,7 @@
-"""`python -m tests.disk [--quick]`: what becomes of the store under crashes and faults of the disk.
+"""Runs the disk campaigns: `python -m tests.disk [--quick]`.
 
-Prints for each campaign how many points were tried, and how many lost an acknowledged commit without a
-word or were wrong in another way; the last line holds the sums. Exits 1 if any did.
+It prints how many points each campaign tried, how many silently lost an acknowledged commit, and
+how many failed otherwise. It exits with 1 if any failed.
 """
 
 import argparse
@@ -14,16 +14,16 @@ from tests.disk import full, images, kills, migration, traced
 from tests.disk.tally import Tally
 
 QUICK_BYTES = 401
-"""Between two places in a file, in the short form; odd, so that all places in a page have their turn."""
+"""The quick run's distance between bytes. It is odd, so that it hits all offsets in a page."""
 
 QUICK_CALLS = 9
-"""Every so many system calls, in the short form."""
+"""The quick run's distance between system calls."""
 
 FULL_POINTS = 64
 
 
 def campaigns(*, quick: bool, processes: int) -> Iterator[Tally | str]:
-    """What can be done here; for the rest a line that says why not."""
+    """Run the campaigns that this machine supports, and print why others are skipped."""
     yield from full.short(4 if quick else FULL_POINTS)
     missing = full.available()
     if missing is None:

@@ -1,4 +1,4 @@
-"""A file system of about 1 MiB that fills up, and has room again; and writes that end early."""
+"""Campaigns with short writes, and with a 1 MiB file system that fills up and is freed again."""
 
 import os
 import shutil
@@ -15,7 +15,7 @@ _SCRIPT = 'mount -t tmpfs -o "size=$1,mode=0700" tmpfs "$2" && shift && exec "$P
 
 
 def available() -> str | None:
-    """Why not, or None."""
+    """Return the reason why the campaign cannot run, if any."""
     if os.geteuid() != 0:
         return "needs root"
     if shutil.which("unshare") is None:
@@ -27,8 +27,7 @@ def available() -> str | None:
 
 
 def campaign(points: int) -> Iterator[Tally]:
-    """The size differs from point to point, so that the end comes in another call each time. At every
-    second point the log is brought into the main file in between, which has to grow then."""
+    """Vary the disk's size, so that a different call fails each time. Half the runs checkpoint."""
     tally = Tally("a full disk that has room again")
     for index in range(points):
         size = (1 << 20) - 4096 * (index * 7 % 64)
@@ -37,7 +36,7 @@ def campaign(points: int) -> Iterator[Tally]:
 
 
 def short(points: int) -> Iterator[Tally]:
-    """Writes that end early, as on a disk that fills up in the middle of one; at any byte of a page."""
+    """Cut writes short at various offsets, as a disk does that fills up in the middle of one."""
     tally = Tally("short writes")
     for index in range(points):
         limit = 16_384 + index * 1_237
@@ -55,8 +54,7 @@ def short(points: int) -> Iterator[Tally]:
             what = f"no file longer than {limit}"
             judge(tally, what, Path(name), ran.acked, ran.acked, may_refuse=False, go_on=True)
             if done.returncode != 0 or len(ran.failed) != 2:
-                tally.wrong += 1
-                tally.note(what, f"{ran.lines[-2:]} {done.stderr[-300:]}")
+                tally.fail(what, f"{ran.lines[-2:]} {done.stderr[-300:]}")
     yield tally
 
 
@@ -87,10 +85,8 @@ def _fill(tally: Tally, size: int, *, tidy: bool) -> None:
     failed = [line for line in lines if line.startswith("failed ")]
     what = f"size {size}"
     if done.returncode != 0 or left or lines[-1:] != ["whole"]:
-        tally.wrong += 1
-        tally.note(what, f"{lines[-2:]} {done.stderr[-300:]}")
+        tally.fail(what, f"{lines[-2:]} {done.stderr[-300:]}")
     elif not failed or any(line.split()[2] != "full" for line in failed):
-        tally.wrong += 1
-        tally.note(what, f"no failure, or not for want of room: {failed}")
+        tally.fail(what, f"no failure, or not for want of room: {failed}")
     else:
         tally.whole += 1

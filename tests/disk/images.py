@@ -1,4 +1,4 @@
-"""Damaged files: cut at every byte, a bit flipped in every byte."""
+"""Campaigns that truncate a file, or flip a bit in it, at every byte."""
 
 import contextlib
 import multiprocessing
@@ -24,10 +24,10 @@ AFTER = 5
 LAST = BEFORE + AFTER
 
 GO_ON_EVERY = 8
-"""Damage that a start does not notice must not hurt later: every so many of those starts, a commit."""
+"""Unnoticed damage must not hurt later, so every eighth start also commits."""
 
-MEND_EVERY = 7
-"""A repair takes some ten milliseconds."""
+REPAIR_EVERY = 7
+"""Repairs are slow, so only some points get one."""
 
 Image = dict[str, bytes]
 """The files of a database, by name."""
@@ -35,14 +35,9 @@ Image = dict[str, bytes]
 
 @dataclass
 class Images:
-    """What a server leaves.
+    """The files after a crash and after a clean stop.
 
-    Args:
-        crashed: killed after the last commit.
-        closed: stopped in an orderly way.
-        acked: the file with the number, after each commit.
-        ends: where the log ended after each commit.
-        older: the main file, at times before.
+    For each commit, `acked` has the acked file, `ends` the log's size, and `older` the main file.
     """
 
     crashed: Image
@@ -54,7 +49,7 @@ class Images:
 
 @contextlib.contextmanager
 def memory_directory() -> Iterator[Path]:
-    """On a file system in memory if there is one: these campaigns are about bytes, not about fsync."""
+    """Prefer a file system in memory, because these campaigns do not test fsync."""
     shm = Path("/dev/shm")
     with tempfile.TemporaryDirectory(
         prefix="rdzv-disk-", dir=shm if os.access(shm, os.W_OK) else None
@@ -89,7 +84,7 @@ def copy(directory: Path) -> Image:
 
 
 def put(directory: Path, image: Image) -> None:
-    """In place of whatever is there."""
+    """Replace the directory's content with the image."""
     for path in directory.iterdir():
         path.unlink()
     for name, data in image.items():
@@ -98,7 +93,7 @@ def put(directory: Path, image: Image) -> None:
 
 
 Point = tuple[str, int]
-"""A file and a place in it."""
+"""A file name and an offset."""
 
 
 def cut(image: Image, point: Point) -> Image:
@@ -114,7 +109,7 @@ def flip(image: Image, point: Point) -> Image:
 
 
 def points(image: Image, step: int) -> list[Point]:
-    """Every byte, or some. Small steps at the beginning, where the headers are."""
+    """Choose offsets, more densely in the headers."""
     return [
         (name, at)
         for name, data in image.items()
@@ -126,7 +121,7 @@ def points(image: Image, step: int) -> list[Point]:
 def damage(
     name: str, image: Image, change: Callable[[Image, Point], Image], chosen: Iterable[Point]
 ) -> Tally:
-    """One file damaged, the others whole: all of the state, or a refusal."""
+    """With one damaged file, the store must load everything or refuse to start."""
     tally = Tally(name)
     with memory_directory() as directory:
         for index, point in enumerate(chosen):
@@ -144,8 +139,7 @@ def damage(
 
 
 def misplaced(images: Images, versions: Iterable[int]) -> Tally:
-    """A page that was not written, or written in the place of another, or is full of zeros: as good by
-    itself as SQLite can tell."""
+    """Plant stale, misplaced and zeroed pages, which can look valid to SQLite."""
     tally = Tally("a page stale, misplaced or empty")
     main = images.closed[NAME]
     sources = [images.older[n] for n in versions] + [bytes(len(main))]
@@ -163,8 +157,7 @@ def misplaced(images: Images, versions: Iterable[int]) -> Tally:
 
 
 def torn(images: Images, places: Iterable[int]) -> Tally:
-    """The log ends anywhere, as when the machine went down while it was written: a start without a
-    word, with all commits that were whole."""
+    """After a torn write to the log, the store must start with all complete commits."""
     tally = Tally("log torn within a commit")
     log = images.crashed[FILES[1]]
     with memory_directory() as directory:
@@ -181,8 +174,7 @@ def torn(images: Images, places: Iterable[int]) -> Tally:
 
 
 def behind(images: Images, places: Iterable[int]) -> Tally:
-    """The machine lost power: the number says less than there is. Cut anywhere, nothing that the number
-    tells of is missing without a word."""
+    """After a power loss the acked file is behind. The commits that it records must not vanish."""
     tally = Tally("log cut, number as it was 3 commits before")
     log = images.crashed[FILES[1]]
     said = LAST - 3
@@ -196,10 +188,10 @@ def behind(images: Images, places: Iterable[int]) -> Tally:
     return tally
 
 
-def mended(
+def repaired(
     name: str, image: Image, change: Callable[[Image, Point], Image], chosen: Iterable[Point]
 ) -> Tally:
-    """One file damaged, and repaired: the next start is clean, and all that it finds was once written."""
+    """After a repair, the store must start and hold only records that were once written."""
     tally = Tally(name)
     written = {item for n in range(BEFORE, LAST + 1) for item in script.state(n).items()}
     with memory_directory() as directory:
@@ -209,14 +201,10 @@ def mended(
             tally.tried += 1
             try:
                 report = repair(directory / NAME)
-                store = SqliteStore(directory / NAME)
-                try:
+                with contextlib.closing(SqliteStore(directory / NAME)) as store:
                     records = store.load()
-                finally:
-                    store.close()
             except StorageError as error:
-                tally.wrong += 1
-                tally.note(what, f"refused: {error}")
+                tally.fail(what, f"refused: {error}")
                 continue
             good = records.items() <= written and len(records) == sum(report.kept.values())
             tally.whole += good
@@ -227,12 +215,7 @@ def mended(
 
 
 def campaign(step: int, processes: int) -> Iterator[Tally]:
-    """All of it.
-
-    Args:
-        step: between points; 1 is every byte.
-        processes: to share the work.
-    """
+    """Run all campaigns at every `step`-th byte."""
     images = make()
     every = range(0, len(images.crashed[FILES[1]]) + 1, step)
     jobs: list[tuple[Callable[..., Tally], tuple[object, ...], list[object]]] = [
@@ -244,9 +227,9 @@ def campaign(step: int, processes: int) -> Iterator[Tally]:
         chosen: list[object] = list(points(image, step))
         jobs.append((damage, (f"cut at a byte, server {what}", image, cut), chosen))
         jobs.append((damage, (f"bit flipped in a byte, server {what}", image, flip), chosen))
-        fewer = chosen[::MEND_EVERY]
-        jobs.append((mended, (f"repaired after a cut, server {what}", image, cut), fewer))
-        jobs.append((mended, (f"repaired after a flip, server {what}", image, flip), fewer))
+        fewer = chosen[::REPAIR_EVERY]
+        jobs.append((repaired, (f"repaired after a cut, server {what}", image, cut), fewer))
+        jobs.append((repaired, (f"repaired after a flip, server {what}", image, flip), fewer))
     if processes == 1:
         for function, arguments, chosen in jobs:
             yield function(*arguments, chosen)

@@ -1,4 +1,4 @@
-"""Killed, or told of a fault, at every system call that changes a file."""
+"""Campaigns that kill the writer, or inject an error, at every system call that changes a file."""
 
 import shutil
 import tempfile
@@ -14,7 +14,7 @@ from tests.disk import images, traced
 from tests.disk.tally import NAME, Tally, judge
 
 CALLS = "pwrite64,write,fsync,fdatasync,rename,renameat,renameat2,ftruncate,unlink,unlinkat,mkdir"
-"""`write` is the acknowledgement itself. Names that this machine does not have are left out below."""
+"""`write` is the acknowledgement itself. Calls that this machine lacks are skipped."""
 
 SEEN = ",".join(f"?{name}" for name in CALLS.split(",")) + ",close,pread64"
 
@@ -22,13 +22,13 @@ FAULTS = {
     "ENOSPC": ("pwrite64", "ftruncate", "fsync"),
     "EIO": ("pwrite64", "fsync", "fdatasync", "ftruncate", "pread64", "rename", "unlink"),
 }
-"""What a disk may say to which call."""
+"""The calls that can return each error."""
 
 COMMITS = 7
 
 
 def scenarios() -> dict[str, tuple[images.Image, list[str], int]]:
-    """What the writer finds, what it is told to do, and which commit is the last before it."""
+    """Return each scenario's initial files, the writer's arguments, and the last earlier commit."""
     made = images.make()
     last = images.LAST
     return {
@@ -39,9 +39,9 @@ def scenarios() -> dict[str, tuple[images.Image, list[str], int]]:
 
 
 def killed(name: str, step: int, processes: int) -> Tally:
-    """SIGKILL at the n-th call of each kind."""
+    """Send SIGKILL at the n-th call of each kind."""
     image, arguments, before = scenarios()[name]
-    counts = _run(image, arguments, None)[0].counts()
+    counts = run_on(image, arguments, None)[0].counts()
     points = [
         (call, n) for call in CALLS.split(",") for n in range(1, counts[call] + 1) if n % step == 0
     ]
@@ -53,7 +53,7 @@ def killed(name: str, step: int, processes: int) -> Tally:
 def faulty(name: str, error: str, step: int, processes: int, *, lasting: bool) -> Tally:
     """A call fails, once or from then on."""
     image, arguments, before = scenarios()[name]
-    counts = _run(image, arguments, None)[0].counts()
+    counts = run_on(image, arguments, None)[0].counts()
     points = [
         (call, n) for call in FAULTS[error] for n in range(1, counts[call] + 1) if n % step == 0
     ]
@@ -63,7 +63,7 @@ def faulty(name: str, error: str, step: int, processes: int, *, lasting: bool) -
 
 
 def campaign(step: int, processes: int) -> Iterator[Tally]:
-    """All of it; of each kind every `step`-th."""
+    """Run all campaigns at every `step`-th call."""
     for name in scenarios():
         yield killed(name, step, processes)
     for error in FAULTS:
@@ -80,13 +80,12 @@ def _kill(
     point: tuple[str, int],
 ) -> None:
     call, n = point
-    ran, directory = _run(image, arguments, f"{call}:signal=SIGKILL:when={n}")
+    ran, directory = run_on(image, arguments, f"{call}:signal=SIGKILL:when={n}")
     acked = max(ran.acked, before)
     last = max(ran.begun, acked + 1)
     try:
         if ran.returncode >= 0:
-            tally.wrong += 1
-            tally.note(f"{call} {n}", "it was not killed")
+            tally.fail(f"{call} {n}", "it was not killed")
         if arguments[0] == "repair":
             last = acked
             with suppress(StorageError):
@@ -97,7 +96,7 @@ def _kill(
 
 
 def _finish_repair(directory: Path) -> None:
-    """As the server says when it finds an interrupted one; else the old files have to be good still."""
+    """Resume an interrupted repair. If there is none, the old files must still be good."""
     if (directory / f"{NAME}-repaired").exists():
         repair(directory / NAME)
 
@@ -112,7 +111,7 @@ def _fail(
     point: tuple[str, int],
 ) -> None:
     call, n = point
-    ran, directory = _run(
+    ran, directory = run_on(
         image, arguments, f"{call}:error={error}:when={n}{'+' if lasting else ''}"
     )
     try:
@@ -121,16 +120,16 @@ def _fail(
         judge(tally, what, directory, acked, max(ran.begun, acked), may_refuse=False, go_on=True)
         line = ran.went_on_after_fault()
         if line is not None:
-            tally.wrong += 1
-            tally.note(what, f"went on with a descriptor after a fault: {line}")
+            tally.fail(what, f"went on with a descriptor after a fault: {line}")
         if not lasting and any(ran.failed) and ran.returncode != 0:
-            tally.wrong += 1
-            tally.note(what, f"it did not go on when the fault was over: {ran.lines[-3:]}")
+            tally.fail(what, f"it did not go on when the fault was over: {ran.lines[-3:]}")
     finally:
         shutil.rmtree(directory.parent)
 
 
-def _run(image: images.Image, arguments: list[str], inject: str | None) -> tuple[traced.Ran, Path]:
+def run_on(
+    image: images.Image, arguments: list[str], inject: str | None
+) -> tuple[traced.Ran, Path]:
     directory = Path(tempfile.mkdtemp(prefix="rdzv-kill-")) / "data"
     if image:
         directory.mkdir(0o700)

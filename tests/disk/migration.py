@@ -1,7 +1,6 @@
-"""A migration that is killed at a system call: what is found then is the old state or the new one, and whole."""
+"""A migration that is killed at any system call must leave the old state or the new one."""
 
 import shutil
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -9,15 +8,15 @@ from pathlib import Path
 from rdzv_server.storage.base import Changes, StorageError
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 from rdzv_server.storage.sqlite.store import SqliteStore
-from tests.disk import images, script, traced
-from tests.disk.kills import CALLS, SEEN
+from tests.disk import images, script
+from tests.disk.kills import CALLS, run_on
 from tests.disk.tally import NAME, Tally
 
 Records = dict[bytes, bytes]
 
 
 def _rename(records: Records) -> Changes:
-    """Every record but one gets another key: so each half of it would be seen."""
+    """Rename all records but one, so that a partial migration would show."""
     moved = {key: value for key, value in records.items() if key != b"epoch"}
     return {**dict.fromkeys(moved), **{b"v2/" + key: value for key, value in moved.items()}}
 
@@ -27,11 +26,11 @@ def _count(records: Records) -> Changes:
 
 
 LATER = Schema(CURRENT.version + 2, {CURRENT.version: _rename, CURRENT.version + 1: _count})
-"""Two versions after ours, as an upgrade that leaves one out."""
+"""This is two versions ahead, as in an upgrade that skips one."""
 
 
 def migrated(number: int) -> Records:
-    """The state after commit `number`, brought forward."""
+    """Return the migrated state after commit `number`."""
     records = dict(script.state(number))
     script.apply(records, dict(_rename(records)))
     script.apply(records, dict(_count(records)))
@@ -39,12 +38,11 @@ def migrated(number: int) -> Records:
 
 
 def killed(step: int, processes: int) -> Tally:
-    """SIGKILL at every `step`-th call of each kind, on what a crash and on what an orderly stop left. Counted as
-    `whole` is the old state, as `refused` the new one, which the older server refuses."""
+    """Kill at every `step`-th call. The old state counts as `whole`, the new one as `refused`."""
     tally = Tally("killed at a system call: a migration")
     made = images.make()
     for image in (made.crashed, made.closed):
-        counts = _run(image, None)[0].counts()
+        counts = run_on(image, ["migrate"], None)[0].counts()
         points = [
             (call, n)
             for call in CALLS.split(",")
@@ -58,11 +56,10 @@ def killed(step: int, processes: int) -> Tally:
 
 def _kill(tally: Tally, image: images.Image, point: tuple[str, int]) -> None:
     call, n = point
-    ran, directory = _run(image, f"{call}:signal=SIGKILL:when={n}")
+    ran, directory = run_on(image, ["migrate"], f"{call}:signal=SIGKILL:when={n}")
     tally.tried += 1
     if ran.returncode >= 0:
-        tally.wrong += 1
-        tally.note(f"{call} {n}", "it was not killed")
+        tally.fail(f"{call} {n}", "it was not killed")
     try:
         text, old = _fault(directory)
     except Exception as error:  # noqa: BLE001 - whatever it is, it is counted and shown
@@ -70,8 +67,7 @@ def _kill(tally: Tally, image: images.Image, point: tuple[str, int]) -> None:
     finally:
         shutil.rmtree(directory.parent)
     if text:
-        tally.wrong += 1
-        tally.note(f"{call} {n}", text)
+        tally.fail(f"{call} {n}", text)
     elif old:
         tally.whole += 1
     else:
@@ -79,7 +75,7 @@ def _kill(tally: Tally, image: images.Image, point: tuple[str, int]) -> None:
 
 
 def _fault(directory: Path) -> tuple[str, bool]:
-    """What is wrong with what was left (empty if nothing is), and whether it is the old state."""
+    """Return a description of the problem, if any, and whether the state is the old one."""
     old = True
     copy = directory.parent / "copy"
     shutil.copytree(directory, copy)
@@ -102,13 +98,3 @@ def _load(directory: Path, layout: Schema) -> Records:
         return store.load()
     finally:
         store.close()
-
-
-def _run(image: images.Image, inject: str | None) -> tuple[traced.Ran, Path]:
-    directory = Path(tempfile.mkdtemp(prefix="rdzv-migration-")) / "data"
-    directory.mkdir(0o700)
-    images.put(directory, image)
-    ran = traced.run(["migrate", str(directory)], SEEN, inject)
-    if inject is None:
-        shutil.rmtree(directory.parent)
-    return ran, directory

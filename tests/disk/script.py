@@ -1,4 +1,4 @@
-"""What is written in all campaigns: commit n is a function of n, so the state after it is known."""
+"""The commits of all campaigns. Commit n depends only on n, so the state after it is known."""
 
 import random
 from functools import lru_cache
@@ -7,20 +7,20 @@ KEYS = [b"%s/%d" % (kind, i) for kind in (b"run", b"session", b"kv\0node") for i
 
 
 def changes(number: int) -> dict[bytes, bytes | None]:
-    """Of commit `number`: some records new, some replaced, some gone; small, empty, and of several pages."""
+    """Return a commit that adds, replaces and deletes records of various sizes."""
     rng = random.Random(number)
     found: dict[bytes, bytes | None] = {}
     for key in rng.sample(KEYS, rng.randint(1, 4)):
         length = rng.choice((0, 1, 30, 200, 200, 700, 9000 if number % 5 == 0 else 400))
         found[key] = None if rng.random() < 0.2 else rng.randbytes(length)
-    # Without this, commits that only remove what is not there would be the same state.
+    # Without this, a commit that only deletes absent keys would not change the state.
     found[b"epoch"] = b"%d" % number
     return found
 
 
 @lru_cache(maxsize=1000)
 def state(number: int) -> dict[bytes, bytes]:
-    """After commits 1 to `number`."""
+    """Return the state after commits 1 to `number`."""
     if number == 0:
         return {}
     records = dict(state(number - 1))
@@ -37,6 +37,6 @@ def apply(records: dict[bytes, bytes], wanted: dict[bytes, bytes | None]) -> Non
 
 
 def number_of(records: dict[bytes, bytes]) -> int | None:
-    """After which commit this is the state; None: after none."""
+    """Return the commit that leads to this state, if any."""
     number = int(records.get(b"epoch", b"0") or b"0")
     return number if 0 <= number < 500 and records == state(number) else None

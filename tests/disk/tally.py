@@ -1,4 +1,4 @@
-"""Counting what came of each point, and judging it."""
+"""Judges and counts the outcome of each point of a campaign."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,15 +13,10 @@ FILES = (NAME, f"{NAME}-wal", f"{NAME}-acked")
 
 @dataclass
 class Tally:
-    """Of one campaign.
+    """The outcomes of one campaign.
 
-    Args:
-        name: of it.
-        tried: points.
-        whole: it started, with a state that holds all that was acknowledged.
-        refused: it did not start, and said which file is why.
-        lost: it started without a word, with less than was acknowledged.
-        wrong: anything else: a state that never was, an exception, a refusal that names nothing.
+    The store started with all acknowledged commits (`whole`), refused and named the bad file
+    (`refused`), or silently started with fewer (`lost`). Everything else is `wrong`.
     """
 
     name: str
@@ -44,6 +39,10 @@ class Tally:
     def note(self, what: str, text: str) -> None:
         self.examples.append(f"{what}: {text}")
 
+    def fail(self, what: str, text: str) -> None:
+        self.wrong += 1
+        self.note(what, text)
+
     def line(self, seconds: float) -> str:
         return (
             f"{self.name:<44} {self.tried:>7} points  {self.whole:>7} whole  {self.refused:>7} refused  "
@@ -61,16 +60,9 @@ def judge(
     may_refuse: bool,
     go_on: bool = False,
 ) -> None:
-    """Start on files and look at the state.
+    """Load the directory, and expect a state between the commits `acked` and `last`.
 
-    Args:
-        tally: counts it.
-        what: names the point.
-        directory: holds the files.
-        acked: the last commit that was acknowledged.
-        last: the last one that was begun.
-        may_refuse: whether a refusal is an answer; after mere crashes it is none.
-        go_on: also commit once more, and start again.
+    A refusal is acceptable only with `may_refuse`. With `go_on`, also commit and load again.
     """
     tally.tried += 1
     store: SqliteStore | None = None
@@ -84,8 +76,7 @@ def judge(
             store = SqliteStore(directory / NAME)
             again = script.number_of(store.load())
             if again != number + 1:
-                tally.wrong += 1
-                tally.note(what, f"started at {number}, committed, and was at {again}")
+                tally.fail(what, f"started at {number}, committed, and was at {again}")
                 return
     except StorageError as error:
         good = may_refuse and NAME in str(error) and "\n" not in str(error)
@@ -95,15 +86,13 @@ def judge(
             tally.note(what, f"refused: {error}")
         return
     except Exception as error:  # noqa: BLE001 - whatever it is, it is counted and shown
-        tally.wrong += 1
-        tally.note(what, f"{type(error).__name__}: {error}")
+        tally.fail(what, f"{type(error).__name__}: {error}")
         return
     finally:
         if store is not None:
             store.close()
     if number is None or number > last:
-        tally.wrong += 1
-        tally.note(what, f"a state that never was ({number}, {len(records)} records)")
+        tally.fail(what, f"a state that never was ({number}, {len(records)} records)")
     elif number < acked:
         tally.lost += 1
         tally.note(what, f"{acked - number} commits lost, at {number}")

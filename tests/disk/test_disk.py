@@ -20,7 +20,7 @@ def need(missing: str | None) -> None:
         pytest.skip(missing)
 
 
-def test_s27_files_cut_anywhere_or_with_a_flipped_bit_lose_nothing_without_a_word() -> None:
+def test_s27_truncated_files_and_flipped_bits_lose_nothing_silently() -> None:
     tallies = list(images.campaign(disk.QUICK_BYTES, processes=1))
     all_good(*tallies)
     assert len(tallies) == 11
@@ -44,13 +44,13 @@ def test_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one() ->
 
 @pytest.mark.parametrize("lasting", [False, True])
 @pytest.mark.parametrize("error", list(kills.FAULTS))
-def test_s28_a_fault_of_the_disk_is_no_acknowledgement(error: str, lasting: bool) -> None:
+def test_s28_a_disk_error_is_never_acknowledged(error: str, lasting: bool) -> None:
     need(traced.available())
     name = "going on after a crash"
     all_good(kills.faulty(name, error, disk.QUICK_CALLS, PROCESSES, lasting=lasting))
 
 
-def test_s28_short_writes_are_no_acknowledgement() -> None:
+def test_s28_a_short_write_is_never_acknowledged() -> None:
     all_good(*full.short(4))
 
 

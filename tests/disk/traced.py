@@ -1,4 +1,4 @@
-"""The small writer under strace: what it did, killed or lied to at a chosen system call."""
+"""Runs the writer under strace, which can kill it or fail a chosen system call."""
 
 import os
 import re
@@ -23,7 +23,7 @@ _CHANGING = {"pwrite64", "write", "fsync", "fdatasync", "ftruncate"}
 
 
 def available() -> str | None:
-    """Why not, or None."""
+    """Return the reason why strace cannot be used, if any."""
     if shutil.which("strace") is None:
         return "needs strace"
     done = subprocess.run(
@@ -34,13 +34,7 @@ def available() -> str | None:
 
 @dataclass
 class Ran:
-    """What a writer did.
-
-    Args:
-        returncode: negative if it was killed.
-        lines: what it said.
-        trace: its system calls.
-    """
+    """A writer's exit code, output and system calls."""
 
     returncode: int
     lines: list[str]
@@ -48,13 +42,13 @@ class Ran:
 
     @property
     def acked(self) -> int:
-        """The last commit that it was promised."""
+        """The last acknowledged commit."""
         numbers = [int(line.split()[1]) for line in self.lines if line.startswith("acked ")]
         return max(numbers, default=0)
 
     @property
     def failed(self) -> list[int]:
-        """The commits that failed, one entry for each time; 0: it could not start."""
+        """The commit number of each failure, or 0 for a failed start."""
         return [int(line.split()[1]) for line in self.lines if line.startswith("failed ")]
 
     @property
@@ -67,8 +61,7 @@ class Ran:
         return Counter(m[1] for line in self.trace if (m := _CALL.match(line)))
 
     def went_on_after_fault(self) -> str | None:
-        """A line in which a file was changed through a descriptor on which a fault had been told. A
-        database in the making does not count: it is thrown away."""
+        """Find a write to a descriptor that had failed. Unfinished new databases do not count."""
         faulty: set[str] = set()
         for line in self.trace:
             match = _CALL.match(line)
@@ -85,20 +78,13 @@ class Ran:
 
 
 def run(arguments: list[str], calls: str, inject: str | None = None) -> Ran:
-    """Run a writer.
-
-    Args:
-        arguments: its own.
-        calls: names of system calls to see, with commas.
-        inject: what to do at one of them, as strace takes it.
-    """
+    """Run a writer. `calls` and `inject` are strace's `trace=` and `inject=` expressions."""
     with tempfile.TemporaryDirectory(prefix="rdzv-trace-") as name:
         trace = Path(name) / "trace"
         command = ["strace", "-f", "-qq", "-y", "-s", "0", "-o", str(trace)]
         if "signal=" not in (inject or ""):
-            command.append(
-                "--seccomp-bpf"
-            )  # quicker; with it strace 6.1 injects no signal, and says nothing
+            # This is faster, but with it strace 6.1 silently injects no signals.
+            command.append("--seccomp-bpf")
         command += ["-e", f"trace={calls}", "-e", "signal=none"]
         if inject is not None:
             command += ["-e", f"inject={inject}"]
@@ -118,6 +104,6 @@ def run(arguments: list[str], calls: str, inject: str | None = None) -> Ran:
 
 
 def environment() -> dict[str, str]:
-    """Byte code that is written would be system calls of their own."""
+    """Writing bytecode would add system calls."""
     path = os.pathsep.join(str(ROOT / part) for part in ("server", "client", "proto", "."))
     return {**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}

@@ -1,6 +1,4 @@
-"""A small process that uses a store and says on stdout what it was promised, so that it can be killed or
-lied to: `python -m tests.disk.writer write DIR FIRST LAST`, `… repair DIR`, `… fill DIR [tidy]`,
-`… short DIR BYTES`, `… migrate DIR`."""
+"""A small process that uses a store and prints each acknowledgement. See `main` for its modes."""
 
 import os
 import resource
@@ -15,7 +13,7 @@ from tests.disk import script
 from tests.disk.tally import NAME
 
 TRIES = 4
-"""For each commit. A fault that is there once needs two."""
+"""The attempts per commit. A single error needs two."""
 
 
 def say(text: str) -> None:
@@ -23,7 +21,7 @@ def say(text: str) -> None:
 
 
 def write(directory: Path, first: int, last: int) -> int:
-    """Commits `first` to `last`; those that fail are tried again."""
+    """Make the commits from `first` to `last`, and retry those that fail."""
     for _ in range(TRIES):
         store = SqliteStore(directory / NAME)
         try:
@@ -52,7 +50,7 @@ def write(directory: Path, first: int, last: int) -> int:
 
 
 def fill(directory: Path, *, tidy: bool) -> int:
-    """Until the disk is full; then there is room again, and it goes on, without a restart."""
+    """Fill the disk, free some space, and continue without a restart."""
     if tidy:
         sqlite.TIDY_BYTES = 50_000
     ballast = directory / "ballast"
@@ -88,7 +86,7 @@ def fill(directory: Path, *, tidy: bool) -> int:
 
 
 def short(directory: Path, limit: int) -> int:
-    """No file may be longer than `limit`: the kernel writes up to there, and says so. Then it may."""
+    """Commit until the file size limit cuts writes short, then lift the limit and continue."""
     store = SqliteStore(directory / NAME)
     store.load()
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -111,7 +109,7 @@ def short(directory: Path, limit: int) -> int:
 
 
 def migrate(directory: Path) -> int:
-    """Start as a later server does, and end."""
+    """Load the store as a later server would."""
     from tests.disk.migration import LATER
 
     store = SqliteStore(directory / NAME, layout=LATER)

@@ -1,1 +1,1 @@
-"""Two servers, three etcd, and one fault after the other: `python -m tests.ha`."""
+"""A failover campaign with two servers and three etcd members: `python -m tests.ha`."""

@@ -1,7 +1,7 @@
-"""`python -m tests.ha --rounds 50`: the leader is killed, paused, cut off from etcd, and etcd's own leader killed.
+"""Kills, pauses and isolates the leader, and kills etcd's: `python -m tests.ha --rounds 50`.
 
-Clients count all the while, and two real agents train. Printed is how long nobody was served; wrong is a count that
-is not exact, a write of a server that was deposed, a generation or worker that ended.
+Meanwhile clients increment a counter and two real agents train. It prints the length of the
+outages. It fails on a wrong count, a write by a deposed server, or an ended generation or worker.
 """
 
 import argparse
@@ -33,7 +33,7 @@ PREFIX = "rdzv/ha"
 
 
 class Pair:
-    """Two servers, each with its own ways to etcd."""
+    """Two servers, each with its own routes to etcd."""
 
     def __init__(self, cluster: Cluster, store: Etcd) -> None:
         self.ways: dict[Server, list[Proxy]] = {}
@@ -51,7 +51,7 @@ class Pair:
         return ",".join(server.endpoint for server in self.ways)
 
     def leader(self) -> Server:
-        """The one whose last word is that it leads."""
+        """Return the server whose log shows that it leads."""
 
         def found() -> Server | None:
             return next((one for one in self.ways if _role(one) == "leading"), None)
@@ -59,11 +59,11 @@ class Pair:
         return until(found, PATIENCE_S, "a server leads")
 
     def etcd_leader(self) -> Member:
-        """The member of etcd that leads the others."""
+        """Return etcd's own leader."""
         return until(lambda: self.store.leader, PATIENCE_S, "etcd has a leader")
 
     def led(self) -> int:
-        """How often one of them began to lead."""
+        """Count how often a server became the leader."""
         return sum(len(server.log_lines("leading")) for server in self.ways)
 
     def standby_there(self) -> None:
@@ -113,19 +113,19 @@ def kill_etcd(pair: Pair, leader: Server) -> tuple[Deed, Deed]:
 
 
 def pause_etcd(pair: Pair, leader: Server) -> tuple[Deed, Deed]:
-    """It accepts connections, and answers nobody."""
+    """The paused leader still accepts connections, but does not answer."""
     member = pair.etcd_leader()
     return lambda: member.signal(signal.SIGSTOP), lambda: member.signal(signal.SIGCONT)
 
 
 OF_ETCD = {"etcd": kill_etcd, "etcd_pause": pause_etcd}
-"""The server that leads may go on."""
+"""The rdzv leader may survive this."""
 
 FAULTS = {"kill": kill, "pause": pause, "cut": cut, **OF_ETCD}
 
 
 def play(pair: Pair, load: Load, kind: str, gaps: dict[str, list[tuple[float, float]]]) -> None:
-    """One fault, until all clients are served again and the other server stands by."""
+    """Inject one fault, and wait until all clients are served and a standby is ready."""
     leader, led = pair.leader(), pair.led()
     act, undo = FAULTS[kind](pair, leader)
     at = time.monotonic()  # to look for etcd's leader takes a while
@@ -176,7 +176,7 @@ def main() -> int:
             except AssertionError:
                 for server in pair.ways:
                     print(server.endpoint, server.log[-4000:], sep="\n", file=sys.stderr)
-                print([told.errors for told in load.told], file=sys.stderr)
+                print([replies.errors for replies in load.replies], file=sys.stderr)
                 witness.end()
                 raise
             first, last = gaps[kind][-1]
@@ -184,7 +184,7 @@ def main() -> int:
                 f"{number + 1:3} {kind:10} first served after {first:5.2f} s, all after {last:5.2f} s"
             )
             sys.stdout.flush()
-        told, faults = load.end()
+        count, faults = load.end()
         if [agent.worker_pids() for agent in agents] != pids:
             faults.append("a worker was restarted")
         status = pair.leader().run("load")
@@ -199,7 +199,7 @@ def main() -> int:
         )
     print(
         f"lease {LEASE_S} s; {terms} terms, {writes} writes, {late} by a deposed leader; "
-        f"{told} additions told, generation {generation}; {len(agents)} agents with "
+        f"{count} additions acknowledged, generation {generation}; {len(agents)} agents with "
         f"{sum(map(len, pids))} workers; faults: {faults or 'none'}"
     )
     return 1 if faults or late else 0

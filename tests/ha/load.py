@@ -1,4 +1,4 @@
-"""Clients that count: what they were told was done must be there in the end, once."""
+"""Clients that increment a counter. Each acknowledged increment must count exactly once."""
 
 import threading
 import time
@@ -9,17 +9,17 @@ from rdzv.errors import RdzvError
 
 CLIENTS = 8
 CLIENT_LEASE_S = 3.0
-"""Short: after half of it a client takes a server that says nothing for gone."""
+"""This is short, because a client leaves a silent server after half of it."""
 
 BEAT_S = 0.01
-"""Between two requests of one client."""
+"""The pause between two requests of one client."""
 
 KEY = "counter"
 
 
 @dataclass
-class Told:
-    """What one client heard."""
+class Replies:
+    """The replies that one client received."""
 
     at: list[float] = field(default_factory=list)
     """When each of its requests was acknowledged, in monotonic seconds."""
@@ -30,15 +30,11 @@ class Told:
 
 
 class Load:
-    """Some clients in one world, each adding 1 to the same key again and again.
-
-    Args:
-        where: the servers.
-    """
+    """Several clients in one world that keep adding 1 to the same key."""
 
     def __init__(self, where: str) -> None:
         self._over = threading.Event()
-        self.told = [Told() for _ in range(CLIENTS)]
+        self.replies = [Replies() for _ in range(CLIENTS)]
         self._clients = [
             Client(
                 where, run="load", min_nodes=CLIENTS, max_nodes=CLIENTS, name=f"c{number}",
@@ -48,53 +44,53 @@ class Load:
         ]  # fmt: skip
         self._threads = [
             threading.Thread(target=self._run, args=pair, daemon=True)
-            for pair in zip(self._clients, self.told, strict=True)
+            for pair in zip(self._clients, self.replies, strict=True)
         ]
         for thread in self._threads:
             thread.start()
 
-    def _run(self, client: Client, told: Told) -> None:
+    def _run(self, client: Client, replies: Replies) -> None:
         try:
             world = client.join(timeout=60)
             while not self._over.wait(BEAT_S):
                 try:
-                    told.values.append(world.kv.add(KEY, 1))
+                    replies.values.append(world.kv.add(KEY, 1))
                 except RdzvError as error:
-                    told.unknown += 1
-                    told.errors.append(str(error))
+                    replies.unknown += 1
+                    replies.errors.append(str(error))
                     return
-                told.at.append(time.monotonic())
+                replies.at.append(time.monotonic())
                 if world.ended:
-                    told.errors.append("its generation has ended")
+                    replies.errors.append("its generation has ended")
                     return
-        except Exception as error:  # noqa: BLE001 (whatever it is, it is told)
-            told.errors.append(repr(error))
+        except Exception as error:  # noqa: BLE001 (every error is reported)
+            replies.errors.append(repr(error))
 
     @property
     def started(self) -> bool:
-        return all(told.at for told in self.told)
+        return all(replies.at for replies in self.replies)
 
     def first_since(self, at: float) -> float | None:
-        """When the first of them was served again after a moment; None: not yet."""
-        found = [next((t for t in reversed_until(told.at, at)), None) for told in self.told]
+        """Return when the first client was served after `at`, or None if none was yet."""
+        found = [next((t for t in reversed_until(each.at, at)), None) for each in self.replies]
         times = [t for t in found if t is not None]
         return min(times) if times else None
 
     def all_since(self, at: float) -> float | None:
-        """When the last of them was."""
-        found = [next((t for t in reversed_until(told.at, at)), None) for told in self.told]
+        """Return when the last client was served again."""
+        found = [next((t for t in reversed_until(each.at, at)), None) for each in self.replies]
         return None if None in found else max(t for t in found if t is not None)
 
     def end(self) -> tuple[int, list[str]]:
-        """Stop; returns how often they were told that it was done, and what went wrong."""
+        """Stop, and return the number of acknowledgements and the problems found."""
         self._over.set()
         for thread in self._threads:
             thread.join(150)
-        faults = [text for told in self.told for text in told.errors]
-        values = sorted(value for told in self.told for value in told.values)
+        faults = [text for replies in self.replies for text in replies.errors]
+        values = sorted(value for replies in self.replies for value in replies.values)
         if values != list(range(1, len(values) + 1)):
             faults.append(
-                f"{len(values)} additions were told, and not each of 1 … {len(values)} once"
+                f"{len(values)} additions were acknowledged, and not each of 1 … {len(values)} once"
             )
         for client in self._clients:
             client.close()
@@ -102,7 +98,7 @@ class Load:
 
 
 def reversed_until(times: list[float], at: float) -> list[float]:
-    """Those after a moment, in order."""
+    """Return the times after `at`, in order."""
     found = []
     for moment in reversed(times):
         if moment <= at:

@@ -1,4 +1,4 @@
-"""Reads every write in etcd's own order: the names of writes carry the fence of the server that made them."""
+"""Watches all writes in etcd's order. The name of a write holds the fence of its server."""
 
 import os
 import subprocess
@@ -7,12 +7,7 @@ from collections import Counter
 
 
 class Witness:
-    """Watches the key `head` from its beginning.
-
-    Args:
-        endpoint: of one etcd.
-        prefix: of the cluster, without slashes at its ends.
-    """
+    """Watches the key `head` from its first revision."""
 
     def __init__(self, endpoint: str, prefix: str) -> None:
         self.fences: list[int] = []
@@ -34,7 +29,7 @@ class Witness:
                 self.fences.append(int(fence))
 
     def end(self) -> tuple[int, int]:
-        """Writes seen, and how many of them came from a server behind its successor's first one."""
+        """Count all writes, and those that a server made after its successor's first one."""
         self._process.terminate()
         self._process.wait(10)
         self._thread.join(10)
@@ -45,5 +40,5 @@ class Witness:
         return len(self.fences), late
 
     def terms(self) -> Counter[int]:
-        """Writes of each term."""
+        """Count the writes of each term."""
         return Counter(self.fences)

@@ -1,4 +1,4 @@
-"""The command line of the server: one line and an exit code for whatever is wrong with it."""
+"""The server's command line. Every mistake gives one line and an exit code."""
 
 import os
 import subprocess
@@ -115,7 +115,7 @@ def test_without_uvloop_it_runs_on_asyncio_and_says_so(tmp_path: Path) -> None:
     assert "event=uvloop_missing" in errors
 
 
-def test_a_kubernetes_service_link_is_ignored_and_said_so(
+def test_a_kubernetes_service_link_is_ignored_with_a_notice(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("RDZV_PORT", "tcp://10.96.0.7:29500")

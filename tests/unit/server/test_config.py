@@ -1,4 +1,4 @@
-"""A configuration is checked as a whole: what contradicts itself is refused, with a text for people."""
+"""The checks and defaults of the server's options."""
 
 from pathlib import Path
 
@@ -25,14 +25,14 @@ HERE = "/nowhere/at/all"
         (Config(state="sqlite:/a:b/x.db"), Path("/a:b/x.db")),
     ],
 )
-def test_the_database_that_was_named(config: Config, path: Path | None) -> None:
+def test_the_database_path_follows_the_options(config: Config, path: Path | None) -> None:
     assert config.state_path() == path
 
 
 @pytest.mark.parametrize(
     "state", ["sqlite", "sqlite:", "disk", "memory:", "memory:x", "etcd:h", "SQLITE:x", ":x"]
 )
-def test_a_state_that_is_no_way_to_keep_it_is_named(state: str) -> None:
+def test_an_invalid_state_option_is_refused(state: str) -> None:
     with pytest.raises(
         ValueError, match="must be memory, sqlite:PATH or etcd://HOST:PORT"
     ) as caught:
@@ -76,7 +76,7 @@ def test_a_cluster_s_state_is_in_etcd_and_in_no_file() -> None:
         (Config(state=ETCD, etcd_password_file="f"), "go together"),
     ],
 )
-def test_what_a_cluster_cannot_be_is_named(config: Config, text: str) -> None:
+def test_invalid_cluster_options_are_refused(config: Config, text: str) -> None:
     with pytest.raises(ValueError, match=text):
         config.state_path()
 
@@ -99,7 +99,7 @@ def test_clients_are_sent_to_the_address_that_they_can_reach(
     assert Config(host=host, port=7, advertise=advertise).address() == address
 
 
-# --- where state is kept, if nothing was said ---------------------------------------------------
+# The default database
 
 
 @pytest.mark.parametrize(
@@ -125,11 +125,13 @@ def test_clients_are_sent_to_the_address_that_they_can_reach(
         (Config(host="../x", port=7), {"XDG_STATE_HOME": HERE}, f"{HERE}/rdzv/.._x-7/{DATABASE}"),
     ],
 )
-def test_the_usual_place(config: Config, environ: dict[str, str], path: str) -> None:
+def test_the_default_path_follows_the_environment(
+    config: Config, environ: dict[str, str], path: str
+) -> None:
     assert config.state_path_default(environ) == Path(path)
 
 
-def test_the_usual_place_of_a_user_is_at_home(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_path_is_in_the_home_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "home", lambda: Path(HERE))
     expected = Path(HERE) / ".local/state/rdzv" / f"127.0.0.1-{PORT_DEFAULT}" / DATABASE
     assert Config().state_path_default({}) == expected
@@ -147,17 +149,17 @@ def test_two_servers_of_one_user_have_two_places() -> None:
 
 
 @pytest.mark.parametrize("config", [Config(port=0), Config(state="memory")])
-def test_there_is_no_usual_place_for_a_free_port_or_where_memory_was_asked_for(
+def test_port_0_and_memory_have_no_default_path(
     config: Config,
 ) -> None:
     environ = {"XDG_STATE_HOME": HERE, "STATE_DIRECTORY": HERE}
     assert config.state_path_default(environ) is None
 
 
-def test_there_is_no_usual_place_for_a_user_without_a_home(
+def test_a_user_without_a_home_has_no_default_path(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As in a container with a user id that has no entry and no HOME: state is in memory, with a warning."""
+    """This happens in a container with an unknown user id and no HOME."""
 
     def home() -> Path:
         raise RuntimeError("Could not determine home directory.")
@@ -166,7 +168,7 @@ def test_there_is_no_usual_place_for_a_user_without_a_home(
     assert Config().state_path_default({}) is None
 
 
-# --- who may come in --------------------------------------------------------------------------
+# Access control
 
 
 @pytest.mark.parametrize(
@@ -213,7 +215,7 @@ def test_a_port_for_http(port: str) -> None:
 
 
 @pytest.mark.parametrize("port", ["on", "-1", "65536", "9 000", "OFF", "off ", "29501x", "٣"])
-def test_what_is_no_port_for_http_is_named(port: str) -> None:
+def test_an_invalid_http_port_is_refused(port: str) -> None:
     with pytest.raises(ValueError, match="--http-port"):
         Config(http_port=port).check()
 

@@ -1,4 +1,4 @@
-"""The first of several things ends the wait for all of them."""
+"""Waiting for the first of several awaitables."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from rdzv_server.first_of import first_of
 PATIENCE_S = 10.0
 
 
-async def test_the_others_are_over_when_the_first_is_through() -> None:
+async def test_the_others_are_cancelled_when_the_first_finishes() -> None:
     ended: list[str] = []
 
     async def for_ever() -> None:
@@ -28,7 +28,7 @@ async def test_the_others_are_over_when_the_first_is_through() -> None:
     assert ended == ["for ever"]
 
 
-async def test_whoever_is_cancelled_meanwhile_leaves_nothing_running() -> None:
+async def test_a_cancelled_wait_leaves_nothing_running() -> None:
     one, other = (asyncio.create_task(asyncio.Event().wait()) for _ in range(2))
     waiting = asyncio.create_task(first_of(one, other))
     await asyncio.wait({waiting}, timeout=0)
@@ -39,7 +39,7 @@ async def test_whoever_is_cancelled_meanwhile_leaves_nothing_running() -> None:
     assert other.cancelled()
 
 
-async def test_how_the_first_one_failed_is_told_by_itself() -> None:
+async def test_an_exception_stays_with_its_task() -> None:
     async def fails() -> None:
         raise ValueError("no")
 

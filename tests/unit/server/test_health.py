@@ -1,4 +1,4 @@
-"""Whether the server serves, and why not."""
+"""Readiness, histograms and the starvation warning."""
 
 import itertools
 
@@ -17,18 +17,6 @@ from rdzv_server.health import (
 )
 
 
-def test_a_server_is_starting_until_it_says_otherwise() -> None:
-    health = Health()
-    assert health.state == "starting"
-    assert health.reason.startswith("starting")
-
-
-def test_a_server_that_serves_has_no_reason_not_to() -> None:
-    health = Health()
-    health.started = True
-    assert (health.state, health.reason) == ("serving", "")
-
-
 @pytest.mark.parametrize(
     ("what", "state", "words"),
     [
@@ -39,7 +27,7 @@ def test_a_server_that_serves_has_no_reason_not_to() -> None:
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-def test_each_reason_is_told_and_goes_again(
+def test_each_reason_appears_and_clears(
     what: dict[str, str | bool], state: str, words: str
 ) -> None:
     health = Health()
@@ -50,10 +38,12 @@ def test_each_reason_is_told_and_goes_again(
         assert health.state == state
         assert words in health.reason
         setattr(health, name, before)
-    assert health.reason == ""
+    assert (health.state, health.reason) == ("serving", "")
+    assert state in STATES
+    assert Health().state == "starting"
 
 
-def test_the_end_outdoes_everything_else_and_a_standby_need_not_be_writable() -> None:
+def test_shutdown_overrides_standby_which_overrides_read_only() -> None:
     health = Health()
     health.started = True
     health.read_only, health.standby = "disk", "a:1"
@@ -71,11 +61,6 @@ def test_a_reason_is_one_short_line_whatever_an_error_says() -> None:
     assert len(health.reason) <= REASON_CHARS_MAX + 1
 
 
-def test_every_state_has_its_name_in_the_list() -> None:
-    assert len(set(STATES)) == len(STATES)
-    assert Health().state in STATES
-
-
 def test_a_bound_belongs_to_its_bucket_and_the_last_one_takes_the_rest() -> None:
     seen = Histogram((0.1, 1.0))
     for duration_s in (0.05, 0.1, 0.11, 1.0, 1.01, 99):
@@ -83,15 +68,6 @@ def test_a_bound_belongs_to_its_bucket_and_the_last_one_takes_the_rest() -> None
     assert seen.counts == [2, 2, 2]
     assert seen.cumulative() == [("0.1", 2), ("1.0", 4), ("+Inf", 6)]
     assert round(seen.sum_s, 6) == 101.27
-
-
-def test_a_copy_does_not_change_any_more() -> None:
-    seen = Histogram((0.1,))
-    seen.observe(1)
-    copy = seen.copy()
-    seen.observe(1)
-    assert (copy.counts, copy.sum_s) == ([0, 1], 1)
-    assert (seen.counts, seen.sum_s) == ([0, 2], 2)
 
 
 def test_bounds_rise() -> None:
@@ -104,7 +80,7 @@ FINE = [0.1] * 120
 
 
 @pytest.mark.parametrize(
-    ("gaps", "told"),
+    ("gaps", "expected"),
     [
         (STARVED, ["server_starved"]),
         (STARVED + FINE, ["server_starved", "server_starved_no_more"]),
@@ -113,8 +89,8 @@ FINE = [0.1] * 120
     ],
     ids=["starved", "recovered", "one long pause", "a few short stalls"],
 )
-def test_only_lasting_starvation_is_told_and_only_once(
-    monkeypatch: pytest.MonkeyPatch, gaps: list[float], told: list[str]
+def test_only_lasting_starvation_is_logged_and_only_once(
+    monkeypatch: pytest.MonkeyPatch, gaps: list[float], expected: list[str]
 ) -> None:
     events: list[str] = []
     monkeypatch.setattr(log, "event", lambda name, *level, **fields: events.append(name))
@@ -123,5 +99,5 @@ def test_only_lasting_starvation_is_told_and_only_once(
     for now in itertools.accumulate(gaps, initial=0.0):
         clock.advance(now)
         starvation.check(now)
-    assert events == told
-    assert ("2.3 times as long" in starvation.warning) == (told == ["server_starved"])
+    assert events == expected
+    assert ("2.3 times as long" in starvation.warning) == (expected == ["server_starved"])

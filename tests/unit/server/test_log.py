@@ -1,4 +1,4 @@
-"""Lines that nobody can forge (T16)."""
+"""Log lines cannot be forged (T16), and each is either written or counted as lost."""
 
 import errno
 import json
@@ -7,6 +7,7 @@ import re
 import shlex
 from collections.abc import Iterator
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import pytest
 
@@ -118,3 +119,15 @@ def test_a_line_that_a_full_disk_cut_off_does_not_spoil_the_next(
     assert gaps.get(timeout=PATIENCE_S) == 2
     stream.finish(PATIENCE_S)
     assert (bytes(disk), stream.lost, stream.trouble) == (b"one\ntw\nfour\n", 2, "")
+
+
+def test_a_throttled_line_counts_those_that_were_suppressed(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(log, "time", SimpleNamespace(monotonic=iter([5, 5, 5.9, 6, 7]).__next__))
+    throttle = log.Throttle()
+    for name in "abaaa":
+        throttle.report(name, "warning", {})
+    lines = re.findall(r"event=(.).*fence=-(.*)", capsys.readouterr().err)
+    assert lines == [("a", ""), ("b", ""), ("a", " suppressed=1"), ("a", "")]
+    assert throttle.counts == {"a": 4, "b": 1}

@@ -1,10 +1,19 @@
+"""Reloading files, and the log level that comes from one."""
+
+import contextlib
+import io
+import os
+import re
 import threading
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
 import pytest
 
 from rdzv_server import log, reload
-from rdzv_server.reload import Reloadable, Reloader
+from rdzv_server.config import Config
+from rdzv_server.reload import BYTES_MAX, LevelError, LogLevel, Reloadable, Reloader
 from tests.unit.server.net.waiting import PATIENCE_S, until
 
 
@@ -40,7 +49,8 @@ def reloader(thing: Thing) -> Reloader:
 Lines = list[tuple[str, dict[str, object]]]
 
 
-def test_a_changed_file_is_taken_anew_once(thing: Thing, reloader: Reloader, lines: Lines) -> None:
+def test_a_changed_file_is_reloaded_once(thing: Thing, reloader: Reloader, lines: Lines) -> None:
+    reloader.reload_changed()
     thing.path.write_text("22")
     reloader.reload_changed()
     reloader.reload_changed()
@@ -48,17 +58,9 @@ def test_a_changed_file_is_taken_anew_once(thing: Thing, reloader: Reloader, lin
     assert [event for event, _ in lines] == ["reloaded"]
 
 
-def test_nothing_changed_nothing_read(thing: Thing, reloader: Reloader, lines: Lines) -> None:
-    reloader.reload_changed()
-    assert thing.loads == 1
-    assert not lines
-
-
 def test_a_file_that_was_exchanged_is_noticed_whatever_its_time(
     thing: Thing, reloader: Reloader, lines: Lines
 ) -> None:
-    import os
-
     new = thing.path.with_name("new")
     new.write_text("2")
     found = thing.path.stat()
@@ -68,7 +70,7 @@ def test_a_file_that_was_exchanged_is_noticed_whatever_its_time(
     assert thing.content == "2"
 
 
-def test_a_signal_takes_everything_anew(thing: Thing, reloader: Reloader, lines: Lines) -> None:
+def test_a_signal_reloads_everything(thing: Thing, reloader: Reloader, lines: Lines) -> None:
     reloader.reload_all()
     assert thing.loads == 2
 
@@ -88,7 +90,7 @@ def test_what_cannot_be_read_is_logged_and_nothing_changes(
     assert thing.content == "3"
 
 
-async def test_a_reload_that_hangs_is_told_and_signals_meanwhile_count_as_one(
+async def test_a_hanging_reload_is_logged_and_further_signals_count_as_one(
     lines: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reload, "HANG_S", 0.01)
@@ -107,3 +109,133 @@ async def test_a_reload_that_hangs_is_told_and_signals_meanwhile_count_as_one(
     await until(lambda: len(done) == 2)
     reloader.stop()
     assert [event for event, _ in lines].count("reloaded") == 2
+
+
+Level = Literal["debug", "info", "warning", "error"]
+
+
+@pytest.fixture(autouse=True)
+def restored() -> Iterator[None]:
+    yield
+    log.set_up("text", "info")
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "log-level"
+
+
+def levels(path: Path, otherwise: Level = "info") -> LogLevel:
+    return LogLevel(Config(log_level=otherwise, log_level_file=str(path)))
+
+
+def heard() -> list[str]:
+    """Return the levels whose events are written."""
+    with contextlib.redirect_stderr(io.StringIO()) as lines:
+        for level in log.LEVELS:
+            log.event("x", level)
+    return re.findall(r"level=(\w+)", lines.getvalue())
+
+
+ALL = ["debug", "info", "warning", "error"]
+
+
+@pytest.mark.parametrize("level", ALL)
+def test_without_a_file_the_flag_counts(level: Level) -> None:
+    made = LogLevel(Config(log_level=level))
+    assert made.reloadable() == []
+    assert log.level() == level
+    assert heard() == ALL[ALL.index(level) :]
+    made.reload()
+    assert log.level() == level
+
+
+@pytest.mark.parametrize("text", ["warning", "warning\n", "  WARNING \n", "\nwarning"])
+def test_the_file_counts_from_the_start(path: Path, text: str) -> None:
+    path.write_text(text)
+    levels(path, "debug")
+    assert log.level() == "warning"
+    assert heard() == ["warning", "error"]
+
+
+@pytest.mark.parametrize("text", [None, "", " \n"])
+def test_no_file_or_nothing_in_it_leaves_it_to_the_flag(path: Path, text: str | None) -> None:
+    if text is not None:
+        path.write_text(text)
+    made = levels(path, "error")
+    assert log.level() == "error"
+    path.write_text("debug")
+    made.reload()
+    assert log.level() == "debug"
+    path.unlink()
+    made.reload()
+    assert log.level() == "error"
+
+
+def test_a_change_is_logged_once_if_either_level_allows_it(
+    path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    made = levels(path, "info")
+    for now, told in (
+        ("debug", "was=info now=debug"),
+        ("debug", ""),
+        ("warning", "was=debug now=warning"),
+        ("error", ""),
+        ("info", "was=error now=info"),
+    ):
+        path.write_text(now)
+        made.reload()
+        err = capsys.readouterr().err
+        assert told in err
+        assert err.count("\n") == bool(told), err
+        assert log.level() == now
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("loud", "'loud'"),
+        ("info debug", "'info debug'"),
+        ("x" * 10_000, repr("x" * BYTES_MAX)),
+        ("a\nlevel=error", "level=error"),
+        ("\x1b[31m", "31m"),
+        (b"\xff\xfe", "\ufffd"),
+    ],
+)
+def test_an_invalid_level_fails_a_start_and_is_logged_on_reload(
+    path: Path, capsys: pytest.CaptureFixture[str], text: str | bytes, shown: str
+) -> None:
+    made = levels(path, "warning")
+    reloader = Reloader(made.reloadable())
+    path.write_bytes(text.encode() if isinstance(text, str) else text)
+    reloader.reload_changed()
+    assert log.level() == "warning", "that of before stays"
+    err = capsys.readouterr().err
+    assert err.count("\n") == 1
+    assert err[:-1].isprintable()
+    for part in ("event=reload_failed", str(path), shown, "is not a level; it must be debug, info"):
+        assert part in err
+    assert "the previous value stays in force" in err
+    reloader.reload_changed()
+    assert not capsys.readouterr().err, "the same file is not told again"
+    with pytest.raises(LevelError, match="is not a level"):
+        levels(path)
+
+
+def test_a_special_file_is_refused_without_blocking(path: Path) -> None:
+    os.mkfifo(path)
+    with pytest.raises(LevelError, match="that is not a regular file"):
+        levels(path)
+    with pytest.raises(LevelError, match="that is not a regular file"):
+        levels(path.parent)
+    with pytest.raises(LevelError, match="Not a directory"):
+        levels(path / "below")
+
+
+def test_debug_events_are_written_only_at_level_debug(capsys: pytest.CaptureFixture[str]) -> None:
+    log.set_up("text", "info")
+    log.debug("seen", peer="p")
+    assert not capsys.readouterr().err
+    log.set_level("debug")
+    log.debug("seen", peer="p")
+    assert "event=seen" in capsys.readouterr().err

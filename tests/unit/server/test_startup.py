@@ -1,4 +1,4 @@
-"""Opening what state is kept in, and a server that begins with it."""
+"""Opening the state and the ports, and starting a server on stored state."""
 
 import asyncio
 import contextlib
@@ -56,6 +56,13 @@ def lines(monkeypatch: pytest.MonkeyPatch) -> Logged:
 # --- opening ----------------------------------------------------------------------------------
 
 
+def loaded(config: Config) -> Stored:
+    stored = open_stored(config)
+    assert stored is not None
+    stored.store.close()
+    return stored
+
+
 def fill(path: Path, records: Mapping[bytes, bytes]) -> None:
     store = SqliteStore(path)
     store.load()
@@ -74,26 +81,22 @@ def test_a_free_port_has_its_state_in_memory_with_a_warning(lines: Logged) -> No
 
 
 def test_a_new_database_is_empty_and_has_no_epoch(tmp_path: Path) -> None:
-    found = open_stored(Config(data_dir=str(tmp_path / "data")))
-    assert found is not None
+    found = loaded(Config(data_dir=str(tmp_path / "data")))
     assert found.records == {}
     assert epoch_of(found.records) is None
     assert found.place == str(tmp_path / "data" / DATABASE)
-    found.store.close()
 
 
 def test_what_was_stored_is_there_with_its_epoch(tmp_path: Path) -> None:
     lab = Lab()
     lab.world("a", "b", rules=policy(2))
     fill(tmp_path / "x.db", lab.stored)
-    found = open_stored(Config(state=f"sqlite:{tmp_path}/x.db"))
-    assert found is not None
+    found = loaded(Config(state=f"sqlite:{tmp_path}/x.db"))
     assert found.records == lab.stored
     assert epoch_of(found.records) == EPOCH
-    found.store.close()
 
 
-def test_an_older_schema_is_brought_forward_with_a_line_in_the_log_and_an_older_server_refused(
+def test_a_migration_is_logged_and_locks_out_older_servers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: Logged
 ) -> None:
     lab = Lab()
@@ -103,14 +106,12 @@ def test_an_older_schema_is_brought_forward_with_a_line_in_the_log_and_an_older_
     with monkeypatch.context() as patch:
         nextversion.install_schema(patch)
         for _ in range(2):
-            found = open_stored(config)
-            assert found is not None
+            found = loaded(config)
             assert epoch_of(found.records) == EPOCH
             assert set(found.records) == set(lab.stored)
             sessions = [v for k, v in found.records.items() if k.startswith(b"session")]
             assert len(sessions) == 2
             assert all(nextversion.MIGRATED in unpack(s, StoredSession).client for s in sessions)
-            found.store.close()
     ((_, level, fields),) = [line for line in lines if line[0] == "state_migrated"]
     assert (level, fields["was"], fields["now"]) == ("info", 2, 3)
     assert fields["records"] == len(lab.stored)
@@ -127,14 +128,12 @@ def test_records_are_not_shown_in_a_log(tmp_path: Path) -> None:
 def test_a_record_of_another_version_is_one_line_that_names_the_file(tmp_path: Path) -> None:
     path = tmp_path / "x.db"
     fill(path, {key_bytes(("lease2", RUN)): b"\x01"})
-    found = open_stored(Config(state=f"sqlite:{path}"))
-    assert found is not None
+    found = loaded(Config(state=f"sqlite:{path}"))
     with pytest.raises(StorageError, match="another version") as caught:
         startup.salvage(found, UnreadableError())
     assert str(path) in str(caught.value)
     assert caught.value.cause == "newer"
     assert "\n" not in str(caught.value)
-    found.store.close()
 
 
 def test_a_database_in_use_is_refused_and_the_other_server_keeps_it(tmp_path: Path) -> None:
@@ -146,13 +145,10 @@ def test_a_database_in_use_is_refused_and_the_other_server_keeps_it(tmp_path: Pa
     assert caught.value.cause == "owned"
     first.store.commit({b"a\0": b"1"})
     first.store.close()
-    again = open_stored(config)
-    assert again is not None
-    assert again.records == {b"a\0": b"1"}
-    again.store.close()
+    assert loaded(config).records == {b"a\0": b"1"}
 
 
-def test_a_database_that_cannot_be_read_is_let_go_of(tmp_path: Path) -> None:
+def test_an_unreadable_database_is_unlocked(tmp_path: Path) -> None:
     (tmp_path / DATABASE).write_bytes(b"no database at all, and rather short")
     config = Config(data_dir=str(tmp_path))
     for _ in range(2):  # the second time it would be `owned`, had the first kept it
@@ -161,21 +157,19 @@ def test_a_database_that_cannot_be_read_is_let_go_of(tmp_path: Path) -> None:
         assert caught.value.cause == "corrupt"
 
 
-# --- the usual place --------------------------------------------------------------------------
+# The default directory
 
 
-def test_the_usual_place_is_used_when_nothing_was_said(
+def test_the_default_directory_is_used_without_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path))
-    found = open_stored(Config())
-    assert found is not None
+    found = loaded(Config())
     assert found.place == str(tmp_path / DATABASE)
-    found.store.close()
 
 
 @pytest.mark.parametrize("cause", ["access", "network", "unsupported"])
-def test_a_usual_place_that_cannot_be_used_is_a_warning(
+def test_an_unusable_default_directory_is_a_warning(
     cause: Cause, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: Logged
 ) -> None:
     def refuse(path: Path, *, force_network_fs: bool) -> SqliteStore:
@@ -199,16 +193,14 @@ def test_a_network_file_system_is_taken_only_when_that_is_asked_for(
     monkeypatch.setattr(files, "is_network", lambda kind: True)
     config = Config(data_dir=str(tmp_path), force_network_fs=forced)
     if forced:
-        found = open_stored(config)
-        assert found is not None
-        found.store.close()
+        loaded(config)
         assert "kept" in repair_state(config)
     else:
         with pytest.raises(StorageError, match="--force-network-fs"):
             open_stored(config)
 
 
-def test_a_file_where_the_folder_should_be_is_no_fault_of_the_disk(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_folder_is_not_a_disk_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(StorageError) as caught:
         open_stored(Config(data_dir=str(tmp_path / "file")))
@@ -216,7 +208,7 @@ def test_a_file_where_the_folder_should_be_is_no_fault_of_the_disk(tmp_path: Pat
     assert "disk" not in str(caught.value)
 
 
-def test_damage_in_the_usual_place_is_an_error_and_never_passed_over(
+def test_damage_in_the_default_directory_is_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path))
@@ -226,7 +218,7 @@ def test_damage_in_the_usual_place_is_an_error_and_never_passed_over(
     assert caught.value.cause == "corrupt"
 
 
-def test_another_server_in_the_usual_place_is_an_error(
+def test_another_server_in_the_default_directory_is_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path))
@@ -262,14 +254,12 @@ def test_a_repair_begins_a_new_epoch_and_keeps_keys_of_runs(
     config = Config(data_dir=str(tmp_path))
     text = repair_state(config)
     assert "new epoch" in text
-    found = open_stored(config)
-    assert found is not None
+    found = loaded(config)
     assert (epoch_of(found.records) or 0) > EPOCH + 9
     kinds = {raw.partition(b"\0")[0] for raw in found.records}
     assert b"session" not in kinds
     assert b"generation" not in kinds
     assert key_bytes(("key", RUN, 0, "k")) in found.records
-    found.store.close()
 
 
 def test_an_epoch_of_a_start_without_state_is_above_every_earlier_one() -> None:
@@ -278,7 +268,7 @@ def test_an_epoch_of_a_start_without_state_is_above_every_earlier_one() -> None:
     assert new_epoch() >= first
 
 
-# --- a server that begins with it -------------------------------------------------------------
+# A server on stored state
 
 
 class Kept:
@@ -312,7 +302,7 @@ class Kept:
 
 
 class Starts:
-    """One server after the other on the same store."""
+    """Starts successive servers on the same store."""
 
     def __init__(self, kept: Kept) -> None:
         self.kept = kept
@@ -373,7 +363,7 @@ async def test_a_session_goes_on_in_the_next_server_process(starts: Starts) -> N
 async def test_a_server_that_resumes_overwrites_nothing_of_what_it_resumes(
     starts: Starts,
 ) -> None:
-    """The reservation of session ids and the floor of generation numbers, before all."""
+    """The reserved session ids and the lowest generation number matter most."""
     lab = Lab()
     lab.world("a", "b", rules=policy(2))
     meta = unpack(lab.stored[META], StoredMeta)
@@ -400,7 +390,7 @@ async def test_session_ids_are_not_given_out_again_by_the_second_server_after(
     assert {s.node_id for s in shell.server.tables.sessions.values()} == {"a", "b"}
 
 
-async def test_nothing_is_told_while_it_cannot_be_stored_and_heartbeats_are_answered(
+async def test_replies_wait_for_a_failing_disk_but_heartbeats_do_not(
     starts: Starts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_commit, "RETRY_S", 0.05)
@@ -419,7 +409,7 @@ async def test_nothing_is_told_while_it_cannot_be_stored_and_heartbeats_are_answ
     assert key_bytes(("key", "r", 0, "k")) in starts.kept.records
 
 
-async def test_a_tool_that_asked_before_the_trouble_was_known_is_told_of_it(
+async def test_a_waiting_tool_learns_of_a_storage_failure(
     starts: Starts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shell = await starts.start()
@@ -462,10 +452,10 @@ async def test_heartbeats_are_answered_after_a_request_that_was_refused_meanwhil
     assert any(isinstance(message, msg.Alive) for message in told)
 
 
-async def test_a_server_that_ends_does_not_record_that_it_refused_because_of_it(
+async def test_a_refusal_during_shutdown_is_not_recorded(
     starts: Starts,
 ) -> None:
-    """The next one does what it was asked under the same request id."""
+    """The next server executes the request under the same id."""
     shell = await starts.start()
     peer = await shell.connect()
     welcome = await peer.hello("a")
@@ -483,7 +473,7 @@ async def test_a_server_that_ends_does_not_record_that_it_refused_because_of_it(
     assert reply.value == 1
 
 
-async def test_what_still_comes_while_a_server_ends_raises_nothing(
+async def test_requests_during_shutdown_raise_nothing(
     starts: Starts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[object] = []
@@ -523,7 +513,7 @@ def test_records_of_a_later_version_are_one_line_and_exit_code_2(
     store.close()
 
 
-def test_what_a_server_that_ends_does_not_answer_is_done_by_the_next_one() -> None:
+def test_the_next_server_executes_a_request_that_shutdown_left_unanswered() -> None:
     """The same without sockets."""
     lab = Lab()
     (a,) = lab.world("a", rules=policy(1))
@@ -563,7 +553,7 @@ async def test_a_session_resumes_on_a_hanging_disk_and_hears_nothing_that_is_not
 
 
 @pytest.mark.parametrize("lost", [False, True], ids=["new", "its session is lost"])
-async def test_a_new_client_is_told_why_nothing_can_be_stored(starts: Starts, lost: bool) -> None:
+async def test_a_new_client_learns_why_nothing_can_be_stored(starts: Starts, lost: bool) -> None:
     shell = await starts.start()
     node, new = await shell.node("a"), await shell.connect()
     starts.kept.error = StorageError("no space left", "full")
@@ -598,7 +588,7 @@ def test_http_gets_a_small_share_of_the_descriptors() -> None:
     assert [startup.http_limit(total) for total in (1 << 20, 960, 64, 1)] == [64, 60, 4, 1]
 
 
-def test_a_port_in_use_is_told_in_one_line_that_names_the_way_out() -> None:
+def test_a_busy_http_port_gives_one_line_with_advice() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

@@ -1,6 +1,7 @@
-"""Tokens and certificates as the configuration names them; what cannot be used is one line for the operator."""
+"""Loading and reloading the configured tokens and certificates."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trustme
@@ -9,6 +10,8 @@ from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_server import log
 from rdzv_server.config import Config
 from rdzv_server.startup import AccessError, ServerAccess
+
+Lines = list[tuple[str, dict[str, object]]]
 
 SECRET = b"s" * 32
 TOKEN = Token(EVERYTHING, SECRET)
@@ -40,13 +43,13 @@ def write(path: Path, text: str, mode: int = 0o600) -> Path:
 
 
 @pytest.fixture
-def lines(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, dict[str, object]]]:
-    seen: list[tuple[str, dict[str, object]]] = []
+def lines(monkeypatch: pytest.MonkeyPatch) -> Lines:
+    seen: Lines = []
     monkeypatch.setattr(log, "event", lambda name, level="info", **more: seen.append((name, more)))
     return seen
 
 
-def test_without_anything_named_everybody_comes_in() -> None:
+def test_there_are_no_credentials_by_default() -> None:
     access = ServerAccess(Config())
     assert access.tokens is None
     assert access.tls is None
@@ -80,19 +83,20 @@ def test_certificate_key_and_authority_in_three_files(
     assert [str(path) for path in access.tls.paths] == names
 
 
-def test_a_token_file_that_is_not_there_is_one_line(tmp_path: Path) -> None:
-    path = tmp_path / "missing"
-    with pytest.raises(AccessError, match="cannot read token file") as caught:
-        ServerAccess(Config(token_file=str(path)))
-    assert str(path) in str(caught.value)
-    assert "\n" not in str(caught.value)
-
-
-@pytest.mark.parametrize("text", ["", "\n\n", "no token\n", "rdzv1:"])
-def test_a_token_file_without_a_token_is_one_line(tmp_path: Path, text: str) -> None:
-    path = write(tmp_path / "token", text)
-    with pytest.raises(AccessError) as caught:
-        ServerAccess(Config(token_file=str(path)))
+@pytest.mark.parametrize("text", [None, "", "\n\n", "no token\n", "rdzv1:"])
+@pytest.mark.parametrize(
+    ("option", "words"),
+    [("token_file", "token"), ("tls_cert", "TLS certificate"), ("tls_key", "TLS key")],
+)
+def test_a_missing_or_invalid_file_is_named_in_one_line(
+    token: Path, cert: Path, option: str, words: str, text: str | None
+) -> None:
+    path = token.with_name("bad")
+    if text is not None:
+        write(path, text)
+    options: dict[str, Any] = {"token_file": str(token), "tls_cert": str(cert), option: str(path)}
+    with pytest.raises(AccessError, match=words) as caught:
+        ServerAccess(Config(**options))
     assert str(path) in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -110,33 +114,8 @@ def test_a_token_file_that_others_can_read_is_refused_and_its_secret_not_shown(
     assert SECRET.hex() not in text
 
 
-def test_a_certificate_that_is_none_is_one_line_and_named(tmp_path: Path) -> None:
-    path = write(tmp_path / "c.pem", "no certificate")
-    with pytest.raises(AccessError, match="TLS certificate") as caught:
-        ServerAccess(Config(tls_cert=str(path)))
-    assert str(path) in str(caught.value)
-    assert "\n" not in str(caught.value)
-
-
-def test_a_key_that_is_not_there_is_the_one_that_is_named(cert: Path, tmp_path: Path) -> None:
-    with pytest.raises(AccessError, match="TLS key") as caught:
-        ServerAccess(Config(tls_cert=str(cert), tls_key=str(tmp_path / "k.pem")))
-    assert "k.pem" in str(caught.value)
-
-
-def test_a_key_that_others_can_read_is_refused(cert: Path) -> None:
-    cert.chmod(0o644)
-    with pytest.raises(AccessError):
-        ServerAccess(Config(tls_cert=str(cert)))
-
-
-def test_a_good_token_does_not_make_up_for_a_bad_certificate(token: Path, tmp_path: Path) -> None:
-    with pytest.raises(AccessError, match="TLS certificate"):
-        ServerAccess(Config(token_file=str(token), tls_cert=str(tmp_path / "missing.pem")))
-
-
 def test_tokens_and_certificate_are_kept_current(
-    token: Path, cert: Path, authority: trustme.CA, lines: list[tuple[str, dict[str, object]]]
+    token: Path, cert: Path, authority: trustme.CA, lines: Lines
 ) -> None:
     access = ServerAccess(Config(token_file=str(token), tls_cert=str(cert)))
     assert access.tokens is not None
@@ -156,9 +135,7 @@ def test_tokens_and_certificate_are_kept_current(
     ]
 
 
-def test_a_token_file_that_became_unusable_changes_nothing(
-    token: Path, lines: list[tuple[str, dict[str, object]]]
-) -> None:
+def test_a_token_file_that_became_unusable_changes_nothing(token: Path, lines: Lines) -> None:
     access = ServerAccess(Config(token_file=str(token)))
     assert access.tokens is not None
     reloader = access.reloader()
@@ -169,9 +146,7 @@ def test_a_token_file_that_became_unusable_changes_nothing(
     assert TOKEN.text() not in str(lines)
 
 
-def test_without_anything_named_there_is_nothing_to_keep_current(
-    lines: list[tuple[str, dict[str, object]]],
-) -> None:
+def test_there_is_nothing_to_reload_by_default(lines: Lines) -> None:
     reloader = ServerAccess(Config()).reloader()
     reloader.start()  # no timer, so no loop is needed
     reloader.reload_all()

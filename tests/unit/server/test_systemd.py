@@ -1,4 +1,4 @@
-"""What systemd is told, over real sockets of both forms."""
+"""Notifications to systemd, over both kinds of Unix socket."""
 
 import asyncio
 import os
@@ -58,7 +58,7 @@ def watched(systemd: Systemd, usec: str, pid: str = "") -> Notifier:
     return Notifier({"NOTIFY_SOCKET": systemd.name, "WATCHDOG_USEC": usec, **more})
 
 
-def test_each_state_is_told_in_one_message(systemd: Systemd) -> None:
+def test_each_state_is_one_message(systemd: Systemd) -> None:
     notifier = Notifier({"NOTIFY_SOCKET": systemd.name})
     notifier.status("reading the state")
     assert systemd.heard() == ["STATUS=reading the state"]
@@ -81,7 +81,7 @@ def test_a_reload_carries_the_time_of_its_beginning(systemd: Systemd) -> None:
     )
 
 
-def test_a_status_cannot_say_anything_else_to_systemd(systemd: Systemd) -> None:
+def test_a_status_cannot_inject_a_command(systemd: Systemd) -> None:
     Notifier({"NOTIFY_SOCKET": systemd.name}).status("disk\nREADY=1" + "x" * 1000)
     (line,) = systemd.heard()
     assert line.startswith("STATUS=disk\\nREADY=1")
@@ -102,7 +102,7 @@ def test_a_status_cannot_say_anything_else_to_systemd(systemd: Systemd) -> None:
     ],
     ids=lambda each: each.get("NOTIFY_SOCKET", "none")[:20].replace("\0", "0"),
 )
-async def test_without_anybody_who_listens_nothing_happens(environment: dict[str, str]) -> None:
+async def test_a_missing_or_invalid_socket_is_ignored(environment: dict[str, str]) -> None:
     notifier = Notifier({**environment, "WATCHDOG_USEC": "1000000"})
     notifier.ready("x")
     notifier.reloading()
@@ -111,7 +111,7 @@ async def test_without_anybody_who_listens_nothing_happens(environment: dict[str
     notifier.stop_watchdog()
 
 
-def test_a_systemd_that_does_not_read_holds_nobody_up(systemd: Systemd) -> None:
+def test_a_full_socket_does_not_block(systemd: Systemd) -> None:
     notifier = Notifier({"NOTIFY_SOCKET": systemd.name})
     for _ in range(10_000):
         notifier.status("again")
@@ -154,7 +154,7 @@ async def test_a_loop_that_hangs_does_not_ping(systemd: Systemd) -> None:
 @pytest.mark.parametrize(
     ("usec", "pid"), [("", ""), ("0", ""), ("soon", ""), ("-5", ""), ("1000", "1")]
 )
-async def test_nobody_is_pinged_without_a_watchdog_or_for_another_process(
+async def test_there_are_no_pings_without_a_watchdog_for_this_process(
     systemd: Systemd, usec: str, pid: str
 ) -> None:
     notifier = watched(systemd, usec, pid)

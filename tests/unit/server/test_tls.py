@@ -121,7 +121,7 @@ def test_t4_a_clients_names_are_those_of_its_certificate(
     assert tls.peer_names(far) == names
 
 
-def test_t4_without_a_client_ca_nobody_is_asked_for_a_name(files: Files) -> None:
+def test_t4_without_a_client_ca_clients_have_no_names(files: Files) -> None:
     server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
     _, far = shake(server.context, client_context(files, files.ca.issue_cert("node-3")))
     assert tls.peer_names(far) is None
@@ -194,7 +194,7 @@ def test_a_bad_file_is_named_with_what_it_should_be(files: Files) -> None:
         assert text in str(caught.value)
 
 
-def test_after_a_bad_reload_the_certificate_of_before_stays(files: Files) -> None:
+def test_a_failed_reload_keeps_the_old_certificate(files: Files) -> None:
     path = files.write("s.pem", files.ca.issue_cert("server"))
     server = ServerTls(path, None, None)
     before = server.context

@@ -27,7 +27,7 @@ from tests.unit.server.net.waiting import pause, until
 LABELS = {
     "version", "instance", "storage", "state", "phase", "kind", "event", "outcome", "le", "run",
 }  # fmt: skip
-"""All that there are (T18): none is a node, a key or a secret."""
+"""All labels (T18). None names a node, a key or a secret."""
 
 
 def full() -> Metrics:
@@ -55,7 +55,7 @@ def values(page: bytes) -> dict[str, float]:
     return {name: float(value) for name, value in (line.rsplit(" ", 1) for line in lines)}
 
 
-def test_promtool_has_nothing_to_say() -> None:
+def test_promtool_accepts_the_page() -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("needs promtool, which is not installed (Debian package prometheus)")
@@ -103,7 +103,7 @@ def test_t18_a_server_with_thousands_of_nodes_shows_as_many_series_as_an_empty_o
 
 
 @pytest.mark.parametrize("insecure", [False, True])
-def test_t1_whether_anybody_may_join_is_a_metric(insecure: bool) -> None:
+def test_t1_insecure_mode_is_a_metric(insecure: bool) -> None:
     assert (
         values(render(metrics_of(insecure_no_auth=insecure).collect()))["rdzv_insecure"] == insecure
     )
@@ -169,7 +169,7 @@ def test_the_kinds_are_those_that_the_protocol_names_for_the_server() -> None:
     assert told.count("`") == 2 * len(ENDS)
 
 
-def test_every_kind_that_the_server_writes_is_told_apart() -> None:
+def test_every_kind_of_ending_has_its_own_series() -> None:
     (folder,) = core.__path__
     sources = [path.read_text() for path in Path(folder).rglob("*.py")]
     kinds = {kind for text in sources for kind in re.findall(r'kind="(\w+)"', text)}

@@ -124,19 +124,19 @@ async def test_head_has_the_headers_and_no_body(running: Running, path: str) -> 
 @pytest.mark.parametrize(
     "method", ["POST", "PUT", "DELETE", "OPTIONS", "PATCH", "TRACE", "CONNECT"]
 )
-async def test_nothing_can_be_changed(running: Running, method: str) -> None:
+async def test_other_methods_are_refused(running: Running, method: str) -> None:
     found = await running.get("/metrics", method)
     assert found.status == 405
     assert found.headers["Allow"] == "GET, HEAD"
 
 
 @pytest.mark.parametrize("path", ["/", "/metrics/", "/../metrics", "/api/v1", "//metrics", "/%00"])
-async def test_there_is_nothing_else(running: Running, path: str) -> None:
+async def test_other_paths_are_not_found(running: Running, path: str) -> None:
     assert (await running.get(path)).status == 404
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/readyz", "/metrics", "/nothing"])
-async def test_no_answer_is_kept_guessed_at_or_loads_anything(running: Running, path: str) -> None:
+async def test_every_response_has_the_security_headers(running: Running, path: str) -> None:
     found = await running.get(path, "GET", "Origin: http://evil.test")
     assert found.headers["Cache-Control"] == "no-store"
     assert found.headers["X-Content-Type-Options"] == "nosniff"
@@ -159,7 +159,7 @@ async def test_no_answer_is_kept_guessed_at_or_loads_anything(running: Running, 
     ],
     ids=["tls", "rdzv", "line", "field", "fields", "length", "script"],
 )
-async def test_what_is_no_request_is_refused_without_an_echo_and_with_one_line(
+async def test_a_malformed_request_is_logged_and_not_echoed(
     running: Running, request_bytes: bytes
 ) -> None:
     found = await running.ask(request_bytes)
@@ -178,7 +178,7 @@ async def test_only_the_first_of_several_requests_is_answered(running: Running) 
     assert found.body == b"ok\n"
 
 
-async def test_a_fault_in_a_page_tells_the_log_and_not_the_asker(running: Running) -> None:
+async def test_an_internal_error_is_logged_and_not_revealed(running: Running) -> None:
     running.metrics.close()
     found = await running.get("/metrics")
     assert found.status == 500

@@ -1,4 +1,4 @@
-"""A store in a directory of its own, and what a crash would leave of it."""
+"""Helpers that open, copy and damage a SQLite store."""
 
 import shutil
 from pathlib import Path
@@ -9,7 +9,7 @@ NAME = "rdzv.db"
 
 
 def opened(directory: Path) -> tuple[SqliteStore, dict[bytes, bytes]]:
-    """A store that is loaded, and what it held."""
+    """Return a loaded store and its records."""
     store = SqliteStore(directory / NAME)
     try:
         return store, store.load()
@@ -19,14 +19,14 @@ def opened(directory: Path) -> tuple[SqliteStore, dict[bytes, bytes]]:
 
 
 def held(directory: Path) -> dict[bytes, bytes]:
-    """What a server would find."""
+    """Return the records that a server would load."""
     store, records = opened(directory)
     store.close()
     return records
 
 
 def crashed(source: Path, target: Path) -> Path:
-    """The files as they are, elsewhere."""
+    """Copy the files as a crash would leave them."""
     target.mkdir()
     for path in source.iterdir():
         if path.name in (NAME, f"{NAME}-wal", f"{NAME}-acked", f"{NAME}-snapshot"):

@@ -1,4 +1,4 @@
-"""The part of etcd that the store needs, in memory: and answers that are lost, and writes that arrive late."""
+"""An in-memory etcd that can lose replies and delay writes."""
 
 import asyncio
 import base64
@@ -89,12 +89,12 @@ class FakeGateway:
             del self.rows[key]
 
     def arrive(self) -> list[bool]:
-        """What was late comes now; whether it took effect."""
+        """Deliver the delayed writes, and return whether they took effect."""
         late, self.late = self.late, []
         return [bool(self._apply(body).get("succeeded")) for body in late]
 
     def records(self, prefix: bytes = b"/p/records/") -> dict[bytes, bytes]:
-        """Without the one that holds their version."""
+        """Return the records without the schema version."""
         names = (key for key in self.rows if key.startswith(prefix) and not key.endswith(b"schema"))
         return {key[len(prefix) :]: self.rows[key].value for key in names}
 

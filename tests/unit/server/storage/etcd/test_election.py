@@ -1,4 +1,4 @@
-"""One leads, under a lease that it counts by its own clock (S30)."""
+"""One server leads, under a lease that it times on its own clock (S30)."""
 
 import asyncio
 import time
@@ -60,7 +60,7 @@ async def test_of_two_at_the_same_time_one_wins_and_the_other_keeps_no_lease() -
         task.cancel()
 
 
-async def test_a_lost_answer_to_the_election_is_found_out() -> None:
+async def test_a_winner_whose_reply_was_lost_still_leads() -> None:
     """The gateway asks again: the second time it finds our own key."""
     etcd = FakeGateway()
     call = etcd.call
@@ -98,8 +98,8 @@ async def test_the_lead_ends_when_etcd_does_not_answer_in_time() -> None:
     assert lead.why == "no answer from etcd"
 
 
-async def test_a_lease_that_could_not_be_given_back_is_given_back_before_anything_else() -> None:
-    """Else a leader that lost etcd for a while would stand by for itself."""
+async def test_an_owed_lease_is_revoked_first() -> None:
+    """Otherwise a leader that lost etcd for a while would wait for its own lease."""
     etcd, owed = FakeGateway(), set[str]()
     gateway, call = cast("Gateway", etcd), etcd.call
     election = Election(gateway, PLACE, "a:1", 3, owed)
@@ -119,7 +119,7 @@ async def test_a_lease_that_could_not_be_given_back_is_given_back_before_anythin
     assert not owed
 
 
-async def test_while_it_is_renewed_it_goes_on() -> None:
+async def test_leadership_lasts_while_the_lease_is_renewed() -> None:
     etcd = FakeGateway()
     election = candidate(etcd, "a:1")
     term, lead = await win(election)
@@ -132,7 +132,7 @@ async def test_while_it_is_renewed_it_goes_on() -> None:
 
 
 async def test_it_is_renewed_at_once_when_etcd_has_a_new_leader_of_its_own() -> None:
-    """That one has made it longer, by as much as a successor would have to wait."""
+    """etcd's new leader extends the lease, which would delay a failover."""
     etcd = FakeGateway()
     election = Election(cast("Gateway", etcd), PLACE, "a:1", 3000, set())
     term, lead = await win(election)

@@ -19,7 +19,7 @@ Answer = Callable[[web.Request, dict[str, Any]], web.Response]
 
 
 class Members:
-    """Servers in place of etcd's; `answer` says what each of them does."""
+    """Fake etcd members, whose behavior is set by `answer`."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[int, str]] = []
@@ -90,7 +90,7 @@ async def test_a_member_that_cannot_answer_now_is_left_for_the_next(fault: Answe
         assert made.asked == [(0, "kv/range"), (1, "kv/range")]
 
 
-async def test_a_member_that_says_nothing_is_left_after_a_while(
+async def test_a_silent_member_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "ATTEMPT_S", 0.2)
@@ -107,7 +107,7 @@ async def test_a_member_that_says_nothing_is_left_after_a_while(
     await silent.wait_closed()
 
 
-async def test_when_no_member_answers_the_last_reason_and_the_time_are_told() -> None:
+async def test_a_timeout_reports_its_duration_and_the_last_error() -> None:
     port = free_port()
     gateway = Gateway(Place((f"127.0.0.1:{port}",), "p"), EtcdCredentials(), 5.0)
     with pytest.raises(StorageError, match=r"no answer from etcd within 0\.3 s; last: ") as caught:

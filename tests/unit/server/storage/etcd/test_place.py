@@ -1,4 +1,4 @@
-"""What `--state etcd://…` means, and the files of its credentials."""
+"""The etcd URL and the credential files."""
 
 import os
 from pathlib import Path
@@ -40,7 +40,7 @@ def test_a_place_is_members_and_a_prefix(text: str, place: Place) -> None:
         ("etcd://h/a\x07b", "printable"),
     ],
 )
-def test_what_is_no_place_is_refused_with_the_right_form(text: str, why: str) -> None:
+def test_an_invalid_url_is_refused_with_the_expected_form(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=why.replace("(", r"\(")):
         parse(text)
 
@@ -80,7 +80,7 @@ def test_a_password_is_the_file_without_its_last_line_end(tmp_path: Path) -> Non
     ("content", "why"),
     [(b"", "is empty"), (b"\n", "is empty"), (b"x" * 5000, "too long"), (b"\xff", "no text")],
 )
-def test_a_file_that_is_no_password_is_named(tmp_path: Path, content: bytes, why: str) -> None:
+def test_an_invalid_password_file_is_named(tmp_path: Path, content: bytes, why: str) -> None:
     path = tmp_path / "password"
     path.write_bytes(content)
     path.chmod(0o600)
@@ -92,7 +92,7 @@ def test_a_file_that_is_no_password_is_named(tmp_path: Path, content: bytes, why
 
 
 @pytest.mark.timeout(10)
-def test_t20_a_password_or_key_that_others_can_read_is_refused_and_a_pipe_holds_nobody_up(
+def test_t20_public_secrets_are_refused_and_a_pipe_does_not_block(
     tmp_path: Path,
 ) -> None:
     path, pipe = tmp_path / "password", tmp_path / "pipe"
@@ -110,7 +110,7 @@ def test_t20_a_password_or_key_that_others_can_read_is_refused_and_a_pipe_holds_
 
 
 @pytest.mark.timeout(10)
-def test_a_key_for_etcd_that_is_encrypted_asks_nobody_for_a_password(tmp_path: Path) -> None:
+def test_an_encrypted_key_does_not_prompt_for_a_password(tmp_path: Path) -> None:
     cert, key = tmp_path / "cert", tmp_path / "key"
     issued = trustme.CA().issue_cert("me")
     issued.cert_chain_pems[0].write_to_path(str(cert))

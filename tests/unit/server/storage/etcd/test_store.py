@@ -1,4 +1,4 @@
-"""Records in etcd: all or none, never behind a later write, never by a server that was deposed (S26, S30)."""
+"""Writes to etcd are atomic, ordered, and fenced against deposed servers (S26, S30)."""
 
 import asyncio
 import hashlib
@@ -32,7 +32,7 @@ class Cluster:
         self.lead: Lead | None = None
 
     async def next(self, cluster: str = "rdzv", layout: Schema = CURRENT) -> EtcdStore:
-        """Another server leads; its store, not loaded."""
+        """Elect a new leader and return its store, not yet loaded."""
         gateway = cast("Gateway", self.etcd)
         if self.term is not None:
             self.etcd.expire(self.term.lease)
@@ -46,7 +46,7 @@ class Cluster:
 
 
 async def off(call: Callable[..., T], *arguments: Any) -> T:
-    """In a thread, as the ledger's."""
+    """Commit from a thread, as the server does."""
     return await asyncio.to_thread(call, *arguments)
 
 
@@ -77,7 +77,7 @@ async def test_s30_a_deposed_server_writes_nothing_and_its_lead_is_over() -> Non
     assert cluster.etcd.records() == {b"b": b"new"}
 
 
-async def test_s30_after_its_time_it_does_not_even_try() -> None:
+async def test_s30_no_write_is_sent_after_the_lease_expires() -> None:
     cluster = Cluster()
     store, _ = await cluster.loaded()
     assert cluster.lead is not None
@@ -103,7 +103,7 @@ async def test_s26_a_write_whose_answer_was_lost_is_repeated_with_the_effect_of_
     assert cluster.etcd.records() == {b"a": b"2", b"b": b"1"}
 
 
-async def test_a_write_that_arrives_between_two_others_is_under_the_later_one() -> None:
+async def test_a_delayed_write_does_not_overwrite_a_later_one() -> None:
     cluster = Cluster()
     store, _ = await cluster.loaded()
     cluster.etcd.faults += ["late", "late"]
@@ -264,9 +264,7 @@ async def test_a_large_record_is_old_or_new_wherever_its_commit_is_interrupted(
         assert cluster.etcd.records() == {b"k": b"small"}, at
 
 
-async def test_a_commit_that_an_older_server_made_valid_and_could_not_bring_in_is_finished() -> (
-    None
-):
+async def test_an_unapplied_commit_of_an_older_server_is_finished() -> None:
     cluster = Cluster()
     await cluster.loaded()
     stuck = {b"barrier": b"1", b"decision": os.urandom(1_800_000)}
@@ -322,7 +320,7 @@ async def test_t23_a_prefix_with_something_else_below_it_is_refused() -> None:
         await off(store.load)
 
 
-async def test_parts_that_are_not_what_was_written_are_no_commit() -> None:
+async def test_damaged_parts_are_not_applied() -> None:
     cluster = Cluster()
     store, _ = await cluster.loaded()
     cluster.etcd.faults += [""] * 3 + ["refused"]
@@ -342,7 +340,7 @@ def doubled(records: dict[bytes, bytes]) -> Changes:
     return {key: value * 2 for key, value in records.items()} | {b"new": b"!"}
 
 
-async def test_records_of_an_older_version_come_forward_in_one_commit() -> None:
+async def test_older_records_are_migrated_in_one_commit() -> None:
     for at in range(12):
         cluster = Cluster()
         store, _ = await cluster.loaded()

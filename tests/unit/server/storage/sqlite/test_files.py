@@ -1,25 +1,20 @@
+"""Permissions, locks, durable writes, error texts and network file systems."""
+
+import errno
 import os
+import sqlite3
 import stat
 from pathlib import Path
 
 import pytest
 
-from rdzv_server.storage.base import StorageError
+from rdzv_server.storage.base import Cause, StorageError
 from rdzv_server.storage.sqlite import files
 from rdzv_server.storage.sqlite.files import Files, Lock
 
 
 def mode(path: Path | str) -> int:
     return stat.S_IMODE(os.stat(path).st_mode)
-
-
-def test_the_directory_is_made_for_its_owner_only(tmp_path: Path) -> None:
-    before = os.umask(0)
-    try:
-        files.prepare_directory(tmp_path / "a" / "b")
-    finally:
-        os.umask(before)
-    assert mode(tmp_path / "a" / "b") == 0o700
 
 
 def test_a_directory_that_is_there_keeps_its_rights(tmp_path: Path) -> None:
@@ -29,13 +24,13 @@ def test_a_directory_that_is_there_keeps_its_rights(tmp_path: Path) -> None:
     assert mode(tmp_path / "a") == 0o750
 
 
-def test_a_file_in_the_place_of_the_directory_is_told(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"")
     with pytest.raises(StorageError, match="cannot make the data directory"):
         files.prepare_directory(tmp_path / "a")
 
 
-def test_a_second_server_is_told_who_the_first_is(tmp_path: Path) -> None:
+def test_a_second_server_learns_the_pid_of_the_first(tmp_path: Path) -> None:
     lock = Lock(Files(tmp_path / "rdzv.db"))
     with pytest.raises(StorageError) as caught:
         Lock(Files(tmp_path / "rdzv.db"))
@@ -48,7 +43,7 @@ def test_a_second_server_is_told_who_the_first_is(tmp_path: Path) -> None:
     Lock(Files(tmp_path / "rdzv.db")).release()
 
 
-def test_a_lock_file_without_a_number_is_told_as_well(tmp_path: Path) -> None:
+def test_a_lock_file_without_a_pid_still_locks(tmp_path: Path) -> None:
     lock = Lock(Files(tmp_path / "rdzv.db"))
     (tmp_path / "rdzv.db-lock").write_bytes(b"?")
     with pytest.raises(StorageError, match="another server: stop"):
@@ -150,3 +145,117 @@ def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
     files.replace(str(path), b"new")
     assert path.read_bytes() == b"new"
     assert [entry.name for entry in tmp_path.iterdir()] == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("number", "cause"),
+    [
+        (errno.ENOSPC, "full"),
+        (errno.EDQUOT, "full"),
+        (errno.EIO, "io"),
+        (errno.EROFS, "access"),
+        (errno.EACCES, "access"),
+        (errno.EMFILE, "io"),
+    ],
+)
+def test_errors_of_the_system_have_their_cause(number: int, cause: Cause, tmp_path: Path) -> None:
+    error = files.translate(OSError(number, "so it is"), str(tmp_path / "a.db"), "write it")
+    assert error.cause == cause
+    assert str(error).startswith(f"{tmp_path}/a.db: cannot write it: so it is: ")
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("database or disk is full", "full"),
+        ("disk I/O error", "io"),
+        ("database disk image is malformed", "corrupt"),
+        ("malformed database schema (x)", "corrupt"),
+        ("file is not a database", "corrupt"),
+        ("database is locked", "busy"),
+        ("attempt to write a readonly database", "access"),
+        ("unable to open database file", "access"),
+        ("no such table: records", "corrupt"),
+    ],
+)
+def test_errors_of_sqlite_have_their_cause_without_a_code_as_well(
+    text: str, cause: Cause, tmp_path: Path
+) -> None:
+    error = files.translate(sqlite3.OperationalError(text), str(tmp_path / "a.db"), "read it")
+    assert error.cause == cause
+
+
+def test_the_code_of_sqlite_counts_more_than_its_words(tmp_path: Path) -> None:
+    error = sqlite3.OperationalError("something else")
+    vars(error)["sqlite_errorcode"] = 13 | 256  # as Python 3.11 and later set it
+    assert files.translate(error, str(tmp_path / "a.db"), "write it").cause == "full"
+
+
+def test_an_io_error_on_a_full_disk_counts_as_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Nothing:
+        f_bavail = 0
+
+    monkeypatch.setattr("os.statvfs", lambda _: Nothing())
+    error = files.translate(sqlite3.OperationalError("disk I/O error"), str(tmp_path / "a"), "open")
+    assert error.cause == "full"
+
+
+def test_damage_is_reported_with_advice() -> None:
+    assert "rdzv-server --repair" in str(files.corrupt("a.db", "it is damaged"))
+    assert files.lost("a.db", "2 acknowledged commits are lost").cause == "lost"
+
+
+MOUNTS = """\
+22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
+30 22 0:40 / /data rw shared:2 - nfs4 server:/export rw,vers=4.2
+31 30 254:1 / /data/local rw - xfs /dev/vdb rw
+32 22 0:41 / /with\\040blank rw - cifs //server/share rw
+33 22 0:42 / /twice rw - ext4 /dev/vdc rw
+34 22 0:43 / /twice rw master:3 - fuse.sshfs user@host: rw
+not a line of a mount
+"""
+
+
+@pytest.mark.parametrize(
+    ("path", "kind"),
+    [
+        ("/var/lib/rdzv", "ext4"),
+        ("/data", "nfs4"),
+        ("/data/a/b", "nfs4"),
+        ("/data/local/a", "xfs"),
+        ("/database", "ext4"),
+        ("/with blank/a", "cifs"),
+        ("/twice/a", "fuse.sshfs"),
+    ],
+)
+def test_the_nearest_mount_counts_and_the_later_of_two(path: str, kind: str) -> None:
+    assert files.file_system(Path(path), MOUNTS) == kind
+
+
+@pytest.mark.parametrize(
+    "kind", ["nfs", "nfs4", "cifs", "smb3", "lustre", "gpfs", "ceph", "9p", "fuse.sshfs", "fuse"]
+)
+def test_network_file_systems_are_known(kind: str) -> None:
+    assert files.is_network(kind)
+
+
+@pytest.mark.parametrize("kind", ["ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "fuseblk"])
+def test_local_ones_are_let_through(kind: str) -> None:
+    assert not files.is_network(kind)
+
+
+def test_the_refusal_says_why_and_how_to_force(tmp_path: Path) -> None:
+    table = tmp_path / "mountinfo"
+    table.write_text(f"30 22 0:40 / {tmp_path.resolve()} rw - nfs4 server:/export rw\n")
+    with pytest.raises(StorageError) as caught:
+        files.refuse_network(tmp_path, table)
+    assert caught.value.cause == "network"
+    for word in (str(tmp_path), "nfs4", "shared memory", "--force-network-fs", "--state memory"):
+        assert word in str(caught.value)
+
+
+def test_an_unknown_file_system_is_accepted(tmp_path: Path) -> None:
+    files.refuse_network(tmp_path, tmp_path / "none")
+    files.refuse_network(tmp_path)

@@ -28,7 +28,7 @@ def data(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def mend(directory: Path) -> RepairReport:
+def repaired(directory: Path) -> RepairReport:
     return repair.repair(directory / NAME)
 
 
@@ -36,12 +36,12 @@ def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
-def test_s27_a_repair_keeps_what_is_whole_and_says_what_it_dropped(data: Path) -> None:
+def test_s27_a_repair_keeps_intact_records_and_reports_the_rest(data: Path) -> None:
     flip(data / NAME, (data / NAME).read_bytes().index(b"R" * 100) + 20)
     damaged = (data / NAME).read_bytes()
     with pytest.raises(StorageError, match="--repair"):
         opened(data)
-    report = mend(data)
+    report = repaired(data)
     assert (report.kept, report.dropped) == ({"epoch": 1, "kv": 1, "run": 1}, {"run": 1})
     assert (report.missing, report.lost_commits) == (0, 0)
     assert held(data) == {key: value for key, value in RECORDS.items() if key != b"run/b"}
@@ -61,7 +61,7 @@ def test_s27_a_repair_cuts_the_log_where_it_is_damaged(data: Path, tmp_path: Pat
     copy = crashed(data, tmp_path / "copy")
     store.close()
     flip(copy / f"{NAME}-wal", 32 + 2 * 5 * 4120 + 100)
-    report = mend(copy)
+    report = repaired(copy)
     assert report.lost_commits == 3
     assert report.missing == 0
     assert held(copy)[b"epoch"] == b"4"
@@ -70,9 +70,7 @@ def test_s27_a_repair_cuts_the_log_where_it_is_damaged(data: Path, tmp_path: Pat
 
 
 @pytest.mark.parametrize("what", ["missing", "damaged", "foreign"])
-def test_a_repair_makes_the_file_with_the_number_anew(
-    data: Path, tmp_path: Path, what: str
-) -> None:
+def test_a_repair_recreates_the_acked_file(data: Path, tmp_path: Path, what: str) -> None:
     path = data / f"{NAME}-acked"
     if what == "missing":
         path.unlink()
@@ -83,21 +81,21 @@ def test_a_repair_makes_the_file_with_the_number_anew(
         path.write_bytes((tmp_path / "other" / path.name).read_bytes())
     with pytest.raises(StorageError):
         opened(data)
-    report = mend(data)
+    report = repaired(data)
     assert report.kept == {"epoch": 1, "kv": 1, "run": 2}
     assert held(data) == RECORDS
 
 
 def test_a_second_repair_keeps_the_files_of_the_first(data: Path) -> None:
-    mend(data)
-    mend(data)
+    repaired(data)
+    repaired(data)
     assert {f"{NAME}.damaged-1", f"{NAME}.damaged-2"} <= set(names(data))
     assert held(data) == RECORDS
     assert all((data / name).stat().st_mode & 0o777 == 0o600 for name in names(data))
 
 
 def test_a_repaired_database_goes_on(data: Path) -> None:
-    mend(data)
+    repaired(data)
     store, _ = opened(data)
     store.commit({b"epoch": b"8"})
     store.close()
@@ -126,7 +124,7 @@ def test_an_interrupted_repair_is_refused_by_the_server_and_resumed(
 
             patched.setattr(owner, name, counted)
         try:
-            mend(data)
+            repaired(data)
         except KilledError:
             pass
         else:
@@ -134,7 +132,7 @@ def test_an_interrupted_repair_is_refused_by_the_server_and_resumed(
     if (data / f"{NAME}-repaired").exists():
         with pytest.raises(StorageError, match="a repair was interrupted"):
             opened(data)
-        report = mend(data)
+        report = repaired(data)
         assert report.resumed
         assert report.kept == {"epoch": 1, "kv": 1, "run": 2}
         assert "interrupted" in str(report)
@@ -144,14 +142,14 @@ def test_an_interrupted_repair_is_refused_by_the_server_and_resumed(
 def test_a_running_server_keeps_its_database(data: Path) -> None:
     store, _ = opened(data)
     with pytest.raises(StorageError, match="in use by another server"):
-        mend(data)
+        repaired(data)
     store.close()
 
 
-def test_nothing_is_made_where_nothing_is(tmp_path: Path) -> None:
+def test_a_repair_without_a_database_is_refused(tmp_path: Path) -> None:
     for directory in (tmp_path / "none", tmp_path):
         with pytest.raises(StorageError, match="there is no database"):
-            mend(directory)
+            repaired(directory)
 
 
 def test_a_later_version_is_left_alone(tmp_path: Path) -> None:
@@ -159,7 +157,7 @@ def test_a_later_version_is_left_alone(tmp_path: Path) -> None:
     store.load()
     store.close()
     with pytest.raises(StorageError, match="schema version 3") as caught:
-        mend(tmp_path)
+        repaired(tmp_path)
     assert caught.value.cause == "newer"
     assert f"{NAME}.damaged-1" not in names(tmp_path)
 
@@ -171,7 +169,7 @@ def test_a_full_disk_leaves_the_old_files(data: Path, monkeypatch: pytest.Monkey
     with monkeypatch.context() as patched:
         patched.setattr(files, "sync", full)
         with pytest.raises(StorageError) as caught:
-            mend(data)
+            repaired(data)
     assert caught.value.cause == "full"
     assert held(data) == RECORDS
 
@@ -207,7 +205,7 @@ def test_a_bad_page_costs_only_its_own_rows(
     store.close()
     (tmp_path / SNAPSHOT).unlink()
     lost = spoil_leaves(tmp_path / NAME, chosen)
-    assert mend(tmp_path).missing == lost
+    assert repaired(tmp_path).missing == lost
     assert held(tmp_path).items() < MANY.items()
 
 
@@ -220,7 +218,7 @@ def test_the_snapshot_fills_gaps_but_undoes_no_readable_change(
     lost = spoil_leaves(tmp_path / NAME, slice(10, 30, 5))
     taken = (tmp_path / SNAPSHOT).stat().st_mtime - 7200
     os.utime(tmp_path / SNAPSHOT, (taken, taken))
-    assert f"(kv {lost}) from commit 1, taken 2:0" in str(mend(tmp_path))
+    assert f"(kv {lost}) from commit 1, taken 2:0" in str(repaired(tmp_path))
     assert held(tmp_path) == expected
 
 
@@ -236,14 +234,14 @@ def test_the_snapshot_replaces_a_destroyed_file(
     (copy / name).unlink()
     if content is not None:
         (copy / name).write_bytes(content)
-    assert mend(copy).lost_commits == 1
+    assert repaired(copy).lost_commits == 1
     assert held(copy) == MANY
 
 
 def test_the_log_of_an_emptied_database_is_saved(store: sqlite.SqliteStore, tmp_path: Path) -> None:
     copy = crashed(tmp_path, tmp_path / "copy")
     (copy / NAME).write_bytes(b"")
-    mend(copy)
+    repaired(copy)
     assert f"{NAME}-wal.damaged-1" in names(copy)
 
 
@@ -259,7 +257,7 @@ def test_a_doubtful_snapshot_is_not_used(
         (tmp_path / f"{NAME}-acked").unlink()
     else:
         spoil_leaves(tmp_path / SNAPSHOT, slice(3, 4))
-    assert mend(tmp_path).snapshot.startswith("not used")
+    assert repaired(tmp_path).snapshot.startswith("not used")
     assert held(tmp_path) == {}
 
 
@@ -315,5 +313,5 @@ def test_commits_continue_while_a_snapshot_hangs(
         released.set()
         until((data / SNAPSHOT).exists, 30, "the snapshot is complete")
     (data / NAME).unlink()
-    mend(data)
+    repaired(data)
     assert held(data) == RECORDS

@@ -1,3 +1,5 @@
+"""The SQL tables and their meta row."""
+
 import os
 import sqlite3
 import stat
@@ -26,7 +28,7 @@ def connection(path: str) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
-def test_a_new_database_is_one_file_that_says_everything(
+def test_a_new_database_is_one_complete_file(
     tmp_path: Path, path: str, connection: sqlite3.Connection
 ) -> None:
     assert [entry.name for entry in tmp_path.iterdir()] == ["rdzv.db"]
@@ -45,7 +47,7 @@ def test_two_databases_have_two_identities(tmp_path: Path) -> None:
     assert one.chain != two.chain
 
 
-def test_what_an_earlier_attempt_left_is_in_nobodys_way(tmp_path: Path) -> None:
+def test_leftovers_of_an_earlier_attempt_are_removed(tmp_path: Path) -> None:
     files = Files(tmp_path / "rdzv.db")
     for name in files.leftovers:
         Path(name).write_bytes(b"rubbish")
@@ -80,7 +82,7 @@ def test_any_name_will_do(tmp_path: Path, name: str) -> None:
         "DELETE FROM meta",
     ],
 )
-def test_s27_a_changed_description_is_found(connection: sqlite3.Connection, statement: str) -> None:
+def test_s27_a_changed_meta_row_is_detected(connection: sqlite3.Connection, statement: str) -> None:
     connection.execute(statement)
     with pytest.raises(DamageError):
         schema.read_meta(connection)
@@ -92,7 +94,7 @@ def test_a_database_without_a_version_is_damaged(connection: sqlite3.Connection)
         schema.read_version(connection)
 
 
-def test_a_write_by_somebody_else_is_noticed(connection: sqlite3.Connection) -> None:
+def test_a_foreign_write_is_detected(connection: sqlite3.Connection) -> None:
     before = schema.read_meta(connection)
     step = CommitSums(before)
     schema.write(connection, step, {b"a": b"other"})

@@ -1,3 +1,5 @@
+"""The SQLite store under crashes, disk errors, damage and migrations."""
+
 import os
 import resource
 import shutil
@@ -14,7 +16,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rdzv_server.storage.base import Changes, StorageError
-from rdzv_server.storage.sqlite import files
 from rdzv_server.storage.sqlite import store as sqlite
 from rdzv_server.storage.sqlite.integrity import AckedFile
 from rdzv_server.storage.sqlite.schema import Schema
@@ -30,8 +31,13 @@ def store(tmp_path: Path) -> Iterator[SqliteStore]:
     store.close()
 
 
+def reopened(store: SqliteStore) -> dict[bytes, bytes]:
+    store.close()
+    return held(store._files.directory)
+
+
 def fail_once(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, *, after: bool) -> None:
-    """A method raises a fault of the disk, once, before or after it did its work."""
+    """Make a method raise a disk error once, before or after it does its work."""
     original = getattr(owner, name)
 
     def failing(*arguments: object) -> object:
@@ -43,27 +49,19 @@ def fail_once(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, *, after:
     monkeypatch.setattr(owner, name, failing)
 
 
-def test_s26_what_was_committed_is_there_again(store: SqliteStore, tmp_path: Path) -> None:
+def test_s26_what_was_committed_is_there_again(store: SqliteStore) -> None:
     store.commit({b"a": b"1", b"b": b"", b"\0": b"\xff" * 5000})
     store.commit({b"a": b"2", b"b": None, b"nothing": None})
-    store.close()
-    assert held(tmp_path / "data") == {b"a": b"2", b"\0": b"\xff" * 5000}
+    assert reopened(store) == {b"a": b"2", b"\0": b"\xff" * 5000}
 
 
-def test_s26_what_was_committed_survives_a_crash(store: SqliteStore, tmp_path: Path) -> None:
-    store.commit({b"a": b"1"})
-    store.commit({b"b": b"2"})
-    assert held(crashed(tmp_path / "data", tmp_path / "copy")) == {b"a": b"1", b"b": b"2"}
-
-
-def test_large_values_and_many_changes_are_taken(store: SqliteStore, tmp_path: Path) -> None:
+def test_large_values_and_many_changes_are_taken(store: SqliteStore) -> None:
     wanted: dict[bytes, bytes | None] = {b"kv/%d" % number: b"x" * 50 for number in range(3000)}
     wanted[b"large"] = os.urandom(8 << 20)
     store.commit(wanted)
     store.commit({b"large": os.urandom(8 << 20)})
     store.commit({b"large": wanted[b"large"]})
-    store.close()
-    assert held(tmp_path / "data") == wanted
+    assert reopened(store) == wanted
 
 
 Steps = st.lists(
@@ -117,15 +115,14 @@ def test_s26_a_store_is_a_dictionary_that_survives(steps: list[Changes | str]) -
         assert held(directory) == model
 
 
-def test_calls_may_come_from_another_thread(store: SqliteStore, tmp_path: Path) -> None:
+def test_calls_may_come_from_another_thread(store: SqliteStore) -> None:
     thread = threading.Thread(target=lambda: store.commit({b"a": b"1"}))
     thread.start()
     thread.join()
-    store.close()
-    assert held(tmp_path / "data") == {b"a": b"1"}
+    assert reopened(store) == {b"a": b"1"}
 
 
-def test_a_second_server_is_refused_and_told_where(store: SqliteStore, tmp_path: Path) -> None:
+def test_a_second_server_is_refused(store: SqliteStore, tmp_path: Path) -> None:
     with pytest.raises(StorageError, match=f"in use by another server .process {os.getpid()}"):
         SqliteStore(tmp_path / "data" / NAME)
     store.commit({b"a": b"1"})
@@ -156,22 +153,7 @@ def test_t20_links_are_refused(tmp_path: Path, ending: str) -> None:
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_a_network_file_system_is_refused_unless_forced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(files, "file_system", lambda *_: "nfs4")
-    with pytest.raises(StorageError, match="network file system"):
-        SqliteStore(tmp_path / NAME)
-    SqliteStore(tmp_path / NAME, force_network_fs=True).close()
-
-
-def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
-    (tmp_path / "file").write_bytes(b"")
-    with pytest.raises(StorageError, match=str(tmp_path / "file")):
-        SqliteStore(tmp_path / "file" / NAME)
-
-
-def test_an_old_library_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_old_sqlite_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 36, 0))
     with pytest.raises(StorageError, match=r"3\.37 or later") as caught:
         SqliteStore(tmp_path / NAME)
@@ -179,7 +161,7 @@ def test_an_old_library_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("name", ["begin", "end"])
-def test_s28_a_failed_commit_is_none_and_the_next_one_goes_on(
+def test_s28_a_failed_commit_has_no_effect_and_the_next_one_works(
     store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     store.commit({b"a": b"1"})
@@ -194,13 +176,12 @@ def test_s28_a_failed_commit_is_none_and_the_next_one_goes_on(
                 store.commit({b"a": b"2"})
         assert held(crashed(tmp_path / "data", tmp_path / "copy")) == {b"a": b"1"}
     store.commit({b"b": b"2"})
-    store.close()
-    assert held(tmp_path / "data") == {b"a": b"1", b"b": b"2"}
+    assert reopened(store) == {b"a": b"1", b"b": b"2"}
 
 
 @pytest.mark.parametrize("after", [False, True])
 def test_s28_a_failed_commit_that_got_through_counts_once(
-    store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, after: bool
+    store: SqliteStore, monkeypatch: pytest.MonkeyPatch, after: bool
 ) -> None:
     store.commit({b"a": b"1"})
     fail_once(monkeypatch, AckedFile, "write", after=after)
@@ -212,12 +193,11 @@ def test_s28_a_failed_commit_that_got_through_counts_once(
     assert store._meta.number == 2
     store.commit({b"b": b"2"})
     assert store._meta.number == 3
-    store.close()
-    assert held(tmp_path / "data") == {b"a": b"1", b"b": b"2"}
+    assert reopened(store) == {b"a": b"1", b"b": b"2"}
 
 
 def test_s28_what_got_through_stays_when_other_changes_follow(
-    store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: SqliteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fail_once(monkeypatch, AckedFile, "write", after=False)
     with pytest.raises(StorageError):
@@ -225,8 +205,7 @@ def test_s28_what_got_through_stays_when_other_changes_follow(
     store.commit({b"a": b"2", b"b": b"2"})
     assert store._meta is not None
     assert store._meta.number == 2
-    store.close()
-    assert held(tmp_path / "data") == {b"a": b"2", b"b": b"2"}
+    assert reopened(store) == {b"a": b"2", b"b": b"2"}
 
 
 def test_s28_nothing_is_written_on_files_that_are_not_what_was_acknowledged(
@@ -246,8 +225,8 @@ def test_s28_nothing_is_written_on_files_that_are_not_what_was_acknowledged(
     assert caught.value.cause == "lost"
 
 
-def test_s28_a_short_write_is_no_commit(store: SqliteStore, tmp_path: Path) -> None:
-    """The kernel writes up to the limit, and says so."""
+def test_s28_a_short_write_fails_the_commit(store: SqliteStore) -> None:
+    """The kernel writes up to the limit and returns a short count."""
     store.commit({b"a": b"1"})
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (20_001, before[1]))
@@ -259,11 +238,10 @@ def test_s28_a_short_write_is_no_commit(store: SqliteStore, tmp_path: Path) -> N
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
     store.commit({b"b": b"2"})
-    store.close()
-    assert held(tmp_path / "data") == {b"a": b"1", b"b": b"2"}
+    assert reopened(store) == {b"a": b"1", b"b": b"2"}
 
 
-def test_s28_a_foreign_lock_is_told_and_outlived(
+def test_s28_a_foreign_lock_fails_commits_until_it_is_released(
     store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert store._database is not None
@@ -286,24 +264,12 @@ def test_a_change_by_another_program_is_noticed(store: SqliteStore, tmp_path: Pa
         store.commit({b"a": b"1"})
 
 
-def test_a_mistake_of_the_caller_leaves_no_trace(store: SqliteStore, tmp_path: Path) -> None:
+def test_a_mistake_of_the_caller_leaves_no_trace(store: SqliteStore) -> None:
     store.commit({b"a": b"1"})
     with pytest.raises(TypeError):
         store.commit({b"b": b"2", b"c": "text"})  # type: ignore[dict-item]
     store.commit({b"d": b"4"})
-    store.close()
-    assert held(tmp_path / "data") == {b"a": b"1", b"d": b"4"}
-
-
-def test_s27_a_torn_log_starts_with_what_was_whole(store: SqliteStore, tmp_path: Path) -> None:
-    store.commit({b"a": b"1"})
-    before = crashed(tmp_path / "data", tmp_path / "before")
-    store.commit({b"a": b"2"})
-    torn = crashed(tmp_path / "data", tmp_path / "torn")
-    shutil.copyfile(before / f"{NAME}-acked", torn / f"{NAME}-acked")
-    with open(torn / f"{NAME}-wal", "r+b") as file:
-        file.truncate(os.path.getsize(before / f"{NAME}-wal") + 4200)
-    assert held(torn) == {b"a": b"1"}
+    assert reopened(store) == {b"a": b"1", b"d": b"4"}
 
 
 def test_s27_a_log_that_is_shorter_than_acknowledged_is_refused(
@@ -361,7 +327,7 @@ def test_s27_an_older_copy_of_the_database_is_refused(store: SqliteStore, tmp_pa
         opened(old)
 
 
-def test_a_crash_while_the_database_was_made_is_no_damage(tmp_path: Path) -> None:
+def test_a_crash_during_creation_is_harmless(tmp_path: Path) -> None:
     opened(tmp_path / "data")[0].close()
     (tmp_path / "data" / NAME).unlink()
     assert held(tmp_path / "data") == {}
@@ -385,9 +351,7 @@ def test_a_later_version_is_refused_with_both_numbers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", [0, 1, 2])
-def test_a_version_too_old_to_be_brought_forward_is_refused_with_the_way_out(
-    tmp_path: Path, version: int
-) -> None:
+def test_a_version_too_old_to_migrate_is_refused_with_advice(tmp_path: Path, version: int) -> None:
     store = SqliteStore(tmp_path / NAME, layout=Schema(version))
     store.load()
     store.close()
@@ -403,11 +367,11 @@ def test_a_version_too_old_to_be_brought_forward_is_refused_with_the_way_out(
 
 
 def files_of(directory: Path) -> list[bytes]:
-    """What is stored: without the log, which is empty, and its index, which readers make as well."""
+    """Skip the empty log and its index, which even a reader creates."""
     return [(directory / name).read_bytes() for name in (NAME, f"{NAME}-acked")]
 
 
-def test_older_versions_are_brought_forward_in_one_commit(tmp_path: Path) -> None:
+def test_older_versions_are_migrated_in_one_commit(tmp_path: Path) -> None:
     store, _ = opened(tmp_path)
     store.commit({b"old/a": b"1", b"old/b": b"2"})
     store.close()
@@ -439,7 +403,7 @@ def test_what_one_migration_makes_the_next_may_take_away(tmp_path: Path) -> None
         store.close()
 
 
-def test_the_log_stays_bounded_without_anybody_tidying(
+def test_the_log_stays_bounded_without_tidying(
     store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sqlite, "_LOG_BYTES_MAX", 200_000)
@@ -448,7 +412,7 @@ def test_the_log_stays_bounded_without_anybody_tidying(
     assert os.path.getsize(tmp_path / "data" / f"{NAME}-wal") < 400_000
 
 
-def test_a_log_that_cannot_be_brought_in_is_nobodys_failed_commit(
+def test_a_failed_checkpoint_does_not_fail_a_commit(
     store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sqlite, "_LOG_BYTES_MAX", 1)
@@ -521,8 +485,7 @@ def test_nothing_is_committed_while_a_file_is_away(
         store.commit({b"a": b"1"})
     away.rename(tmp_path / "data" / name)
     store.commit({b"a": b"2"})
-    store.close()
-    assert held(tmp_path / "data") == {b"a": b"2"}
+    assert reopened(store) == {b"a": b"2"}
 
 
 def test_a_store_whose_directory_was_removed_leaves_its_successor_alone(

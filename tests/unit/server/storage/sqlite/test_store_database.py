@@ -1,3 +1,5 @@
+"""One open database, and the files that it leaves behind."""
+
 from pathlib import Path
 
 import pytest
@@ -58,7 +60,7 @@ def test_an_orderly_end_leaves_no_log(paths: Files, tmp_path: Path) -> None:
     assert not Path(paths.shm).exists()
 
 
-def test_the_log_starts_anew_after_it_was_brought_in(paths: Files) -> None:
+def test_the_log_restarts_after_a_checkpoint(paths: Files) -> None:
     database, meta = opened(paths)
     sizes = []
     for number in range(40):
@@ -90,7 +92,7 @@ def test_a_database_that_is_not_there_is_lost(tmp_path: Path) -> None:
         Database(Files(tmp_path / "rdzv.db"))
 
 
-def test_what_is_no_database_is_named(paths: Files) -> None:
+def test_a_file_of_another_format_is_refused(paths: Files) -> None:
     Path(paths.database).write_bytes(b"x" * 8192)
     with pytest.raises(StorageError, match="file is not a database") as caught:
         Database(paths)
