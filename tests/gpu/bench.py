@@ -91,7 +91,7 @@ class Bench:
     def server(self) -> Server:
         """Return the server, and start it on first use."""
         if self._server is None:
-            self._server = Server(self.folder, self.marker)
+            self._server = Server(self.folder, self.marker, "--http-port", "off")
         return self._server
 
     def rank(self, run: str, gpu: int, world: int, **options: Any) -> Node:

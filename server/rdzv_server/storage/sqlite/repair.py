@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from rdzv_server.storage.base import StorageError
 from rdzv_server.storage.sqlite import files, integrity, schema
@@ -23,12 +23,12 @@ from rdzv_server.storage.sqlite.schema import CURRENT, READ_ERRORS, DamageError,
 
 Records = dict[bytes, bytes]
 
-PREFIX_BYTES_MAX = 256
-"""The search around a bad page varies this many bytes of a key. Each costs 512 queries."""
+VARIED_BYTES_MAX = 256
+"""The search around a bad page varies this many bytes of a key. Each costs up to 1,000 queries."""
 
-_ROW = "SELECT key, number, checksum, value FROM records WHERE key = ?"
-_NEXT = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT 1"
-_PREVIOUS = "SELECT key FROM records WHERE key < ? ORDER BY key DESC LIMIT 1"
+_KEY = "SELECT key FROM records "
+_ROW = "SELECT key, number, checksum, value FROM records "
+_DIRECTIONS = ("WHERE key > ? ORDER BY key LIMIT 1", "WHERE key < ? ORDER BY key DESC LIMIT 1")
 
 
 @dataclass
@@ -96,7 +96,8 @@ class _Salvage:
         self.damaged: set[bytes] = set()
         self.meta: Meta | None = None
         self._visited: set[tuple[str, bytes]] = set()
-        self._prefixes: set[bytes] = set()
+        self._edges: list[bytes] = []
+        self._alphabet: set[int] = set()
         try:
             self._connection = schema.connect_without_room(paths)
         except READ_ERRORS:
@@ -109,25 +110,28 @@ class _Salvage:
             for row in schema.read_rows(self._connection):
                 self._add(*row)
         except READ_ERRORS:
-            self.search([b"", *self.records])
+            self.search([b"", *(bytes([first]) for first in range(256))])
 
     def search(self, keys: Iterable[bytes]) -> None:
-        """Walk in both directions from each key. A scan ends at a bad page, but seeks can skip it."""
-        starts = list(keys)
-        while starts:
-            start = starts.pop()
-            for query in (_NEXT, _PREVIOUS):
-                edge = self._walk(query, start)
-                if edge is None:
-                    continue
-                prefixes = {edge[:size] for size in range(PREFIX_BYTES_MAX)} - self._prefixes
-                self._prefixes |= prefixes
-                starts += [prefix + bytes([byte]) for prefix in prefixes for byte in range(256)]
+        """Walk in both directions from each key.
+
+        A scan ends at the first bad page, but a seek can land behind it. The keys there are
+        unknown, so we try variations of each key that borders on a bad page.
+        """
+        for key in keys:
+            self._walk(key)
+        while self._edges:
+            edge = self._edges.pop()
+            for at in range(min(len(edge), VARIED_BYTES_MAX)):
+                for byte in sorted(self._alphabet):
+                    prefix = edge[:at] + bytes([byte])
+                    self._walk(prefix)
+                    self._walk(prefix + edge[at + 1 :])
 
     def may_exist(self, key: bytes) -> bool:
         """Read one row. Return False only if the database shows that there is none."""
         with suppress(*READ_ERRORS):
-            row = self._connection.execute(_ROW, (key,)).fetchone()
+            row = self._connection.execute(_ROW + "WHERE key = ?", (key,)).fetchone()
             if row is None:
                 return False
             self._add(*row)
@@ -136,23 +140,32 @@ class _Salvage:
     def close(self) -> None:
         self._connection.close()
 
-    def _walk(self, query: str, key: bytes) -> bytes | None:
-        """Return the key next to a bad page, if the walk meets one."""
+    def _walk(self, start: bytes) -> None:
+        for direction in _DIRECTIONS:
+            key: bytes | None = start
+            while key is not None and (direction, key) not in self._visited:
+                if key in self.records or key in self.damaged:
+                    self._visited.add((direction, key))
+                key = self._step(direction, key)
+
+    def _step(self, direction: str, key: bytes) -> bytes | None:
+        """Read the neighboring row and return its key. Values can be large, so each is read once."""
         try:
-            while isinstance(key, bytes) and (query, key) not in self._visited:
-                self._visited.add((query, key))
-                (key,) = self._connection.execute(query, (key,)).fetchone() or (key,)
-                if key not in self.records:
-                    self.may_exist(key)
+            row = self._connection.execute(_KEY + direction, (key,)).fetchone()
+            if row is not None and row[0] not in self.records:
+                self._add(*self._connection.execute(_ROW + direction, (key,)).fetchone())
         except READ_ERRORS:
-            return key if key in self.records else b""
-        return None
+            if key in self.records:
+                self._edges.append(key)
+            return None
+        return None if row is None else cast(bytes, row[0])
 
     def _add(self, key: Any, number: Any, checksum: Any, value: Any) -> None:
         if not integrity.is_intact(key, number, checksum, value):
             self.damaged.add(key)
         elif number >= self.numbers.get(key, 0):
             self.records[key], self.numbers[key] = value, number
+            self._alphabet.update(key)
 
 
 def _recover(paths: Files, layout: Schema) -> tuple[Records, RepairReport]:

@@ -8,6 +8,7 @@ import threading
 import time
 from collections import Counter
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -155,8 +156,9 @@ def test_each_number_comes_from_its_source() -> None:
 @pytest.mark.parametrize(("first", "others"), [("first", 5), (OTHER, 6)])
 def test_t18_runs_above_the_limit_share_one_series(first: str, others: int) -> None:
     lab = Lab()
-    for run in (first, *(f"r{number}" for number in range(RUNS_NAMED_MAX + 4))):
-        lab.node("a", run=run, rules=policy(2, 2)).join()
+    lab.node("a", run=first, rules=policy(2, 2)).join()
+    runs = lab.core.tables.runs
+    runs |= {f"r{n}": replace(runs[first], id=f"r{n}") for n in range(RUNS_NAMED_MAX + 4)}
     page = render(metrics_of(lab, metrics_runs=True).collect())
     assert page.count(b"rdzv_run_members{") == RUNS_NAMED_MAX + (first != OTHER)
     assert values(page)['rdzv_run_members{run="other"}'] == others
