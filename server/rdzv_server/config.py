@@ -144,8 +144,8 @@ class Config:
             raise ValueError(f"--http-port {port}: must be a port (0 picks a free one) or off")
         if self.token_file and self.insecure_no_auth:
             raise ValueError(
-                "--token-file and --insecure-no-auth contradict each other: with a token file every "
-                "client must prove that it knows a token"
+                "--token-file and --insecure-no-auth contradict each other: with a token file "
+                "every client must prove that it knows a token"
             )
         if self.token_file and self.tcpstore:
             raise ValueError(
@@ -210,13 +210,13 @@ class Config:
         place.parse(self.state)
         if not self.port:
             raise ValueError(
-                "--port 0 cannot be combined with --state etcd://: clients must know the addresses of all "
-                "servers beforehand"
+                "--port 0 cannot be combined with --state etcd://: clients must know the "
+                "addresses of all servers beforehand"
             )
         if not self.advertise and self.host in WILDCARDS:
             raise ValueError(
-                f"--host {self.host} with --state etcd:// needs --advertise HOST: clients are sent to the "
-                "leader, and they cannot connect to a wildcard address"
+                f"--host {self.host} with --state etcd:// needs --advertise HOST: clients are "
+                "sent to the leader, and they cannot connect to a wildcard address"
             )
         if not LEADER_LEASE_S_MIN <= self.leader_lease_s <= LEADER_LEASE_S_MAX:
             raise ValueError(

@@ -125,9 +125,9 @@ class Starvation:
         before, self.warning = self.warning, ""
         if clock.stalls - stalls >= STALLS_MIN and lost_s >= SHARE_MIN * window_s:
             self.warning = (
-                f"the server did not run for {lost_s:.1f} of the last {window_s:.1f} s, so it takes "
-                f"{window_s / (window_s - lost_s):.1f} times as long to notice a dead node. Raise its CPU "
-                "limit, or move it to a less busy machine"
+                f"the server did not run for {lost_s:.1f} of the last {window_s:.1f} s, so it "
+                f"takes {window_s / (window_s - lost_s):.1f} times as long to notice a dead node. "
+                "Raise its CPU limit, or move it to a less busy machine"
             )
         if self.warning and not before:
             log.event("server_starved", "warning", text=self.warning)

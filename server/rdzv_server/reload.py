@@ -189,7 +189,8 @@ class LogLevel:
         if text.lower() not in log.LEVELS:
             shown = visible(text, BYTES_MAX)
             raise ValueError(
-                f"log level file {self._path}: {shown!r} is not a level; it must be {', '.join(log.LEVELS)}"
+                f"log level file {self._path}: {shown!r} is not a level; it must be "
+                f"{', '.join(log.LEVELS)}"
             )
         return text.lower()
 

@@ -82,7 +82,10 @@ def open_stored(config: Config) -> Stored | None:
     except StorageError as error:
         if error.cause not in _FALLBACK_CAUSES:
             raise
-        text = f"{error}; a restart of the server will end all generations (--data-dir names another place)"
+        text = (
+            f"{error}; a restart of the server will end all generations (--data-dir names another "
+            "place)"
+        )
         log.event("state_in_memory", "warning", text=text)
         return None
 
@@ -175,7 +178,8 @@ def http_sockets(config: Config) -> list[socket.socket]:
     except OSError as error:
         shown = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         raise ListenError(
-            f"cannot listen on {shown} for HTTP: {error.strerror or error} (choose another --http-port, or off)"
+            f"cannot listen on {shown} for HTTP: {error.strerror or error} (choose another "
+            "--http-port, or off)"
         ) from None
 
 

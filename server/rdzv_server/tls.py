@@ -9,7 +9,7 @@ from rdzv_proto.auth import certificate_digest, check_private
 
 
 def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
-    """Load a certificate and its key. Raise `ValueError` if the key is not private or is encrypted."""
+    """Load a certificate and its key. The key must be private and unencrypted."""
     holds = key or cert
     check_private(os.stat(holds).st_mode, "it holds the key", str(holds))
     context.load_cert_chain(cert, key, password=_no_password)

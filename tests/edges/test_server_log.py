@@ -66,7 +66,7 @@ def test_a_full_pipe_blocks_neither_jobs_nor_shutdown(cluster: Cluster, shipper:
     shipper.pause()
     for number in range(JOBS):
         job(server.endpoint, f"job{number}")
-    shown(server.endpoint, "nobody reads it")
+    shown(server.endpoint, "it is not being read")
     assert server.stop(PATIENCE_S) == 0
 
 

@@ -1,7 +1,7 @@
 """The Prometheus metrics. They are read between two steps of the core and rendered in a thread.
 
 They add no work to a request, because the server keeps these numbers anyway. Label values come from
-fixed lists, so a client cannot create a series. Runs are named only if the operator asks for it, and
+fixed lists, so a client cannot create a series. Runs are named only on request, and
 nodes, keys and secrets never are.
 """
 
@@ -92,7 +92,7 @@ class Metrics:
         self._thread.shutdown(cancel_futures=True)
 
     async def page(self) -> bytes:
-        """Return the current page. Callers share it, so one that is cancelled must not cancel it."""
+        """Return the current page. Callers share it, so it is shielded from cancellation."""
         loop, page = asyncio.get_running_loop(), self._page
         expired = loop.time() - self._collected_at >= CACHE_S
         if page is None or expired or (page.done() and page.exception()):

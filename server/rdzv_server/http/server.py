@@ -1,7 +1,7 @@
 """Serves /healthz, /readyz and /metrics on the server's own loop, so a reply proves that it runs.
 
-The pages use plain HTTP and show nothing secret. Probes cannot compute our token proof, and a bearer
-token would expose the token on the wire.
+The pages use plain HTTP and show nothing secret. Probes cannot compute our token proof, and a
+bearer token would expose the token on the wire.
 
 The port has its own small share of the descriptors. It works when the main port is full, and cannot
 starve that port. A connection serves one request, because probes come only every few seconds.

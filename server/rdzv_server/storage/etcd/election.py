@@ -106,16 +106,17 @@ class Election:
         )
         lease = str(grant["ID"])
         self._lease_s = float(grant.get("TTL", self._lease_s))
+        put = {"key": self._key, "value": encoded(self.address.encode()), "lease": lease}
         body = {
             "compare": [
                 {"key": self._key, "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
             ],
             "success": [
-                {"request_put": {"key": self._key, "value": encoded(self.address.encode()), "lease": lease}},
+                {"request_put": put},
                 {"request_range": {"key": self._key}},
             ],
             "failure": [{"request_range": {"key": self._key}}],
-        }  # fmt: skip
+        }
         answer = await self._gateway.call("kv/txn", body, self._lease_s)
         found = first(answer["responses"][-1].get("response_range", {}))
         # If the reply to a first attempt was lost, the retry finds our own key.
@@ -152,7 +153,7 @@ class Election:
                 await asyncio.wait_for(elected.wait(), self._lease_s / 3)
 
     async def _renew(self, claim: Claim, deadline_s: float) -> dict[str, Any] | None:
-        """Return None if etcd changes its leader, because the request may be stuck at the old one."""
+        """Return None if etcd changes its leader, which can leave the request stuck."""
         call = self._gateway.call("lease/keepalive", {"ID": claim.lease}, deadline_s)
         renewal = asyncio.create_task(call)
         await first_of(renewal, self._gateway.elected.wait())

@@ -190,8 +190,8 @@ def _translate(place: Place, error: RefusedError) -> StorageError:
     """Add advice for the operator to a refusal."""
     text, cause = visible(str(error), TEXT_CHARS_MAX), _cause(error)
     hint = {
-        "full": " (compact and defragment it, raise --quota-backend-bytes, then `etcdctl alarm disarm`; "
-        "--auto-compaction-retention=5m prevents it)",
+        "full": " (compact and defragment it, raise --quota-backend-bytes, then "
+        "`etcdctl alarm disarm`; --auto-compaction-retention=5m prevents it)",
         "access": " (--etcd-user, --etcd-password-file, --etcd-cert)",
     }.get(cause, "")
     return StorageError(f"{place.name}: etcd refuses: {text}{hint}", cause)

@@ -40,7 +40,8 @@ def parse(text: str) -> Place:
         raise ValueError(f"--state {text}: {form}")
     if not slash or not prefix:
         raise ValueError(
-            f"--state {text}: {form}; the prefix keeps this cluster's keys apart from those of others"
+            f"--state {text}: {form}; the prefix keeps this cluster's keys apart from those of "
+            "others"
         )
     if not prefix.isprintable():
         raise ValueError(f"--state {text!r}: the prefix must be printable")

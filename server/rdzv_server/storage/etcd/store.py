@@ -331,8 +331,8 @@ async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> None:
         there = value_of(found).decode(errors="replace")
         if there != cluster:
             raise StorageError(
-                f"{place.name}: this prefix belongs to cluster {there!r}, and this server is of cluster "
-                f"{cluster!r}: give it a prefix of its own, or the right --cluster-id",
+                f"{place.name}: this prefix belongs to cluster {there!r}, and this server is of "
+                f"cluster {cluster!r}: give it a prefix of its own, or the right --cluster-id",
                 "owned",
             )
         return
@@ -348,8 +348,8 @@ async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> None:
     for key in strange:
         if key != place.key(b"leader"):
             raise StorageError(
-                f"{place.name}: there are keys of something else below this prefix ({key!r}): give this "
-                "cluster a prefix of its own",
+                f"{place.name}: there are keys of something else below this prefix ({key!r}): "
+                "give this cluster a prefix of its own",
                 "owned",
             )
 

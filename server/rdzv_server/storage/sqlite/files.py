@@ -158,9 +158,10 @@ def refuse_network(directory: Path, mountinfo: Path = Path("/proc/self/mountinfo
     kind = file_system(Path(os.path.realpath(directory)), mounts)
     if is_network(kind):
         raise StorageError(
-            f"{directory} is on a network file system ({kind}): SQLite's write-ahead log needs shared "
-            "memory and locks that may not work there, which can lose data. Use a directory on a "
-            "local disk (`--data-dir`), `--state memory`, or risk it with `--force-network-fs`",
+            f"{directory} is on a network file system ({kind}): SQLite's write-ahead log needs "
+            "shared memory and locks that may not work there, which can lose data. Use a "
+            "directory on a local disk (`--data-dir`), `--state memory`, or risk it with "
+            "`--force-network-fs`",
             "network",
         )
 
@@ -367,8 +368,8 @@ def _own(fd: int, path: str) -> None:
         raise StorageError(f"{path} is not a plain file: remove it", "access")
     if status.st_uid != os.geteuid():
         raise StorageError(
-            f"{path} belongs to user {status.st_uid}, and the server runs as {os.geteuid()}: run it as "
-            "that user, or change the owner of the files",
+            f"{path} belongs to user {status.st_uid}, and the server runs as {os.geteuid()}: run "
+            "it as that user, or change the owner of the files",
             "access",
         )
     if stat.S_IMODE(status.st_mode) != FILE_MODE:

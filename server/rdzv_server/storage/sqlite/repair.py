@@ -149,7 +149,7 @@ class _Salvage:
                 key = self._step(direction, key)
 
     def _step(self, direction: str, key: bytes) -> bytes | None:
-        """Read the neighboring row and return its key. Values can be large, so each is read once."""
+        """Read the neighboring row and return its key. Known values are not read again."""
         try:
             row = self._connection.execute(_KEY + direction, (key,)).fetchone()
             if row is not None and row[0] not in self.records:

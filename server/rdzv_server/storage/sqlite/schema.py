@@ -32,14 +32,14 @@ class Schema:
         has = f"{place} has schema version {version}, and this server"
         if version > self.version:
             raise StorageError(
-                f"{has} knows versions up to {self.version}: start the later version of rdzv-server that wrote "
-                f"it, or {back}",
+                f"{has} knows versions up to {self.version}: start the later version of "
+                f"rdzv-server that wrote it, or {back}",
                 "newer",
             )
         if version < self.oldest:
             raise StorageError(
-                f"{has} brings versions from {self.oldest} on forward to {self.version}: start a version of "
-                "rdzv-server in between first",
+                f"{has} brings versions from {self.oldest} on forward to {self.version}: start a "
+                "version of rdzv-server in between first",
                 "older",
             )
 
@@ -79,13 +79,13 @@ _CREATE_RECORDS = (
     " value BLOB NOT NULL) STRICT, WITHOUT ROWID"
 )
 _UPSERT = (
-    "INSERT INTO records (key, number, checksum, value) VALUES (?, ?, ?, ?) ON CONFLICT (key) DO UPDATE"
-    " SET number = excluded.number, checksum = excluded.checksum, value = excluded.value"
+    "INSERT INTO records (key, number, checksum, value) VALUES (?, ?, ?, ?) ON CONFLICT (key) DO "
+    "UPDATE SET number = excluded.number, checksum = excluded.checksum, value = excluded.value"
 )
 _INSERT_META = "INSERT INTO meta VALUES (1, ?, ?, ?, ?, ?, ?, ?)"
 _UPDATE_META = (
-    "UPDATE meta SET schema = ?, number = ?, rows = ?, identity = ?, chain = ?, digest = ?, seal = ?"
-    " WHERE id = 1 AND seal = ?"
+    "UPDATE meta SET schema = ?, number = ?, rows = ?, identity = ?, chain = ?, digest = ?, seal "
+    "= ? WHERE id = 1 AND seal = ?"
 )
 
 

@@ -108,8 +108,8 @@ class Database:
                 if os.path.samestat(os.stat(path), opened):
                     continue
             raise StorageError(
-                f"{path} was removed or replaced while the server ran: move it back, or restart the server "
-                "(without its state, all jobs form again)",
+                f"{path} was removed or replaced while the server ran: move it back, or restart "
+                "the server (without its state, all jobs form again)",
                 "lost",
             )
 
@@ -234,7 +234,8 @@ class SqliteStore:
         assert self._meta is None
         if os.path.lexists(self._files.repaired):
             raise StorageError(
-                f"{self._files.repaired}: a repair was interrupted: run `rdzv-server --repair` again",
+                f"{self._files.repaired}: a repair was interrupted: run `rdzv-server --repair` "
+                "again",
                 "corrupt",
             )
         try:
@@ -327,7 +328,7 @@ class SqliteStore:
             self._checkpoint(database)
 
     def _open_again(self, changes: Changes) -> tuple[Database, bool]:
-        """Reopen after an error. Also return whether exactly these changes were stored after all."""
+        """Reopen after an error. Also return whether these very changes are already stored."""
         assert self._meta is not None
         assert self._lock is not None
         if not self._lock.guards(self._files):  # The operator moved the state to a disk with room.
