@@ -4,7 +4,6 @@ An id is a secret that admits its holder to the communicator, so no repr shows o
 """
 
 import asyncio
-import functools
 import sys
 from typing import Generic, TypeVar
 
@@ -209,9 +208,12 @@ class NcclComm(_Comm[Calls, UniqueIds]):
 class AsyncNcclComm(_Comm[AsyncCalls, AsyncUniqueIds]):
     """The asyncio version of `NcclComm`."""
 
+    def __init__(self, generation: GenerationState, calls: AsyncCalls, request: IdRequest) -> None:
+        super().__init__(generation, calls, request)
+        self.revoked = RevokedFlag(lambda *call: call_soon(self._loop, call_listener, *call))
+
     async def __aenter__(self) -> "AsyncNcclComm":
-        loop = asyncio.get_running_loop()
-        self.revoked = RevokedFlag(functools.partial(call_soon, loop, call_listener))
+        self._loop = asyncio.get_running_loop()
         self._watch(await AsyncUniqueIds.fetch(self._calls, self._request, self._generation.fence))
         return self
 

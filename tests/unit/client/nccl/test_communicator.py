@@ -220,8 +220,9 @@ async def test_the_asyncio_block_hears_of_a_revocation_on_its_loop(server: FakeS
     async with AsyncClient(server.address, run="llama", min_nodes=2) as client:
         g = await client.join()
         notified: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        async with g.nccl_comm("dp", rank=1, nranks=2) as h:
-            h.on_revoked(notified.set_result)
+        h = g.nccl_comm("dp", rank=1, nranks=2)
+        h.on_revoked(notified.set_result)  # It may be registered before the block.
+        async with h:
             revoke(server)
             assert await asyncio.wait_for(notified, PATIENCE_S) == "rank 0 was lost"
 
