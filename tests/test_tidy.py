@@ -3,6 +3,7 @@
 import ast
 import re
 import subprocess
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -64,6 +65,28 @@ def test_functions_fit_on_a_screen() -> None:
         if (node.end_lineno or 0) - node.lineno >= FUNCTION_LINES_MAX
     ]
     assert not long
+
+
+def test_a_class_name_has_one_meaning() -> None:
+    names = Counter(
+        found
+        for path in product_modules()
+        for found in re.findall(r"(?m)^class ([A-Z]\w*)", path.read_text(encoding="utf-8"))
+    )
+    # The client and the server each have a view of the first two. Both protocols have a barrier.
+    assert {one for one, count in names.items() if count > 1} == {"Generation", "Member", "Barrier"}
+
+
+def test_comments_give_reasons_instead_of_codes_or_seeds() -> None:
+    for path in product_modules():
+        found = re.findall(r"\b[SLTB]\d\d?\b|\bseed \d+", path.read_text(encoding="utf-8"))
+        assert not found, name(path)
+
+
+def test_every_document_that_the_source_names_exists() -> None:
+    documents = {path.name for path in tracked("*.md")}
+    for path in tracked("*.py", "*.pml", "*.txt", "Makefile"):
+        assert set(re.findall(r"[\w-]+\.md\b", path.read_text(encoding="utf-8"))) <= documents, path
 
 
 def test_every_product_folder_has_a_folder_of_unit_tests() -> None:

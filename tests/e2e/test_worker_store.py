@@ -60,7 +60,7 @@ def test_everything_that_torch_builds_on_a_store_works(cluster: Cluster) -> None
 
 
 @pytest.mark.slow
-def test_c10d_works_with_a_server_that_speaks_tcpstore(cluster: Cluster) -> None:
+def test_the_c10d_backend_works_with_a_server_that_speaks_tcpstore(cluster: Cluster) -> None:
     server = cluster.server("--tcpstore")
     agents = pair(cluster, server, "plain", *PARTS, "barrier", nproc=2, **PLAIN)
     succeed(agents)

@@ -10,7 +10,6 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from rdzv.credentials import Credentials
-from rdzv.torch.plugin import ENDPOINT_KEY
 
 KEYS: dict[str, str] = {
     "join_timeout": "seconds to wait for the minimum number of nodes (600)",
@@ -66,7 +65,6 @@ class Conf:
 
 def read(config: Mapping[str, object], environ: Mapping[str, str]) -> Conf:
     """Combine torchrun's parsed --rdzv-conf with the environment, or raise a ValueError."""
-    config = {"endpoint" if key == ENDPOINT_KEY else key: value for key, value in config.items()}
     for key in config:
         if key not in KEYS and key not in IGNORED and key not in C10D_ONLY:
             raise ValueError(_unknown(key))

@@ -53,4 +53,6 @@ def create_handler(params: "RendezvousParameters") -> "RendezvousHandler":
             f"the torchrun backend 'rdzv' (package rdzv {__version__}) cannot be loaded: {what} "
             f"is missing or broken ({error}); reinstall it: pip install --force-reinstall rdzv"
         ) from None
+    if ENDPOINT_KEY in params.config:
+        params.config["endpoint"] = params.config.pop(ENDPOINT_KEY)
     return RdzvHandler.create(params)

@@ -60,8 +60,8 @@ class Coordinator:
     def handle(self, now: float, event: events.Event) -> list[events.Effect]:
         """Handle one event. The caller must execute the effects in order."""
         self.begin(now)
-        if (handler := _STORE_HANDLERS.get(type(event))) is not None:
-            handler(self.tables, event)
+        if isinstance(event, events.StoreEvent):
+            _STORE_HANDLERS[type(event)](self.tables, event)
         elif isinstance(event, events.Received):
             reply = self.request(event.conn, event.request_id, event.message)
             if reply is not None:
@@ -248,7 +248,7 @@ def _inspects(connection: ConnectionState, message: msg.AnyRequest) -> bool:
     return connection.role is Role.ADMIN and type(message) is not msg.CloseRun
 
 
-def _on_event(tables: Tables, event: events.Event) -> None:
+def _on_event(tables: Tables, event: events.Notification) -> None:
     """Apply an event about a connection or the process."""
     connections = tables.connections
     match event:
@@ -269,12 +269,10 @@ def _on_event(tables: Tables, event: events.Event) -> None:
         case events.AcceptBacklog(behind):
             sessions.set_backlog(tables, behind)
         case events.StorageTrouble(reason):
-            tables.read_only = reason
-            if not reason:
-                sessions.storage_recovered(tables)
+            sessions.set_read_only(tables, reason)
         case events.ProcessHealth():
             tables.condition = event
-        case _:
+        case events.VersionAgreed() | events.Authenticated() | events.PeerActive() | events.Lost():
             pass  # The core has already closed that connection.
 
 

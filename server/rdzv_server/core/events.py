@@ -136,11 +136,12 @@ class StoreLost:
     conn: int
 
 
-Event = (
-    Opened | VersionAgreed | Authenticated | AuthFailed | Received | PeerActive | Lost
+Notification = (
+    Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | Lost
     | AcceptBacklog | StorageTrouble | ProcessHealth
-    | ListenerOpened | ListenerFailed | StoreOpened | StoreReceived | StoreLost
 )  # fmt: skip
+StoreEvent = StoreReceived | StoreOpened | StoreLost | ListenerOpened | ListenerFailed
+Event = Received | Notification | StoreEvent
 
 
 @dataclass(slots=True)  # Not frozen: that triples the cost, and one step can make thousands.

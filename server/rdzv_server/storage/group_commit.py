@@ -30,7 +30,7 @@ CLOSE_S = 2.0
 """Shutdown waits this long for the last commit, and again for the store to close."""
 
 
-class Account(Protocol):
+class UnstoredBytes(Protocol):
     """Counts bytes that wait for a commit."""
 
     def add(self, size: int) -> None: ...
@@ -66,7 +66,7 @@ class GroupCommit:
         """These go into the next commit."""
         self._waiting: deque[tuple[int, list[Effect]]] = deque()
         """Each step's effects, with the number of the commit that they wait for."""
-        self._charges: dict[int, Counter[Account]] = {}
+        self._charges: dict[int, Counter[UnstoredBytes]] = {}
         """The bytes that each commit gives back to each account."""
         self._next = 1
         """The number of the next commit."""
@@ -92,7 +92,7 @@ class GroupCommit:
         else:
             self._waiting.append((self._next if self._changes else self._next - 1, effects))
 
-    def charge(self, account: Account, size: int) -> None:
+    def charge(self, account: UnstoredBytes, size: int) -> None:
         """Charge an account for the effects that were just taken, for as long as they wait."""
         if self._waiting:
             number = self._waiting[-1][0]

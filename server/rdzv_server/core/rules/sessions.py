@@ -197,11 +197,15 @@ def set_backlog(tables: Tables, behind: bool) -> None:
                 _arm(tables, session)
 
 
-def storage_recovered(tables: Tables) -> None:
-    """Give each session a new lease after a storage failure, but only one for each silence.
+def set_read_only(tables: Tables, reason: str) -> None:
+    """Record a storage failure, or its end if `reason` is empty.
 
-    Otherwise a disk that hangs every few seconds would keep dead nodes alive forever.
+    At its end each session gets a new lease, but only one for each silence. Otherwise a disk that
+    hangs every few seconds would keep dead nodes alive forever.
     """
+    tables.read_only = reason
+    if reason:
+        return
     for session in tables.sessions.values():
         if session.heard_at >= session.stored_again_at:
             session.stored_again_at = tables.t
