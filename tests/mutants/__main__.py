@@ -18,7 +18,7 @@ from tests.mutants.mutant import Mutant
 
 UNIT_TESTS = ("tests/unit/server/core", "tests/unit/client/session")
 
-PYTEST_OPTIONS = ("--noconftest", "--timeout=0", "-m", "not hypothesis", "-s", "--tb=no")
+PYTEST_OPTIONS = ("--noconftest", "--timeout=0", "-m=not hypothesis", "--assert=plain", "--tb=no")
 """The check for leftovers and the timeout could fail by chance, and shrinking takes too long."""
 
 SEARCHED_SEEDS = range(1000)
@@ -79,7 +79,7 @@ def main() -> None:
         return
     table = Table(mutants, sys.stdout)
     with contextlib.redirect_stdout(io.StringIO()) as log:
-        failed = pytest.main([*PYTEST_OPTIONS, *UNIT_TESTS], [table])
+        failed = pytest.main([*PYTEST_OPTIONS, "-s", *UNIT_TESTS], [table])
     if failed:
         sys.exit(log.getvalue())
 

@@ -81,7 +81,7 @@ def loss_is_no_end(patch: Patch) -> None:
     patch(generations, "end", ending)
 
 
-@mutant("S9", seed=39)
+@mutant("S9", scenario="first_reason")
 def two_reasons(patch: Patch) -> None:
     """A second reason for a generation's end replaces the first."""
     end = generations.end
