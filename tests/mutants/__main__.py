@@ -18,7 +18,7 @@ from tests.mutants.mutant import Mutant
 
 UNIT_TESTS = ("tests/unit/server/core", "tests/unit/client/session")
 
-PYTEST_OPTIONS = ("--noconftest", "--timeout=0", "-m=not hypothesis", "--assert=plain", "--tb=no")
+PYTEST_OPTIONS = ("--confcutdir=tests/unit", "--timeout=0", "-m=not hypothesis and not slow")
 """The check for leftovers and the timeout could fail by chance, and shrinking takes too long."""
 
 SEARCHED_SEEDS = range(1000)
@@ -31,6 +31,7 @@ class Table:
         self._mutants, self._out = mutants, out
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
+        assert not session.testsfailed, "the unit tests cannot be collected"
         columns = [
             Layer("unit", 15, layers.unit(session.items)),
             Layer("scenarios", 3, layers.scenarios),
@@ -79,7 +80,9 @@ def main() -> None:
         return
     table = Table(mutants, sys.stdout)
     with contextlib.redirect_stdout(io.StringIO()) as log:
-        failed = pytest.main([*PYTEST_OPTIONS, "-s", *UNIT_TESTS], [table])
+        failed = pytest.main(
+            [*PYTEST_OPTIONS, "-s", "--assert=plain", "--tb=no", *UNIT_TESTS], [table]
+        )
     if failed:
         sys.exit(log.getvalue())
 

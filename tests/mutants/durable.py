@@ -95,7 +95,7 @@ def no_time_to_come_back(patch: Patch) -> None:
     patch(restoring, "_fill", filling)
 
 
-@mutant("S19", Mode.DURABLE, seed=127)
+@mutant("S19", Mode.DURABLE, scenario="unique_id_server_restart")
 def restored_attempt_without_ids(patch: Patch) -> None:
     """A restored attempt has no slots for its ids."""
     group = restoring._group

@@ -88,9 +88,11 @@ def unit(items: list[pytest.Item]) -> Callable[[Mode], Trials]:
     for item in items:
         began = time.thread_time()
         signal.setitimer(signal.ITIMER_PROF, 2 * UNIT_TEST_MAX_S)
-        with contextlib.suppress(pytest.skip.Exception):
-            check(item)
-        signal.setitimer(signal.ITIMER_PROF, 0)
+        try:
+            with contextlib.suppress(pytest.skip.Exception):
+                check(item)
+        finally:
+            signal.setitimer(signal.ITIMER_PROF, 0)
         cost[item] = time.thread_time() - began
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     quick = sorted((item for item in items if cost[item] < UNIT_TEST_MAX_S), key=cost.__getitem__)

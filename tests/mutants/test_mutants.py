@@ -26,8 +26,8 @@ def test_the_simulator_finds_the_mutant(name: str) -> None:
 def test_a_scenario_finds_the_mutant(name: str) -> None:
     text = (FOLDER / f"{MUTANTS[name].scenario}.txt").read_text()
     healthy = played(text)
-    # Either an invariant fails or the output differs.
-    with MUTANTS[name].applied(), contextlib.suppress(AssertionError):
+    # The output differs, an invariant fails, or the core crashes.
+    with MUTANTS[name].applied(), contextlib.suppress(AssertionError, IndexError):
         if played(text) == healthy:
             pytest.fail("the mutant makes no difference")
 
