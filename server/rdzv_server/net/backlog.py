@@ -23,6 +23,10 @@ UNSTORED_BYTES_MAX = 4 << 20
 commit, and etcd needs about half a second for this much.
 """
 
+BULK_KEYS = 256
+"""A request that changes more keys is a bulk write. One alone can far exceed its run's limit, so the
+bulk writes of all runs also share one room. Otherwise a commit would hold one from every run."""
+
 ITEM_BYTES = 1_000
 """Each record or waiting answer counts this much extra, because storage takes time per record."""
 
@@ -131,10 +135,30 @@ def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | None]:
 class Backlog:
     """The limits for a run's sessions, or for its stores."""
 
-    def __init__(self, pace: Pace, share: Share) -> None:
+    def __init__(self, pace: Pace, share: Share, bulk: Room) -> None:
         self.unsent = Room(pace, share, UNSENT_BYTES_MAX)
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
         self.pinned = Pinned()
+        self.bulk = bulk
+        self._bulk_steps: dict[Action, None] = {}
+
+    def wait_for_bulk(self, step: Action) -> None:
+        """Queue a bulk write. A run holds one place in the shared queue, so runs take turns."""
+        self._bulk_steps[step] = None
+        self.bulk.wait(self._next_bulk)
+
+    def cancel(self, step: Action) -> None:
+        self.unsent.cancel(step)
+        self.unstored.cancel(step)
+        self._bulk_steps.pop(step, None)
+
+    def _next_bulk(self) -> None:
+        if self._bulk_steps:
+            step = next(iter(self._bulk_steps))
+            del self._bulk_steps[step]
+            if self._bulk_steps:
+                self.bulk.wait(self._next_bulk)
+            step()
 
 
 class Backlogs:
@@ -142,6 +166,7 @@ class Backlogs:
 
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
+        self._bulk = Room(pace, Share(), UNSTORED_BYTES_MAX)
         self._by_run = weakref.WeakValueDictionary[tuple[str, bool], Backlog]()
 
     def of(self, run: str, share: Share, *, stores: bool = False) -> Backlog | None:
@@ -150,8 +175,12 @@ class Backlogs:
             return None
         backlog = self._by_run.get((run, stores))
         if backlog is None:
-            backlog = self._by_run[run, stores] = Backlog(self._pace, share)
+            backlog = self._by_run[run, stores] = Backlog(self._pace, share, self._bulk)
         return backlog
+
+
+def is_bulk(message: msg.AnyRequest) -> bool:
+    return isinstance(message, (msg.KvMultiSet, msg.KvDelete)) and len(message.keys) > BULK_KEYS
 
 
 def weight(effects: Iterable[Effect]) -> int:

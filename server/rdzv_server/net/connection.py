@@ -30,6 +30,7 @@ from rdzv_server.net.backlog import (
     SMALL_BYTES_MAX,
     Backlog,
     Backlogs,
+    is_bulk,
 )
 from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Budget, Pace
 from rdzv_server.net.stream import FrameStream, Stream
@@ -351,13 +352,14 @@ class Connection(FrameStream):
             return
         if (backlog := self.backlog) is not None and (
             self.postponed is not None
+            or (backlog.bulk.full and is_bulk(message))
             or (
                 (backlog.unstored.full or (self._full and backlog.unsent.full))
                 and type(message) in PACED
             )
         ):
             if not isinstance(message, msg.Heartbeat):
-                self._postponed(backlog).add_request(request_id, body)
+                self._postponed(backlog).add_request(request_id, body, bulk=is_bulk(message))
                 return
             message = self._postponed(backlog).overtake(message)
         if self._accepted:
@@ -461,7 +463,7 @@ class Postponed:
     def __init__(self, host: Host, connection: Connection, backlog: Backlog) -> None:
         self._host, self._connection, self._backlog = host, connection, backlog
         self._answers: deque[tuple[int, msg.AnyReply | msg.AnyPush]] = deque()
-        self._requests: deque[tuple[int, bytes]] = deque()
+        self._requests: deque[tuple[int, bytes, bool]] = deque()
         self._bytes = 0
 
     @property
@@ -480,8 +482,8 @@ class Postponed:
             "slow_reader", f"the unread answers of its run hold more than {PINNED_BYTES_MAX} bytes"
         )
 
-    def add_request(self, request_id: int, body: bytes) -> None:
-        self._requests.append((request_id, bytes(body)))
+    def add_request(self, request_id: int, body: bytes, *, bulk: bool) -> None:
+        self._requests.append((request_id, bytes(body), bulk))
         self._bytes += ROW_BYTES + len(body)
         self.schedule()
 
@@ -490,7 +492,7 @@ class Postponed:
 
         One may be a retry. If the core dropped its recorded reply, it would be executed twice.
         """
-        return replace(beat, pending=[*beat.pending, *(number for number, _ in self._requests)])
+        return replace(beat, pending=[*beat.pending, *(number for number, _, _ in self._requests)])
 
     def schedule(self) -> None:
         """Queue the next step. The connection calls this again when its output has drained."""
@@ -508,8 +510,8 @@ class Postponed:
         while self._answers:
             self._backlog.pinned.change(self._answers.pop()[1], -1)
         self._requests.clear()
-        self._backlog.unsent.cancel(self._answer)
-        self._backlog.unstored.cancel(self._request)
+        for step in (self._answer, self._request, self._handle):
+            self._backlog.cancel(step)
         self._connection.postponed = None
 
     def _answer(self) -> None:
@@ -519,9 +521,18 @@ class Postponed:
         self.schedule()
 
     def _request(self) -> None:
+        """Continue when the run has room. A bulk write needs the shared room as well."""
+        if self._backlog.bulk.full and not self._answers:
+            _, _, bulk = self._requests[0]
+            if bulk:
+                self._backlog.wait_for_bulk(self._handle)
+                return
+        self._handle()
+
+    def _handle(self) -> None:
         connection = self._connection
         if not self._answers:
-            _, body = self._requests.popleft()
+            _, body, _ = self._requests.popleft()
             self._bytes -= ROW_BYTES + len(body)
             self._host.received(connection, *connection.codec.decode_request(body))
         self.schedule()

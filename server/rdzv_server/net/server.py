@@ -26,7 +26,7 @@ from rdzv_server.net import read_only
 from rdzv_server.net.accept import Reporter
 from rdzv_server.net.admission import UNLIMITED, Admission
 from rdzv_server.net.auth import Delays, Gate
-from rdzv_server.net.backlog import PACED, SMALL_BYTES_MAX, Backlogs, weight
+from rdzv_server.net.backlog import PACED, SMALL_BYTES_MAX, Backlogs, is_bulk, weight
 from rdzv_server.net.connection import Connection
 from rdzv_server.net.memory import Memory
 from rdzv_server.net.pacing import ClosedConnections, Pace
@@ -215,7 +215,10 @@ class Server:
                 self._bypass_storage(effects)
             commit.take(effects)
             if charged and not commit.clean and connection.backlog is not None:
-                commit.charge(connection.backlog.unstored, weight(effects))
+                size = weight(effects)
+                commit.charge(connection.backlog.unstored, size)
+                if is_bulk(message):
+                    commit.charge(connection.backlog.bulk, size)
 
     def handle(self, event: events.Event, cause: Stream | None = None) -> None:
         now, commit = time.monotonic(), self._group_commit

@@ -133,8 +133,7 @@ class StoreConnection(Stream):
     def connection_lost(self, exc: Exception | None) -> None:
         self._release()
         if self.backlog is not None:
-            self.backlog.unsent.cancel(self._has_room)
-            self.backlog.unstored.cancel(self._has_room)
+            self.backlog.cancel(self._has_room)
         self._host.disconnected(self, "connection closed")
         self._host.handle(events.StoreLost(self.conn))
         self._pace.flush()

@@ -198,9 +198,12 @@ class GroupCommit:
             self._trouble("")
         self._busy = False
         try:
-            self._release(number)
+            while self._waiting and self._waiting[0][0] <= number:
+                self._execute(self._waiting.popleft()[1])
         finally:
             self._start_next()
+            # This comes last, so that the next commit starts without the work that was held back.
+            self._refund(number)
 
     def _start_next(self) -> None:
         if self._changes:
@@ -224,9 +227,7 @@ class GroupCommit:
             self._trouble(text)
         self._loop.call_later(RETRY_S, self._commit)
 
-    def _release(self, number: int) -> None:
+    def _refund(self, number: int) -> None:
         for done in [at for at in self._charges if at <= number]:
             for account, size in self._charges.pop(done).items():
                 account.add(-size)
-        while self._waiting and self._waiting[0][0] <= number:
-            self._execute(self._waiting.popleft()[1])

@@ -2,17 +2,21 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_server.net import backlog, connection, pacing
+from rdzv_server.net.backlog import Backlog, Room
+from rdzv_server.net.pacing import Share
 from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import StorageError, Stored
 from tests.unit.proto.tcpstore_bytes import HELLO, blob, get, set_
 from tests.unit.server.net.conftest import Serve
 from tests.unit.server.net.peers import Shell
+from tests.unit.server.net.turns import Loop
 from tests.unit.server.net.waiting import until
 
 VALUE = b"x" * (1 << 20)
@@ -51,6 +55,42 @@ async def test_writes_wait_for_a_failing_disk_in_order_and_heartbeats_pass(
     disk.commit.side_effect = None
     for number in range(1, 101):
         assert await node.until(msg.KvNumber) == msg.KvNumber(value=number, revision=number)
+
+
+async def test_bulk_writes_get_a_commit_each_and_small_writes_overtake_them(
+    shell: Shell, disk: Mock
+) -> None:
+    peers = [await shell.node(f"n{n}", 60, f"run-{run}") for n, run in enumerate("aaaabcd")]
+    other = await shell.node("n", 60, "other")
+    disk.commit.side_effect = StorageError("no room", "io")
+    for n, peer in enumerate(peers):
+        keys = [f"bulk{n}-{key}" for key in range(backlog.BULK_KEYS + 1)]
+        peer.send(msg.KvMultiSet(keys=keys, values=[b""] * len(keys)))
+        peer.send(msg.KvGet(key=keys[0]))
+        await peer.beat()
+    peers.pop().writer.transport.abort()
+    await until(lambda: len(shell.server._streams) == len(peers) + 1)
+    other.send(msg.KvSet(key="k", value=b""))
+    await other.beat()
+    assert shell.server.tables.runs["other"].kv.revision == 1
+
+    commits: list[str] = []
+    disk.commit.side_effect = lambda changes: commits.append(repr(changes))
+    for peer in peers:
+        await peer.expect(msg.Done)
+        assert (await peer.expect(msg.KvValue)).value == b""
+    writers = [[n for n in range(7) if f"bulk{n}-" in commit] for commit in commits]
+    assert sorted(filter(None, writers)) == [[n] for n in range(6)]
+
+
+def test_a_run_holds_one_place_in_the_queue_for_bulk_writes(loop: Loop) -> None:
+    shared = Room(loop.pace, Share(), 0)
+    runs = {run: Backlog(loop.pace, Share(), shared) for run in "ab"}
+    served: list[str] = []
+    for run in "aaabb":
+        runs[run].wait_for_bulk(partial(served.append, run))
+    loop.turn()
+    assert served == list("ababa")
 
 
 async def test_a_session_that_is_not_read_counts_as_alive(shell: Shell, disk: Mock) -> None:
