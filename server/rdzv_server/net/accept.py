@@ -190,6 +190,8 @@ class Acceptor:
         """These are accepted but not yet attached to their protocol, mostly because of TLS."""
         self._untouched: dict[Abortable, socket.socket] = {}
         """These arriving sockets have not been passed to the loop yet."""
+        self._aside: set[object] = set()
+        """These arriving connections wait for their peer, and do not count as handshakes."""
         self._parked: dict[Abortable, tuple[socket.socket, Peek]] = {}
         """These came during a flood and are silent. Most stay so, and get no task or transport."""
 
@@ -278,6 +280,8 @@ class Acceptor:
         if not self._watching:  # another socket found no room in this turn
             return
         now = self._loop.time()
+        if self._tls is not None and self._no_room():
+            self._aside |= self._arriving.keys() & self._admission.set_aside(now)
         if not self._no_room():
             for _ in range(self._per_turn):
                 if not self._accept(sock, partial(self._admit, now)) or self._no_room():
@@ -294,7 +298,8 @@ class Acceptor:
     def _handshakes_full(self) -> bool:
         """True if no handshake may begin. During a flood, silent connections do not count."""
         idle = len(self._untouched) if self._admission.flooded(self._loop.time()) else 0
-        return self._tls is not None and len(self._arriving) - idle >= TLS_HANDSHAKES_MAX
+        active = len(self._arriving) - len(self._aside) - idle
+        return self._tls is not None and active >= TLS_HANDSHAKES_MAX
 
     def _make_room(self, sock: socket.socket, now: float) -> None:
         """Evict an opening. It frees its handshake or its descriptor only in the next turn."""
@@ -384,9 +389,7 @@ class Acceptor:
         try:
             if context is not None:
                 await self._first_record(sock)
-                # Honest handshakes are slow when there are thousands. Evicted early, all would
-                # fail.
-                self._admission.advanced(peer, Stage.CREDIBLE)
+                self._admission.advanced(peer, Stage.HANDSHAKE)
             del self._untouched[peer]
             left_s = max(RETRY_S, round(until - self._loop.time(), 1))
             transport, _ = await self._loop.connect_accepted_socket(
@@ -416,6 +419,7 @@ class Acceptor:
 
     def _arrived(self, peer: Abortable, task: "asyncio.Task[None]") -> None:
         del self._arriving[peer]
+        self._aside.discard(peer)
         sock = self._untouched.pop(peer, None)
         if sock is not None:
             sock.close()

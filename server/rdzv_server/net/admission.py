@@ -7,6 +7,9 @@ cluster may connect from one. Its surplus waits in the listen backlog.
 That backlog is a queue, so idle openings lock out all clients behind them. A flood differs from a
 large job in its outcome: most of its connections never get in. During a flood, openings are evicted
 quickly from the stage at which most are stuck.
+
+TLS handshakes are the exception. An abandoned one looks just like one on a slow link, so neither is
+evicted early. When they hold up the queue, they are set aside and keep their time elsewhere.
 """
 
 import enum
@@ -44,6 +47,15 @@ STALL_S = 0.3
 was stalled or had room.
 """
 
+ASIDE_MAX = 1024
+"""This many TLS handshakes can be set aside. With 2 s for each, that absorbs 500 a second, which is
+about as many as one core can answer."""
+
+ASIDE_AFTER_S = 0.08
+"""Handshakes are set aside when no client has got in for this long, just under an acceptor's retry.
+A large job that keeps getting in is left alone, since more handshakes at once would slow them all.
+"""
+
 
 class Stage(enum.IntEnum):
     """How far an opening has come."""
@@ -53,7 +65,9 @@ class Stage(enum.IntEnum):
     SPOKE = 1
     """It has sent a hello without a ticket, as any stranger can. Its proof takes a round trip."""
     CREDIBLE = 2
-    """It has shown a ticket or a proof, needs none, or has begun TLS. Floods do not hurry it."""
+    """It has shown a ticket or a proof, or needs none. Floods do not hurry it."""
+    HANDSHAKE = 3
+    """It has begun TLS and sent no hello yet. Floods do not hurry it, but it can be set aside."""
 
 
 FLOOD_EVICT_AFTER_S = {Stage.SILENT: 0.02, Stage.SPOKE: 0.06}
@@ -87,6 +101,10 @@ class Admission:
         self._connections: set[object] = set()
         self._openings: dict[object, _Opening] = {}
         """The oldest comes first."""
+        self._aside: dict[object, _Opening] = {}
+        self._aside_max = min(ASIDE_MAX, connections_max // 4 - self.openings_max)
+        self._blocked_since: float | None = None
+        """Connections have been waiting since then, and no client has got in."""
         self._by_host: Counter[str] = Counter()
         self._greedy: set[str] = set()
         """Addresses with more than `OPENINGS_PER_HOST`."""
@@ -102,7 +120,7 @@ class Admission:
 
     @property
     def openings(self) -> int:
-        return len(self._openings)
+        return len(self._openings) + len(self._aside)
 
     @property
     def full(self) -> bool:
@@ -139,7 +157,7 @@ class Admission:
             return True
         if looked:
             stuck = sum(
-                one.since <= self._judged_at and one.stage is not Stage.CREDIBLE
+                one.since <= self._judged_at and one.stage in FLOOD_EVICT_AFTER_S
                 for one in self._openings.values()
             )
             self._flood_until = now + FLOOD_LASTS_S if self._balance < stuck else now
@@ -156,7 +174,10 @@ class Admission:
 
     def greeted(self, entry: object) -> None:
         """End an opening because its hello was accepted."""
-        if self._drop_opening(entry, got_in=True):
+        opening = self._aside.pop(entry, None) or self._drop_opening(entry, 1)
+        if opening is not None:
+            if opening.stage is not Stage.SILENT:  # store clients need no handshake
+                self._blocked_since = None
             self._notify()
 
     def handed_over(self, old: object, new: object) -> None:
@@ -169,16 +190,17 @@ class Admission:
     def closed(self, entry: object) -> None:
         if entry in self._connections:
             self._connections.remove(entry)
-            self._drop_opening(entry)
+            self._aside.pop(entry, None)
+            self._drop_opening(entry, -1)
             self._notify()
 
     def evict(self, now: float, among: Container[object] | None = None) -> bool:
         """Abort the `victim`, if there is one. Its descriptor counts until `closed` is called."""
         chosen = self.victim(now, among)
         if chosen is None:
-            return False
+            return self.full and self._evict_aside(now)
         abort = self._openings[chosen].abort
-        self._drop_opening(chosen)
+        self._drop_opening(chosen, -1)
         self.evicted += 1
         abort()
         self._notify()
@@ -215,6 +237,33 @@ class Admission:
                 return entry
         return None
 
+    def set_aside(self, now: float) -> list[object]:
+        """Free the places of handshakes that hold up waiting connections, and return those."""
+        if self._blocked_since is None:
+            self._blocked_since = now
+        since = self._blocked_since
+        if now - since < ASIDE_AFTER_S:
+            return []
+        self._blocked_since = None
+        moved = []
+        for entry, opening in list(self._openings.items()):
+            if opening.stage is Stage.HANDSHAKE and opening.since <= since:
+                # Ages are taken at `since`, so that a stall of the server evicts no handshake.
+                if len(self._aside) >= self._aside_max and not self._evict_aside(since):
+                    break
+                self._drop_opening(entry, 0)
+                self._aside[entry] = opening
+                moved.append(entry)
+        return moved
+
+    def _evict_aside(self, now: float) -> bool:
+        oldest = next(iter(self._aside), None)
+        if oldest is None or now - self._aside[oldest].since <= EVICT_AFTER_S:
+            return False
+        self.evicted += 1
+        self._aside.pop(oldest).abort()
+        return True
+
     def when_room(self, callback: Callable[[], None]) -> None:
         """Call back once when there is room. The callback must not accept a connection itself."""
         self._waiting[callback] = None
@@ -222,18 +271,18 @@ class Admission:
     def forget(self, callback: Callable[[], None]) -> None:
         self._waiting.pop(callback, None)
 
-    def _drop_opening(self, entry: object, *, got_in: bool = False) -> bool:
+    def _drop_opening(self, entry: object, outcome: int) -> _Opening | None:
         opening = self._openings.pop(entry, None)
         if opening is None:
-            return False
-        self._balance += 1 if got_in else -1
+            return None
+        self._balance += outcome
         self._by_stage[opening.stage] -= 1
         self._by_host[opening.host] -= 1
         if self._by_host[opening.host] <= OPENINGS_PER_HOST:
             self._greedy.discard(opening.host)
         if not self._by_host[opening.host]:
             del self._by_host[opening.host]
-        return True
+        return opening
 
     def _notify(self) -> None:
         if self._waiting and not self.full and not self.crowded:

@@ -21,7 +21,7 @@ from rdzv_server.net.admission import EVICT_AFTER_S, Admission
 from rdzv_server.net.listen import listeners
 from tests.unit.server.net.conftest import Contexts
 from tests.unit.server.net.peers import Dialer, Peer
-from tests.unit.server.net.waiting import pause, until
+from tests.unit.server.net.waiting import PATIENCE_S, pause, until
 
 BUSY = b"busy"
 
@@ -225,6 +225,7 @@ async def test_t11_an_address_with_many_silent_ones_is_evicted_first(
     slow = await port.opening("127.0.0.1")
     for _ in range(2):
         await port.opening("127.0.0.2")
+    await pause(0.06)  # now all are old enough
     await port.member()
     assert port.lost() == [1]
     await greet(slow)
@@ -469,6 +470,24 @@ async def test_a_flood_does_not_shorten_the_time_of_a_real_handshake(
     began = asyncio.get_running_loop().time()
     await port.connect(ssl=certificates[1])
     assert port.admission.victim(began + EVICT_AFTER_S - 0.1) is None
+
+
+async def test_abandoned_handshakes_make_way_without_being_evicted(
+    listen: Listen, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(accept, "TLS_HANDSHAKES_MAX", 2)
+    monkeypatch.setattr("rdzv_server.net.admission.EVICT_AFTER_S", 600)
+    server, tls = certificates
+    port = listen(Admission(100, 2), tls=lambda: server)
+    for _ in range(4):
+        hello = ssl.MemoryBIO()
+        with pytest.raises(ssl.SSLWantReadError):
+            tls.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="127.0.0.1").do_handshake()
+        await port.connect(hello.read())
+    await greet(await port.connect(ssl=tls, ssl_handshake_timeout=PATIENCE_S))
+    assert (port.admission.openings, port.admission.evicted) == (4, 0)
+    await port.hang_up()
+    await until(lambda: not (port.admission.openings or port.acceptor._aside))
 
 
 async def test_a_handshake_that_ends_lets_the_next_one_in(

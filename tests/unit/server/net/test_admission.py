@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from rdzv_server.net.admission import (
+    ASIDE_MAX,
     EVICT_AFTER_S,
     OPENINGS_MAX,
     OPENINGS_PER_HOST,
@@ -215,6 +216,8 @@ def play(callers: list[Caller], seconds: float) -> Admission:
             if not caller.cut:
                 caller.in_at = now
                 admission.greeted(caller)
+        if backlog and admission.crowded:
+            admission.set_aside(now)
         while backlog and (
             not admission.crowded or (admission.pressed(now) and admission.evict(now))
         ):
@@ -224,7 +227,8 @@ def play(callers: list[Caller], seconds: float) -> Admission:
             if caller.needs_s is not None:
                 due.setdefault(step + round(caller.needs_s / STEP_S), []).append(caller)
         assert len(backlog) <= BACKLOG
-        assert admission.openings <= OPENINGS_MAX
+        assert len(admission._openings) <= OPENINGS_MAX
+        assert len(admission._aside) <= ASIDE_MAX
     return admission
 
 
@@ -250,7 +254,8 @@ def test_a_client_without_a_ticket_survives_a_flood_of_another_stage_or_address(
 
 
 @pytest.mark.parametrize(
-    ("stage", "needs_s"), [(Stage.SILENT, 0.9), (Stage.SPOKE, 0.9), (Stage.CREDIBLE, 1.9)]
+    ("stage", "needs_s"),
+    [(Stage.SILENT, 0.9), (Stage.SPOKE, 0.9), (Stage.CREDIBLE, 1.9), (Stage.HANDSHAKE, 1.9)],
 )
 def test_thousands_of_slow_clients_from_one_address_are_not_a_flood(
     stage: Stage, needs_s: float
@@ -271,3 +276,30 @@ def test_a_flood_is_forgotten() -> None:
     admission = play(flood("one", Stage.SILENT), 3)
     assert admission.flooded(3)
     assert not admission.flooded(10)
+
+
+@pytest.mark.parametrize("needs_s", [0.01, 1.9])
+def test_abandoned_handshakes_keep_out_neither_near_nor_distant_clients(needs_s: float) -> None:
+    abandoned = [Caller(n / 400, "home", Stage.HANDSHAKE) for n in range(4_000)]
+    honest = [Caller(n / 10, "home", Stage.HANDSHAKE, needs_s) for n in range(70)]
+    play(abandoned + honest, 10)
+    assert max(caller.in_at - caller.came_at for caller in honest) < needs_s + 0.5
+
+
+def test_no_handshake_is_set_aside_while_clients_get_in() -> None:
+    herd = [Caller(0, "home", Stage.HANDSHAKE, 0.05 + n % 50 / 100) for n in range(4_000)]
+    assert play(herd, 2).openings == OPENINGS_MAX
+
+
+def test_handshakes_set_aside_stay_within_a_quarter_and_yield_their_descriptors() -> None:
+    admission = Admission(12, 2)
+    entries = filled(admission, 2)
+    for entry in entries:
+        admission.advanced(entry, Stage.HANDSHAKE)
+    assert (admission.set_aside(0), admission.set_aside(LATE)) == ([], entries[:1])
+    admission.greeted(entries[1])
+    assert not admission.evict(LATE)
+    for number in range(10):
+        admission.hold(number)
+    assert admission.evict(LATE)
+    assert cut(entries) == [0]
