@@ -239,6 +239,8 @@ class Acceptor:
             self._timer = self._loop.call_later(duration_s, self._resume)
 
     def _resume(self) -> None:
+        if self._behind is not None:
+            self._fall_behind()  # its timer must not fire before the sockets are polled again
         try:
             self.start()
         except OSError as error:
