@@ -64,7 +64,7 @@ might miss the reason.
 EXHAUSTED_PAUSE_S = 0.5
 """Accepting pauses this long without descriptors or memory. It must recover within a second."""
 
-PASSING = frozenset(
+_CONNECTION_ERRORS = frozenset(
     {
         errno.ECONNABORTED, errno.EPROTO, errno.EPERM, errno.ENETDOWN, errno.ENOPROTOOPT,
         errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EOPNOTSUPP, errno.ENETUNREACH, errno.ETIMEDOUT,
@@ -83,7 +83,7 @@ class Abortable(asyncio.Protocol):
         raise NotImplementedError
 
 
-def unread(sock: socket.socket) -> bytes | None:
+def _peek(sock: socket.socket) -> bytes | None:
     """Peek at a socket's input. Returns None if there is none yet, and b"" if it is closed."""
     try:
         return sock.recv(PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
@@ -119,16 +119,8 @@ class Peek:
         self._timer.cancel()
         self._loop.remove_reader(self._sock.fileno())
 
-    def look(self) -> bool:
-        """Look now, ahead of the loop. True if the message is there; `done` has been called then."""
-        data = unread(self._sock)
-        if not data or not self._complete(data):
-            return False
-        self._readable()
-        return True
-
     def _readable(self) -> None:
-        if (data := unread(self._sock)) is None:
+        if (data := _peek(self._sock)) is None:
             return
         if len(data) <= self._seen:  # only the end of the stream wakes us without a new byte
             self._end("closed before its first message")
@@ -343,7 +335,7 @@ class Acceptor:
             self._catch_up()
             return False
         except OSError as error:
-            if error.errno in PASSING:
+            if error.errno in _CONNECTION_ERRORS:
                 return True
             self._exhausted(error)
             return False
@@ -355,7 +347,7 @@ class Acceptor:
     def _admit(self, now: float, sock: socket.socket, address: object) -> None:
         peer = self._protocol()
         self._admission.opened(peer, host_of(address), now, partial(self._abort, peer))
-        if self._admission.flooded(now) and not _whole_record(unread(sock) or b""):
+        if self._admission.flooded(now) and not _whole_record(_peek(sock) or b""):
             done = partial(self._unpark, peer, address)
             self._parked[peer] = sock, Peek(sock, _whole_record, EVICT_AFTER_S, done)
         else:

@@ -32,7 +32,7 @@ from rdzv_server.net.backlog import (
     Backlogs,
     is_bulk,
 )
-from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Budget, Pace
+from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Pace, TokenBucket
 from rdzv_server.net.stream import FrameStream, Stream
 
 _NO_HTTP = (
@@ -224,7 +224,7 @@ class Connection(FrameStream):
             resumed=welcome.resumed, protocol=self.codec.version,
         )  # fmt: skip
         self._frames.frame_bytes_max = limits.FRAME_BYTES_MAX
-        self._budget = Budget(self._pace.now())
+        self._bucket = TokenBucket(self._pace.now())
         self._set_tcp_timeout(welcome.lease_ms)
         self._host.admission.greeted(self)
 

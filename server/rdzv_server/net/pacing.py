@@ -212,38 +212,19 @@ class Pace:
 
 
 class TokenBucket:
-    """A rate limit that allows `burst` at once and `per_s` after that."""
+    """Limits the request rate of one session."""
 
-    __slots__ = ("_at", "_burst", "_per_s", "left")
-
-    def __init__(self, per_s: float, burst: float, now: float) -> None:
-        self._per_s, self._burst, self._at = per_s, float(burst), now
-        self.left = self._burst
-        """Callers may subtract from this directly. Below zero it is a debt."""
-
-    def fill(self, now: float) -> None:
-        self.left = min(self.left + (now - self._at) * self._per_s, self._burst)
-        self._at = now
-
-    def take(self, now: float) -> bool:
-        self.fill(now)
-        if self.left < 1.0:
-            return False
-        self.left -= 1.0
-        return True
-
-
-class Budget(TokenBucket):
-    """The request rate of one session."""
-
-    __slots__ = ()
+    __slots__ = ("_at", "left")
 
     def __init__(self, now: float) -> None:
-        super().__init__(RATE_PER_S, BURST, now)
+        self._at = now
+        self.left = float(BURST)
+        """Callers subtract from this directly. Below zero it is a debt."""
 
     def refill(self, now: float) -> float:
-        """Fill the bucket, and return the seconds until its debt is paid."""
-        self.fill(now)
+        """Add the tokens that have accrued, and return the seconds until any debt is paid."""
+        self.left = min(self.left + (now - self._at) * RATE_PER_S, BURST)
+        self._at = now
         return max(0.0, -self.left / RATE_PER_S)
 
 

@@ -48,6 +48,9 @@ redirect only once.
 RETRY_AFTER_MS = 200
 """Clients wait this long before their next attempt if there is no leader."""
 
+NOBODY = "nobody"
+"""Logs and probes show this name if there is no leader."""
+
 
 class Redirector:
     """Holds the connections of a standby and decides when and where to redirect them.
@@ -260,10 +263,6 @@ class StandbyConnection(Abortable):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-
-
-NOBODY = "nobody"
-"""Logs and probes show this name if there is no leader."""
 
 
 class Standby:

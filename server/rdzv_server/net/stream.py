@@ -21,8 +21,8 @@ from rdzv_server.net.pacing import (
     PER_CONNECTION_S,
     STEP,
     UNREAD_BYTES_MAX,
-    Budget,
     Pace,
+    TokenBucket,
 )
 
 JOINED_BYTES_MAX = 64 * 1024
@@ -231,7 +231,7 @@ class FrameStream(Stream):
         self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_HELLO)
         self.share = pace.share(NO_RUN)
         """This becomes its run's share when its hello is accepted."""
-        self._budget: Budget | None = None
+        self._bucket: TokenBucket | None = None
 
     def take(self, body: bytes) -> None:
         """Handle one complete frame."""
@@ -284,10 +284,10 @@ class FrameStream(Stream):
         if more and share.left_s <= 0:
             pace.exhausted(share)
         pace.requests += done
-        if (budget := self._budget) is not None:
-            budget.left -= done
-            if budget.left < 0:
-                wait_s = budget.refill(now)
+        if (bucket := self._bucket) is not None:
+            bucket.left -= done
+            if bucket.left < 0:
+                wait_s = bucket.refill(now)
         if self._out:
             pace.outbox.answered.append(self)
         if now >= pace.flush_at:
@@ -300,9 +300,9 @@ class FrameStream(Stream):
         done, more = 0, False
         now, take, share = self._pace.now, self.take, self.share
         allowed = sys.maxsize
-        if self._budget is not None:
-            self._budget.fill(now())
-            allowed = max(STEP, int(self._budget.left))
+        if self._bucket is not None:
+            self._bucket.refill(now())
+            allowed = max(STEP, int(self._bucket.left))
         bodies = self._frames.split(data)
         try:
             for body in bodies:

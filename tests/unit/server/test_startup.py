@@ -31,7 +31,7 @@ from rdzv_server.storage.sqlite.store import SqliteStore
 from tests import nextversion
 from tests.lab import EPOCH, RUN, Lab, policy
 from tests.ports import free_ports
-from tests.unit.server.net.peers import Peer, Shell
+from tests.unit.server.net.peers import Peer, Rig
 from tests.unit.server.net.waiting import pause, until
 from tests.unit.server.storage.kit import opened, take_snapshot
 
@@ -307,9 +307,9 @@ class Starts:
     def __init__(self, kept: Kept) -> None:
         self.kept = kept
         self.number = 0
-        self.shell: Shell | None = None
+        self.rig: Rig | None = None
 
-    async def start(self) -> Shell:
+    async def start(self) -> Rig:
         await self.stop()
         self.number += 1
         identity = Identity("rdzv test", f"start{self.number}", EPOCH, bytes([self.number]) * 32)
@@ -317,13 +317,13 @@ class Starts:
         stored = Stored(self.kept, self.kept.load(), "kept")
         server = Server(Settings(), identity, stored=stored)
         accepting = await asyncio.get_running_loop().create_server(server.protocol, sock=sock)
-        self.shell = Shell(server, sock.getsockname()[1], accepting)
-        return self.shell
+        self.rig = Rig(server, sock.getsockname()[1], accepting)
+        return self.rig
 
     async def stop(self) -> None:
-        shell, self.shell = self.shell, None
-        if shell is not None:
-            await shell.close()
+        rig, self.rig = self.rig, None
+        if rig is not None:
+            await rig.close()
 
 
 @pytest.fixture
@@ -333,8 +333,8 @@ async def starts() -> AsyncIterator[Starts]:
     await made.stop()
 
 
-async def resumed(shell: Shell, name: str, welcome: msg.Welcome) -> tuple[Peer, msg.Welcome]:
-    peer = await shell.connect()
+async def resumed(rig: Rig, name: str, welcome: msg.Welcome) -> tuple[Peer, msg.Welcome]:
+    peer = await rig.connect()
     peer.writer.write(PREAMBLE)
     proof = msg.Resume(welcome.epoch, welcome.session, welcome.token)
     incarnation = name.encode().ljust(16, b".")
@@ -346,13 +346,13 @@ async def resumed(shell: Shell, name: str, welcome: msg.Welcome) -> tuple[Peer, 
 
 
 async def test_a_session_goes_on_in_the_next_server_process(starts: Starts) -> None:
-    shell = await starts.start()
-    peer = await shell.connect()
+    rig = await starts.start()
+    peer = await rig.connect()
     welcome = await peer.hello("a")
     request = peer.send(msg.KvAdd(key="n", delta=5))
     first = await peer.until(msg.KvNumber)
-    shell = await starts.start()
-    peer, again = await resumed(shell, "a", welcome)
+    rig = await starts.start()
+    peer, again = await resumed(rig, "a", welcome)
     assert again.resumed
     assert (again.session, again.token) == (welcome.session, welcome.token)
     assert again.instance != welcome.instance
@@ -378,49 +378,49 @@ async def test_a_server_that_resumes_overwrites_nothing_of_what_it_resumes(
 async def test_session_ids_are_not_given_out_again_by_the_second_server_after(
     starts: Starts,
 ) -> None:
-    shell = await starts.start()
-    first = await (await shell.connect()).hello("a")
-    shell = await starts.start()
-    await resumed(shell, "a", first)
-    shell = await starts.start()
-    other = await (await shell.connect()).hello("b")
+    rig = await starts.start()
+    first = await (await rig.connect()).hello("a")
+    rig = await starts.start()
+    await resumed(rig, "a", first)
+    rig = await starts.start()
+    other = await (await rig.connect()).hello("b")
     assert other.session > first.session
-    _, again = await resumed(shell, "a", first)
+    _, again = await resumed(rig, "a", first)
     assert again.session == first.session
-    assert {s.node_id for s in shell.server.tables.sessions.values()} == {"a", "b"}
+    assert {s.node_id for s in rig.server.tables.sessions.values()} == {"a", "b"}
 
 
 async def test_replies_wait_for_a_failing_disk_but_heartbeats_do_not(
     starts: Starts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_commit, "RETRY_S", 0.05)
-    shell = await starts.start()
-    peer = await shell.node("a")
+    rig = await starts.start()
+    peer = await rig.node("a")
     starts.kept.error = StorageError("no space left", "full")
     peer.send(msg.KvSet(key="k", value=b"v"))
-    await until(lambda: bool(shell.server.tables.read_only))
+    await until(lambda: bool(rig.server.tables.read_only))
     for _ in range(3):
         peer.send(msg.Heartbeat())
         assert isinstance(await peer.next(), msg.Alive)
-    assert shell.server.commits.failures == 1
+    assert rig.server.commits.failures == 1
     starts.kept.error = None
     assert isinstance(await peer.next(), msg.Done)
-    assert shell.server.tables.read_only == ""
+    assert rig.server.tables.read_only == ""
     assert key_bytes(("key", "r", 0, "k")) in starts.kept.records
 
 
 async def test_a_waiting_tool_learns_of_a_storage_failure(
     starts: Starts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shell = await starts.start()
-    node, tool = await shell.node("a"), await shell.connect()
+    rig = await starts.start()
+    node, tool = await rig.node("a"), await rig.connect()
     tool.writer.write(PREAMBLE)
     disk_works = threading.Event()
     monkeypatch.setattr(starts.kept, "commit", lambda changes: disk_works.wait(60))
     try:
-        requests = shell.server.requests
+        requests = rig.server.requests
         node.send(msg.KvSet(key="k", value=b"v"))
-        await until(lambda: shell.server.requests > requests)
+        await until(lambda: rig.server.requests > requests)
         tool.send(msg.HelloAdmin())
         await tool.until(msg.Welcome)
         tool.send(msg.Status())
@@ -437,8 +437,8 @@ async def test_heartbeats_are_answered_after_a_request_that_was_refused_meanwhil
 ) -> None:
     """S28. A refusal is recorded; that must not make the next heartbeat wait for the disk."""
     monkeypatch.setattr(group_commit, "RETRY_S", 0.05)
-    shell = await starts.start()
-    peer = await shell.node("a")
+    rig = await starts.start()
+    peer = await rig.node("a")
     peer.send(msg.KvSet(key="k", value=b"no number"))
     assert isinstance(await peer.next(), msg.Done)
     starts.kept.error = StorageError("no space left", "full")
@@ -456,8 +456,8 @@ async def test_a_refusal_during_shutdown_is_not_recorded(
     starts: Starts,
 ) -> None:
     """The next server executes the request under the same id."""
-    shell = await starts.start()
-    peer = await shell.connect()
+    rig = await starts.start()
+    peer = await rig.connect()
     welcome = await peer.hello("a")
     ending = asyncio.ensure_future(starts.stop())
     await peer.until(msg.Goodbye)
@@ -465,8 +465,8 @@ async def test_a_refusal_during_shutdown_is_not_recorded(
     with contextlib.suppress(ConnectionError):
         await peer.rest()
     await ending
-    shell = await starts.start()
-    peer, _ = await resumed(shell, "a", welcome)
+    rig = await starts.start()
+    peer, _ = await resumed(rig, "a", welcome)
     peer.writer.write(codec.encode(request, msg.KvAdd(key="n", delta=1)))
     reply = await peer.next()
     assert isinstance(reply, msg.KvNumber), reply
@@ -478,9 +478,9 @@ async def test_requests_during_shutdown_raise_nothing(
 ) -> None:
     told: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
-    shell = await starts.start()
-    peer = await shell.node("a", lease_s=0.3)
-    other = await shell.node("b", lease_s=0.3)
+    rig = await starts.start()
+    peer = await rig.node("a", lease_s=0.3)
+    other = await rig.node("b", lease_s=0.3)
     peer.send(msg.KvSet(key="k", value=b"v"))
     await peer.until(msg.Done)
     ending = asyncio.ensure_future(starts.stop())
@@ -528,8 +528,8 @@ def test_the_next_server_executes_a_request_that_shutdown_left_unanswered() -> N
 async def test_a_session_resumes_on_a_hanging_disk_and_hears_nothing_that_is_not_stored(
     starts: Starts, monkeypatch: pytest.MonkeyPatch, trouble_known: bool
 ) -> None:
-    shell = await starts.start()
-    peer = await shell.connect()
+    rig = await starts.start()
+    peer = await rig.connect()
     welcome = await peer.hello("a")
     peer.send(msg.Join(policy=policy(1)))
     joined = await peer.until(msg.Joined)
@@ -538,10 +538,10 @@ async def test_a_session_resumes_on_a_hanging_disk_and_hears_nothing_that_is_not
     monkeypatch.setattr(starts.kept, "commit", lambda changes: disk_works.wait(60))
     try:
         peer.send(msg.Join(policy=policy(1), last=joined.fence))
-        await until(lambda: shell.server.tables.runs["r"].fence != joined.fence)
+        await until(lambda: rig.server.tables.runs["r"].fence != joined.fence)
         if trouble_known:
-            await until(lambda: bool(shell.server.tables.read_only))
-        peer, again = await resumed(shell, "a", welcome)
+            await until(lambda: bool(rig.server.tables.read_only))
+        peer, again = await resumed(rig, "a", welcome)
         assert (again.resumed, again.view) == (True, None)
         peer.send(msg.Heartbeat())
         assert isinstance(await peer.next(), msg.Alive)
@@ -549,18 +549,18 @@ async def test_a_session_resumes_on_a_hanging_disk_and_hears_nothing_that_is_not
         disk_works.set()
     push = await peer.next()
     assert isinstance(push, msg.ViewChanged)
-    assert push.view.fence == shell.server.tables.runs["r"].fence
+    assert push.view.fence == rig.server.tables.runs["r"].fence
 
 
 @pytest.mark.parametrize("lost", [False, True], ids=["new", "its session is lost"])
 async def test_a_new_client_learns_why_nothing_can_be_stored(starts: Starts, lost: bool) -> None:
-    shell = await starts.start()
-    node, new = await shell.node("a"), await shell.connect()
+    rig = await starts.start()
+    node, new = await rig.node("a"), await rig.connect()
     starts.kept.error = StorageError("no space left", "full")
     node.send(msg.KvSet(key="k", value=b"v"))
-    await until(lambda: bool(shell.server.tables.read_only))
+    await until(lambda: bool(rig.server.tables.read_only))
     new.writer.write(PREAMBLE)
-    resume = msg.Resume(shell.server.tables.identity.epoch, 999, bytes(16)) if lost else None
+    resume = msg.Resume(rig.server.tables.identity.epoch, 999, bytes(16)) if lost else None
     new.send(msg.HelloNode(run="r", node_id="b", name="b", incarnation=bytes(16), resume=resume))
     refusal = await new.next()
     starts.kept.error = None

@@ -13,11 +13,11 @@ from rdzv_server.core.settings import Settings
 from rdzv_server.net.auth import Delays, Gate, TokenBook
 from rdzv_server.net.server import Server
 from tests.lab import identity
-from tests.unit.server.net.peers import MASTER, Shell
+from tests.unit.server.net.peers import MASTER, Rig
 from tests.unit.server.net.turns import Loop
 
 Logged = dict[str, list[dict[str, Any]]]
-Serve = Callable[..., Awaitable[Shell]]
+Serve = Callable[..., Awaitable[Rig]]
 Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
 
 
@@ -34,19 +34,19 @@ def logged(monkeypatch: pytest.MonkeyPatch) -> Logged:
 async def serve(logged: Logged, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Serve]:
     """Starts servers with the given options, and stops them after the test."""
     monkeypatch.setattr(Delays, "next_s", lambda *_: 0.01)
-    started: list[Shell] = []
+    started: list[Rig] = []
 
-    async def start(hello_timeout_s: float = 5, **options: Any) -> Shell:
+    async def start(hello_timeout_s: float = 5, **options: Any) -> Rig:
         settings = Settings(hello_timeout_s=hello_timeout_s, guarded="gate" in options)
         server = Server(settings, identity(), **options)
         accepting = await asyncio.get_running_loop().create_server(server.protocol, "127.0.0.1", 0)
-        started.append(Shell(server, accepting.sockets[0].getsockname()[1], accepting))
+        started.append(Rig(server, accepting.sockets[0].getsockname()[1], accepting))
         return started[-1]
 
     yield start
-    for shell in started:
-        await shell.hang_up()  # or the server would wait for silent clients
-        await shell.close()
+    for rig in started:
+        await rig.hang_up()  # or the server would wait for silent clients
+        await rig.close()
 
 
 @pytest.fixture

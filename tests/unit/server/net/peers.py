@@ -139,7 +139,9 @@ class Dialer:
                 await writer.wait_closed()
 
 
-class Shell(Dialer):
+class Rig(Dialer):
+    """A running server and its clients."""
+
     def __init__(self, server: Server, port: int, accepting: asyncio.Server) -> None:
         super().__init__(port)
         self.server, self.accepting = server, accepting

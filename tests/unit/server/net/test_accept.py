@@ -167,9 +167,7 @@ async def test_t11_the_surplus_of_openings_waits_in_the_backlog_and_is_served_la
     assert not port.lines
 
 
-async def test_l10_the_start_and_the_end_of_a_listen_backlog_are_reported(
-    listen: Listen,
-) -> None:
+async def test_l10_the_start_and_the_end_of_a_listen_backlog_are_reported(listen: Listen) -> None:
     port = listen(Admission(100, 4))
     for _ in range(4):
         await port.opening()
@@ -232,9 +230,7 @@ async def test_t11_an_address_with_many_silent_ones_is_evicted_first(
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_s32_a_stall_evicts_no_client_whose_hello_is_unread(
-    listen: Listen,
-) -> None:
+async def test_s32_a_stall_evicts_no_client_whose_hello_is_unread(listen: Listen) -> None:
     port = listen(Admission(100, 2))
     clients = [await port.opening(), await port.opening()]
     late = await port.connect()
@@ -614,5 +610,5 @@ async def test_half_a_message_waits_for_the_rest_and_stays_unread(pair: Pair, re
 
 async def test_silence_has_a_deadline(pair: Pair) -> None:
     ends: list[str | None] = []
-    assert not Peek(pair[1], bool, 0.01, ends.append).look()
+    Peek(pair[1], bool, 0.01, ends.append)
     await until(lambda: ends == ["its first message took longer than 0.01 seconds"])

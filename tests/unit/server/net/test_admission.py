@@ -166,27 +166,27 @@ def test_a_port_of_a_store_takes_a_descriptor_but_no_opening() -> None:
 
 
 def test_a_waiter_is_called_once_when_there_is_room() -> None:
-    admission, told = Admission(4, 2), []
+    admission, seen = Admission(4, 2), []
     members = filled(admission, 2)
     for member in members:
         admission.greeted(member)
     openings = filled(admission, 2)
 
     def room() -> None:
-        told.append(admission.connections)
+        seen.append(admission.connections)
 
     admission.when_room(room)
     admission.when_room(room)
     admission.greeted(openings[0])
-    assert told == [], "no opening too many, but no descriptor either"
+    assert seen == [], "no opening too many, but no descriptor either"
     admission.closed(members[0])
     admission.closed(members[1])
-    assert told == [3]
+    assert seen == [3]
     admission.when_room(room)
     admission.forget(room)
     admission.forget(room)
     admission.closed(openings[0])
-    assert told == [3]
+    assert seen == [3]
 
 
 # --- floods and large jobs, in virtual time -----------------------------------------------------

@@ -15,7 +15,7 @@ from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import StorageError, Stored
 from tests.unit.proto.tcpstore_bytes import HELLO, blob, get, set_
 from tests.unit.server.net.conftest import Serve
-from tests.unit.server.net.peers import Shell
+from tests.unit.server.net.peers import Rig
 from tests.unit.server.net.turns import Loop
 from tests.unit.server.net.waiting import until
 
@@ -30,7 +30,7 @@ def disk() -> Mock:
 
 
 @pytest.fixture
-async def shell(serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shell]:
+async def rig(serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     monkeypatch.setattr(backlog, "UNSENT_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(backlog, "UNSTORED_BYTES_MAX", 20_000)
     monkeypatch.setattr(group_commit, "RETRY_S", 0.02)
@@ -39,29 +39,29 @@ async def shell(serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch) -> As
     disk.commit.side_effect = None
 
 
-def unsent(shell: Shell) -> int:
-    return sum(end.unsent_bytes + end._out_bytes for end in shell.server._streams.values())
+def unsent(rig: Rig) -> int:
+    return sum(end.unsent_bytes + end._out_bytes for end in rig.server._streams.values())
 
 
 async def test_writes_wait_for_a_failing_disk_in_order_and_heartbeats_pass(
-    shell: Shell, disk: Mock
+    rig: Rig, disk: Mock
 ) -> None:
-    node = await shell.node("a", 60)
+    node = await rig.node("a", 60)
     disk.commit.side_effect = StorageError("no room", "io")
     for _ in range(100):
         node.send(msg.KvAdd(key="n", delta=1))
     await node.beat()
-    assert shell.server.tables.runs["r"].kv.revision < 10
+    assert rig.server.tables.runs["r"].kv.revision < 10
     disk.commit.side_effect = None
     for number in range(1, 101):
         assert await node.until(msg.KvNumber) == msg.KvNumber(value=number, revision=number)
 
 
 async def test_bulk_writes_get_a_commit_each_and_small_writes_overtake_them(
-    shell: Shell, disk: Mock
+    rig: Rig, disk: Mock
 ) -> None:
-    peers = [await shell.node(f"n{n}", 60, f"run-{run}") for n, run in enumerate("aaaabcd")]
-    other = await shell.node("n", 60, "other")
+    peers = [await rig.node(f"n{n}", 60, f"run-{run}") for n, run in enumerate("aaaabcd")]
+    other = await rig.node("n", 60, "other")
     disk.commit.side_effect = StorageError("no room", "io")
     for n, peer in enumerate(peers):
         keys = [f"bulk{n}-{key}" for key in range(backlog.BULK_KEYS + 1)]
@@ -69,10 +69,10 @@ async def test_bulk_writes_get_a_commit_each_and_small_writes_overtake_them(
         peer.send(msg.KvGet(key=keys[0]))
         await peer.beat()
     peers.pop().writer.transport.abort()
-    await until(lambda: len(shell.server._streams) == len(peers) + 1)
+    await until(lambda: len(rig.server._streams) == len(peers) + 1)
     other.send(msg.KvSet(key="k", value=b""))
     await other.beat()
-    assert shell.server.tables.runs["other"].kv.revision == 1
+    assert rig.server.tables.runs["other"].kv.revision == 1
 
     commits: list[str] = []
     disk.commit.side_effect = lambda changes: commits.append(repr(changes))
@@ -93,43 +93,43 @@ def test_a_run_holds_one_place_in_the_queue_for_bulk_writes(loop: Loop) -> None:
     assert served == list("ababa")
 
 
-async def test_a_session_that_is_not_read_counts_as_alive(shell: Shell, disk: Mock) -> None:
-    node = await shell.node("a", 60)
-    (end,), (session,) = shell.server._connections.values(), shell.server.tables.sessions.values()
+async def test_a_session_that_is_not_read_counts_as_alive(rig: Rig, disk: Mock) -> None:
+    node = await rig.node("a", 60)
+    (end,), (session,) = rig.server._connections.values(), rig.server.tables.sessions.values()
     disk.commit.side_effect = StorageError("no room", "io")
     for _ in range(6):
         node.send(msg.KvSet(key="k", value=VALUE))
     await until(lambda: end.postponed is not None and end.postponed.full)
-    heard_at, read = session.heard_at, shell.server.requests
+    heard_at, read = session.heard_at, rig.server.requests
     await until(lambda: session.heard_at > heard_at + 0.1)
-    assert shell.server.requests == read
+    assert rig.server.requests == read
     disk.commit.side_effect = None
     for number in range(1, 7):
         assert await node.until(msg.Done) == msg.Done(revision=number)
 
 
-async def test_answers_that_one_write_releases_are_encoded_as_they_are_read(shell: Shell) -> None:
-    writer, gone, *readers = [await shell.node(name, 60) for name in "abcdef"]
+async def test_answers_that_one_write_releases_are_encoded_as_they_are_read(rig: Rig) -> None:
+    writer, gone, *readers = [await rig.node(name, 60) for name in "abcdef"]
     for peer in (gone, *readers):
         peer.send(msg.KvMultiGet(keys=["k"] * COPIES, timeout_ms=60_000))
         await peer.beat()
     writer.send(msg.KvSet(key="k", value=VALUE))
     await writer.until(msg.Done)
-    assert unsent(shell) < (COPIES + 2) * len(VALUE)
+    assert unsent(rig) < (COPIES + 2) * len(VALUE)
     gone.writer.transport.abort()
     for answer in await asyncio.gather(*(peer.until(msg.KvValues) for peer in readers)):
         assert answer == msg.KvValues(values=[VALUE] * COPIES)
-    (run,) = shell.server.backlogs._by_run.values()
+    (run,) = rig.server.backlogs._by_run.values()
     await until(lambda: run.unsent.used == run.unstored.used == 0)
 
 
 @pytest.mark.parametrize("overwritten", [False, True])
 async def test_a_reader_is_cut_only_if_its_answers_keep_too_many_old_values_alive(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, overwritten: bool
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, overwritten: bool
 ) -> None:
     monkeypatch.setattr(connection, "PINNED_BYTES_MAX", 3 * len(VALUE))
-    writer, reader = [await shell.node(name, 60) for name in "ab"]
-    (run,) = shell.server.backlogs._by_run.values()
+    writer, reader = [await rig.node(name, 60) for name in "ab"]
+    (run,) = rig.server.backlogs._by_run.values()
     for key in "123456":
         reader.send(msg.KvMultiGet(keys=[key, *["k"] * COPIES], timeout_ms=60_000))
     await reader.beat()
@@ -137,15 +137,15 @@ async def test_a_reader_is_cut_only_if_its_answers_keep_too_many_old_values_aliv
         writer.send(msg.KvSet(key=key, value=VALUE if key == "k" else b""))
         await writer.until(msg.Done)
     if overwritten:
-        await until(lambda: len(shell.server._connections) == 1)
+        await until(lambda: len(rig.server._connections) == 1)
     else:
         for _ in range(6):
             await reader.until(msg.KvValues)
     assert run.pinned.used == 0
 
 
-async def test_reads_behind_a_commit_are_not_encoded_all_at_once(shell: Shell, disk: Mock) -> None:
-    node = await shell.node("a", 60)
+async def test_reads_behind_a_commit_are_not_encoded_all_at_once(rig: Rig, disk: Mock) -> None:
+    node = await rig.node("a", 60)
     node.send(msg.KvSet(key="k", value=VALUE))
     await node.until(msg.Done)
     disk.commit.side_effect = StorageError("no room", "io")
@@ -158,17 +158,15 @@ async def test_reads_behind_a_commit_are_not_encoded_all_at_once(shell: Shell, d
         await node.until(msg.KvValues)
 
 
-async def test_store_clients_wait_for_slow_readers_but_their_hellos_do_not(
-    shell: Shell,
-) -> None:
-    node = await shell.node("a", 60)
+async def test_store_clients_wait_for_slow_readers_but_their_hellos_do_not(rig: Rig) -> None:
+    node = await rig.node("a", 60)
     port = (await node.join_alone(worker_store="server")).store_port
-    clients = [await shell.connect(port=port) for _ in range(5)]
+    clients = [await rig.connect(port=port) for _ in range(5)]
     clients[0].writer.write(HELLO + set_(b"k", VALUE) + get(b"k") * COPIES)
-    (store,) = shell.server.tables.stores.values()
+    (store,) = rig.server.tables.stores.values()
     await until(lambda: len(store.keys) == 1)
     for client in clients[1:]:
         client.writer.write(HELLO + get(b"k") * COPIES)
     await until(lambda: sum(c.parser.greeted for c in store.clients.values()) == 5)
-    assert unsent(shell) < (COPIES + 2) * len(VALUE)
+    assert unsent(rig) < (COPIES + 2) * len(VALUE)
     await asyncio.gather(*(client.exchange(b"", blob(VALUE) * COPIES) for client in clients))

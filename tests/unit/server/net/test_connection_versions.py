@@ -18,7 +18,7 @@ from tests.nextversion import BOTH, CODEC_2, LATER, ONLY_1, ONLY_2, Nudge, Ping,
 from tests.unit.proto import golden
 from tests.unit.proto.golden import Example
 from tests.unit.server.net.conftest import Logged, Serve
-from tests.unit.server.net.peers import Peer, Shell, hello_of, join_of, prove
+from tests.unit.server.net.peers import Peer, Rig, hello_of, join_of, prove
 from tests.unit.server.net.waiting import until
 
 V1 = codec.CURRENT
@@ -30,16 +30,16 @@ ASKED = [e for e in golden.load() if e["op"] in msg.REQUESTS and e not in HELLOS
 
 
 @pytest.fixture
-async def shell(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> Shell:
+async def rig(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> Rig:
     nextversion.install(monkeypatch)
     return await serve()
 
 
-async def enter(shell: Shell, name: str) -> Peer:
+async def enter(rig: Rig, name: str) -> Peer:
     """Connect as one of the `CLIENTS`, and expect a welcome in its newest version."""
     side, agreed = CLIENTS[name]
     hello = hello_of(name, client=f"client {name}", protocol_max=side.protocol_max)
-    peer = await shell.connect(preamble(side.oldest.version) + side.oldest.encode(1_000, hello))
+    peer = await rig.connect(preamble(side.oldest.version) + side.oldest.encode(1_000, hello))
     peer.codec = agreed
     await peer.expect(msg.Welcome)
     return peer
@@ -50,8 +50,8 @@ async def enter(shell: Shell, name: str) -> Peer:
 
 async def heard(serve: Serve, *frozen: bytes, agreed: Codec = V1) -> list[list[Any]]:
     """Send version 1 frames and a heartbeat, and return the raw answers without their times."""
-    shell = await serve()
-    peer = await shell.connect()
+    rig = await serve()
+    peer = await rig.connect()
     end = agreed.encode(77_777, msg.Heartbeat())
     peer.writer.write(b"RDZV\x01\0\0\0" + b"".join(frozen) + end)
     got: list[list[Any]] = []
@@ -93,26 +93,22 @@ async def test_s34_frozen_hellos_of_version_1_are_answered_as_by_a_server_of_ver
     assert {answer[0] for answer in new} == {2 if newer else 1}
 
 
-async def test_t21_a_frame_of_another_version_is_refused_after_the_welcome(
-    shell: Shell,
-) -> None:
+async def test_t21_a_frame_of_another_version_is_refused_after_the_welcome(rig: Rig) -> None:
     """Its fields may mean something else in the agreed version."""
-    peer = await enter(shell, "both")
+    peer = await enter(rig, "both")
     peer.writer.write(V1.encode(1, join_of(1)))
     refusal = await peer.until(msg.Error)
     assert refusal.code == ErrorCode.MALFORMED
     assert refusal.message == "a frame of protocol version 1, where version 2 was agreed on"
-    assert "r" not in shell.server.tables.runs, "no node has joined"
+    assert "r" not in rig.server.tables.runs, "no node has joined"
     await peer.beat()
 
 
 # --- one server, clients of all kinds -------------------------------------------------------------
 
 
-async def test_s34_clients_of_both_versions_meet_in_one_run(
-    shell: Shell,
-) -> None:
-    peers = {name: await enter(shell, name) for name in CLIENTS}
+async def test_s34_clients_of_both_versions_meet_in_one_run(rig: Rig) -> None:
+    peers = {name: await enter(rig, name) for name in CLIENTS}
     for peer in peers.values():
         peer.send(join_of(3))
     worlds = {name: await peer.until(msg.Joined) for name, peer in peers.items()}
@@ -136,15 +132,15 @@ async def test_s34_clients_of_both_versions_meet_in_one_run(
 
     peers["old"].send(msg.Members(run="r"))
     page = await peers["old"].until(msg.MemberPage)
-    told = {row.name: (row.protocol, row.client) for row in page.members}
-    assert told == {
+    seen = {row.name: (row.protocol, row.client) for row in page.members}
+    assert seen == {
         "old": (1, "client old"), "both": (2, "client both"), "new": (2, "client new"),
     }  # fmt: skip
 
     # One push to all: each reads it in its own version.
     peers["old"].writer.close()
-    await until(lambda: len(shell.server.tables.connections) == 2)
-    shell.skip(1)  # the reconnect grace
+    await until(lambda: len(rig.server.tables.connections) == 2)
+    rig.skip(1)  # the reconnect grace
     for name in ("both", "new"):
         ended = (await peers[name].until(msg.ViewChanged)).view.ended
         assert ended is not None
@@ -153,23 +149,23 @@ async def test_s34_clients_of_both_versions_meet_in_one_run(
 
 @pytest.mark.parametrize("size", [1, JOINED_BYTES_MAX], ids=["joined", "shared"])
 async def test_s34_one_reply_to_many_requests_is_encoded_once_for_each_version(
-    shell: Shell, size: int
+    rig: Rig, size: int
 ) -> None:
-    peers = {name: await enter(shell, name) for name in CLIENTS}
+    peers = {name: await enter(rig, name) for name in CLIENTS}
     reply = msg.Released(round=1, payloads=[b"x" * size], against=[2])
-    to = [(conn, 7) for conn in shell.server.tables.connections]
+    to = [(conn, 7) for conn in rig.server.tables.connections]
     for order in (to, to[::-1]):  # one version's encoding must not affect the other
-        shell.server._execute([Release(tuple(order), reply)])
-        shell.server.pace.flush()
+        rig.server._execute([Release(tuple(order), reply)])
+        rig.server.pace.flush()
         assert await peers["old"].next() == reply
         for name in ("both", "new"):
             assert await peers[name].next() == msg.Released(round=1, payloads=[b"x" * size])
 
 
 async def test_s34_an_operation_of_version_2_is_unknown_on_a_connection_of_version_1(
-    shell: Shell,
+    rig: Rig,
 ) -> None:
-    peer = await enter(shell, "old")
+    peer = await enter(rig, "old")
     peer.writer.write(CODEC_2.encode(1, Ping(text="x")))
     error = await peer.expect(msg.Error)
     assert error.code == ErrorCode.UNSUPPORTED
@@ -181,16 +177,16 @@ async def test_s34_an_operation_of_version_2_is_unknown_on_a_connection_of_versi
 async def test_s34_the_status_shows_the_supported_versions(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for spoken, told in ((ONLY_1, (1, 0)), (BOTH, (2, 1)), (ONLY_2, (2, 0))):
+    for spoken, seen in ((ONLY_1, (1, 0)), (BOTH, (2, 1)), (ONLY_2, (2, 0))):
         nextversion.install(monkeypatch, spoken)
-        shell = await serve()
-        peer = await shell.connect(preamble(spoken.oldest.version))
+        rig = await serve()
+        peer = await rig.connect(preamble(spoken.oldest.version))
         peer.codec = spoken.oldest
         peer.send(msg.HelloAdmin())
         await peer.until(msg.Welcome)
         peer.send(msg.Status())
         status = await peer.until(msg.ServerStatus)
-        assert (status.protocol, status.protocol_min) == told
+        assert (status.protocol, status.protocol_min) == seen
 
 
 # --- no version in common -------------------------------------------------------------------------
@@ -214,23 +210,23 @@ async def test_s34_a_version_mismatch_is_refused_and_names_both_sides(
     logged: Logged,
 ) -> None:
     nextversion.install(monkeypatch, server)
-    shell = await serve()
-    peer = await shell.connect(preamble(client.oldest.version))
+    rig = await serve()
+    peer = await rig.connect(preamble(client.oldest.version))
     peer.codec = server.oldest
     hello = hello_of("a", client="me 1", protocol_max=client.protocol_max)
     peer.writer.write(client.oldest.encode(1, hello))
     goodbye = await peer.next()
     assert goodbye == msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text)
     assert await peer.body() is None
-    (said,) = logged["version_refused"]
-    assert said["reason"] == text
+    (line,) = logged["version_refused"]
+    assert line["reason"] == text
 
 
 @pytest.mark.parametrize("version", [0, 3, 255])
 async def test_a_preamble_of_a_version_that_is_not_spoken_is_refused_unread(
-    shell: Shell, version: int
+    rig: Rig, version: int
 ) -> None:
-    peer = await shell.connect(b"RDZV" + bytes((version, 0, 0, 0)))
+    peer = await rig.connect(b"RDZV" + bytes((version, 0, 0, 0)))
     goodbye = await peer.expect(msg.Goodbye)
     assert f"version {version}, this server versions 1 to 2" in goodbye.message
     assert await peer.body() is None
@@ -245,8 +241,8 @@ async def test_t21_s34_a_downgraded_hello_fails_the_proof(
 ) -> None:
     """An attacker removes `protocol_max`, so that both sides would use the older version."""
     nextversion.install(monkeypatch)
-    shell = await serve(gate=gate)
-    peer = await shell.connect()
+    rig = await serve(gate=gate)
+    peer = await rig.connect()
     sent, arrived = (
         V1.encode(1_000, hello_of("a", protocol_max=newest)) for newest in (2, 0 if touched else 2)
     )

@@ -15,7 +15,6 @@ from rdzv_server.net.pacing import (
     SERVING_S,
     SWEEP_S,
     UNREAD_SWEEPS,
-    Budget,
     ClosedConnections,
     Outbox,
     Pace,
@@ -88,33 +87,25 @@ def test_a_share_ends_with_its_last_connection(pace: Pace) -> None:
 
 
 def test_t14_a_session_waits_until_its_debt_is_paid() -> None:
-    budget = Budget(100.0)
-    budget.left -= BURST + RATE_PER_S / 10
-    assert budget.refill(100.0) == pytest.approx(0.1)
-    assert budget.refill(100.1) == pytest.approx(0.0, abs=1e-6)
+    bucket = TokenBucket(100.0)
+    bucket.left -= BURST + RATE_PER_S / 10
+    assert bucket.refill(100.0) == pytest.approx(0.1)
+    assert bucket.refill(100.1) == pytest.approx(0.0, abs=1e-6)
 
 
 def test_t14_a_session_below_its_rate_is_never_held_back() -> None:
-    budget, now = Budget(100.0), 100.0
+    bucket, now = TokenBucket(100.0), 100.0
     for _ in range(1000):
         now += 0.01
-        budget.left -= RATE_PER_S / 100
-        assert budget.left >= 0 or budget.refill(now) == 0
+        bucket.left -= RATE_PER_S / 100
+        assert bucket.left >= 0 or bucket.refill(now) == 0
 
 
 def test_t14_a_pause_gives_back_no_more_than_a_burst() -> None:
-    budget = Budget(100.0)
-    budget.left -= BURST + 1
-    budget.refill(10_000.0)
-    assert budget.left == BURST
-
-
-def test_a_rate_gives_a_burst_and_then_so_many_a_second() -> None:
-    rate = TokenBucket(2.0, 3, 100.0)
-    assert [rate.take(100.0) for _ in range(4)] == [True, True, True, False]
-    assert not rate.take(100.4)
-    assert rate.take(100.6)
-    assert [rate.take(200.0) for _ in range(4)] == [True, True, True, False]
+    bucket = TokenBucket(100.0)
+    bucket.left -= BURST + 1
+    bucket.refill(10_000.0)
+    assert bucket.left == BURST
 
 
 # --- output and closed connections --------------------------------------------------------------
@@ -187,21 +178,21 @@ def test_l10_large_answers_are_written_in_turns() -> None:
 
 def test_l10_closed_connections_are_reported_in_order_over_several_turns() -> None:
     loop = Loop()
-    told: list[str] = []
+    seen: list[str] = []
 
     def lose(reason: str) -> None:
         loop.time += LOSSES_S / 10
-        told.append(reason)
+        seen.append(reason)
 
     ends = ClosedConnections(loop.soon, lambda: loop.time)
     for number in range(25):
         ends.add(partial(lose, str(number)))
-    assert not told
+    assert not seen
     loop.turn()
-    assert len(told) in (10, 11)
+    assert len(seen) in (10, 11)
     while loop.ready:
         loop.turn()
-    assert told == [str(number) for number in range(25)]
+    assert seen == [str(number) for number in range(25)]
 
 
 # --- slow peers ---------------------------------------------------------------------------------

@@ -13,51 +13,51 @@ from rdzv_server.core.events import Effect, Release
 from rdzv_server.core.rules.sessions import SOCKET_POLL_S
 from rdzv_server.net.connection import Connection
 from tests.unit.server.net.conftest import Logged, Serve
-from tests.unit.server.net.peers import Shell, hello_of, join_of
+from tests.unit.server.net.peers import Rig, hello_of, join_of
 from tests.unit.server.net.waiting import until
 
 
 @pytest.fixture
-async def shell(serve: Serve) -> Shell:
+async def rig(serve: Serve) -> Rig:
     return await serve()
 
 
-async def test_two_nodes_meet_over_sockets(shell: Shell) -> None:
-    a, b = await shell.node("a"), await shell.node("b")
+async def test_two_nodes_meet_over_sockets(rig: Rig) -> None:
+    a, b = await rig.node("a"), await rig.node("b")
     for peer in (a, b):
         peer.send(join_of(2))
-    told = [await peer.until(msg.Joined) for peer in (a, b)]
-    assert [t.group_rank for t in told] == [0, 1]
+    seen = [await peer.until(msg.Joined) for peer in (a, b)]
+    assert [t.group_rank for t in seen] == [0, 1]
 
 
-async def test_input_may_come_one_byte_at_a_time(shell: Shell) -> None:
-    peer = await shell.connect()
+async def test_input_may_come_one_byte_at_a_time(rig: Rig) -> None:
+    peer = await rig.connect()
     await peer.trickle(PREAMBLE + codec.encode(1, hello_of("a")) + codec.encode(2, msg.Heartbeat()))
     await peer.until(msg.Welcome)
     await peer.until(msg.Alive)
 
 
-async def test_all_frames_of_one_read_are_answered_in_order(shell: Shell) -> None:
-    peer = await shell.node("a")
+async def test_all_frames_of_one_read_are_answered_in_order(rig: Rig) -> None:
+    peer = await rig.node("a")
     for _ in range(100):
         peer.send(msg.Heartbeat())
     for _ in range(100):
         await peer.expect(msg.Alive)
 
 
-async def test_one_reply_goes_to_many_requests(shell: Shell) -> None:
+async def test_one_reply_goes_to_many_requests(rig: Rig) -> None:
     """Each gets it under its own request id. A closed connection is skipped."""
-    peers = [await shell.node(name) for name in "abc"]
-    waiting = list(shell.server.tables.sessions.values())
-    shell.server.tables.release(
+    peers = [await rig.node(name) for name in "abc"]
+    waiting = list(rig.server.tables.sessions.values())
+    rig.server.tables.release(
         [(waiting[0], 7), (waiting[1], 70_000), (waiting[2], 3), (waiting[1], 8)],
         msg.KvNumber(value=5),
         keep=True,
     )
     to_a_ghost = Release(((999, 1),), msg.Done())
-    shell.server._execute([to_a_ghost, *shell.server.tables.effects])
-    shell.server.tables.effects.clear()
-    shell.server.pace.flush()
+    rig.server._execute([to_a_ghost, *rig.server.tables.effects])
+    rig.server.tables.effects.clear()
+    rig.server.pace.flush()
     for peer, ids in zip(peers, ([7], [70_000, 8], [3]), strict=True):
         for request_id in ids:
             assert await peer.next_frame() == (request_id, msg.KvNumber(value=5))
@@ -74,23 +74,23 @@ async def test_one_reply_goes_to_many_requests(shell: Shell) -> None:
     ],
 )
 async def test_a_foreign_protocol_is_closed_with_one_line_in_the_log(
-    shell: Shell, logged: Logged, opening: bytes, words: str
+    rig: Rig, logged: Logged, opening: bytes, words: str
 ) -> None:
     for _ in range(20):
-        peer = await shell.connect(opening)
+        peer = await rig.connect(opening)
         await peer.dropped()
-    said = logged["foreign_protocol"]
-    assert 1 <= len(said) <= 3, "at most one line a second"
-    assert words in str(said[0]["reason"])
+    lines = logged["foreign_protocol"]
+    assert 1 <= len(lines) <= 3, "at most one line a second"
+    assert words in str(lines[0]["reason"])
 
 
-async def test_a_browser_gets_an_explanation(shell: Shell) -> None:
-    peer = await shell.connect(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+async def test_a_browser_gets_an_explanation(rig: Rig) -> None:
+    peer = await rig.connect(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
     assert b"rdzv rendezvous port" in await peer.rest()
 
 
-async def test_b43c_a_version_mismatch_names_both_versions(shell: Shell) -> None:
-    peer = await shell.connect(b"RDZV" + bytes((PROTOCOL_VERSION + 1, 0, 0, 0)))
+async def test_b43c_a_version_mismatch_names_both_versions(rig: Rig) -> None:
+    peer = await rig.connect(b"RDZV" + bytes((PROTOCOL_VERSION + 1, 0, 0, 0)))
     goodbye = await peer.until(msg.Goodbye)
     assert goodbye.code == ErrorCode.UNSUPPORTED
     assert f"version {PROTOCOL_VERSION + 1}" in goodbye.message
@@ -99,16 +99,16 @@ async def test_b43c_a_version_mismatch_names_both_versions(shell: Shell) -> None
 
 
 async def test_a_connection_without_preamble_is_closed(serve: Serve) -> None:
-    shell = await serve(hello_timeout_s=0.1)
-    idle, half = await shell.connect(), await shell.connect(b"RDZ")
+    rig = await serve(hello_timeout_s=0.1)
+    idle, half = await rig.connect(), await rig.connect(b"RDZ")
     for peer in (idle, half):
         await peer.dropped()
 
 
 @pytest.mark.parametrize("greeted", [False, True])
-async def test_an_oversized_frame_ends_only_its_own_connection(shell: Shell, greeted: bool) -> None:
-    other = await shell.node("other")
-    peer = await shell.connect()
+async def test_an_oversized_frame_ends_only_its_own_connection(rig: Rig, greeted: bool) -> None:
+    other = await rig.node("other")
+    peer = await rig.connect()
     if greeted:
         await peer.hello()
     else:
@@ -121,10 +121,8 @@ async def test_an_oversized_frame_ends_only_its_own_connection(shell: Shell, gre
     await other.beat()
 
 
-async def test_a_large_request_without_values_is_refused_and_the_connection_stays(
-    shell: Shell,
-) -> None:
-    peer = await shell.node("a")
+async def test_a_large_request_without_values_is_refused_and_the_connection_stays(rig: Rig) -> None:
+    peer = await rig.node("a")
     body = msgspec.msgpack.encode((1, 99, "leave", {"kind": "failed", "padding": bytes(100_000)}))
     peer.writer.write(len(body).to_bytes(4, "big") + body)
     error = await peer.until(msg.Error)
@@ -132,8 +130,8 @@ async def test_a_large_request_without_values_is_refused_and_the_connection_stay
     await peer.beat()
 
 
-async def test_values_of_a_megabyte_pass(shell: Shell) -> None:
-    peer = await shell.node("a")
+async def test_values_of_a_megabyte_pass(rig: Rig) -> None:
+    peer = await rig.node("a")
     joined = await peer.join_alone()
     await peer.ask(
         msg.KvSet(fence=joined.fence, key="k", value=b"x" * limits.VALUE_BYTES_MAX), msg.Done
@@ -149,17 +147,17 @@ async def test_values_of_a_megabyte_pass(shell: Shell) -> None:
     ],
 )
 async def test_a_bad_request_gets_an_addressed_error_and_the_connection_stays(
-    shell: Shell, body: bytes, code: ErrorCode
+    rig: Rig, body: bytes, code: ErrorCode
 ) -> None:
-    peer = await shell.node("a")
+    peer = await rig.node("a")
     peer.writer.write(len(body).to_bytes(4, "big") + body)
     error = await peer.expect(msg.Error)
     assert error.code == code
     await peer.beat()
 
 
-async def test_rubbish_instead_of_a_frame_ends_the_connection_with_a_reason(shell: Shell) -> None:
-    peer = await shell.node("a")
+async def test_rubbish_instead_of_a_frame_ends_the_connection_with_a_reason(rig: Rig) -> None:
+    peer = await rig.node("a")
     peer.writer.write(b"\x00\x00\x00\x05rubbi")
     goodbye = await peer.until(msg.Goodbye)
     assert goodbye.code == ErrorCode.MALFORMED
@@ -167,10 +165,10 @@ async def test_rubbish_instead_of_a_frame_ends_the_connection_with_a_reason(shel
 
 
 async def test_a_reader_that_falls_behind_is_cut(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, logged: Logged
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, logged: Logged
 ) -> None:
     monkeypatch.setattr(Connection, "write_bytes_max", 1 << 20)
-    slow = await shell.node("slow")
+    slow = await rig.node("slow")
     joined = await slow.join_alone()
     value = b"x" * limits.VALUE_BYTES_MAX
     slow.send(msg.KvSet(fence=joined.fence, key="k", value=value))
@@ -179,26 +177,24 @@ async def test_a_reader_that_falls_behind_is_cut(
     for _ in range(60):  # far more than the kernel's buffers of both ends
         slow.send(msg.KvGet(fence=joined.fence, key="k"))
     await until(lambda: logged["slow_reader"])
-    other = await shell.node("other")
+    other = await rig.node("other")
     await other.beat()
 
 
-async def test_a_closed_connection_is_seen_while_its_join_waits(
-    shell: Shell, logged: Logged
-) -> None:
-    peer = await shell.node("a")
+async def test_a_closed_connection_is_seen_while_its_join_waits(rig: Rig, logged: Logged) -> None:
+    peer = await rig.node("a")
     peer.send(join_of(2))
     await until(lambda: logged["node_joined"])
     peer.writer.close()
-    await until(lambda: not shell.server.tables.connections)
-    shell.skip(1)  # the reconnect grace
+    await until(lambda: not rig.server.tables.connections)
+    rig.skip(1)  # the reconnect grace
     await until(lambda: logged["node_lost"])
 
 
 @pytest.mark.slow
-async def test_s32_a_blocked_loop_costs_nobody_its_lease(shell: Shell, logged: Logged) -> None:
+async def test_s32_a_blocked_loop_costs_nobody_its_lease(rig: Rig, logged: Logged) -> None:
     """The timer may fire before the heartbeats in the sockets are read."""
-    peers = [await shell.node(f"n{i}", lease_s=0.4) for i in range(20)]
+    peers = [await rig.node(f"n{i}", lease_s=0.4) for i in range(20)]
     for peer in peers:
         peer.send(join_of(20))
     for peer in peers:
@@ -215,27 +211,27 @@ async def test_s32_a_blocked_loop_costs_nobody_its_lease(shell: Shell, logged: L
 
 
 async def test_s33_the_clock_is_read_again_after_a_stop_in_mid_turn(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The stop is too short to count as a stall, but nearly as long as the shortest lease."""
     now = time.monotonic()
     readings = iter([now, now + 0.005, now + 0.155])
     heard = []
     with monkeypatch.context() as patch:
-        patch.setattr(shell.server.pace, "now", lambda: next(readings))
+        patch.setattr(rig.server.pace, "now", lambda: next(readings))
         for _ in range(3):  # three connections that are read in one turn of the loop
-            shell.server.pace.begin()
-            heard.append(shell.server.tables.t)
+            rig.server.pace.begin()
+            heard.append(rig.server.tables.t)
     assert heard[1] == heard[0]
     assert heard[2] == pytest.approx(heard[0] + 0.155)
 
 
 async def test_s33_sockets_are_polled_between_the_two_phases_of_an_expiry(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a slow first phase the second is due at once. uvloop would run it before any read."""
-    peer = await shell.node("a")
-    core = shell.server.core
+    peer = await rig.node("a")
+    core = rig.server.core
     (session,) = core.tables.sessions.values()
     session.heard_at -= 60.0
     core.tables.deadlines.set(("session", session.id, 0), core.tables.t)
@@ -256,10 +252,10 @@ async def test_s33_sockets_are_polled_between_the_two_phases_of_an_expiry(
     assert core.tables.sessions
 
 
-async def test_shutting_down_says_goodbye_and_ends_by_itself(shell: Shell) -> None:
-    peers = [await shell.node(f"n{i}") for i in range(3)]
+async def test_shutting_down_says_goodbye_and_ends_by_itself(rig: Rig) -> None:
+    peers = [await rig.node(f"n{i}") for i in range(3)]
     began = time.monotonic()
-    await shell.server.shut_down()
+    await rig.server.shut_down()
     assert time.monotonic() - began < 5
     for peer in peers:
         goodbye = await peer.until(msg.Goodbye)
@@ -267,20 +263,18 @@ async def test_shutting_down_says_goodbye_and_ends_by_itself(shell: Shell) -> No
         assert goodbye.retry_after_ms > 0
 
 
-async def test_s30_a_deposed_server_drops_all_clients_without_an_answer(
-    shell: Shell,
-) -> None:
-    peer, silent = await shell.node("a"), await shell.connect()
-    shell.server._lead.until = 0.0
+async def test_s30_a_deposed_server_drops_all_clients_without_an_answer(rig: Rig) -> None:
+    peer, silent = await rig.node("a"), await rig.connect()
+    rig.server._lead.until = 0.0
     peer.send(msg.Heartbeat())
     for each in (peer, silent):
         await each.dropped()
-    assert shell.server._lead.over.is_set()
-    assert shell.server._lead.why == "its lease was not renewed in time"
+    assert rig.server._lead.over.is_set()
+    assert rig.server._lead.why == "its lease was not renewed in time"
 
 
-async def test_s30_a_lead_that_ran_out_is_noticed_without_any_input(shell: Shell) -> None:
-    peer = await shell.node("a")
-    shell.server._lead.until = 0.0
+async def test_s30_a_lead_that_ran_out_is_noticed_without_any_input(rig: Rig) -> None:
+    peer = await rig.node("a")
+    rig.server._lead.until = 0.0
     await peer.dropped()
-    assert not shell.server._connections
+    assert not rig.server._connections

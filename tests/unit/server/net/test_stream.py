@@ -21,7 +21,7 @@ from rdzv_server.net.pacing import (
     SWEEP_S,
     UNREAD_BYTES_MAX,
     UNREAD_SWEEPS,
-    Budget,
+    TokenBucket,
 )
 from rdzv_server.net.stream import FrameStream, Stream
 from tests.unit.server.net.conftest import Contexts
@@ -162,7 +162,7 @@ class Taker(FrameStream):
         return self.transport.reading
 
     def greeted_in(self, run: str) -> "Taker":
-        self._budget = Budget(self._pace.now())
+        self._bucket = TokenBucket(self._pace.now())
         self.share = self._pace.share(run)
         return self
 

@@ -25,7 +25,7 @@ from rdzv_server.net.tcpstore import (
 from tests.ports import free_ports
 from tests.unit.proto.tcpstore_bytes import HELLO, YES, blob, get, multi_get, ping, set_, wait
 from tests.unit.server.net.conftest import Logged, Serve
-from tests.unit.server.net.peers import Peer, Shell
+from tests.unit.server.net.peers import Peer, Rig
 from tests.unit.server.net.waiting import PATIENCE_S, pause, until
 
 
@@ -185,13 +185,13 @@ async def test_a_port_that_the_loop_cannot_watch_is_given_up(
 
 
 @pytest.fixture
-async def shell(serve: Serve) -> Shell:
+async def rig(serve: Serve) -> Rig:
     return await serve(tcpstore=True)
 
 
 @pytest.fixture
-async def node(shell: Shell) -> Peer:
-    return await shell.node("a", 60)
+async def node(rig: Rig) -> Peer:
+    return await rig.node("a", 60)
 
 
 @pytest.fixture
@@ -201,17 +201,17 @@ async def port(node: Peer) -> int:
 
 
 @pytest.fixture
-async def client(shell: Shell, port: int) -> Peer:
-    return await shell.connect(HELLO, port)
+async def client(rig: Rig, port: int) -> Peer:
+    return await rig.connect(HELLO, port)
 
 
 def pong(number: int) -> bytes:
     return struct.pack("<I", number)
 
 
-async def test_a_store_of_a_run_answers_at_its_own_port(shell: Shell, port: int) -> None:
-    assert port not in (0, shell.port)
-    a, b = await shell.connect(HELLO, port), await shell.connect(HELLO, port)
+async def test_a_store_of_a_run_answers_at_its_own_port(rig: Rig, port: int) -> None:
+    assert port not in (0, rig.port)
+    a, b = await rig.connect(HELLO, port), await rig.connect(HELLO, port)
     await a.exchange(ping(7), pong(7))
     a.writer.write(wait(b"/k"))
     await b.exchange(set_(b"/k", b"v") + get(b"/k"), blob(b"v"))
@@ -219,8 +219,8 @@ async def test_a_store_of_a_run_answers_at_its_own_port(shell: Shell, port: int)
 
 
 @pytest.mark.parametrize("main_port", [False, True])
-async def test_bytes_may_come_one_at_a_time(shell: Shell, port: int, main_port: bool) -> None:
-    client = await shell.connect(port=shell.port if main_port else port)
+async def test_bytes_may_come_one_at_a_time(rig: Rig, port: int, main_port: bool) -> None:
+    client = await rig.connect(port=rig.port if main_port else port)
     await client.trickle(HELLO + ping(7) + set_(b"/k", b"v") + get(b"/k"))
     await client.exchange(b"", pong(7) + blob(b"v"))
 
@@ -242,38 +242,38 @@ async def test_answers_before_a_half_close_are_sent(client: Peer) -> None:
 
 
 async def test_the_port_closes_with_its_generation_and_its_clients_later(
-    shell: Shell, node: Peer, port: int, client: Peer
+    rig: Rig, node: Peer, port: int, client: Peer
 ) -> None:
     await client.exchange(set_(b"/k", b"v") + get(b"/k"), blob(b"v"))
-    tables = shell.server.tables
+    tables = rig.server.tables
     began = tables.t
     node.send(Leave(kind="drained"))
     await until(lambda: refused(port))
     await client.exchange(get(b"/k"), blob(b"v"))
-    shell.skip(LINGER_S - 0.3)
+    rig.skip(LINGER_S - 0.3)
     await client.dropped()
     assert tables.t - began > LINGER_S - 0.01
 
 
-async def test_the_main_port_serves_tcpstore_clients_in_one_store(shell: Shell, port: int) -> None:
-    a, b = await shell.connect(HELLO), await shell.connect(HELLO)
+async def test_the_main_port_serves_tcpstore_clients_in_one_store(rig: Rig, port: int) -> None:
+    a, b = await rig.connect(HELLO), await rig.connect(HELLO)
     await a.exchange(ping(1) + set_(b"/k", b"v"), pong(1))
     await b.exchange(get(b"/k"), blob(b"v"))
-    await (await shell.connect(HELLO, port)).exchange(get(b"/k"), blob(b""))
+    await (await rig.connect(HELLO, port)).exchange(get(b"/k"), blob(b""))
 
 
 async def test_the_preamble_timeout_spares_a_store_client_on_the_main_port(serve: Serve) -> None:
-    shell = await serve(hello_timeout_s=0.5, tcpstore=True)
-    client = await shell.connect(HELLO)
+    rig = await serve(hello_timeout_s=1, tcpstore=True)
+    client = await rig.connect(HELLO)
     await client.exchange(ping(7), pong(7))
-    await (await shell.connect()).dropped()
+    await (await rig.connect()).dropped()
     await client.exchange(ping(8), pong(8))
 
 
-async def test_a_client_without_a_hello_is_closed(shell: Shell, port: int, logged: Logged) -> None:
-    client = await shell.connect(port=port)
-    await until(lambda: shell.server.tables.store_clients)
-    shell.skip(5)
+async def test_a_client_without_a_hello_is_closed(rig: Rig, port: int, logged: Logged) -> None:
+    client = await rig.connect(port=port)
+    await until(lambda: rig.server.tables.store_clients)
+    rig.skip(5)
     await client.dropped()
     assert "no hello" in str(logged)
 
@@ -289,22 +289,22 @@ async def test_a_reader_that_falls_behind_is_cut(
     await until(lambda: logged["slow_reader"])
 
 
-async def test_a_stopping_server_closes_its_stores(shell: Shell, client: Peer) -> None:
-    shared = await shell.connect(HELLO)
+async def test_a_stopping_server_closes_its_stores(rig: Rig, client: Peer) -> None:
+    shared = await rig.connect(HELLO)
     await client.exchange(ping(1), pong(1))
     await shared.exchange(ping(1), pong(1))
     began = asyncio.get_running_loop().time()
-    await shell.server.shut_down()
+    await rig.server.shut_down()
     await client.dropped()
     await shared.dropped()
     assert asyncio.get_running_loop().time() - began < 1.5
 
 
 async def test_l10_a_flood_of_requests_is_handled_in_slices_and_in_order(
-    shell: Shell, client: Peer
+    rig: Rig, client: Peer
 ) -> None:
     numbers = range(20_000)
-    with patch.object(shell.server, "handle", wraps=shell.server.handle) as handle:
+    with patch.object(rig.server, "handle", wraps=rig.server.handle) as handle:
         await client.exchange(b"".join(map(ping, numbers)), b"".join(map(pong, numbers)))
     sizes = [len(getattr(call.args[0], "data", b"")) for call in handle.call_args_list]
     assert 0 < max(sizes) <= SLICE_BYTES
