@@ -37,6 +37,7 @@ def finish(cluster: Cluster, demo: Process, code: int, timeout_s: float) -> str:
     return demo.log
 
 
+@pytest.mark.alone  # The demo has a deadline of its own.
 @pytest.mark.timeout(240)
 def test_the_demo_loses_a_node_goes_on_and_finishes(cluster: Cluster) -> None:
     output = finish(cluster, start(cluster), 0, 180)
