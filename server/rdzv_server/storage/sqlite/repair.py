@@ -214,7 +214,12 @@ def _fill_gaps(found: _Salvage, path: str, acked: Acked | None) -> str:
         found.records = {k: v for k, v in found.records.items() if found.numbers[k] > meta.number}
         found.meta = meta
     else:
-        records = {key: value for key, value in records.items() if found.may_exist(key)}
+        absent = {key for key in records if not found.may_exist(key)}
+        known = found.records.keys() | found.damaged | (records.keys() - absent)
+        # Absent keys were normally deleted after the snapshot. But a bad page can also hide rows
+        # without an error. Restore them if the row count suggests that most of them are hidden.
+        if 2 * ((found.meta or meta).rows - len(known)) <= len(absent):
+            records = {key: value for key, value in records.items() if key not in absent}
         if found.meta is None and not found.records:
             found.meta = meta
     restored = _counts(_kinds(records.keys() - found.records.keys()))

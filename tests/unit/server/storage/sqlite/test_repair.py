@@ -238,6 +238,16 @@ def test_the_snapshot_replaces_a_destroyed_file(
     assert held(copy) == MANY
 
 
+def test_the_snapshot_restores_rows_that_vanish_without_an_error(
+    store: sqlite.SqliteStore, tmp_path: Path
+) -> None:
+    store.close()
+    with closing(sqlite3.connect(tmp_path / NAME, isolation_level=None)) as other:
+        other.execute("DELETE FROM records WHERE key > ?", (min(MANY),))
+    assert repaired(tmp_path).missing == 0
+    assert held(tmp_path) == MANY
+
+
 def test_the_log_of_an_emptied_database_is_saved(store: sqlite.SqliteStore, tmp_path: Path) -> None:
     copy = crashed(tmp_path, tmp_path / "copy")
     (copy / NAME).write_bytes(b"")
