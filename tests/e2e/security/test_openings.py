@@ -203,6 +203,7 @@ def test_unfinished_hellos_do_not_keep_honest_clients_out(cluster: Cluster, kind
         flood = cluster.start(
             "floods:drips", port=server.port, count=count, opening=opening, data=data.hex()
         )
+        flood.wait_for("connected")  # The honest client must be last in the queue.
         until(lambda: descriptors(server) > open_before + 200, 10, "it holds many of them")
         most = descriptors(server)
         began = time.monotonic()

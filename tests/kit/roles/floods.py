@@ -105,6 +105,7 @@ def gathers(port: int, sessions: int, size: int, seconds: float) -> None:
 def drips(port: int, count: int, opening: str, data: str) -> None:
     """Open connections that send `opening` at once and then `data` at two bytes a second."""
     peers = [Peer((HOST, port)) for _ in range(count)]
+    report("connected")
     for chunk in (bytes.fromhex(opening), *(bytes([byte]) for byte in bytes.fromhex(data))):
         for peer in peers:
             peer.send(chunk)
