@@ -78,7 +78,7 @@ def test_a_password_is_the_file_without_its_last_line_end(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(
     ("content", "why"),
-    [(b"", "is empty"), (b"\n", "is empty"), (b"x" * 5000, "too long"), (b"\xff", "no text")],
+    [(b"", "is empty"), (b"\n", "is empty"), (b"x" * 5000, "too long"), (b"\xff", "not text")],
 )
 def test_an_invalid_password_file_is_named(tmp_path: Path, content: bytes, why: str) -> None:
     path = tmp_path / "password"
