@@ -105,6 +105,6 @@ def _read_token(path: str, link: str, fence: str) -> bytes:
         ) from None
     if there != fence:
         raise GenerationEnded(
-            f"this worker belongs to generation {fence}, its agent is at {there or 'none'}"
+            f"this worker belongs to generation {fence}, but its agent is at {there or 'none'}"
         )
     return bytes.fromhex(token)

@@ -1,7 +1,7 @@
 """Tokens, and how both sides of a connection prove that they know one without sending it.
 
-A *master token* is made once for a server (`rdzv token new`); tokens with fewer rights derive from it
-(HKDF, RFC 5869), so the server needs no list of them. A token is written as one line:
+A *master token* is created once for a server (`rdzv token new`). Tokens with fewer rights derive
+from it (HKDF, RFC 5869), so the server needs no list of them. A token is written as one line:
 
     rdzv1:<key id>:<scope>:<run or *>:<secret>
 
@@ -15,12 +15,13 @@ Opening a connection takes one more round trip than without a token:
                                    <-     welcome(..., proof)
     verifies the server's proof
 
-Each proof is an HMAC-SHA256 under the token's secret over the same transcript and the prover's side, so
-neither can be sent back as the other. The transcript holds the hello *as it was sent*, and with that
-the protocol version, the role, run and node id, and on TLS the server's certificate, which ties the
-proof to this very end of the connection (RFC 5929 `tls-server-end-point`; Python offers no exporter).
-The server proves nothing to a client that has not proved itself first. If it refuses the hello of a
-client that has, the `error` or `goodbye` carries its proof. A client ignores a refusal without one.
+Each proof is an HMAC-SHA256 under the token's secret over the same transcript and the prover's
+side, so neither can be sent back as the other. The transcript contains the exact bytes of the
+hello, so it covers the protocol version, role, run and node id. With TLS it also contains the
+server's certificate, which binds the proof to this server (RFC 5929 `tls-server-end-point`, because
+Python offers no exporter). The server proves nothing to a client that has not proved itself first.
+If it refuses the hello of a client that has, the `error` or `goodbye` carries its proof. A client
+ignores a refusal without one.
 """
 
 import base64
@@ -129,7 +130,7 @@ class Token:
 
 
 def parse(text: str) -> Token:
-    """Parse a token, or raise a ValueError. The error never quotes the text, which may be secret."""
+    """Parse a token, or raise ValueError. The error never quotes the text, which may be secret."""
     parts = text.split(":")
     if len(parts) != 5 or parts[0] != _PREFIX or not _KEY_ID.fullmatch(parts[1]):
         raise ValueError("that is not an rdzv token (`rdzv token new` makes one)")

@@ -211,7 +211,10 @@ class Codec:
         return request_id, message if up is None else up(message)
 
     def _wrong_version(self, envelope: Any) -> MalformedError:
-        text = f"a frame of protocol version {envelope.version}, where version {self.version} was agreed on"
+        text = (
+            f"a frame of protocol version {envelope.version}, "
+            f"where version {self.version} was agreed on"
+        )
         return MalformedError(text, envelope.request_id)
 
 
@@ -278,7 +281,7 @@ class SupportedVersions:
     def __init__(self, codecs: Sequence[Codec]) -> None:
         numbers = [one.version for one in codecs]
         if not numbers or numbers != list(range(numbers[0], numbers[0] + len(numbers))):
-            raise ValueError(f"supported versions must follow each other: {numbers}")
+            raise ValueError(f"supported versions must be consecutive: {numbers}")
         self.oldest, self.newest = codecs[0], codecs[-1]
         self._by_number = dict(zip(numbers, codecs, strict=True))
 

@@ -122,9 +122,9 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.SESSION_LOST,
             False,
             Retry.REJOIN,
-            "The session is over: the node was silent for its whole lease, or its connection was "
+            "The session has ended: the node was silent for its whole lease, or its connection was "
             "gone for longer than the reconnect grace.",
-            "Join again; the client library does so by itself.",
+            "Join again; the client library does so automatically.",
             _STATE,
         ),
         ErrorInfo(
@@ -139,7 +139,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.FENCED,
             False,
             Retry.NO,
-            "A newer process took over this node id; this one may never act for it again.",
+            "A newer process took over this node id; this one can no longer use it.",
             "Stop this process, or give the two processes different node ids.",
             _STATE,
         ),
@@ -172,7 +172,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             True,
             Retry.LATER,
             "The server is shutting down. Requests of open sessions wait for the next server.",
-            "Reconnect after the time given; the client library does so by itself.",
+            "Reconnect after the time given; the client library does so automatically.",
             _CONNECTION,
         ),
         ErrorInfo(
@@ -190,23 +190,25 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             "One side could not authenticate. A token or certificate is missing, wrong, "
             "expired or not valid for this run or node, or the server does not know the token.",
             "Give the client the server's token (--token-file, RDZV_TOKEN_FILE, "
-            "--rdzv-conf=token_file=FILE), and a certificate for its node id where TLS asks for one.",
+            "--rdzv-conf=token_file=FILE), and a certificate for its node id if the "
+            "server requires one.",
             _CONNECTION,
         ),
         ErrorInfo(
             _C.UNKNOWN_EPOCH,
             False,
             Retry.REJOIN,
-            "The server restarted without its state, so all earlier sessions and generations ended.",
-            "Join again; the client library does so by itself.",
+            "The server restarted without its state, so all earlier sessions and "
+            "generations ended.",
+            "Join again; the client library does so automatically.",
             _STATE,
         ),
         ErrorInfo(
             _C.POLICY_MISMATCH,
             True,
             Retry.NO,
-            "The join disagrees with the settings of the run's first node (min, max, node unit, worker "
-            "store), or another launch uses the run id.",
+            "The join disagrees with the settings of the run's first node (min, max, node unit, "
+            "worker store), or another launch uses the run id.",
             "Start all nodes of a run with the same --nnodes and --rdzv-conf.",
             _STATE,
         ),
@@ -279,7 +281,8 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.BARRIER_TIMEOUT,
             True,
             Retry.LATER,
-            "A barrier round timed out. Every member gets this error, which names the missing ones.",
+            "A barrier round timed out. Every member gets this error, which names "
+            "the missing ones.",
             "Look at the members that are named; the next call begins a new round.",
             _TIMEOUT,
         ),
@@ -289,7 +292,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             Retry.LATER,
             "A barrier round can no longer complete, because a member was lost or has "
             "finished. Every member gets this error.",
-            "Leave out the member that is named, or wait for the generation's end and join again.",
+            "Leave out the member that is named, or wait for the generation to end and join again.",
             _STATE,
         ),
         ErrorInfo(
@@ -313,9 +316,9 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.ID_MISMATCH,
             True,
             Retry.NO,
-            "The ranks of a communicator disagree on its size, its number of ids or its minter. NCCL "
-            "itself would hang.",
-            "Ask with the same arguments on all ranks.",
+            "The ranks of a communicator disagree on its size, its number of ids or its minter. "
+            "NCCL itself would hang.",
+            "Pass the same arguments on all ranks.",
             _STATE,
         ),
         ErrorInfo(
@@ -340,7 +343,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             True,
             Retry.LATER,
             "The rank chosen to mint a unique id was lost before it did so.",
-            "Wait for the generation's end and join again; the new one has ids of its own.",
+            "Wait for the generation to end and join again; the new one has its own ids.",
             _STATE,
         ),
         ErrorInfo(
@@ -348,7 +351,8 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             True,
             Retry.LATER,
             "The rank chosen to mint a unique id failed to do so.",
-            "Fix the library or interface that the message names, then ask again for a new attempt.",
+            "Fix the library or interface that the message names, then ask again "
+            "for a new attempt.",
             _STATE,
         ),
         ErrorInfo(
@@ -364,8 +368,8 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.ID_TIMEOUT,
             True,
             Retry.LATER,
-            "Not all ranks of a communicator asked for its id, or not all got ready, in time; the "
-            "message lists them.",
+            "Some ranks of a communicator did not ask for its id or become ready in time. "
+            "The message lists them.",
             "Look at the ranks that are named.",
             _TIMEOUT,
         ),
@@ -392,7 +396,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             Retry.LATER,
             "The server has as many connections as its limit of open files allows.",
             "Raise the limit of open files of rdzv-server (`ulimit -n`, LimitNOFILE); the client "
-            "library tries again by itself.",
+            "library retries automatically.",
             _CONNECTION,
         ),
         ErrorInfo(
@@ -408,7 +412,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             True,
             Retry.LATER,
             "This server is a standby. Another server is the leader, or there is none yet.",
-            "The client library finds the leader by itself. If there is none for a long time, "
+            "The client library finds the leader automatically. If there is none for a long time, "
             "check etcd and the servers' logs.",
             _CONNECTION,
         ),

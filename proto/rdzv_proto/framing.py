@@ -129,7 +129,7 @@ class FrameBuffer:
                 self.feed(data[start:])
 
     def pop(self) -> bytes | None:
-        """Return the next complete body, if any. Raises FrameTooLargeError on an oversized prefix."""
+        """Return the next complete body, if any. Raise FrameTooLargeError if it is too long."""
         start = self._start
         body = start + LENGTH_BYTES
         available = len(self._buffer)

@@ -16,7 +16,7 @@ VALUE_BYTES_MAX = 1 << 20
 """A KV value. Rendezvous values are addresses and small tables; checkpoints do not belong here."""
 
 KEYS_PER_REQUEST_MAX = 16_384
-"""Keys in one multi-get, multi-set or wait: torch asks for one key per node in its rank exchange."""
+"""Keys in one multi-get, multi-set or wait. torch's rank exchange asks for one key per node."""
 
 EXPECTED_NODES_MAX = 4_096
 """Names in `expected_nodes`. At full length they fill half of a frame."""
@@ -55,7 +55,7 @@ PAGE_BYTES_MAX = 1 << 20
 """Values in one page of a key list, so that listing large values cannot hold up the loop."""
 
 RANKS_MAX = 1_000_000
-"""Workers of one run, and ranks of one communicator: a hundred for each node of the largest world."""
+"""Workers of one run, and ranks of one communicator: 100 for each node of the largest world."""
 
 BARRIER_NAMES_MAX = 1_024
 """Barrier names that one generation (or run) remembers. Idle names are evicted, so that names with
@@ -66,7 +66,7 @@ BARRIER_ROUNDS_KEPT = 8
 """Results of one barrier that are kept for members who arrive late."""
 
 BARRIER_PAYLOADS_BYTES_MAX = 4 * 1024 * 1024
-"""All payloads of one barrier round. Every member gets them, so the server sends N times as much."""
+"""All payloads of one barrier round. The server sends a copy of them to every member."""
 
 NCCL_ID_BYTES = 128
 """`sizeof(ncclUniqueId)`, the same in every release and in RCCL."""
@@ -75,7 +75,7 @@ NCCL_IDS_MAX = 1_024
 """Unique ids of one communicator; torch uses one per 128 ranks."""
 
 NCCL_GROUPS_MAX = 4_096
-"""Communicators whose ids one generation brokers; a member of every group of a large job has dozens."""
+"""Communicators of one generation. Each rank of a large job belongs to dozens of them."""
 
 STORE_KEY_BYTES_MAX = 8 * 1024
 """A key of a TCPStore client: torch's own limit."""

@@ -46,10 +46,10 @@ ProtocolVersion = Annotated[int, Meta(ge=0, le=limits.PROTOCOL_VERSION_MAX)]
 
 
 class Fence(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False):
-    """Identifies a generation as `[epoch, generation]`. It never repeats; later ones are greater."""
+    """Identifies a generation as `[epoch, generation]`. Later ones always compare greater."""
 
     epoch: Count
-    """Grows at each server start that could not resume its state."""
+    """Grows after a restart if the server has lost its state or may have an old copy of it."""
     generation: Count
     """Grows with each generation of the run."""
 
@@ -119,11 +119,11 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: OptionalName = ""
     """The step within that job, if the scheduler has steps."""
     spare: bool = False
-    """The user says that this node is a spare of whatever runs under the run id."""
+    """The user declared this node a spare of the job that has this run id."""
     exclusive: bool = False
     """The user gave no run id, so the node may only meet nodes that run the same command."""
     folder: OptionalName = ""
-    """The working folder, which gives relative paths their meaning."""
+    """The working directory, which gives relative paths their meaning."""
     opaque: bool = False
     """The command has parts that cannot be compared, such as a function or a dictionary."""
 
@@ -133,7 +133,9 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     kind: OptionalName
     """`lost`, `failed`, `drained`, `rejoined`, `replaced`, `scale_up`, `closed`, `finished`,
-    `server_restarted`, and on the client side also `session_lost`, `fenced`, `disconnected`."""
+    `server_restarted`, and on the client side also `session_lost`, `fenced`, `disconnected` and
+    `superseded`.
+    """
     reason: Text
     """One sentence that names the node, the cause and the time."""
     node_id: OptionalName = ""
@@ -180,7 +182,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     run: Name
     phase: OptionalName
-    """`forming`, `last_call`, `live`, `closed` or `ended`."""
+    """`forming`, `last_call`, `live`, `closed`, `ended`, or `idle` if no node has joined yet."""
     phase_age_ms: Ms = 0
     fence: Fence | None = None
     """The live generation, or the last one."""
@@ -276,7 +278,7 @@ class HelloWorker(Request, frozen=True, kw_only=True):
 
 
 class HelloAdmin(Request, frozen=True, kw_only=True):
-    """First frame of a tool that looks at the server and belongs to no run."""
+    """First frame of a tool that inspects the server and belongs to no run."""
 
     op = "hello_admin"
     answer = "welcome"
@@ -310,7 +312,7 @@ class Welcome(Reply, frozen=True, kw_only=True):
     """A random id that the server picks at start. It tells two servers at one address apart."""
     epoch: Count
     session: Count = 0
-    """0 for an admin, who has no session to resume."""
+    """0 for a tool, which has no session to resume."""
     token: bytes = b""
     """The secret that a later `resume` of this session needs."""
     resumed: bool = False
@@ -369,7 +371,7 @@ class Join(Request, frozen=True, kw_only=True):
     address: Address = Address()
     """This becomes MASTER_ADDR and MASTER_PORT if the node gets group rank 0."""
     expected_nodes: Annotated[list[Name], Meta(max_length=limits.EXPECTED_NODES_MAX)] = []
-    """Names or node ids: the first last call ends early when all of them are in."""
+    """Names or node ids: the first last call ends early once all of them have joined."""
     launch: Launch | None = None
     """A node from another launch is refused if the run is full. Without this field it stands by."""
     timeout_ms: Ms | None = None
@@ -832,7 +834,7 @@ class ServerStatus(Reply, frozen=True, kw_only=True):
     runs: Count = 0
     """The number of runs that the caller may see."""
     denied: Count = 0
-    """Attempts to get in with a wrong token, proof or certificate."""
+    """Connection attempts with a wrong token, proof or certificate."""
     read_only: Text = ""
     """The reason why the server cannot store changes now. Until it can, it acknowledges none."""
     leader: Text = ""
@@ -925,7 +927,7 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class CommunicatorStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A NCCL communicator whose ids pass through the server. Its ids themselves are never shown."""
+    """An NCCL communicator whose ids pass through the server. The ids are never shown."""
 
     name: Text
     via: OptionalName
@@ -1052,9 +1054,9 @@ class Goodbye(Push, frozen=True, kw_only=True):
 
 
 AnyRequest = (
-    HelloNode | HelloWorker | HelloAdmin | Authenticate | Heartbeat | Join | Finished | Leave | CloseRun
-    | KvSet | KvGet | KvWait | KvAdd | KvMultiGet | KvMultiSet | KvCheck | KvCas | KvAppend
-    | KvDelete | KvCount | KvList | Barrier | NcclGet | NcclPut | NcclReady | NcclFail
+    HelloNode | HelloWorker | HelloAdmin | Authenticate | Heartbeat | Join | Finished | Leave
+    | CloseRun | KvSet | KvGet | KvWait | KvAdd | KvMultiGet | KvMultiSet | KvCheck | KvCas
+    | KvAppend | KvDelete | KvCount | KvList | Barrier | NcclGet | NcclPut | NcclReady | NcclFail
     | MasterProbe | WorkersStarted | Status | ListRuns | Members | ShowGeneration
 )  # fmt: skip
 AnyReply = (

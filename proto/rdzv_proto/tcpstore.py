@@ -377,7 +377,7 @@ INT64_MIN, INT64_MAX = -(1 << 63), (1 << 63) - 1
 
 _COUNTER = re.compile(rb"[ \t\n\v\f\r]*([+-]?[0-9]+)")
 _COUNTER_BYTES_MAX = 4096
-"""Only this much of a counter is parsed. Scanning megabytes for each addition would stall the loop."""
+"""Only this much of a counter is parsed. Scanning megabytes on each add would stall the loop."""
 
 _DIGITS_MAX = 32
 """A number with more significant digits certainly does not fit in 64 bits."""

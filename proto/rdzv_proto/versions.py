@@ -54,14 +54,14 @@ class Version:
         messages = self.messages
         for kind in OPENING:
             if messages.get(kind.op) is not kind or kind in self.forms:
-                raise ValueError(f"version {self.number}: {kind.op} must be as in all versions")
+                raise ValueError(f"version {self.number}: {kind.op} must not differ by version")
         for op, kind in self.requests.items():
             answer = getattr(kind, "answer", None)
             if answer not in self.replies:
-                raise ValueError(f"version {self.number} has {op} and not its answer {answer}")
+                raise ValueError(f"version {self.number} has {op} but not its answer {answer}")
         for kind, form in self.forms.items():
             if messages.get(kind.op) is not kind or form.wire.op != kind.op:
-                raise ValueError(f"version {self.number}: {kind.op} has a form and is not there")
+                raise ValueError(f"version {self.number}: {kind.op} does not match its form")
 
     @property
     def messages(self) -> dict[str, type[msg.Message]]:

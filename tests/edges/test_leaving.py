@@ -67,12 +67,12 @@ def test_an_exit_with_0_from_a_signal_handler_counts_as_drained(cluster: Cluster
 
 ENDINGS = """
 import contextlib, os, signal, sys
-import rdzv.torch.init_method as scheme
+from rdzv.torch import init_method
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 for ending in sys.argv[2:]:
     if os.fork() == 0:  # This saves an import of torch for each ending.
-        next(scheme.handler(f"rdzv://{sys.argv[1]}/r{os.getpid()}?min=1"))
+        next(init_method.handler(f"rdzv://{sys.argv[1]}/r{os.getpid()}?min=1"))
         exec(ending)
         break
     os.wait()

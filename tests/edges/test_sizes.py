@@ -19,9 +19,9 @@ from rdzv_proto import codec, limits
 from rdzv_proto.messages import REPLIES, Done, Ended, KvSet, Leave
 from rdzv_server.core.state.records import StoredRun, key_bytes, pack, unpack
 from rdzv_server.storage.base import RecordStore
-from rdzv_server.storage.etcd import place as places
 from rdzv_server.storage.etcd.election import Election
 from rdzv_server.storage.etcd.gateway import Gateway
+from rdzv_server.storage.etcd.place import EtcdCredentials, parse
 from rdzv_server.storage.etcd.store import EtcdStore
 from rdzv_server.storage.sqlite.store import SqliteStore
 from tests.extremes import CHARACTERS, RECORDS, Extreme
@@ -112,8 +112,8 @@ def exchange(state: str, records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         return before
 
     async def in_etcd() -> dict[bytes, bytes]:
-        place = places.parse(state)
-        gateway = Gateway(place, places.EtcdCredentials(), 60)
+        place = parse(state)
+        gateway = Gateway(place, EtcdCredentials(), 60)
         try:
             election = Election(gateway, place, "test:1", 60, set())
             term, lead = await election.win(lambda leader, alive: None, lambda text: None)

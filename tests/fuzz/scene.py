@@ -1,8 +1,7 @@
 """A real core with live runs, built the same way for every input."""
 
 from rdzv_proto import bounds, codec
-from rdzv_proto.messages import AnyRequest, Goodbye, Joined, KvSet
-from rdzv_proto.messages import Barrier as MeetAt
+from rdzv_proto.messages import AnyRequest, Barrier, Goodbye, Joined, KvSet
 from rdzv_server.core.events import Broadcast, Close, Effect, Event, Received, Release, Send
 from rdzv_server.core.state.clock import TICK_S
 from tests.fuzz.grammar import Known
@@ -38,7 +37,7 @@ class Scene:
         standby = Node(lab, "n2", rules=rules).join()
         alone = Node(lab, "m0", run=OTHER, rules=policy(2)).join()
         self.nodes[0].ask(KvSet(fence=joined.fence, key="k", value=b"1"))
-        self.nodes[0].ask(MeetAt(fence=joined.fence, name="b", timeout_ms=60_000))
+        self.nodes[0].ask(Barrier(fence=joined.fence, name="b", timeout_ms=60_000))
         self.store: StoreWire = lab.store(joined.store_port)
         self.store.send(b"")
         self.wires: list[Wire] = [

@@ -4,8 +4,7 @@ from typing import Any
 
 from rdzv_proto.messages import Done
 from rdzv_server.core.rules import communicator_ends, communicators, generations
-from rdzv_server.core.state import communicators as unique_id
-from rdzv_server.core.state.communicators import Attempt, Communicators, SeenIds, Shape
+from rdzv_server.core.state.communicators import Attempt, Communicators, SeenIds, Shape, digest
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
@@ -28,7 +27,7 @@ def second_id_wins(patch: Patch) -> None:
     ) -> Any:
         record = generation.communicators.find(ask.group, ask.attempt)
         there = b"" if record is None or record.state.over else record.digests[ask.index]
-        if record is not None and there and there != unique_id.digest(ask.id):
+        if record is not None and there and there != digest(ask.id):
             generation.communicators.put(record, ask.index, ask.id, tables.t)
             return Done()
         return put(tables, run, generation, session, ask)

@@ -51,7 +51,7 @@ class Client:
         self._wakes_at = float("inf")
         self._pumping = False
         self.session = ClientSession(
-            hello, rng, clock.now, reconnect_timeout_s=reconnect_timeout_s, spoken=spoken
+            hello, rng, clock.now, reconnect_timeout_s=reconnect_timeout_s, supported=spoken
         )
 
     def start(self) -> None:

@@ -91,7 +91,7 @@ class Admin:
         return rows
 
     def generation(self, run: str) -> msg.GenerationStatus | None:
-        """Return the details of a run's generation, or None if the server is too old to have them."""
+        """Return the details of a run's generation, or None if the server is too old."""
         try:
             return self._calls.ask(
                 msg.ShowGeneration(run=run), msg.GenerationStatus, self.timeout_s

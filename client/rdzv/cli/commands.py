@@ -152,8 +152,8 @@ def status(target: Target, run: str | None, output: str) -> None:
         say(show.server_lines(where, server, round_trip_s, admin.protocol) + "\n")
         if run or len(runs) == 1:
             say(show.run_lines(runs[0], admin.members(runs[0].run), server.protocol))
-            inside = admin.generation(runs[0].run)
-            if inside is not None and (text := show.generation_lines(inside)):
+            generation = admin.generation(runs[0].run)
+            if generation is not None and (text := show.generation_lines(generation)):
                 say("\n" + text)
         else:
             say(show.runs_table(runs) if runs else "no runs")
@@ -388,8 +388,9 @@ def _master(target: Target) -> Token:
     if master is None:
         there = ", ".join(shown(one.grant) for one in tokens)
         raise ValueError(
-            f"token file {target.credentials.token_file}: tokens are derived from a master token, and "
-            f"there is only: {there}"
+            f"token file {target.credentials.token_file}: tokens are derived from a "
+            "master token, and "
+            f"the file only contains: {there}"
         )
     return master
 
@@ -401,7 +402,7 @@ def _guard_stdout() -> None:
     except (OSError, ValueError):
         return  # the output is captured in memory
     if os.isatty(file):
-        say("rdzv: a token is a secret: `rdzv token new > FILE` keeps it out of sight", err=True)
+        say("rdzv: a token is a secret: `rdzv token new > FILE` keeps it off the screen", err=True)
         return
     found = os.fstat(file)
     if not stat.S_ISREG(found.st_mode):

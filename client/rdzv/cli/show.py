@@ -51,11 +51,11 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def server_lines(
-    where: str, status: msg.ServerStatus, round_trip_s: float, spoken: int | None = None
+    where: str, status: msg.ServerStatus, round_trip_s: float, agreed: int | None = None
 ) -> str:
     """Describe the server in two lines, plus one for each problem that it has.
 
-    `spoken` is the protocol version of this connection.
+    `agreed` is the protocol version of this connection.
     """
     trouble = f"\nREAD-ONLY: {status.read_only}" if status.read_only else ""
     if status.log_lost or status.log_trouble:
@@ -67,15 +67,16 @@ def server_lines(
     leads = f" · leads as {status.leader}" if status.leader else ""
     oldest = status.protocol_min or status.protocol
     protocol = versions(oldest, status.protocol).partition(" ")[2]
-    if spoken not in (None, status.protocol):
-        protocol += f" ({spoken} with this client)"
+    if agreed not in (None, status.protocol):
+        protocol += f" ({agreed} with this client)"
     return (
         f"server {where} · {status.server} · protocol {protocol} · instance "
         f"{status.instance} · epoch {status.epoch} · state {status.state}{leads} · up "
         f"{duration(status.uptime_ms)}\n"
         f"{_count(status.runs, 'run')} · {_count(status.sessions, 'session')} · "
         f"{_count(status.connections, 'connection')} · stalled {_count(status.stalls, 'time')} "
-        f"({duration(status.stalled_ms)}) · round trip {round_trip_s * 1000:.1f} ms{refused}{trouble}"
+        f"({duration(status.stalled_ms)}) · round trip {round_trip_s * 1000:.1f} ms"
+        f"{refused}{trouble}"
     )
 
 
@@ -162,14 +163,14 @@ def document(
     where: str,
     status: msg.ServerStatus,
     round_trip_s: float,
-    spoken: int,
+    agreed: int,
     runs: Sequence[tuple[msg.RunStatus, Sequence[msg.MemberStatus], msg.GenerationStatus | None]],
 ) -> str:
     """Return the whole status as JSON. Programs rely on its keys, so never remove or rename one."""
     server = _fields(status)
     server["protocol_min"] = status.protocol_min or status.protocol
     server |= {"address": where, "round_trip_ms": round(round_trip_s * 1000, 3)}
-    server["protocol_spoken"] = spoken
+    server["protocol_spoken"] = agreed
     return msgspec.json.format(
         msgspec.json.encode({"server": server, "runs": [_run(*row) for row in runs]}),
         indent=2,
@@ -177,16 +178,16 @@ def document(
 
 
 def _run(
-    run: msg.RunStatus, members: Sequence[msg.MemberStatus], inside: msg.GenerationStatus | None
+    run: msg.RunStatus, members: Sequence[msg.MemberStatus], generation: msg.GenerationStatus | None
 ) -> dict[str, object]:
     data = _fields(run)
-    data["inside"] = None if inside is None else _inside(inside)
+    data["inside"] = None if generation is None else _generation(generation)
     data["member_count"] = data["members"]
     data["members"] = [_fields(member) for member in members]
     return data
 
 
-def _inside(status: msg.GenerationStatus) -> dict[str, object]:
+def _generation(status: msg.GenerationStatus) -> dict[str, object]:
     data = _fields(status)
     data["store"] = None if status.store is None else _fields(status.store)
     for name in ("barriers", "communicators", "probes"):

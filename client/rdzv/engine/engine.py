@@ -490,7 +490,7 @@ class Engine:
     def _fail_pending(self) -> None:
         """Fail all pending calls without the thread. Several threads may do this at once."""
         failure = self.failure
-        assert failure is not None, "an engine ends for a reason"
+        assert failure is not None, "the engine ended without a failure"
         self._ended = True
         self._contact.set(True)
         with contextlib.suppress(KeyError):

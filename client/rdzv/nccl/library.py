@@ -156,7 +156,7 @@ def _of_torch(modules: Mapping[str, Any]) -> Source | None:
     torch = modules.get("torch")
     if not hasattr(getattr(torch, "_C", None), "_nccl_unique_id"):
         return None
-    assert torch is not None, "a missing module has no attribute"
+    assert torch is not None, "hasattr succeeded, so torch is loaded"
     nccl = torch.cuda.nccl
     major, minor, patch = (*nccl.version(), 0, 0)[:3]
     number = major * 10_000 + minor * 100 + patch

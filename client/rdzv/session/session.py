@@ -43,7 +43,7 @@ class ClientSession:
         connect_timeout_s: How long to keep trying before the first contact.
         reconnect_timeout_s: How long to keep trying after contact is lost.
         where: The endpoint, for messages.
-        spoken: The protocol versions to offer, by default all.
+        supported: The protocol versions to offer, by default all.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class ClientSession:
         connect_timeout_s: float = 300.0,
         reconnect_timeout_s: float = 300.0,
         where: str = "the server",
-        spoken: SupportedVersions | None = None,
+        supported: SupportedVersions | None = None,
     ) -> None:
         self._hello, self._rng, self.where = hello, rng, where
         self.reconnect = Reconnect(now, rng, connect_timeout_s, reconnect_timeout_s)
@@ -69,7 +69,7 @@ class ClientSession:
         self._in_flight = InFlight()
         self._out: list[bytes] = []
         self._events: list[Event] = []
-        self.wire = Wire(spoken)
+        self.wire = Wire(supported)
         self._attempts = 0
         self._hello_id = 0
         self._prover = Prover()
@@ -311,7 +311,7 @@ class ClientSession:
                 return True
             text = message.message[:QUOTED_CHARS_MAX]
             refusal = msg.Error(code=message.code, message=text, action=info(message.code).action)
-            self._unproved(refusal, f"{self.where} said, without proof of the token: {text}")
+            self._unproved(refusal, f"{self.where} sent an unauthenticated refusal: {text}")
         return False
 
     def _unproved(self, refusal: msg.Error, reason: str) -> None:

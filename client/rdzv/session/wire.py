@@ -26,9 +26,9 @@ FIRST_BYTES = 512
 class Wire:
     """The framing and protocol version of a client's current connection."""
 
-    def __init__(self, spoken: SupportedVersions | None = None) -> None:
-        self._spoken = spoken or codec.SUPPORTED
-        self._codec = self._spoken.oldest
+    def __init__(self, supported: SupportedVersions | None = None) -> None:
+        self._supported = supported or codec.SUPPORTED
+        self._codec = self._supported.oldest
         self._settled = False
         """The server has chosen a version."""
         self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_CLIENT)
@@ -41,17 +41,17 @@ class Wire:
 
     def opened(self) -> bytes:
         """Reset for a new connection, and return the preamble."""
-        self._codec, self._settled = self._spoken.oldest, False
+        self._codec, self._settled = self._supported.oldest, False
         self._frames, self._first = FrameBuffer(limits.FRAME_BYTES_MAX_CLIENT), b""
         return preamble(self._codec.version)
 
     def hello(self, request_id: int, hello: Hello) -> bytes:
         """Encode a hello that announces the supported versions."""
-        hello = replace(hello, protocol_max=self._spoken.protocol_max)
+        hello = replace(hello, protocol_max=self._supported.protocol_max)
         # No caller is here to raise to. The server refuses a bad hello and names the field.
         with contextlib.suppress(bounds.BoundsError):
             hello = bounds.fit(hello, request=True)
-        return self._spoken.oldest.encode(request_id, hello)
+        return self._supported.oldest.encode(request_id, hello)
 
     def prepare(self, message: msg.AnyRequest) -> tuple[msg.AnyRequest, bytes]:
         """Validate a request and cut its free texts. Return it with its encoded payload.
@@ -87,7 +87,7 @@ class Wire:
         code = ErrorCode.UNSUPPORTED
         text = (
             f"{message.op} is not in protocol version {self.version}, which {where} uses; "
-            f"this client speaks {self._spoken}"
+            f"this client speaks {self._supported}"
         )
         return msg.Error(code=code, message=text, action=info(code).action)
 
@@ -140,9 +140,9 @@ class Wire:
         return f"{where} does not speak the rdzv protocol ({why})"
 
     def _settle(self, version: int) -> None:
-        found = self._spoken.get(version)
+        found = self._supported.get(version)
         if found is None:
             raise MalformedError(
-                f"it chose protocol version {version}; this client speaks {self._spoken}"
+                f"it chose protocol version {version}; this client speaks {self._supported}"
             )
         self._codec, self._settled = found, True

@@ -1,10 +1,10 @@
 """The PyTorch integration: the torchrun plug-in, `init_method="rdzv://…"`, and a `Store`.
 
     from rdzv.torch import RdzvStore, current_generation
-    import rdzv.torch.init_method  # makes rdzv:// known to init_process_group
+    import rdzv.torch.init_method  # registers rdzv:// with init_process_group
 
-Nothing is imported until it is asked for: torch loads this package in every torchrun, whatever the
-backend, for the plug-in's entry point.
+Imports are lazy, because every torchrun loads this package for the plug-in's entry point, whatever
+its backend.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -76,7 +76,7 @@ class AgentStore:
         try:
             self._generation.kv.wait(keys, timeout.total_seconds())
         except (GenerationEnded, NotAMember) as error:
-            log.info("rdzv[%s] not waiting any more: %s", self._generation.run, error.message)
+            log.info("rdzv[%s] stopped waiting: %s", self._generation.run, error.message)
         except RdzvError as error:
             raise _torch_error(error) from None
 

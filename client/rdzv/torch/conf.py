@@ -22,8 +22,8 @@ KEYS: dict[str, str] = {
     "reconnect_timeout": "seconds to keep trying after the connection is lost (300)",
     "rank": "preferred position among the nodes, starting at 0",
     "node_id": "fixed identity: a new agent with the same id takes the old one's place",
-    "spare": "yes: this node is a spare of the job under this run id; it exits with 0 if not needed",
-    "endpoint": "HOST:PORT of the server (several separated by ; or +); wins over the launcher's",
+    "spare": "yes: this node is a spare of the job with this run id; it exits with 0 if not needed",
+    "endpoint": "HOST:PORT of the server (several separated by ; or +); overrides the launcher's",
     "node_unit": "world sizes are multiples of this (1)",
     "expected_nodes": "names separated by ; or +: the job starts as soon as all have joined",
     "below_min": "after a failure that leaves too few nodes: stop (default) or wait",
@@ -125,7 +125,8 @@ def _lease_s(values: Mapping[str, str]) -> float:
 
 
 def _unknown(key: str) -> str:
-    return f"unknown --rdzv-conf key {key!r}: {nearest(key, KEYS)}known keys: {', '.join(sorted(KEYS))}"
+    known = ", ".join(sorted(KEYS))
+    return f"unknown --rdzv-conf key {key!r}: {nearest(key, KEYS)}known keys: {known}"
 
 
 def nearest(key: str, known: Iterable[str]) -> str:

@@ -6,11 +6,11 @@ Use it wherever torch takes a store, such as `init_process_group(store=…)`.
     store = RdzvStore(generation.kv)  # after Client.join()
     store = RdzvStore(client.kv, prefix="shared/")  # keys that outlive the generation
 
-C++ calls such a store through a trampoline that has traps (torch 2.13): values must be
-bytes, two methods are looked up under camelCase names, the timeout is only in the C++ object, and an
-object without a Python reference loses its methods. Threads may wait concurrently.
+C++ calls such a store through a trampoline with several pitfalls (torch 2.13). Values must be
+bytes, two methods are looked up under camelCase names, the timeout is only in the C++ object, and
+an object without a Python reference loses its methods. Threads may wait concurrently.
 
-NCCL groups work, but newer NCCL features of torch insist on a TCPStore: use `worker_store` for them.
+NCCL groups work, but newer NCCL features of torch require a TCPStore. Use `worker_store` for them.
 Queues (`queue_push`, …) are not forwarded to Python stores by torch.
 """
 

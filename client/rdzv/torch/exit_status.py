@@ -30,17 +30,17 @@ class ExitWatch:
         original = sys.exit
 
         @functools.wraps(original)
-        def noting(code: Any = None, /) -> NoReturn:
+        def recording_exit(code: Any = None, /) -> NoReturn:
             if threading.current_thread() is threading.main_thread():
                 frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe())][::-1]
                 self._last = Exit(code, in_signal_handler(frames)), frames[0]
                 del frames  # A cycle would keep the callers' variables alive.
             original(code)
 
-        sys.exit = noting
+        sys.exit = recording_exit
 
     def pending(self) -> Exit | None:
-        """The call that ends the main process. There is none if the program caught it and returned."""
+        """Return the call that is ending the main process, unless the program caught it."""
         if self._last is None or multiprocessing.parent_process() is not None:
             return None
         call, outermost = self._last
@@ -49,7 +49,7 @@ class ExitWatch:
 
 
 def why_it_ends(call: Exit | None = None) -> tuple[LeaveKind, str, int | None]:
-    """Work out, during exit, whether this process finished, failed or was told to stop.
+    """Work out, during exit, whether this process finished, failed or was asked to stop.
 
     In a `multiprocessing` child the last exception is still being handled. The main process has
     already printed it. There `sys.exit` leaves no trace, so the caller passes it as `call`.

@@ -121,8 +121,8 @@ class RdzvHandler(RendezvousHandler):
         given = settings.endpoint or params.endpoint or os.environ.get(endpoint.VARIABLE, "")
         if not given:
             raise ValueError(
-                "--rdzv-endpoint is missing: it must name the machine where rdzv-server runs, as in "
-                f"--rdzv-endpoint=HOST:29500 (or set {endpoint.VARIABLE})"
+                "--rdzv-endpoint is missing: it must name the machine where rdzv-server runs, "
+                f"as in --rdzv-endpoint=HOST:29500 (or set {endpoint.VARIABLE})"
             )
         for one in endpoint.parse(given):
             default = "" if one.port_given else " (no port given: the default is used)"
@@ -199,8 +199,7 @@ class RdzvHandler(RendezvousHandler):
         return True
 
     def _not_needed(self, done: RunFinished) -> BaseException:
-        """Choose how a standby exits. Code 0 tells a scheduler that the work is done, so it needs
-        proof.
+        """Choose how a standby exits. A scheduler takes code 0 as success, so it needs proof.
 
         We cannot use torch's `RendezvousGracefulExitError`, because torchrun crashes on it.
         """
@@ -212,7 +211,8 @@ class RdzvHandler(RendezvousHandler):
         elif self._was_in_world:
             advice = (
                 "This node lost its place before its workers finished, and the nodes that finished "
-                "may belong to another job. Check this job's output, and give each job its own --rdzv-id."
+                "may belong to another job. Check this job's output, and give each job "
+                "its own --rdzv-id."
             )
             return self._torch_error(RunFinished(done.message, advice))
         elif done.same_launch and launch is not None:
@@ -220,7 +220,7 @@ class RdzvHandler(RendezvousHandler):
         else:
             advice = (
                 "This node stood by and got no place. "
-                "If this is a job of its own, start it again with its own --rdzv-id. If this node "
+                "If this is a separate job, start it again with its own --rdzv-id. If this node "
                 "is a spare, add --rdzv-conf=spare=yes and it will exit with 0."
             )
             return self._torch_error(RunFinished(done.message, advice))
@@ -274,7 +274,7 @@ class RdzvHandler(RendezvousHandler):
             log.info("rdzv[%s] %s", generation.run, error.message)
 
     def _warn_of_nat(self) -> None:
-        """The server sees another address than this node has: others may not reach this one."""
+        """Warn if the server sees this node at a different address. It may be unreachable."""
         engine = self._node.engine
         welcome = engine.welcome
         if self._node.local_addr or self._nat_warned or welcome is None:
@@ -305,9 +305,8 @@ class RdzvHandler(RendezvousHandler):
 
     def _at_exit(self) -> None:
         """Leave at interpreter exit, because torch does not call `shutdown()` after a signal."""
-        if (
-            self._node.ended or os.getpid() != self._pid
-        ):  # a forked child must not leave for its parent
+        # A forked child must not leave on behalf of its parent.
+        if self._node.ended or os.getpid() != self._pid:
             return
         kind: LeaveKind = "finished" if self._finished else "drained"
         if self._reason_follows:

@@ -1,6 +1,6 @@
 """`init_method="rdzv://HOST:29500/RUN?min=2&max=4"`, for scripts that are started without torchrun.
 
-    import rdzv.torch.init_method  # makes the scheme known
+    import rdzv.torch.init_method  # registers the scheme
 
     torch.distributed.init_process_group("gloo", init_method="rdzv://host:29500/llama?min=2&max=4")
 
@@ -55,16 +55,16 @@ def handler(
     if node is not None and _in_use() and _same_world(node, target):
         _newest = node
     else:
-        node = _newest = _rejoin_or_make(node, target)
+        node = _newest = _reuse_or_create(node, target)
         node.rendezvous(timeout)
     generation, store = node.generation, node.store
-    assert generation is not None, "a rendezvous gives a generation"
-    assert store is not None, "and a store"
+    assert generation is not None, "a rendezvous without a generation"
+    assert store is not None, "a rendezvous without a store"
     yield (store, generation.rank, generation.world_size)
     raise RuntimeError(f"{target.url}: call init_process_group again for a new rendezvous")
 
 
-def _rejoin_or_make(node: ProcessNode | None, target: InitUrl) -> ProcessNode:
+def _reuse_or_create(node: ProcessNode | None, target: InitUrl) -> ProcessNode:
     """Reuse the node as long as the URL stays the same."""
     if node is not None and not node.ended and node.target == target:
         return node
@@ -76,7 +76,7 @@ def _rejoin_or_make(node: ProcessNode | None, target: InitUrl) -> ProcessNode:
 
 
 def _same_world(node: ProcessNode, target: InitUrl) -> bool:
-    """`init_rpc` beside a process group (or the other way round) shares its generation."""
+    """Return True if the generation can be shared, as between `init_rpc` and a process group."""
     generation = node.generation
     if generation is None or node.store is None or generation.over:
         return False
@@ -84,8 +84,8 @@ def _same_world(node: ProcessNode, target: InitUrl) -> bool:
     if not fits or target.rank not in (None, generation.rank):
         raise ValueError(
             f"{target.url}: this process is rank {generation.rank} of {generation.world_size} in "
-            f"generation {generation.number} of that run already, which is not what is asked for "
-            "here; use another run id"
+            f"generation {generation.number} of that run already, "
+            "which does not match the rank or size given here; use another run id"
         )
     return True
 

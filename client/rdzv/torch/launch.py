@@ -39,7 +39,7 @@ class Command(NamedTuple):
     arguments: Sequence[str]
     """They may hold secrets, so they never leave this process."""
     opaque: bool = False
-    """Script and arguments do not say everything. Equal commands may then be different jobs."""
+    """The script and arguments do not identify the job, so equal commands may be different jobs."""
 
 
 def find_command() -> Command:

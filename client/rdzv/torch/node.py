@@ -162,7 +162,8 @@ class ProcessNode(Node):
             self.end("drained", f"{type(error).__name__} while it joined")
             if isinstance(error, RunFinished) and self.target.spare:
                 log.warning(
-                    "rdzv[%s] %s; this process exits with 0: it was a spare (spare=yes) and was not needed",
+                    "rdzv[%s] %s; this process exits with 0: it was a spare (spare=yes) "
+                    "and was not needed",
                     self.target.run, error.message,
                 )  # fmt: skip
                 raise SystemExit(0) from None

@@ -24,8 +24,8 @@ def get_handler_factory() -> "Callable[[RendezvousParameters], RendezvousHandler
 def _allow_endpoint_key() -> None:
     """Rename the key `endpoint` when torch parses --rdzv-conf.
 
-    torch calls `RendezvousParameters(endpoint=…, **conf)`, so this key raises a TypeError before any
-    backend sees it. Command lines without the key are parsed as before.
+    torch calls `RendezvousParameters(endpoint=…, **conf)`, so this key raises a TypeError before
+    any backend sees it. Command lines without the key are parsed as before.
     """
     utils = sys.modules.get("torch.distributed.elastic.rendezvous.utils")
     original = getattr(utils, "_parse_rendezvous_config", None)

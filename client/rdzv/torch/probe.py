@@ -71,7 +71,7 @@ class ReportFilter:
         return self._reported is not None
 
     def take(self, after_s: float, outcome: Outcome) -> Outcome | None:
-        """Return what to report for an attempt `after_s` seconds into the generation, if anything."""
+        """Return the outcome to report, if any. `after_s` is the age of the generation."""
         failed = bool(outcome.error) and not outcome.refused
         self._failures = self._failures + 1 if failed else 0
         if failed and self._failures < REPEATED:
@@ -164,7 +164,7 @@ class Probe:
         return True
 
     def _probed(self) -> bool:
-        """Try to connect once, and report the result if it is news. Return True on success."""
+        """Try to connect once, and report the result if it has changed. Return True on success."""
         outcome = attempt(self._master, self._wake_out)
         if outcome is None:
             return False

@@ -28,7 +28,7 @@ class Workers:
 
 
 def find(fence: str, proc: str = "/proc") -> Workers:
-    """Find the workers of the generation `fence`. Those of the previous one may still be running."""
+    """Find the workers of generation `fence`. Those of the previous one may still be running."""
     found = Workers()
     for pid in _children(proc):
         environ = _environ(f"{proc}/{pid}/environ")
@@ -43,7 +43,7 @@ def find(fence: str, proc: str = "/proc") -> Workers:
 
 
 def _children(proc: str) -> Iterator[int]:
-    """List the children of all threads, since Linux files a child under the thread that started it."""
+    """List the children of all threads, because Linux keeps a separate list for each thread."""
     with contextlib.suppress(OSError):
         for thread in os.listdir(f"{proc}/self/task"):
             yield from map(int, _text(f"{proc}/self/task/{thread}/children").split())

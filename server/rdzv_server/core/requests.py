@@ -102,7 +102,7 @@ def without_session(
 def _not_allowed(role: Role | None, message: msg.AnyRequest) -> Refused:
     if role is None:
         return Refused(
-            ErrorCode.NOT_A_MEMBER, f"{message.op} came before a hello", "Say hello first."
+            ErrorCode.NOT_A_MEMBER, f"{message.op} came before a hello", "Send a hello first."
         )
     if type(message) in _HELLOS:
         return Refused(ErrorCode.MALFORMED, "this connection has already sent a hello")

@@ -17,8 +17,7 @@ from tests.kit.gauges import UNSEEN, parsed
 from tests.kit.peer import Peer, join
 from tests.kit.server import Server
 from tests.kit.wait import until
-from tests.unit.proto.tcpstore_bytes import HELLO as STORE_HELLO
-from tests.unit.proto.tcpstore_bytes import get, set_
+from tests.unit.proto.tcpstore_bytes import HELLO, get, set_
 
 EVIL = (
     "a\ntimestamp=2020-01-01T00:00:00Z level=error event=forged run=victim",
@@ -115,7 +114,7 @@ def _store(server: Server, text: str) -> None:
     """Use the text as a TCPStore key, and then in an invalid request."""
     key = text.encode()
     with Peer(server) as peer:
-        peer.send(STORE_HELLO + set_(key, key) + get(key) + b"\xee" + key)
+        peer.send(HELLO + set_(key, key) + get(key) + b"\xee" + key)
         peer.read_to_end(10)
 
 

@@ -347,7 +347,7 @@ def test_a_newest_below_the_oldest_is_the_oldest() -> None:
 
 @pytest.mark.parametrize("numbers", [[], [1, 3], [2, 1], [1, 1]])
 def test_versions_follow_each_other(numbers: list[int]) -> None:
-    with pytest.raises(ValueError, match="must follow each other"):
+    with pytest.raises(ValueError, match="must be consecutive"):
         SupportedVersions([CODECS[n] for n in numbers])
 
 

@@ -123,15 +123,15 @@ def without(
 
 @pytest.mark.parametrize("kind", OPENING, ids=[kind.op for kind in OPENING])
 def test_what_opens_a_connection_is_the_same_in_every_version(kind: type[msg.Message]) -> None:
-    with pytest.raises(ValueError, match=f"version 9: {kind.op} must be as in all versions"):
+    with pytest.raises(ValueError, match=f"version 9: {kind.op} must not differ by version"):
         Version(9, without(V1.requests, kind), without(V1.replies, kind), without(V1.pushes, kind))
     other = Form(Barrier2, up=lambda m: m, down=lambda m: m)
-    with pytest.raises(ValueError, match=f"{kind.op} must be as in all versions"):
+    with pytest.raises(ValueError, match=f"{kind.op} must not differ by version"):
         dataclasses.replace(V1, number=9, forms={kind: other})
 
 
 def test_a_request_comes_with_its_answer() -> None:
-    with pytest.raises(ValueError, match="version 9 has finished and not its answer done"):
+    with pytest.raises(ValueError, match="version 9 has finished but not its answer done"):
         Version(9, V1.requests, without(V1.replies, msg.Done), V1.pushes)
     nothing_to_ask = without(V1.requests, *(k for k in msg.REQUESTS.values() if k.answer == "done"))
     smaller = Version(9, nothing_to_ask, without(V1.replies, msg.Done), V1.pushes)
@@ -140,10 +140,10 @@ def test_a_request_comes_with_its_answer() -> None:
 
 def test_a_form_needs_a_message_with_the_same_operation() -> None:
     form = Form(Barrier2, up=lambda m: m, down=lambda m: m)
-    with pytest.raises(ValueError, match="heartbeat has a form and is not there"):
+    with pytest.raises(ValueError, match="heartbeat does not match its form"):
         dataclasses.replace(V1, number=9, forms={msg.Heartbeat: form})
     fewer = without(V1.pushes, msg.Progress)
-    with pytest.raises(ValueError, match="progress has a form and is not there"):
+    with pytest.raises(ValueError, match="progress does not match its form"):
         Version(9, V1.requests, V1.replies, fewer, forms={msg.Progress: form})
 
 

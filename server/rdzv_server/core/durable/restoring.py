@@ -18,7 +18,7 @@ from rdzv_server.core.durable.saving import Saves
 from rdzv_server.core.rules import roster
 from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
 from rdzv_server.core.settings import Identity, Settings
-from rdzv_server.core.state import records as stored
+from rdzv_server.core.state import records
 from rdzv_server.core.state.barriers import BarrierRounds, RoundResult, Terms
 from rdzv_server.core.state.communicators import Attempt, AttemptState, Group, Shape
 from rdzv_server.core.state.keys import Entry, KeySpace
@@ -51,16 +51,16 @@ class UnknownKindError(UnreadableError):
     """A record of a kind that only a later version can have written."""
 
 
-def epoch_of(records: Mapping[bytes, bytes]) -> int | None:
+def epoch_of(stored: Mapping[bytes, bytes]) -> int | None:
     """Return the epoch of the records, or None if no server has written any."""
-    data = records.get(stored.key_bytes(("meta",)))
-    return None if data is None else _unpack(("meta",), data, stored.StoredMeta).epoch
+    data = stored.get(records.key_bytes(("meta",)))
+    return None if data is None else _unpack(("meta",), data, records.StoredMeta).epoch
 
 
-def restore(tables: Tables, saves: Saves, records: Mapping[bytes, bytes]) -> None:
+def restore(tables: Tables, saves: Saves, stored: Mapping[bytes, bytes]) -> None:
     """Fill the empty tables of a server that has the same epoch as the records."""
     by_kind: _ByKind = {}
-    for raw, data in sorted(records.items()):
+    for raw, data in sorted(stored.items()):
         key = _known_key(raw)
         by_kind.setdefault(str(key[0]), []).append((key, data))
         saves.remember(key, data)
@@ -75,7 +75,7 @@ def restore(tables: Tables, saves: Saves, records: Mapping[bytes, bytes]) -> Non
 def _known_key(raw: bytes) -> Key:
     """Decode and validate the key of a record."""
     try:
-        key = stored.key_of(raw)
+        key = records.key_of(raw)
     except _DECODE_ERRORS:
         raise UnreadableError(f"record {raw[:64]!r} has an invalid name") from None
     if not key or key[0] not in KINDS:
@@ -86,7 +86,7 @@ def _known_key(raw: bytes) -> Key:
 
 
 def _fill(tables: Tables, by_kind: _ByKind) -> None:
-    for _, meta in _rows(by_kind, "meta", stored.StoredMeta):
+    for _, meta in _rows(by_kind, "meta", records.StoredMeta):
         tables.session_last = tables.sessions_reserved = meta.sessions_reserved
         tables.generation_floor = meta.generation_floor
         tables.later_epoch = meta.later_epoch
@@ -94,11 +94,11 @@ def _fill(tables: Tables, by_kind: _ByKind) -> None:
     for key, data in by_kind.get("tomb", []):
         tables.tombstones[str(key[1])] = _unpack(key, data, int)
     for key, data in by_kind.get("run", []):
-        _run(tables, str(key[1]), _unpack(key, data, stored.StoredRun))
+        _run(tables, str(key[1]), _unpack(key, data, records.StoredRun))
     for key, data in by_kind.get("generation", []):
         run = tables.runs[str(key[1])]
-        run.generation = _generation(tables, run, _unpack(key, data, stored.StoredGeneration))
-    for key, end in _rows(by_kind, "end", stored.StoredEnd):
+        run.generation = _generation(tables, run, _unpack(key, data, records.StoredGeneration))
+    for key, end in _rows(by_kind, "end", records.StoredEnd):
         generation = _generation_of(tables, str(key[1]))
         generation.finished, generation.ended = set(end.finished), end.ended
     _sessions(tables, by_kind.get("session", []))
@@ -107,7 +107,7 @@ def _fill(tables: Tables, by_kind: _ByKind) -> None:
     for key, data in by_kind.get("nccl", []):
         ids = _generation_of(tables, str(key[1])).communicators
         name = str(key[2])
-        ids.restore(name, _group(tables, name, _unpack(key, data, stored.StoredGroup)))
+        ids.restore(name, _group(tables, name, _unpack(key, data, records.StoredGroup)))
         tables.save(*key)
     for run in tables.runs.values():
         tables.touch(run)
@@ -117,17 +117,17 @@ def _fill(tables: Tables, by_kind: _ByKind) -> None:
 
 def _past(tables: Tables, by_kind: _ByKind) -> None:
     """Restore what outlives runs: fenced and lost processes, and used ids."""
-    for key, old in _rows(by_kind, "fenced", stored.StoredFenced):
+    for key, old in _rows(by_kind, "fenced", records.StoredFenced):
         tables.fenced.add(old.run, int(key[1]), old)
         tables.superseded.add((old.run, old.node_id, old.incarnation))
     for key, data in by_kind.get("lost", []):
         run_id, node_id = str(key[1]), str(key[2])
-        tables.lost.add(run_id, (run_id, node_id), _unpack(key, data, stored.StoredLost))
+        tables.lost.add(run_id, (run_id, node_id), _unpack(key, data, records.StoredLost))
     for key, data in by_kind.get("seen", []):
-        tables.ids_seen.enter(int(key[1]), _unpack(key, data, stored.StoredSeen))
+        tables.ids_seen.enter(int(key[1]), _unpack(key, data, records.StoredSeen))
 
 
-def _run(tables: Tables, run_id: str, record: stored.StoredRun) -> None:
+def _run(tables: Tables, run_id: str, record: records.StoredRun) -> None:
     run = tables.runs[run_id] = Run(run_id, record.number, phase_at=tables.t)
     run.phase = Phase(record.phase)
     run.policy, run.policy_from = record.policy, record.policy_from
@@ -141,7 +141,7 @@ def _run(tables: Tables, run_id: str, record: stored.StoredRun) -> None:
     run.history.add(tables.t, "the server resumed this run after a restart")
 
 
-def _generation(tables: Tables, run: Run, record: stored.StoredGeneration) -> Generation:
+def _generation(tables: Tables, run: Run, record: records.StoredGeneration) -> Generation:
     participants = tuple(
         Participant(p.node_id, p.name, p.session_id, p.incarnation, p.address)
         for p in record.participants
@@ -164,9 +164,9 @@ def _generation(tables: Tables, run: Run, record: stored.StoredGeneration) -> Ge
 
 def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
     recovery_s = len(rows) * RECOVERY_S_PER_NODE
-    members: list[tuple[Run, Session, stored.StoredMember]] = []
+    members: list[tuple[Run, Session, records.StoredMember]] = []
     for key, data in rows:
-        record = _unpack(key, data, stored.StoredSession)
+        record = _unpack(key, data, records.StoredSession)
         session = Session(
             id=int(key[1]), role=Role(record.role), run_id=record.run, node_id=record.node_id,
             name=record.name, incarnation=record.incarnation, lease_s=record.lease_s,
@@ -209,11 +209,11 @@ def _replies(tables: Tables, by_kind: _ByKind) -> None:
 
 
 def _spaces(tables: Tables, by_kind: _ByKind) -> None:
-    for key, entry in _rows(by_kind, "key", stored.StoredEntry):
+    for key, entry in _rows(by_kind, "key", records.StoredEntry):
         _owner(tables, key).kv.restore(str(key[3]), Entry(entry.value, entry.revision))
     for key, data in by_kind.get("revision", []):
         _owner(tables, key).kv.revision = _unpack(key, data, int)
-    for key, record in _rows(by_kind, "barrier", stored.StoredBarrier):
+    for key, record in _rows(by_kind, "barrier", records.StoredBarrier):
         name = str(key[3])
         had = {} if key[2] == OF_RUN else dict(record.had)  # older servers stored every session
         if had != record.had:
@@ -224,11 +224,11 @@ def _spaces(tables: Tables, by_kind: _ByKind) -> None:
     for key, data in by_kind.get("decision", []):
         barrier = _owner(tables, key).barriers.find(str(key[3]))
         assert barrier is not None, f"a decision without a barrier: {key}"
-        _decision(tables, barrier, int(key[4]), _unpack(key, data, stored.StoredDecision))
+        _decision(tables, barrier, int(key[4]), _unpack(key, data, records.StoredDecision))
 
 
 def _decision(
-    tables: Tables, barrier: BarrierRounds, number: int, record: stored.StoredDecision
+    tables: Tables, barrier: BarrierRounds, number: int, record: records.StoredDecision
 ) -> None:
     reply = codec.decode_tail(record.reply)
     assert isinstance(reply, Released | Error), f"not a barrier decision: {reply!r}"
@@ -242,7 +242,7 @@ def _decision(
             session.record(request_id, reply, apart=True)
 
 
-def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
+def _group(tables: Tables, name: str, record: records.StoredGroup) -> Group:
     """Restore a communicator. Ids are not stored, so an unfinished attempt has failed.
 
     Ranks that hold its ids learn this when they resume, and the others when they ask again.
@@ -254,12 +254,12 @@ def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
         attempt.state = (
             AttemptState.SPENT if old.state == AttemptState.SPENT.value else AttemptState.FAILED
         )
-        attempt.digests = [b""] * shape.n_ids  # a repeated put must learn how it ended
+        attempt.digests = [b""] * shape.n_ids  # a retried put must get the attempt's result
         attempt.revoked = set(old.revoked)
         if old.code:
             attempt.failure = Refused(ErrorCode(old.code), old.message)
         elif attempt.state is AttemptState.FAILED:
-            text = "the server was restarted before all ranks were ready, and no id outlives it"
+            text = "the server was restarted before all ranks were ready, so the ids are lost"
             attempt.failure = Refused(
                 ErrorCode.ID_FAILED, f"attempt {old.attempt} of communicator {name!r}: {text}"
             )
@@ -270,7 +270,7 @@ def _group(tables: Tables, name: str, record: stored.StoredGroup) -> Group:
     return group
 
 
-def _rows(by_kind: _ByKind, kind: str, of: type[stored.T]) -> Iterator[tuple[Key, stored.T]]:
+def _rows(by_kind: _ByKind, kind: str, of: type[records.T]) -> Iterator[tuple[Key, records.T]]:
     return ((key, _unpack(key, data, of)) for key, data in by_kind.get(kind, []))
 
 
@@ -285,7 +285,7 @@ def _generation_of(tables: Tables, run_id: str) -> Generation:
     return generation
 
 
-def _unpack(key: Key, data: bytes, kind: type[stored.T]) -> stored.T:
+def _unpack(key: Key, data: bytes, kind: type[records.T]) -> records.T:
     try:
         return unpack(data, kind)
     except _DECODE_ERRORS as error:
@@ -295,40 +295,39 @@ def _unpack(key: Key, data: bytes, kind: type[stored.T]) -> stored.T:
 # --- starting a new epoch -----------------------------------------------------------------------
 
 
-def in_new_epoch(records: Mapping[bytes, bytes], epoch: int) -> Changes:
+def in_new_epoch(stored: Mapping[bytes, bytes], epoch: int) -> Changes:
     """Return the changes that end all sessions and generations, for when records may be missing.
 
     Closed runs stay closed, runs keep their own keys, and no generation number is used twice.
     """
     changes: Changes = {}
-    keys = {raw: _known_key(raw) for raw in records}
+    keys = {raw: _known_key(raw) for raw in stored}
     runs = {key[1] for key in keys.values() if key[0] == "run"}
-    for raw, data in records.items():
+    for raw, data in stored.items():
         key = keys[raw]
         match key:
             case ("run", _):
-                run = _unpack(key, data, stored.StoredRun)
+                run = _unpack(key, data, records.StoredRun)
                 if run.phase != Phase.CLOSED.value:
-                    changes[raw] = stored.pack(replace(run, phase=Phase.ENDED.value, formed=0))
+                    changes[raw] = records.pack(replace(run, phase=Phase.ENDED.value, formed=0))
             case (("tomb" | "seen"), _):
                 pass
             case (("key" | "revision"), run_id, 0, *_) if run_id in runs:
                 pass
             case _:
                 changes[raw] = None
-    meta_key = stored.key_bytes(("meta",))
+    meta_key = records.key_bytes(("meta",))
     reserved = floor = 0
-    if meta_key in records:
-        meta = _unpack(("meta",), records[meta_key], stored.StoredMeta)
+    if meta_key in stored:
+        meta = _unpack(("meta",), stored[meta_key], records.StoredMeta)
         epoch, reserved = max(epoch, meta.epoch + 1, meta.later_epoch + 1), meta.sessions_reserved
         floor = meta.generation_floor
-    changes[meta_key] = stored.pack(stored.StoredMeta(epoch, reserved, floor))
+    changes[meta_key] = records.pack(records.StoredMeta(epoch, reserved, floor))
     return changes
 
 
-def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list[str]]:
-    """Return the changes that let a server start despite bad records, and what was wrong with
-    those.
+def set_aside(stored: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list[str]]:
+    """Return the changes that let a server start despite bad records, and the errors found.
 
     A bad record may have held a generation's number or members. The server therefore starts a new
     epoch, as after a repair, so that no fence is issued twice. Bad records that a new epoch would
@@ -338,7 +337,7 @@ def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list
     """
     bad: dict[bytes, bytes] = {}
     reasons = []
-    for group in _groups(records):
+    for group in _groups(stored):
         try:
             trial = Tables(Settings(), Identity("", "", epoch, b""))
             restore(trial, Saves(), changed(group, in_new_epoch(group, epoch)))
@@ -346,21 +345,21 @@ def set_aside(records: Mapping[bytes, bytes], epoch: int) -> tuple[Changes, list
             reasons.append(str(error))
             bad |= group
     changes: Changes = dict.fromkeys(bad)
-    changes |= in_new_epoch(changed(records, changes), epoch)
+    changes |= in_new_epoch(changed(stored, changes), epoch)
     for raw, data in bad.items():
-        changes[stored.key_bytes(("aside", raw.decode("latin-1")))] = data
+        changes[records.key_bytes(("aside", raw.decode("latin-1")))] = data
     return changes, reasons
 
 
-def changed(records: Mapping[bytes, bytes], changes: Changes) -> dict[bytes, bytes]:
+def changed(stored: Mapping[bytes, bytes], changes: Changes) -> dict[bytes, bytes]:
     """Return the records with the changes applied."""
-    return {raw: data for raw, data in {**records, **changes}.items() if data is not None}
+    return {raw: data for raw, data in {**stored, **changes}.items() if data is not None}
 
 
-def _groups(records: Mapping[bytes, bytes]) -> list[dict[bytes, bytes]]:
+def _groups(stored: Mapping[bytes, bytes]) -> list[dict[bytes, bytes]]:
     """A run is restored together with its keys. All other records of a new epoch stand alone."""
     groups: dict[str | bytes, dict[bytes, bytes]] = {}
-    for raw, data in records.items():
+    for raw, data in stored.items():
         try:
             key = _known_key(raw)
         except UnknownKindError:

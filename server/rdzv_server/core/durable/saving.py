@@ -27,7 +27,7 @@ class Saves:
 
     def __init__(self) -> None:
         self._written: dict[Key, int] = {}
-        """Hashes of small records, so that what did not change is not written again."""
+        """Hashes of small records, so that unchanged ones are not written again."""
         self._contents = contents.Contents()
 
     def changes(self, tables: Tables, marks: Marks) -> dict[bytes, bytes | None]:

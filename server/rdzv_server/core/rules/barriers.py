@@ -51,7 +51,7 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
         raise
     if barrier.terms is not terms and barrier.terms != terms:
         who = caller_name(session, member, terms)
-        text = f"{title(barrier)}: {who} came for {terms}, the others for {barrier.terms}"
+        text = f"{title(barrier)}: {who} expects {terms}, but the others expect {barrier.terms}"
         _fail(tables, barrier, ErrorCode.BARRIER_MISMATCH, text)
     elif generation is not None and generation.finished:
         _break_if_finished(tables, generation, barrier)
@@ -67,7 +67,7 @@ def expire_round(tables: Tables, serial: int) -> None:
         return
     run, generation, barrier = place
     terms = barrier.terms
-    assert terms is not None, "a deadline of a round that is not open"
+    assert terms is not None, "a deadline for a round that is not open"
     text = (
         f"{title(barrier)}: {len(barrier.arrivals)} of {terms.needed} came within "
         f"{words.seconds(tables.t - barrier.began_at)}."

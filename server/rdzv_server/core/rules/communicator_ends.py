@@ -45,7 +45,7 @@ def expire_attempt(tables: Tables, run: Run, serial: int) -> None:
     attempt = None if generation is None else generation.communicators.by_serial(serial)
     if generation is None or attempt is None or attempt.state is not AttemptState.PUBLISHED:
         return
-    text = f"not all ranks got ready within {words.seconds(attempt.init_timeout_s)}; "
+    text = f"not all ranks were ready within {words.seconds(attempt.init_timeout_s)}; "
     fail(tables, run, generation, attempt, ErrorCode.ID_TIMEOUT, text + _progress(attempt))
 
 
@@ -160,7 +160,7 @@ def timeout_error(
     state = _minters(tables, run, generation, attempt)
     return Refused(
         ErrorCode.ID_TIMEOUT,
-        f"{communicator_name(run, generation, attempt)}: rank {wait.rank} has no id within "
+        f"{communicator_name(run, generation, attempt)}: rank {wait.rank} got no id within "
         f"{words.seconds(wait.timeout_s)}: {state}",
     )
 
@@ -199,8 +199,8 @@ def rank_name(attempt: Attempt, number: int) -> str:
 def _minters(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> str:
     """Describe the ranks that have not minted yet."""
     indices = attempt.to_mint
-    leaders = list(dict.fromkeys(attempt.shape.leader(i) for i in indices))
-    shown = [_minter(tables, run, generation, attempt, n) for n in leaders[: words.NAMES_SHOWN_MAX]]
+    minters = list(dict.fromkeys(attempt.shape.minter_of(i) for i in indices))
+    shown = [_minter(tables, run, generation, attempt, n) for n in minters[: words.NAMES_SHOWN_MAX]]
     more = attempt.unminted - len(shown) if attempt.shape.minter is None else 0
     return "; ".join(shown) + (f"; and {more} more" if more > 0 else "")
 
@@ -232,7 +232,7 @@ def _status(tables: Tables, attempt: Attempt) -> CommunicatorStatus:
     if attempt.state in (AttemptState.OPEN, AttemptState.MINTING):
         flag = "asked"
     missing = [] if spent else attempt.without(flag)[0]
-    first = attempt.shape.leader(attempt.to_mint[0] if attempt.to_mint else 0)
+    first = attempt.shape.minter_of(attempt.to_mint[0] if attempt.to_mint else 0)
     return CommunicatorStatus(
         name=attempt.group,
         via="broker",

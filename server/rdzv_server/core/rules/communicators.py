@@ -96,7 +96,7 @@ def _get(
     if rank.ready:
         raise Refused(
             ErrorCode.ALREADY_USED,
-            f"rank {ask.rank} of communicator {ask.group!r} is ready in attempt {number} already; "
+            f"rank {ask.rank} of communicator {ask.group!r} is already ready in attempt {number}; "
             f"the next one needs a new id",
         )
     if attempt.state is AttemptState.PUBLISHED:
@@ -128,24 +128,24 @@ def _put(
     if attempt.digests[ask.index] == digest:
         return msg.Done()
     name = communicator_name(run, generation, attempt)
-    leader = attempt.shape.leader(ask.index)
+    minter = attempt.shape.minter_of(ask.index)
     if attempt.digests[ask.index]:
         raise Refused(
             ErrorCode.DUPLICATE_ID,
             f"{name}: id {ask.index} was already provided by "
-            f"{rank_name(attempt, leader)}; the first one counts, so the id of rank {ask.rank} "
+            f"{rank_name(attempt, minter)}; the first one counts, so the id of rank {ask.rank} "
             "is refused",
         )
     if attempt.state.over:
         raise communicator_ends.refuse_late(tables, generation, attempt, ask.rank, session)
-    holder = attempt.ranks.get(leader)
-    if ask.rank != leader or holder is None or holder.session_id != session.id:
+    holder = attempt.ranks.get(minter)
+    if ask.rank != minter or holder is None or holder.session_id != session.id:
         raise Refused(
             ErrorCode.ID_MISMATCH,
             f"{name}: id {ask.index} is minted by "
-            f"{rank_name(attempt, leader)}, not by rank {ask.rank} "
+            f"{rank_name(attempt, minter)}, not by rank {ask.rank} "
             f"({process_name(session)})",
-            "Put an id only after being told to mint it.",
+            "Put an id only after the server has asked this rank to mint it.",
         )
     seen = tables.ids_seen.find(digest)
     if seen is not None:
@@ -201,7 +201,7 @@ def _fail_by_rank(
     generation.communicators.finish(attempt, ask.rank)
     reason = ask.reason or "no reason given"
     if attempt.state is AttemptState.PUBLISHED:
-        code, what = ErrorCode.ID_FAILED, "could not make its communicator"
+        code, what = ErrorCode.ID_FAILED, "could not create its communicator"
     else:
         code, what = ErrorCode.MINT_FAILED, "could not mint its id"
         if not attempt.shape.slots(ask.rank):
@@ -218,10 +218,10 @@ def _host_of(session: Session) -> str:
     """Return the address of a process, or an empty string if it is on the server's host."""
     peer = session.peer_host
     try:
-        beside = ipaddress.ip_address(peer.partition("%")[0]).is_loopback
+        local = ipaddress.ip_address(peer.partition("%")[0]).is_loopback
     except ValueError:
-        beside = False
-    return "" if beside or peer == session.local_host else peer
+        local = False
+    return "" if local or peer == session.local_host else peer
 
 
 def _check_agreement(attempt: Attempt, shape: Shape, ask: msg.NcclGet, who: str) -> None:
@@ -315,6 +315,6 @@ def _ids_reply(attempt: Attempt) -> msg.NcclIds:
 
 
 def version_text(code: int) -> str:
-    """`2.28.9` for NCCL's 22809."""
+    """Format an NCCL version code: 22809 becomes `2.28.9`."""
     major = 1000 if code < 10_000 else 10_000  # before 2.9: 2.8.4 is 2804
     return f"{code // major}.{code % major // 100}.{code % 100}"

@@ -102,7 +102,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
 def joined(tables: Tables, run: Run, session: Session) -> Joined:
     """Build a participant's reply to its join, and remember the worker token in it."""
     generation = run.generation
-    assert generation is not None, "no generation to assign"
+    assert generation is not None, "a join reply without a generation"
     token = tables.worker_token(run.id, session.node_id, generation.fence)
     mine = (generation.fence.generation, hash_of(token))
     if mine not in session.worker_hashes:
@@ -251,7 +251,7 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
 
 
 def note_flap(tables: Tables, run: Run, member: Member) -> None:
-    """Count a member that goes soon after the job was restarted for it."""
+    """Count a member that leaves soon after the job was restarted for it."""
     now, window_s = tables.t, tables.settings.flap_window_s
     if member.finished or member.admitted_at is None or now - member.admitted_at >= window_s:
         return
@@ -369,7 +369,7 @@ def group_rank(run: Run, session: Session) -> int | None:
 
 def _participant(member: Member) -> Participant:
     join, session = member.join, member.session
-    assert join is not None, "only joined members take part"
+    assert join is not None, "a participant without a join"
     return Participant(session.node_id, session.name, session.id, session.incarnation, join.address)
 
 
@@ -403,9 +403,11 @@ def _master(members: Sequence[Member]) -> tuple[Address, str]:
     if address.explicit:
         return address, "given with --local-addr on the rank 0 node"
     # A published container port also shows as loopback to the node, but not to the server.
-    beside = bool(address.host) and _loopback(address.host) and _loopback(first.session.peer_host)
+    on_server_host = (
+        bool(address.host) and _loopback(address.host) and _loopback(first.session.peer_host)
+    )
     remote = next((m.session for m in others if not _loopback(m.session.peer_host)), None)
-    if beside and remote is not None:
+    if on_server_host and remote is not None:
         return (
             Address(host=remote.local_host, port=address.port),
             f"rank 0 runs on the server's host; {words.node(remote)} reached it at this address",

@@ -94,7 +94,7 @@ def _space_to_read(
         return run, generation.kv
     if not make and session.run_id not in tables.runs:
         raise Refused(
-            ErrorCode.UNKNOWN_RUN, f"there is no run {session.run_id!r}, and so it has no keys"
+            ErrorCode.UNKNOWN_RUN, f"there is no run {session.run_id!r}, so it has no keys"
         )
     run = tables.use_run(session.run_id)
     if not run.members:

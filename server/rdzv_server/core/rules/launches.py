@@ -45,7 +45,7 @@ class _Finished(Refused):
 
 
 def dismissal(run: Run, session: Session, launch: Launch | None, last: Fence | None) -> Refused:
-    """Tell a node that the run finished without it, and whether that was surely its own launch."""
+    """Tell a node that the run finished without it, and whether it was certainly its own launch."""
     generation = run.generation
     assert generation is not None, "a finished run without a generation"
     assert generation.ended is not None, "a finished run with a live generation"
@@ -61,11 +61,11 @@ def dismissal(run: Run, session: Session, launch: Launch | None, last: Fence | N
         same = any(_same_start(launch, other) for other in others)
         if last is None:  # One launch starts one agent on each host.
             restarted = session.member is not None and session.member.restarted
-            beside = not restarted and any(
+            shares_host = not restarted and any(
                 p.name == session.name and p.node_id != session.node_id
                 for p in generation.participants
             )
-            same = same and bool(launch.job) and not beside and not mixture(generation)
+            same = same and bool(launch.job) and not shares_host and not mixture(generation)
     return _Finished(f"run {run.id!r}: {generation.ended.reason}", same_launch=same)
 
 

@@ -12,7 +12,7 @@ def cannot_record(session: Session, request_id: int) -> RefusedUnread:
     """Return the refusal for a request whose reply could not be recorded."""
     if request_id <= session.acknowledged:
         return RefusedUnread(
-            ErrorCode.MALFORMED, f"the reply to request {request_id} was acknowledged before"
+            ErrorCode.MALFORMED, f"the reply to request {request_id} was already acknowledged"
         )
     return RefusedUnread(
         ErrorCode.LIMIT_EXCEEDED,

@@ -1,8 +1,8 @@
 """Opens, resumes and expires sessions.
 
 A session outlives its connections. While it is connected, it expires after a lease of silence. When
-its connection closes it becomes a suspect, and it expires after `reconnect_grace`. If most of a run
-disconnects at once, the network is the likely cause, and each session gets at least a lease to
+its connection closes it becomes a suspect, and it expires after `reconnect_grace_s`. If most of a
+run disconnects at once, the network is the likely cause, and each session gets at least a lease to
 return. No session expires while the storage is failing.
 
 Events are keyed by session and never by node, so that the late end of an old process cannot hurt
@@ -341,7 +341,7 @@ def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: b
 
 
 def _proven(tables: Tables, grant: Grant, resume: Resume, incarnation: bytes, what: str) -> Session:
-    """Return the session that a resume proves to own. `what` names its kind in a refusal."""
+    """Verify a resume and return its session. `what` names its kind in a refusal."""
     if resume.epoch != tables.identity.epoch:
         raise _unknown_epoch(tables, resume.epoch)
     session = tables.sessions.get(resume.session)

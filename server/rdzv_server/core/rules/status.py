@@ -36,11 +36,11 @@ ASSIGNED_RANKS = "torchelastic/assigned_ranks/0"
 
 def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
     started = tables.t if tables.started_at is None else tables.started_at
-    spoken = codec.SUPPORTED
+    supported = codec.SUPPORTED
     return msg.ServerStatus(
         server=tables.identity.version,
-        protocol=spoken.newest.version,
-        protocol_min=spoken.oldest.version if spoken.protocol_max else 0,
+        protocol=supported.newest.version,
+        protocol_min=supported.oldest.version if supported.protocol_max else 0,
         instance=tables.identity.instance,
         epoch=tables.identity.epoch,
         state=tables.settings.state,

@@ -49,7 +49,7 @@ KEYS_PER_MIB = 1_600
 
 
 def obstacle(tables: Tables, run: Run) -> str:
-    """Request the port of the next generation. Returns why it cannot form yet, if so."""
+    """Request the port of the next generation. Return why it cannot form yet, or ""."""
     if run.policy is None or run.policy.worker_store != "server":
         return ""
     store = run.store

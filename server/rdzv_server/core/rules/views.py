@@ -23,7 +23,7 @@ def view_of(run: Run, session: Session) -> View:
 def push_view(tables: Tables, run: Run) -> None:
     """Push the current view to the generation's nodes and workers."""
     generation = run.generation
-    assert generation is not None, "a view of a generation that never was"
+    assert generation is not None, "a view without a generation"
     sessions = [m.session for m in run.members.values() if m.session.id in generation.rank_of]
     sessions += [w for w in run.workers.values() if w.fence == generation.fence]
     tables.broadcast(sessions, ViewChanged(view=_view(run, generation)))
@@ -51,9 +51,9 @@ def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
         reason=reason_of(tables, run),
         standby=standby,
     )
-    told = (message.joined, tuple(message.waiting_for), message.reason, standby, len(run.joins))
-    if told != run.progress_sent:
-        run.progress_sent = told
+    summary = (message.joined, tuple(message.waiting_for), message.reason, standby, len(run.joins))
+    if summary != run.progress_sent:
+        run.progress_sent = summary
         tables.broadcast([m.session for m in run.joins.values()], message)
 
 

@@ -92,7 +92,7 @@ class RoundResult:
     answered: tuple[tuple[int, int], ...] = ()
     """The (session id, request id) of each arrival that it answered."""
     size: int = field(init=False)
-    """The memory that it takes."""
+    """Its estimated memory use in bytes."""
 
     def __post_init__(self) -> None:
         members = self.terms.size() + MEMBER_BYTES * len(self.answered)
@@ -122,7 +122,7 @@ class BarrierRounds:
     had: dict[int, int] = field(default_factory=dict)
     """The last round whose decision each member has received. It stays empty with `count`."""
     usage: Usage = field(default_factory=Usage)
-    """Shared with the other barriers of its owner from `Barriers.add` on."""
+    """`Barriers.add` replaces this with the counter that all barriers of its owner share."""
 
     @property
     def complete(self) -> bool:

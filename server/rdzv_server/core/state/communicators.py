@@ -25,7 +25,7 @@ from rdzv_server.core.state.refusal import Refused
 ATTEMPTS_KEPT = 4
 """This many finished attempts of a communicator are kept. Older ones only raise `Group.floor`."""
 
-RECORD_BYTES = 3_000
+ATTEMPT_BYTES = 3_000
 ID_BYTES = 250
 RANK_BYTES = 550
 WAIT_BYTES = 650
@@ -157,7 +157,7 @@ class Shape:
             )
         return Shape(nranks, n_ids, 0 if minter is None and n_ids == 1 else minter)
 
-    def leader(self, index: int) -> int:
+    def minter_of(self, index: int) -> int:
         """Return the rank that mints an id: the first of the block that connects to its root."""
         if self.minter is not None:
             return self.minter
@@ -171,7 +171,7 @@ class Shape:
         size, larger = divmod(self.nranks, self.n_ids)
         in_larger = larger * (size + 1)
         index = rank // (size + 1) if rank < in_larger else larger + (rank - in_larger) // size
-        return [index] if self.leader(index) == rank else []
+        return [index] if self.minter_of(index) == rank else []
 
     def __str__(self) -> str:
         minter = "" if self.minter in (None, 0) else f", minter {self.minter}"
@@ -252,9 +252,9 @@ class Attempt:
         return self.digests.count(b"")
 
     def size(self) -> int:
-        """The memory that it takes."""
+        """Estimate its memory use in bytes."""
         ranks = RANK_BYTES * (len(self.ranks) + len(self.gone))
-        return RECORD_BYTES + ID_BYTES * self.shape.n_ids + ranks + WAIT_BYTES * len(self.waits)
+        return ATTEMPT_BYTES + ID_BYTES * self.shape.n_ids + ranks + WAIT_BYTES * len(self.waits)
 
     def count(self, flag: str) -> int:
         """Count the ranks that are `fetched` or `ready`."""
@@ -262,7 +262,7 @@ class Attempt:
 
     def without(self, flag: str) -> tuple[list[int], int]:
         """Return the first ranks that are not `asked`, `fetched` or `ready`, and their total."""
-        have = {r for r, at in self.ranks.items() if flag == "asked" or getattr(at, flag)}
+        have = {one for one, at in self.ranks.items() if flag == "asked" or getattr(at, flag)}
         lack = (rank for rank in range(self.shape.nranks) if rank not in have)
         return list(islice(lack, SHOWN_MAX)), self.shape.nranks - len(have)
 
@@ -278,7 +278,7 @@ class Group:
     """Attempts below this number have ended and are forgotten."""
 
     def size(self) -> int:
-        """The memory that it takes."""
+        """Estimate its memory use in bytes."""
         return NEXT_BYTES * len(self.next) + sum(
             attempt.size() for attempt in self.attempts.values()
         )
@@ -298,7 +298,7 @@ class Communicators:
 
     def attempts(self) -> list[Attempt]:
         """Return all attempts that are kept, oldest group first."""
-        return [r for group in self.groups.values() for r in group.attempts.values()]
+        return [one for group in self.groups.values() for one in group.attempts.values()]
 
     def active(self) -> list[Attempt]:
         """Return the attempts that have not ended, oldest first."""
@@ -322,7 +322,7 @@ class Communicators:
 
     def of_session(self, session_id: int) -> Iterator[Attempt]:
         """Yield the active attempts in which a session has a rank."""
-        return (r for r in self.active() if session_id in r.of_session)
+        return (one for one in self.active() if session_id in one.of_session)
 
     def restore(self, name: str, group: Group) -> None:
         self.groups[name] = group
@@ -336,7 +336,7 @@ class Communicators:
                     ErrorCode.LIMIT_EXCEEDED,
                     f"communicator {group!r}: the communicators of this generation take "
                     f"{limits.NCCL_BYTES_MAX} bytes of the server's memory, which is the limit",
-                    "Make fewer communicators at a time.",
+                    "Create fewer communicators at a time.",
                 )
 
     def open(self, attempt: Attempt) -> Attempt:
@@ -357,7 +357,7 @@ class Communicators:
         attempt.unready = attempt.shape.nranks
         group.attempts[attempt.number] = self._active[attempt.serial] = attempt
         self.bytes_used += attempt.size()
-        over = [r for r in sorted(group.attempts) if group.attempts[r].state.over]
+        over = [one for one in sorted(group.attempts) if group.attempts[one].state.over]
         for number in over[:-ATTEMPTS_KEPT]:
             self.bytes_used -= group.attempts.pop(number).size()
             group.floor = max(group.floor, number + 1)

@@ -227,7 +227,7 @@ class KeySpace:
         return len(there)
 
     def clear(self) -> None:
-        """Delete all keys. The waits go on."""
+        """Delete all keys. Pending waits stay in place."""
         self.delete(list(self._entries))
 
     # --- waits ----------------------------------------------------------------------------------

@@ -33,6 +33,6 @@ class Refused(Exception):  # noqa: N818  (a refusal is an answer, not a fault)
 
 
 class RefusedUnread(Refused):
-    """A request was refused unread. Nothing limits how many are, so the reply is not recorded."""
+    """A refusal before execution. It is not recorded, because a client can cause any number."""
 
     recorded = False

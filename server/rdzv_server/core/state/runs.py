@@ -127,7 +127,7 @@ class Flaps:
     def note(self, now: float, window_s: float, generation: int, node: str) -> bool:
         """Count a flap. Returns True if a hold starts.
 
-        Nodes that go during one generation cost the job one restart, so they count as one flap.
+        Nodes that leave during one generation cost the job one restart, so they count as one flap.
         """
         if generation == self._last_generation:
             return False

@@ -80,7 +80,7 @@ class Session:
     replies: dict[int, msg.AnyReply] = field(default_factory=dict)
     """Replies by request id. They are kept for a retry until the client acknowledges them."""
     transient: set[int] = field(default_factory=set)
-    """Recorded replies that are not stored with the session. Assignments are rebuilt after a
+    """Recorded replies that are not stored with the session. `Joined` replies are rebuilt after a
     restart, and barrier decisions are stored with their barrier.
     """
     large: dict[int, LargeReply] = field(default_factory=dict)
@@ -140,14 +140,14 @@ class PendingJoin:
     since: float
     address: msg.Address
     last: msg.Fence | None = None
-    """The node's last generation, by its own account."""
+    """The node's last generation, as the node reports it."""
     launch: msg.Launch | None = None
     timeout_s: float | None = None
     """The caller's own timeout, which replaces the run's."""
     hurried: bool = False
     """That timeout has ended the last call."""
     deferred: msg.Join | None = None
-    """The request of a successor. It is judged when the live generation has finished."""
+    """The request of a successor. It is replayed when the live generation has finished."""
 
 
 @dataclass(slots=True, eq=False)
@@ -173,7 +173,7 @@ class Member:
     successor: bool = False
     """It belongs to the next job under this run id, and waits for the live generation to finish."""
     restarted: bool = False
-    """It came in place of a finished agent of its host, with an equal launch."""
+    """It replaces a finished agent on its host, and has the same launch."""
 
     @property
     def node_id(self) -> str:

@@ -220,7 +220,7 @@ class Tables:
         self.forget_connection(connection)
 
     def forget_connection(self, connection: ConnectionState) -> None:
-        """Remove a connection from the tables; its session goes on without it."""
+        """Remove a connection from the tables; its session outlives it."""
         known = self.connections.pop(connection.id, None) is not None
         if known and connection.role is Role.ADMIN:
             self.tools[connection.grant.run] -= 1
@@ -322,9 +322,7 @@ class Tables:
             self.generation_floor = max(self.generation_floor, number)
 
     def _evict_run(self, for_run: str) -> None:
-        """Forget an unused run: an ended job if possible, else one with only keys, else a closed
-        one.
-        """
+        """Forget an unused run. Prefer an ended job, then one with only keys, then a closed one."""
         unused = [
             r for r in self.runs.values()
             if r.phase in (Phase.ENDED, Phase.CLOSED) and not r.members and not r.has_waiters

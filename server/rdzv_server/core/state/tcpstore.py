@@ -1,6 +1,6 @@
 """The stores that the server offers to torch's TCPStore clients.
 
-`StoreKeys` has the semantics of torch's own server. It does not copy the accidents of the C++
+`StoreKeys` has the semantics of torch's own server. It does not copy the quirks of the C++
 implementation, which tests/e2e/test_tcpstore_wire.py lists.
 """
 

@@ -86,7 +86,7 @@ def test_without_a_master_token_the_error_says_so(master: Path) -> None:
     result = rdzv("--token-file", master, "token", "new", "--run", "llama")
     assert result.exit_code == 2
     assert f"token file {master}: tokens are derived from a master token" in result.output
-    assert "there is only: join for all runs" in result.output
+    assert "the file only contains: join for all runs" in result.output
 
 
 def test_show_tells_what_they_are_good_for_and_nothing_secret(master: Path) -> None:

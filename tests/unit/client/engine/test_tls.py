@@ -273,11 +273,11 @@ def damaged(ca: Authority, tmp_path: Path) -> dict[str, str]:
 
 
 def locked_key(path: Path, key: str) -> str:
-    from cryptography.hazmat.primitives import serialization as forms
+    from cryptography.hazmat.primitives import serialization
 
-    private = forms.load_pem_private_key(Path(key).read_bytes(), None)
-    kind, form = forms.Encoding.PEM, forms.PrivateFormat.PKCS8
-    path.write_bytes(private.private_bytes(kind, form, forms.BestAvailableEncryption(b"p")))
+    private = serialization.load_pem_private_key(Path(key).read_bytes(), None)
+    kind, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    path.write_bytes(private.private_bytes(kind, form, serialization.BestAvailableEncryption(b"p")))
     path.chmod(0o600)
     return str(path)
 

@@ -6,9 +6,8 @@ from typing import Any
 import pytest
 
 from rdzv.errors import DuplicateId, IdTimeout, MintFailed, UnroutableRoot
-from rdzv.nccl import flow as nccl_flow
 from rdzv.nccl import library
-from rdzv.nccl.flow import Ask, Flow, IdRequest, Mint, Notify
+from rdzv.nccl.flow import Ask, Flow, IdRequest, Mint, Notify, failure, obtain
 from rdzv.nccl.library import Source
 from rdzv_proto.messages import Fence, NcclFail, NcclGet, NcclIds, NcclPut
 
@@ -34,7 +33,7 @@ def wanted(rank: int = 0, nranks: int = 2, **more: Any) -> IdRequest:
 
 
 def start(want: IdRequest) -> tuple[Flow, NcclGet]:
-    flow = nccl_flow.obtain(want, FENCE)
+    flow = obtain(want, FENCE)
     return flow, asked(next(flow))
 
 
@@ -220,6 +219,6 @@ def test_impossible_numbers_are_refused_before_anything_is_sent(bad: dict[str, A
 
 
 def test_a_reason_is_one_printable_line_of_bounded_length() -> None:
-    fail = nccl_flow.failure(wanted(), FENCE, 0, RuntimeError("a\nb\x1b" + "x" * 5000))
+    fail = failure(wanted(), FENCE, 0, RuntimeError("a\nb\x1b" + "x" * 5000))
     assert fail.reason.startswith("RuntimeError: a b x")
     assert len(fail.reason) <= 1024

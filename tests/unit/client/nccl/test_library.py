@@ -164,10 +164,11 @@ def play(code: str, **environ: str) -> str:
 @needs_nccl
 def test_a_real_library_mints_ids_that_differ() -> None:
     code = """
-from rdzv.nccl import library as n
-s = n.find()
-a, b = n.to_raw(s.mint()), n.to_raw(s.mint())
-print(len(a), a != b, s.version, n.version_here() == s.version, int.from_bytes(a[8:10], "little"))
+from rdzv.nccl import library
+s = library.find()
+a, b = library.to_raw(s.mint()), library.to_raw(s.mint())
+family = int.from_bytes(a[8:10], "little")
+print(len(a), a != b, s.version, library.version_here() == s.version, family)
 """
     size, differ, version, same, family = play(code).split()
     assert (size, differ, same, family) == ("128", "True", "True", "2")
@@ -176,17 +177,17 @@ print(len(a), a != b, s.version, n.version_here() == s.version, int.from_bytes(a
 
 @needs_nccl
 def test_nothing_is_loaded_to_tell_the_version() -> None:
-    code = "from rdzv.nccl import library as n; print(n.version_here(), n.mapped())"
+    code = "from rdzv.nccl import library; print(library.version_here(), library.mapped())"
     assert play(code) == "0 []"
 
 
 @needs_nccl
 def test_an_nccl_error_includes_its_own_description() -> None:
     code = """
-from rdzv.nccl import library as n
+from rdzv.nccl import library
 try:
-    n.find().mint()
-except n.MintFailed as error:
+    library.find().mint()
+except library.MintFailed as error:
     print(error.message)
 """
     output = play(code, NCCL_SOCKET_IFNAME="=none9")

@@ -197,7 +197,7 @@ def test_a_goodbye_before_the_proof_only_ends_the_connection(guarded: Guarded) -
     guarded.receive(0, msg.Goodbye(code=ErrorCode.SERVER_BUSY, message="full", retry_after_ms=5))
     guarded.hang_up()
     assert guarded.session.state is SessionState.SUSPENDED
-    assert guarded.session.last_error == "host:29500 said, without proof of the token: full"
+    assert guarded.session.last_error == "host:29500 sent an unauthenticated refusal: full"
 
 
 def test_a_new_session_needs_a_new_proof(guarded: Guarded) -> None:

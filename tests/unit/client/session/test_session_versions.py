@@ -28,8 +28,10 @@ PUSHED = [e for e in golden.load() if e["op"] in msg.PUSHES and e["op"] != msg.G
 class Line:
     """A session whose frames the test handles in any version."""
 
-    def __init__(self, spoken: SupportedVersions) -> None:
-        self.session = ClientSession(HELLO, random.Random(1), 100.0, where="host:1", spoken=spoken)
+    def __init__(self, supported: SupportedVersions) -> None:
+        self.session = ClientSession(
+            HELLO, random.Random(1), 100.0, where="host:1", supported=supported
+        )
 
     def open(self) -> tuple[bytes, list[Any]]:
         """Connect, and return the preamble and the unpacked hello."""
@@ -73,12 +75,12 @@ def test_s34_a_single_version_client_sends_the_frozen_hello() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoken", "oldest", "newest"), [(BOTH, 1, 2), (LATER, 2, 3), (ONLY_2, 2, None)]
+    ("supported", "oldest", "newest"), [(BOTH, 1, 2), (LATER, 2, 3), (ONLY_2, 2, None)]
 )
 def test_s34_a_hello_announces_the_range_of_versions(
-    spoken: SupportedVersions, oldest: int, newest: int | None
+    supported: SupportedVersions, oldest: int, newest: int | None
 ) -> None:
-    preamble, hello = Line(spoken).open()
+    preamble, hello = Line(supported).open()
     assert preamble == b"RDZV" + bytes((oldest, 0, 0, 0))
     assert hello[0] == oldest
     assert hello[3].get("protocol_max") == newest
@@ -172,17 +174,17 @@ def test_s34_each_connection_negotiates_its_own_version() -> None:
         assert server.decode_request(again) == (request_id, msg.Barrier(name="b", timeout_ms=9))
 
 
-@pytest.mark.parametrize(("spoken", "server"), [(ONLY_1, CODEC_2), (LATER, codec.CURRENT)])
+@pytest.mark.parametrize(("supported", "server"), [(ONLY_1, CODEC_2), (LATER, codec.CURRENT)])
 def test_an_unsupported_version_ends_only_the_connection(
-    spoken: SupportedVersions, server: Codec
+    supported: SupportedVersions, server: Codec
 ) -> None:
-    line = Line(spoken)
+    line = Line(supported)
     line.welcome(server)
     assert line.session.wants_disconnect
     assert not line.session.over
     assert line.session.last_error == (
         "host:1 does not speak the rdzv protocol (it chose protocol version "
-        f"{server.version}; this client speaks {spoken})"
+        f"{server.version}; this client speaks {supported})"
     )
 
 

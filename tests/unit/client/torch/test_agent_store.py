@@ -117,10 +117,10 @@ def test_the_keys_are_those_of_torchs_agent() -> None:
     from torch.distributed.elastic.agent.server import api
     from torch.distributed.elastic.utils import store as torch_store
 
-    from rdzv.torch import agent_store as store
+    from rdzv.torch import agent_store
 
-    assert store.TERMINAL_STATE == api._TERMINAL_STATE_SYNC_ID
-    assert f"{api._TERMINAL_STATE_SYNC_ID}{torch_store._NUM_MEMBERS}" == store.NUM_MEMBERS
+    assert agent_store.TERMINAL_STATE == api._TERMINAL_STATE_SYNC_ID
+    assert f"{api._TERMINAL_STATE_SYNC_ID}{torch_store._NUM_MEMBERS}" == agent_store.NUM_MEMBERS
 
 
 # --- once the generation has ended --------------------------------------------------------------

@@ -201,7 +201,7 @@ def test_s16_members_that_disagree_on_who_takes_part_fail_the_round_for_all(
     b.meet(request_id=900, **other)
     for node in (a, b):
         assert (
-            "b (group rank 1) came for nodes"
+            "b (group rank 1) expects nodes"
             in refused(answer(node, 900), ErrorCode.BARRIER_MISMATCH).message
         )
     assert code(c.meet()) is ErrorCode.BARRIER_MISMATCH

@@ -153,7 +153,7 @@ def test_a_rank_whose_init_failed_revokes_the_ids_of_the_others(lab: Lab) -> Non
     for one in (a, c):
         (push,) = one.revoked
         assert push.code == ErrorCode.ID_FAILED
-        assert "rank 1 (n1) could not make its communicator: out of memory" in push.message
+        assert "rank 1 (n1) could not create its communicator: out of memory" in push.message
     refused(a.ready(), ErrorCode.ID_FAILED)
 
 
@@ -171,7 +171,7 @@ def test_b35_a_timeout_names_the_minter_and_its_state(lab: Lab) -> None:
     for part in (
         "run 'llama' generation 1000.1",
         "communicator 'dp'",
-        "rank 1 has no id within 5.0 s",
+        "rank 1 got no id within 5.0 s",
     ):
         assert part in error.message
     assert "rank 0 (n0) was told to mint 5.0 s ago and has not" in error.message
@@ -204,7 +204,7 @@ def test_an_init_timeout_lists_the_progress_of_the_ranks(lab: Lab) -> None:
         (push,) = one.revoked
         assert push.code == ErrorCode.ID_TIMEOUT
         for part in (
-            "not all ranks got ready within 20 s",
+            "not all ranks were ready within 20 s",
             "fetched: rank 0 (n0), rank 1 (n1), rank 2 (n2);",
             "never asked: rank 3;",
             "not ready: rank 1 (n1), rank 2 (n2), rank 3",
@@ -312,7 +312,7 @@ def test_the_status_shows_states_and_who_is_missing(lab: Lab) -> None:
     b.fail("no")
     (shown,) = communicator_ends.show(lab.core.tables, lab.run())
     assert shown.state == AttemptState.FAILED.value
-    assert "could not make its communicator: no" in shown.reason
+    assert "could not create its communicator: no" in shown.reason
 
 
 def test_all_minters_that_are_missing_are_named(lab: Lab) -> None:

@@ -42,7 +42,7 @@ def test_a_request_whose_reply_cannot_be_recorded_is_refused(lab: Lab) -> None:
     replies.acknowledge(lab.core.tables, session, 7)
     late, many = replies.cannot_record(session, 7), replies.cannot_record(session, 8)
     assert (late.code, many.code) == (ErrorCode.MALFORMED, ErrorCode.LIMIT_EXCEEDED)
-    assert "request 7 was acknowledged" in late.message
+    assert "request 7 was already acknowledged" in late.message
     assert (
         f"{limits.REPLIES_RECORDED_MAX} replies of this session are not acknowledged"
         in many.message

@@ -59,7 +59,7 @@ def published(ids: Communicators, number: int = 1, **more: Any) -> Attempt:
 )
 def test_the_first_rank_of_each_block_mints(nranks: int, n_ids: int, leaders: list[int]) -> None:
     shape = Shape.of(nranks, n_ids, None)
-    assert [shape.leader(i) for i in range(n_ids)] == leaders
+    assert [shape.minter_of(i) for i in range(n_ids)] == leaders
 
 
 @given(st.integers(1, 400).flatmap(lambda n: st.tuples(st.just(n), st.integers(1, n))))
@@ -67,7 +67,7 @@ def test_each_id_is_minted_by_exactly_one_rank(size: tuple[int, int]) -> None:
     shape = Shape.of(*size, None)
     minted = [(i, r) for r in range(size[0]) for i in shape.slots(r)]
     assert [i for i, _ in minted] == list(range(size[1]))
-    assert all(shape.leader(i) == r for i, r in minted)
+    assert all(shape.minter_of(i) == r for i, r in minted)
 
 
 def test_a_named_minter_mints_all_ids() -> None:
