@@ -1,4 +1,4 @@
-"""L7, a sample of each campaign; `make disk` tries every point."""
+"""A sample of each campaign; `make disk` tries every point."""
 
 import pytest
 
