@@ -7,7 +7,7 @@ RUN = "digits"
 
 _FORMED = re.compile(rf"rdzv\[{RUN}\] generation (\d+): group rank (\d+) of (\d+) \((.*)\)$")
 _ENDED = re.compile(rf"rdzv\[{RUN}\] generation (\d+) ended: (.*)$")
-_WANTS = re.compile(rf"rdzv\[{RUN}\] (.* wants? in): ")
+_WANTS = re.compile(rf"rdzv\[{RUN}\] (.* wants? to join): ")
 _CLOSED = re.compile(rf"event=connection_lost .*run={RUN} node=(\S+) .*grace_s=([\d.]+)")
 _LOST = re.compile(rf'event=node_lost .*run={RUN} node=(\S+) .* reason="(.*?)"')
 _STARTS = re.compile(r"rank 0 of \d+ starts (from .*?(\d*))$")
