@@ -56,6 +56,10 @@ ASIDE_AFTER_S = 0.08
 A large job that keeps getting in is left alone, since more handshakes at once would slow them all.
 """
 
+ABANDONED_MIN = 32
+"""Setting aside begins when this many more handshakes have failed than succeeded, and ends when as
+many succeed in a row. A job on busy machines also pauses, but its handshakes succeed."""
+
 
 class Stage(enum.IntEnum):
     """How far an opening has come."""
@@ -103,6 +107,7 @@ class Admission:
         """The oldest comes first."""
         self._aside: dict[object, _Opening] = {}
         self._aside_max = min(ASIDE_MAX, connections_max // 4 - self.openings_max)
+        self._abandoned = 0
         self._blocked_since: float | None = None
         """Connections have been waiting since then, and no client has got in."""
         self._by_host: Counter[str] = Counter()
@@ -178,6 +183,7 @@ class Admission:
         if opening is not None:
             if opening.stage is not Stage.SILENT:  # store clients need no handshake
                 self._blocked_since = None
+                self._abandoned = max(0, self._abandoned - 1)
             self._notify()
 
     def handed_over(self, old: object, new: object) -> None:
@@ -190,8 +196,7 @@ class Admission:
     def closed(self, entry: object) -> None:
         if entry in self._connections:
             self._connections.remove(entry)
-            self._aside.pop(entry, None)
-            self._drop_opening(entry, -1)
+            self._count_failure(self._aside.pop(entry, None) or self._drop_opening(entry, -1))
             self._notify()
 
     def evict(self, now: float, among: Container[object] | None = None) -> bool:
@@ -200,7 +205,7 @@ class Admission:
         if chosen is None:
             return self.full and self._evict_aside(now)
         abort = self._openings[chosen].abort
-        self._drop_opening(chosen, -1)
+        self._count_failure(self._drop_opening(chosen, -1))
         self.evicted += 1
         abort()
         self._notify()
@@ -242,7 +247,7 @@ class Admission:
         if self._blocked_since is None:
             self._blocked_since = now
         since = self._blocked_since
-        if now - since < ASIDE_AFTER_S:
+        if now - since < ASIDE_AFTER_S or self._abandoned < ABANDONED_MIN:
             return []
         self._blocked_since = None
         moved = []
@@ -261,8 +266,15 @@ class Admission:
         if oldest is None or now - self._aside[oldest].since <= EVICT_AFTER_S:
             return False
         self.evicted += 1
+        self._count_failure(self._aside[oldest])
         self._aside.pop(oldest).abort()
         return True
+
+    def _count_failure(self, opening: _Opening | None) -> None:
+        if opening is not None and opening.stage is Stage.HANDSHAKE:
+            self._abandoned += 1
+            if self._abandoned >= ABANDONED_MIN:
+                self._abandoned = 2 * ABANDONED_MIN
 
     def when_room(self, callback: Callable[[], None]) -> None:
         """Call back once when there is room. The callback must not accept a connection itself."""

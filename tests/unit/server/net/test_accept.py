@@ -230,7 +230,10 @@ async def test_t11_an_address_with_many_silent_ones_is_evicted_first(
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_s32_a_stall_evicts_no_client_whose_hello_is_unread(listen: Listen) -> None:
+async def test_s32_a_stall_evicts_no_client_whose_hello_is_unread(
+    listen: Listen, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(accept, "RETRY_S", 0.35)  # the retry falls into the stall
     port = listen(Admission(100, 2))
     clients = [await port.opening(), await port.opening()]
     late = await port.connect()
@@ -473,6 +476,7 @@ async def test_abandoned_handshakes_make_way_without_being_evicted(
 ) -> None:
     monkeypatch.setattr(accept, "TLS_HANDSHAKES_MAX", 2)
     monkeypatch.setattr("rdzv_server.net.admission.EVICT_AFTER_S", 600)
+    monkeypatch.setattr("rdzv_server.net.admission.ABANDONED_MIN", 0)
     server, tls = certificates
     port = listen(Admission(100, 2), tls=lambda: server)
     for _ in range(4):

@@ -283,15 +283,21 @@ def test_abandoned_handshakes_keep_out_neither_near_nor_distant_clients(needs_s:
     abandoned = [Caller(n / 400, "home", Stage.HANDSHAKE) for n in range(4_000)]
     honest = [Caller(n / 10, "home", Stage.HANDSHAKE, needs_s) for n in range(70)]
     play(abandoned + honest, 10)
-    assert max(caller.in_at - caller.came_at for caller in honest) < needs_s + 0.5
+    waits = [caller.in_at - caller.came_at - needs_s for caller in honest]
+    assert max(waits) < 2
+    assert max(waits[50:]) < 0.5
 
 
-def test_no_handshake_is_set_aside_while_clients_get_in() -> None:
-    herd = [Caller(0, "home", Stage.HANDSHAKE, 0.05 + n % 50 / 100) for n in range(4_000)]
-    assert play(herd, 2).openings == OPENINGS_MAX
+@pytest.mark.parametrize("needs_s", [0.05, 1.9])
+def test_no_handshake_of_a_large_job_is_set_aside(needs_s: float) -> None:
+    herd = [Caller(0, "home", Stage.HANDSHAKE, needs_s) for _ in range(4_000)]
+    assert play(herd, 10 * needs_s).openings == OPENINGS_MAX
 
 
-def test_handshakes_set_aside_stay_within_a_quarter_and_yield_their_descriptors() -> None:
+def test_handshakes_set_aside_stay_within_a_quarter_and_yield_their_descriptors(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("rdzv_server.net.admission.ABANDONED_MIN", 0)
     admission = Admission(12, 2)
     entries = filled(admission, 2)
     for entry in entries:
