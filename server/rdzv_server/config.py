@@ -71,12 +71,14 @@ class Config:
     tcpstore: bool = _option(
         False,
         "Also serve TCPStore clients (MASTER_ADDR, --rdzv-backend=c10d) on the main port. They "
-        "share one store, which is emptied when the last one leaves. Excludes tokens and TLS.",
+        "share one store, which is emptied when the last one leaves. It cannot be combined with "
+        "tokens or TLS.",
     )
     data_dir: str = _option(
         "",
-        "Keep state in SQLite in this folder, so that jobs survive a restart. The default is "
-        "$STATE_DIRECTORY, or else a folder in ~/.local/state/rdzv. With --port 0 it is memory.",
+        "Keep state in SQLite in this directory, so that jobs survive a restart. The default is "
+        "$STATE_DIRECTORY, or else a directory in ~/.local/state/rdzv. With --port 0, state stays "
+        "in memory by default.",
         "DIR",
     )
     state: str = _option(
@@ -228,7 +230,7 @@ class Config:
         if self.etcd_key and not self.etcd_cert:
             raise ValueError("--etcd-key needs --etcd-cert")
         if bool(self.etcd_user) != bool(self.etcd_password_file):
-            raise ValueError("--etcd-user and --etcd-password-file go together")
+            raise ValueError("--etcd-user and --etcd-password-file must be given together")
 
     def state_path_default(self, environ: Mapping[str, str]) -> Path | None:
         """Return the default database. There is none for port 0, which differs on each start."""

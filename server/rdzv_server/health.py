@@ -115,7 +115,7 @@ class Starvation:
         self._start = now, clock.stalls, clock.stalled_s
 
     def check(self, now: float) -> None:
-        """Judge the window if it is over. The clock must have seen `now`."""
+        """Evaluate the window if it has ended. The clock must have seen `now`."""
         clock = self._clock
         began, stalls, stalled_s = self._start
         window_s, lost_s = now - began, clock.stalled_s - stalled_s

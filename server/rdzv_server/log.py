@@ -275,5 +275,5 @@ class Throttle:
 def log_migration(versions: tuple[int, int] | None, records: int) -> None:
     """Log a schema migration, if there was one."""
     if versions is not None:
-        text = "a server that knows only the older schema refuses it from now on"
+        text = "servers that support only the older schema can no longer read this state"
         event("state_migrated", was=versions[0], now=versions[1], records=records, text=text)

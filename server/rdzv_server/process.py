@@ -135,8 +135,8 @@ class Term:
             stack.enter_context(_on_hangup(self.reload))
             if self._cluster is None:
                 await self._serve(self._resources.stored, Lead())
-            elif turn := await self._stand_by(self._cluster):
-                await self._serve(*turn)
+            elif won := await self._stand_by(self._cluster):
+                await self._serve(*won)
         return self.stopped
 
     async def _stand_by(self, cluster: "Cluster") -> tuple[Stored, Lead] | None:
@@ -154,13 +154,13 @@ class Term:
             tokens=resources.access.tokens,
             certificate=resources.access.tls,
         )
-        turn = asyncio.create_task(standby.turn(lambda: self._announce(0)))
-        await first_of(turn, self._stop.wait())
+        election = asyncio.create_task(standby.wait_to_lead(lambda: self._announce(0)))
+        await first_of(election, self._stop.wait())
         won = not self.stopped
         if not won:
             self._stopping()
-        await standby.over(leads=won and turn.exception() is None)
-        return turn.result() if won else None
+        await standby.close(leads=won and election.exception() is None)
+        return election.result() if won else None
 
     async def _serve(self, stored: Stored | None, lead: Lead) -> None:
         """Serve until a signal arrives or leadership is lost."""
@@ -168,7 +168,7 @@ class Term:
         try:
             server = self._make_server(stored, lead)
         except UnreadableError as error:
-            assert stored is not None, "nothing to read"
+            assert stored is not None, "unreadable records without a store"
             salvaged = salvage(stored, error)
             stored.records.clear()  # the caller holds them for as long as the server runs
             server = self._make_server(salvaged, lead)

@@ -1,4 +1,4 @@
-"""Opens everything that a start can fail on: credentials, stored state and ports."""
+"""Opens everything that can fail at startup: credentials, stored state and ports."""
 
 import os
 import resource
@@ -83,8 +83,8 @@ def open_stored(config: Config) -> Stored | None:
         if error.cause not in _FALLBACK_CAUSES:
             raise
         text = (
-            f"{error}; a restart of the server will end all generations (--data-dir names another "
-            "place)"
+            f"{error}; a restart of the server will end all generations (--data-dir selects a "
+            "different directory)"
         )
         log.event("state_in_memory", "warning", text=text)
         return None

@@ -10,8 +10,8 @@ from rdzv_proto.auth import certificate_digest, check_private
 
 def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
     """Load a certificate and its key. The key must be private and unencrypted."""
-    holds = key or cert
-    check_private(os.stat(holds).st_mode, "it holds the key", str(holds))
+    key_file = key or cert
+    check_private(os.stat(key_file).st_mode, "it holds the key", str(key_file))
     context.load_cert_chain(cert, key, password=_no_password)
 
 
@@ -93,13 +93,13 @@ def _first_certificate(path: Path) -> bytes:
     text = path.read_text("ascii", "replace")
     begin, end = text.find(ssl.PEM_HEADER), text.find(ssl.PEM_FOOTER)
     if not 0 <= begin < end:
-        raise ValueError("holds no certificate in PEM")
+        raise ValueError("it contains no PEM certificate")
     return ssl.PEM_cert_to_DER_cert(text[begin : end + len(ssl.PEM_FOOTER)])
 
 
 def _reason(error: ssl.SSLError) -> str:
     return {
-        "KEY_VALUES_MISMATCH": "key and certificate do not belong together",
-        "NO_CERTIFICATE_OR_CRL_FOUND": "no PEM of the right kind",
-        "PEM lib": "no PEM of the right kind",
+        "KEY_VALUES_MISMATCH": "the key does not match the certificate",
+        "NO_CERTIFICATE_OR_CRL_FOUND": "the expected PEM data is missing",
+        "PEM lib": "the expected PEM data is missing",
     }.get(error.reason or error.args[-1].removeprefix("[SSL] ").partition(" (")[0], str(error))

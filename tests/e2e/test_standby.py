@@ -189,7 +189,7 @@ def refused(*flags: str) -> str:
 def test_t23_the_prefix_of_another_cluster_is_refused(cluster: Cluster, store: Etcd) -> None:
     server(cluster, store.state(), "--cluster-id", "east")
     line = refused("--state", store.state(), "--cluster-id", "west")
-    assert "belongs to cluster 'east', and this server is of cluster 'west'" in line
+    assert "belongs to cluster 'east', but this server is in cluster 'west'" in line
     assert server(cluster, store.state("rdzv/west"), "--cluster-id", "west").ready["epoch"] != "0"
 
 
@@ -197,7 +197,7 @@ def test_t23_the_prefix_of_another_cluster_is_refused(cluster: Cluster, store: E
 def test_t23_a_prefix_with_foreign_keys_is_refused(cluster: Cluster, store: Etcd) -> None:
     store.ctl("put", "/registry/pods/a", "x")
     line = refused("--state", store.state("registry"))
-    assert "keys of something else below this prefix (b'/registry/pods/a')" in line
+    assert "keys of another program under this prefix (b'/registry/pods/a')" in line
 
 
 @pytest.mark.slow

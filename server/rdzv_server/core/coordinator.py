@@ -271,7 +271,7 @@ def _on_event(tables: Tables, event: events.Notification) -> None:
         case events.StorageTrouble(reason):
             sessions.set_read_only(tables, reason)
         case events.ProcessHealth():
-            tables.condition = event
+            tables.health = event
         case events.VersionAgreed() | events.Authenticated() | events.PeerActive() | events.Lost():
             pass  # The core has already closed that connection.
 

@@ -185,7 +185,7 @@ class Acceptor:
         self._aside: set[object] = set()
         """These arriving connections wait for their peer, and do not count as handshakes."""
         self._parked: dict[Abortable, tuple[socket.socket, Peek]] = {}
-        """These came during a flood and are silent. Most stay so, and get no task or transport."""
+        """These arrived during a flood and are silent. Most never need a task or transport."""
 
     def start(self) -> None:
         """Start accepting. Raises OSError if the loop cannot watch the sockets."""
@@ -458,8 +458,8 @@ class Acceptor:
         self._pause(EXHAUSTED_PAUSE_S)
         text = (
             f"cannot accept connections: {error.strerror or error}; {self._admission.connections} "
-            f"are open, of at most {self._admission.connections_max}; if files are short, raise "
-            "the limit of open files of rdzv-server (`ulimit -n`) or of the machine"
+            f"are open, of at most {self._admission.connections_max}; if descriptors ran out, "
+            "raise the limit of open files of rdzv-server (`ulimit -n`) or of the machine"
         )
         self._report("accept_failed", "error", {"text": text, **self._numbers()})
 

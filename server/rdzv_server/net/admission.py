@@ -35,7 +35,7 @@ EVICT_AFTER_S = 2.0
 """Only a flood evicts a younger opening. An honest client on a slow network is done by then."""
 
 JUDGED_AFTER_S = 1.0
-"""Places must be short for this long before it counts as a flood. Clients wait in the listen
+"""Places must be scarce for this long before it counts as a flood. Clients wait in the listen
 backlog meanwhile.
 """
 
@@ -69,9 +69,9 @@ class Stage(enum.IntEnum):
     SPOKE = 1
     """It has sent a hello without a ticket, as any stranger can. Its proof takes a round trip."""
     CREDIBLE = 2
-    """It has shown a ticket or a proof, or needs none. Floods do not hurry it."""
+    """It has shown a ticket or a proof, or needs none. A flood does not evict it early."""
     HANDSHAKE = 3
-    """It has begun TLS and sent no hello yet. Floods do not hurry it, but it can be set aside."""
+    """It has begun TLS but sent no hello. A flood does not evict it, but it can be set aside."""
 
 
 FLOOD_EVICT_AFTER_S = {Stage.SILENT: 0.02, Stage.SPOKE: 0.06}
@@ -157,20 +157,20 @@ class Admission:
         The first call returns False. After a stall of the server all openings are old, but their
         hellos may just be unread.
         """
-        looked, self._pressed_at = now - self._pressed_at < STALL_S, now
-        if looked and now - self._judged_at < JUDGED_AFTER_S:
+        recently_pressed, self._pressed_at = now - self._pressed_at < STALL_S, now
+        if recently_pressed and now - self._judged_at < JUDGED_AFTER_S:
             return True
-        if looked:
+        if recently_pressed:
             stuck = sum(
                 one.since <= self._judged_at and one.stage in FLOOD_EVICT_AFTER_S
                 for one in self._openings.values()
             )
             self._flood_until = now + FLOOD_LASTS_S if self._balance < stuck else now
         self._judged_at, self._balance = now, 0
-        return looked
+        return recently_pressed
 
     def flooded(self, now: float) -> bool:
-        """True while places are short and most openings never get in."""
+        """True while places are scarce and most openings never get in."""
         return now < self._flood_until
 
     def hold(self, holder: object) -> None:

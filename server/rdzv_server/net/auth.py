@@ -1,4 +1,4 @@
-"""Token authentication: the challenge and the proof that precede a hello's way to the core.
+"""Token authentication: a hello reaches the core only after a challenge and its proof.
 
 A wrong proof is answered late, and later still if its address has failed recently, which limits
 guessing. A correct proof is never delayed, even if it shares that address.

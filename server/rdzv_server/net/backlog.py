@@ -24,8 +24,9 @@ commit, and etcd needs about half a second for this much.
 """
 
 BULK_KEYS = 256
-"""A request that changes more keys is a bulk write. One alone can far exceed its run's limit, so the
-bulk writes of all runs also share one room. Otherwise a commit would hold one from every run."""
+"""A request that changes more keys is a bulk write. One alone can far exceed its run's limit, so
+the bulk writes of all runs also share one room. Otherwise a commit would hold one from every run.
+"""
 
 ITEM_BYTES = 1_000
 """Each record or waiting answer counts this much extra, because storage takes time per record."""

@@ -155,7 +155,9 @@ class Connection(FrameStream):
             self._pause(PAUSE_S)
 
     def resume(self) -> None:
-        """Read on, unless too many requests wait. Those hide its heartbeats, so vouch for it."""
+        """Resume reading, unless too many requests are waiting.
+
+        In that case the peer's heartbeats stay unread, so it is reported as alive."""
         if self.postponed is not None and self.postponed.full and not self._ignoring_input:
             self._pace.later(PAUSE_S, self.resume)
             self._host.handle(events.PeerActive(self.conn))
@@ -334,7 +336,7 @@ class Connection(FrameStream):
         if not self._accepted:
             self._opening_frames += 1
             if self._opening_frames > OPENING_FRAMES_MAX:
-                text = f"more than {OPENING_FRAMES_MAX} frames came without an accepted hello"
+                text = f"more than {OPENING_FRAMES_MAX} frames arrived without an accepted hello"
                 self._reject("malformed_request", ErrorCode.MALFORMED, text)
                 return
         try:

@@ -332,7 +332,7 @@ class SlowPeers:
         for peer, sweeps in list(self._half.items()):
             self._half[peer] = sweeps + 1
             if sweeps >= FRAME_SWEEPS:
-                peer.cut("half_frame", f"a frame was not complete for {FRAME_SWEEPS} s")
+                peer.cut("half_frame", f"a frame stayed incomplete for {FRAME_SWEEPS} s")
         for peer, entry in list(self._unread.items()):
             sent_bytes = peer.sent_bytes
             if sent_bytes == entry.sent_bytes:

@@ -20,7 +20,7 @@ def refusal(why: str) -> Error:
     return Error(
         code=ErrorCode.SERVER_BUSY,
         message=f"the server takes no new clients until it can store its state: {why}",
-        action="Tell the operator of the server.",
+        action="Contact the server's operator.",
         retry_after_ms=round(group_commit.RETRY_S * 1000),
     )
 

@@ -44,7 +44,7 @@ RETRY_AFTER_MS = 500
 
 
 class Server:
-    """A serving server, and the `Host` of its connections.
+    """Serves clients, and acts as the `Host` of its connections.
 
     Args:
         tcpstore: serve TCPStore clients on the main port too.
@@ -130,7 +130,7 @@ class Server:
         return StoreConnection(self, next(self._numbers), listener)
 
     def behind(self, behind: bool) -> None:
-        """Inform the core whether connections are waiting to be accepted."""
+        """Tell the core whether connections are waiting to be accepted."""
         self.handle(events.AcceptBacklog(behind))
         self._timer.arm()
 
@@ -244,9 +244,9 @@ class Server:
         if effects := self.core.tick(now):
             self._group_commit.take(effects)
         self._starvation.check(now)
-        condition = events.ProcessHealth(log.lost(), log.trouble(), self._starvation.warning)
-        if condition != self.tables.condition:
-            self.handle(condition)
+        health = events.ProcessHealth(log.lost(), log.trouble(), self._starvation.warning)
+        if health != self.tables.health:
+            self.handle(health)
         self.pace.flush()
 
     def _trouble(self, why: str) -> None:

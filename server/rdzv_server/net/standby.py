@@ -106,7 +106,7 @@ class Redirector:
             self._redirect_all(self.leader)
 
     def lead(self) -> None:
-        """Redirect waiting clients to this very server, which is about to serve."""
+        """Redirect waiting clients to this server, which is about to serve."""
         self.leader, self._alive = self._address, True  # for clients whose proof is on its way
         self._redirect_all(self._address)
 
@@ -233,7 +233,7 @@ class StandbyConnection(Abortable):
     def redirect(self, leader: str) -> None:
         """Name the leader in a goodbye, and close."""
         self._ignoring_input = True
-        text = f"{leader} leads" if leader else "no server leads now"
+        text = f"{leader} leads" if leader else "there is no leader at the moment"
         redirector = self._redirector
         trusted = redirector.gate is None or self._proof is not None
         if trusted and redirector.trouble and not leader:
@@ -294,7 +294,7 @@ class Standby:
         self._leader: str | None = None
         self._trouble = ""
 
-    async def turn(self, ready: Callable[[], None]) -> tuple[Stored, Lead]:
+    async def wait_to_lead(self, ready: Callable[[], None]) -> tuple[Stored, Lead]:
         """Wait to become the leader. `ready` is called once if another leads or etcd is down."""
         self._acceptor.start()
         announced = False
@@ -315,7 +315,7 @@ class Standby:
         log_migration(store.migrated, len(records))
         return Stored(store, records, self._cluster.where), lead
 
-    async def over(self, *, leads: bool) -> None:
+    async def close(self, *, leads: bool) -> None:
         """Stop accepting. Waiting clients are redirected here if this server leads, or dropped."""
         if leads:
             self._redirector.lead()
@@ -331,7 +331,7 @@ class Standby:
         if not leader and not known:
             return  # just started, and about to lead
         self._status(f"standby: {who} leads")
-        log.event("standby", leader=who, text="clients are sent to the server that leads")
+        log.event("standby", leader=who, text="clients are redirected to the leader")
 
     def _on_trouble(self, text: str) -> None:
         before = self._trouble

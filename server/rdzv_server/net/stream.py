@@ -163,7 +163,7 @@ class Stream(Abortable):
         if self._full:
             self._count(self.unsent_bytes)
             if self.unsent_bytes > self.write_bytes_max:
-                self.cut("slow_reader", f"more than {self.write_bytes_max} bytes are not read")
+                self.cut("slow_reader", f"more than {self.write_bytes_max} bytes are unread")
         elif self.counted_bytes:
             self._count(0)
         return size

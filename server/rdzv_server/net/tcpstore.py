@@ -99,7 +99,7 @@ class StoreConnection(Stream):
 
     def _has_room(self) -> None:
         """Continue at the head of one room's queue, unless the other has filled meanwhile."""
-        assert self.backlog is not None, "it waited without a backlog"
+        assert self.backlog is not None, "a connection waited for room without a backlog"
         for room in (self.backlog.unsent, self.backlog.unstored):
             if room.exceeded:
                 room.wait(self._has_room)
@@ -184,7 +184,7 @@ class StoreListeners:
         if self._admission.full:
             raise NoPortError(
                 f"the server has {self._admission.connections} connections and store ports, "
-                f"as many as it may have{_NOFILE_ADVICE}"
+                f"which is its limit{_NOFILE_ADVICE}"
             )
         sockets = self._bind()
         # A TCPStore client would not understand a refusal, so none is sent.

@@ -20,7 +20,7 @@ class Timer:
         self._stopped = False
 
     def arm(self) -> None:
-        """Move the timer forward if the core now has an earlier deadline."""
+        """Reschedule the timer if the core now has an earlier deadline."""
         if self._stopped or (self._handle is not None and self._core.quiet_until(self._at)):
             return
         now = time.monotonic()

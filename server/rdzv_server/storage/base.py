@@ -15,7 +15,7 @@ Cause = Literal[
     "corrupt",  # the state is damaged
     "lost",  # the state is intact, but lacks acknowledged commits
     "owned",  # another server, or another cluster, has it
-    "deposed",  # another server of this cluster leads by now
+    "deposed",  # another server of this cluster is now the leader
     "busy",  # another program holds a lock on it
     "access",  # rights, owner, a symbolic link, a read-only file system
     "network",  # a file system that cannot keep it safe

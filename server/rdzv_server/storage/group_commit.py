@@ -131,7 +131,7 @@ class GroupCommit:
         self._waiting.clear()
         self._jobs.put(None)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
@@ -168,7 +168,7 @@ class GroupCommit:
         since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         self._trouble(
             f"a commit to {self._store.name} has been hanging since {since}: check the disk or "
-            "the service that holds the state; the server goes on by itself when the "
+            "the service that holds the state; the server recovers when the "
             "commit returns"
         )
 
@@ -178,7 +178,7 @@ class GroupCommit:
 
     def _write(self, number: int, changes: dict[bytes, bytes | None]) -> None:
         """Make one commit. This runs in the thread."""
-        assert self._store is not None, "nothing to write to"
+        assert self._store is not None, "a commit without a store"
         began = time.perf_counter()
         try:
             self._store.commit(changes)

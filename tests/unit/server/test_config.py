@@ -72,8 +72,11 @@ def test_a_cluster_s_state_is_in_etcd_and_in_no_file() -> None:
         (Config(state=ETCD, cluster_id=""), "--cluster-id must be a name"),
         (Config(state=ETCD, cluster_id="a\nb"), "--cluster-id must be a name"),
         (Config(state=ETCD, etcd_key="k"), "--etcd-key needs --etcd-cert"),
-        (Config(state=ETCD, etcd_user="u"), "--etcd-user and --etcd-password-file go together"),
-        (Config(state=ETCD, etcd_password_file="f"), "go together"),
+        (
+            Config(state=ETCD, etcd_user="u"),
+            "--etcd-user and --etcd-password-file must be given together",
+        ),
+        (Config(state=ETCD, etcd_password_file="f"), "must be given together"),
     ],
 )
 def test_invalid_cluster_options_are_refused(config: Config, text: str) -> None:

@@ -181,13 +181,13 @@ def test_a_bad_file_is_named_with_what_it_should_be(files: Files) -> None:
     missing = files.folder / "missing"
     for cert, key, ca, text in (
         (missing, None, None, f"TLS certificate {missing}: No such file"),
-        (rubbish, None, None, f"TLS certificate {rubbish}: holds no certificate in PEM"),
+        (rubbish, None, None, f"TLS certificate {rubbish}: it contains no PEM certificate"),
         (good, missing, None, f"TLS key {missing}: No such file"),
-        (good, other, None, f"TLS key {other}: key and certificate do not belong together"),
-        (good, rubbish, None, f"TLS key {rubbish}: no PEM of the right kind"),
+        (good, other, None, f"TLS key {other}: the key does not match the certificate"),
+        (good, rubbish, None, f"TLS key {rubbish}: the expected PEM data is missing"),
         (open_to_all, None, None, f"TLS certificate {open_to_all}: it holds the key: others can"),
         (good, None, missing, f"TLS client CA {missing}: No such file"),
-        (good, None, rubbish, f"TLS client CA {rubbish}: no PEM of the right kind"),
+        (good, None, rubbish, f"TLS client CA {rubbish}: the expected PEM data is missing"),
     ):
         with pytest.raises(ValueError, match="TLS") as caught:
             ServerTls(cert, key, ca)

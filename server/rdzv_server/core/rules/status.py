@@ -53,9 +53,9 @@ def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
         sessions=len(tables.sessions),
         runs=sum(grant.covers(name) for name in tables.runs),
         denied=tables.denied,
-        log_lost=tables.condition.log_lost,
-        log_trouble=tables.condition.log_trouble,
-        starved=tables.condition.starved,
+        log_lost=tables.health.log_lost,
+        log_trouble=tables.health.log_trouble,
+        starved=tables.health.starved,
     )
 
 

@@ -63,7 +63,7 @@ class Totals:
 class Tables:
     """The state of one server, and its pending effects."""
 
-    condition = events.ProcessHealth()
+    health = events.ProcessHealth()
     """The health of the process, as last reported to the core."""
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:

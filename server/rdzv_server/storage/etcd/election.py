@@ -29,7 +29,7 @@ LeaderCallback = Callable[[str, bool], None]
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Identifies one won election in etcd."""
+    """Identifies an election that this server won in etcd."""
 
     fence: int
     """The create_revision of the leader key, which is unique."""
@@ -168,7 +168,7 @@ class Election:
             await self._gateway.call("lease/revoke", {"ID": lease}, 1.0)
         except StorageError as error:
             if "not found" not in str(error):
-                return  # later, or it runs out by itself
+                return  # try again later, unless it expires first
         self._owed.discard(lease)
 
     @property

@@ -88,12 +88,12 @@ class EtcdCredentials:
         except (OSError, ssl.SSLError, ValueError) as error:
             names = ", ".join(str(path) for path in self.tls_files)
             why = getattr(error, "strerror", None) or str(error)
-            raise StorageError(f"{names}: TLS for etcd cannot use it: {why}", "access") from None
+            raise StorageError(f"{names}: cannot set up TLS for etcd: {why}", "access") from None
         return context
 
     def password(self) -> str:
         path = self.password_file
-        assert path is not None, "a user has a password file; the configuration saw to that"
+        assert path is not None, "an etcd user without a password file"
         try:
             content, mode = files.read(path, SECRET_BYTES_MAX + 1)
             check_private(mode, f"password file {path}", str(path))

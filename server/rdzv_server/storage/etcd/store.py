@@ -188,7 +188,7 @@ class EtcdStore:
         parts = [self._get(b"parts", b"%06d" % number) or b"" for number in range(count)]
         data = b"".join(parts)
         if hashlib.sha256(data).digest() != digest:
-            text = f"{self._place.name}: the parts of a large commit are not what was written"
+            text = f"{self._place.name}: the parts of a large commit do not match their checksum"
             raise StorageError(text, "corrupt")
         changes = dict(msgspec.msgpack.decode(data, type=list[tuple[bytes, bytes | None]]))
         self._apply(list(_batches(self._rows(changes))))
@@ -264,7 +264,7 @@ class EtcdStore:
             self._unsure.add(name)
             raise
 
-    def _deposed(self, why: str = "another server leads by now") -> NoReturn:
+    def _deposed(self, why: str = "another server is now the leader") -> NoReturn:
         text = f"{self._place.name}: {why}"
         self._loop.call_soon_threadsafe(self._lead.end, text)
         raise StorageError(text, "deposed")
@@ -331,7 +331,7 @@ async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> None:
         there = value_of(found).decode(errors="replace")
         if there != cluster:
             raise StorageError(
-                f"{place.name}: this prefix belongs to cluster {there!r}, and this server is of "
+                f"{place.name}: this prefix belongs to cluster {there!r}, but this server is in "
                 f"cluster {cluster!r}: give it a prefix of its own, or the right --cluster-id",
                 "owned",
             )
@@ -344,11 +344,11 @@ async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> None:
         "keys_only": True,
     }
     answer = await gateway.call("kv/range", request, TIMEOUT_S)
-    strange = [decoded(row["key"]) for row in answer.get("kvs") or []]
-    for key in strange:
+    keys = [decoded(row["key"]) for row in answer.get("kvs") or []]
+    for key in keys:
         if key != place.key(b"leader"):
             raise StorageError(
-                f"{place.name}: there are keys of something else below this prefix ({key!r}): "
+                f"{place.name}: there are keys of another program under this prefix ({key!r}): "
                 "give this cluster a prefix of its own",
                 "owned",
             )

@@ -54,10 +54,10 @@ _WORDS: tuple[tuple[str, Cause], ...] = (
 """SQLite's error messages, for Python 3.10, which does not expose the error code."""
 
 _ADVICE: dict[Cause, str] = {
-    "full": "make room; a running server then goes on by itself",
+    "full": "make room; a running server then recovers automatically",
     "io": "check the kernel log for disk errors; the server keeps retrying",
     "corrupt": REPAIR,
-    "busy": "end the other program that has the file open (`fuser` names it)",
+    "busy": "stop the other program that has the file open (`fuser` names it)",
     "access": "the server's user must own the files and be able to write to their directory",
 }
 
@@ -257,7 +257,7 @@ def prepare_directory(directory: Path) -> None:
             os.chmod(directory, DIRECTORY_MODE)
             sync_directory(directory.parent)
     except OSError as error:
-        raise translate(error, str(directory), "make the data directory") from None
+        raise translate(error, str(directory), "create the data directory") from None
 
 
 def check(path: str) -> bool:
@@ -365,7 +365,7 @@ def temporary(path: str) -> str:
 def _own(fd: int, path: str) -> None:
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode):
-        raise StorageError(f"{path} is not a plain file: remove it", "access")
+        raise StorageError(f"{path} is not a regular file: remove it", "access")
     if status.st_uid != os.geteuid():
         raise StorageError(
             f"{path} belongs to user {status.st_uid}, and the server runs as {os.geteuid()}: run "

@@ -129,7 +129,7 @@ def verify(
     if count != meta.rows:
         raise ValueError(f"{count} records, but {meta.rows} were stored")
     if digest % _MODULUS != meta.digest:
-        raise ValueError("a record is an older one than was stored last")
+        raise ValueError("a record is older than its last stored version")
 
 
 def kind(key: object) -> str:

@@ -38,8 +38,8 @@ class Schema:
             )
         if version < self.oldest:
             raise StorageError(
-                f"{has} brings versions from {self.oldest} on forward to {self.version}: start a "
-                "version of rdzv-server in between first",
+                f"{has} can only migrate from version {self.oldest} or later to {self.version}: "
+                "start an intermediate version of rdzv-server first",
                 "older",
             )
 

@@ -214,7 +214,7 @@ class SqliteStore:
         self._failed: tuple[Meta, dict[bytes, bytes | None]] | None = None
         self._migration: Changes = {}
         """Changes of a migration that are not stored yet. They go into the next commit."""
-        self._unsettled_bytes = 0
+        self._bytes_since_checkpoint = 0
         self.full = False
         """`load` found the disk full. Nothing may be acknowledged until a commit succeeds."""
         self.migrated: tuple[int, int] | None = None
@@ -253,12 +253,12 @@ class SqliteStore:
     def commit(self, changes: Changes) -> None:
         if self._meta is None and self.full and self._lock is not None:
             self._open_new()
-        assert self._meta is not None, "a store is loaded before it is written to"
+        assert self._meta is not None, "a commit before the store was loaded"
         self._commit({**self._migration, **changes}, self._layout.version)
         self._migration = {}
 
     def tidy(self) -> None:
-        if self._database is not None and self._unsettled_bytes >= TIDY_BYTES:
+        if self._database is not None and self._bytes_since_checkpoint >= TIDY_BYTES:
             self._checkpoint(self._database)
 
     def close(self) -> None:
@@ -286,7 +286,7 @@ class SqliteStore:
         """Create the database that `load` had no room for."""
         last = integrity.read_acked(self._files.acked)
         if last is not None and last.number:
-            text = "was put there after the server had started without one: start the server again"
+            text = "appeared after the server had started without a database: restart the server"
             raise StorageError(f"{self._files.database} {text}", "owned")
         self._open()
 
@@ -299,13 +299,13 @@ class SqliteStore:
         return records
 
     def _read(self, database: Database) -> tuple[Meta, dict[bytes, bytes]]:
-        back = "put back a copy from before the upgrade and run `rdzv-server --repair`"
+        back = "restore a copy from before the upgrade and run `rdzv-server --repair`"
         self._layout.check(self._files.database, database.version, back=back)
         meta = database.read_meta()
         return meta, database.read_records(meta)
 
     def _commit(self, changes: Changes, version: int) -> None:
-        assert self._lock is not None, "a closed store is not written to"
+        assert self._lock is not None, "a commit to a closed store"
         database = self._database
         if database is None:
             database, done = self._open_again(changes)
@@ -323,8 +323,8 @@ class SqliteStore:
             database.abandon()
             raise
         self._meta, self._failed = after, None
-        self._unsettled_bytes += _log_bytes(changes)
-        if self._unsettled_bytes >= _LOG_BYTES_MAX:
+        self._bytes_since_checkpoint += _log_bytes(changes)
+        if self._bytes_since_checkpoint >= _LOG_BYTES_MAX:
             self._checkpoint(database)
 
     def _open_again(self, changes: Changes) -> tuple[Database, bool]:
@@ -337,8 +337,8 @@ class SqliteStore:
         database = Database(self._files)
         try:
             meta = database.read_meta()
-            through = self._failed is not None and meta == self._failed[0]
-            if meta != self._meta and not through:
+            committed = self._failed is not None and meta == self._failed[0]
+            if meta != self._meta and not committed:
                 lost = meta.number < self._meta.number
                 raise (files.lost if lost else files.corrupt)(
                     self._files.database,
@@ -349,13 +349,13 @@ class SqliteStore:
         except BaseException:
             database.abandon()
             raise
-        done = through and self._failed is not None and self._failed[1] == changes
+        done = committed and self._failed is not None and self._failed[1] == changes
         self._database, self._meta, self._failed = database, meta, None
         return database, done
 
     def _checkpoint(self, database: Database) -> None:
         # Reset this even on failure, so that not every commit tries again.
-        self._unsettled_bytes = 0
+        self._bytes_since_checkpoint = 0
         try:
             database.checkpoint()
         except StorageError:
@@ -384,7 +384,7 @@ class SqliteStore:
             os.rename(self._files.new, self._files.database)
             files.sync_directory(self._files.directory)
         except (OSError, sqlite3.Error) as error:
-            failure = files.translate(error, self._files.database, "make it")
+            failure = files.translate(error, self._files.database, "create it")
             with contextlib.suppress(OSError):
                 files.remove(self._files.leftovers)
             raise failure from None

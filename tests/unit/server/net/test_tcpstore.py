@@ -144,7 +144,7 @@ async def test_open_ports_count_among_the_descriptors_and_are_given_back(seen: l
     made.open(1)
     made.open(2)
     assert admission.full
-    with pytest.raises(NoPortError, match="has 2 connections and store ports, as many as it may"):
+    with pytest.raises(NoPortError, match="has 2 connections and store ports, which is its limit"):
         made.open(3)
     made.close(1)
     made.open(3)

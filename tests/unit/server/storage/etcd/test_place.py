@@ -64,7 +64,7 @@ def test_a_certificate_turns_tls_on(tmp_path: Path) -> None:
     assert EtcdCredentials(ca=tmp_path / "ca", cert=tmp_path / "me").context() is not None
     (tmp_path / "ca").chmod(0o600)
     bad = EtcdCredentials(ca=tmp_path / "ca", cert=tmp_path / "ca")
-    with pytest.raises(StorageError, match="TLS for etcd cannot use it") as caught:
+    with pytest.raises(StorageError, match="cannot set up TLS for etcd") as caught:
         bad.context()
     assert caught.value.cause == "access"
 

@@ -316,7 +316,7 @@ async def test_t23_a_prefix_with_something_else_below_it_is_refused() -> None:
         1.0,
     )
     store = await cluster.next()
-    with pytest.raises(StorageError, match="keys of something else"):
+    with pytest.raises(StorageError, match="keys of another program"):
         await off(store.load)
 
 
@@ -328,7 +328,7 @@ async def test_damaged_parts_are_not_applied() -> None:
         await off(store.commit, changes(250))
     row = next(row for key, row in cluster.etcd.rows.items() if b"/parts/" in key)
     row.value = row.value[:-1] + b"?"
-    with pytest.raises(StorageError, match="not what was written") as caught:
+    with pytest.raises(StorageError, match="do not match their checksum") as caught:
         await cluster.loaded()
     assert caught.value.cause == "corrupt"
 
@@ -366,7 +366,9 @@ async def test_records_that_are_too_new_or_too_old_are_refused_with_both_version
     with pytest.raises(StorageError, match=r"schema version 3, .* versions up to 2: ") as caught:
         await cluster.loaded()
     assert caught.value.cause == "newer"
-    with pytest.raises(StorageError, match=r"schema version 3, .* from 4 on forward") as caught:
+    with pytest.raises(
+        StorageError, match=r"schema version 3, .* from version 4 or later"
+    ) as caught:
         await cluster.loaded(Schema(5, {4: doubled}))
     assert caught.value.cause == "older"
 

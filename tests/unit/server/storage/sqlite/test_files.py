@@ -26,7 +26,7 @@ def test_a_directory_that_is_there_keeps_its_rights(tmp_path: Path) -> None:
 
 def test_a_file_in_place_of_the_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"")
-    with pytest.raises(StorageError, match="cannot make the data directory"):
+    with pytest.raises(StorageError, match="cannot create the data directory"):
         files.prepare_directory(tmp_path / "a")
 
 
@@ -83,10 +83,10 @@ def test_t20_links_and_other_things_are_refused(tmp_path: Path) -> None:
         files.check(str(tmp_path / "link"))
     with pytest.raises(StorageError, match="is a symbolic link"):
         Lock(Files(tmp_path / "rdzv.db"))
-    with pytest.raises(StorageError, match="not a plain file"):
+    with pytest.raises(StorageError, match="not a regular file"):
         files.check(str(tmp_path))
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(StorageError, match="not a plain file"):
+    with pytest.raises(StorageError, match="not a regular file"):
         files.check(str(tmp_path / "pipe"))
     assert not files.check(str(tmp_path / "nothing"))
 

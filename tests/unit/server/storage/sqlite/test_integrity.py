@@ -55,7 +55,7 @@ def test_what_was_written_is_read() -> None:
         ([(b"a", 1, ROWS[0][2], b"2"), *ROWS[1:]], "checksum"),
         ([(b"A", 1, ROWS[0][2], b"1"), *ROWS[1:]], "checksum"),
         ([(b"a", 0, ROWS[0][2], b"1"), *ROWS[1:]], "checksum"),
-        ([row(b"a", b"0", 0), *ROWS[1:]], "older one"),
+        ([row(b"a", b"0", 0), *ROWS[1:]], "older than"),
         ([row(b"a", b"1", 2), *ROWS[1:]], "commit 2, but the last one was 1"),
     ],
 )
@@ -81,7 +81,7 @@ def test_a_record_that_is_replaced_or_gone_no_longer_counts() -> None:
     after = step.after()
     assert after.rows == 2
     assert dict(verify([row(b"a", b"new", 2), ROWS[2]], after)) == {b"a": b"new", b"c": b"3"}
-    with pytest.raises(ValueError, match="older one"):
+    with pytest.raises(ValueError, match="older than"):
         dict(verify([ROWS[0], ROWS[2]], after))
 
 

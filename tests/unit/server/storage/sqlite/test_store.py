@@ -249,7 +249,7 @@ def test_s28_a_foreign_lock_fails_commits_until_it_is_released(
     store._database._writer.execute("PRAGMA busy_timeout = 1")
     other = sqlite3.connect(tmp_path / "data" / NAME, isolation_level=None)
     other.execute("BEGIN IMMEDIATE")
-    with pytest.raises(StorageError, match="end the other program") as caught:
+    with pytest.raises(StorageError, match="stop the other program") as caught:
         store.commit({b"a": b"1"})
     assert caught.value.cause == "busy"
     other.close()
@@ -340,7 +340,7 @@ def test_a_later_version_is_refused_with_both_numbers(tmp_path: Path) -> None:
     before = files_of(tmp_path)
     with pytest.raises(
         StorageError,
-        match=r"version 3, and this server knows versions up to 2: start the later version .*, or put back",
+        match=r"version 3, and this server knows versions up to 2: start the later version .*, or restore",
     ) as c:
         opened(tmp_path)
     assert c.value.cause == "newer"
@@ -358,7 +358,8 @@ def test_a_version_too_old_to_migrate_is_refused_with_advice(tmp_path: Path, ver
     layout = Schema(5, {3: lambda records: {}, 4: lambda records: {}})
     store = SqliteStore(tmp_path / NAME, layout=layout)
     text = (
-        f"schema version {version}, and this server brings versions from 3 on forward to 5: start"
+        f"schema version {version}, and this server can only migrate "
+        "from version 3 or later to 5: start"
     )
     with pytest.raises(StorageError, match=text) as c:
         store.load()
