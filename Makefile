@@ -32,12 +32,14 @@ PYTEST := $(BIN)/python -m pytest -q -rfEs
 PARALLEL := --numprocesses=$(JOBS) --dist=worksteal
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-restart test test-all check unit sim mutants sim-determinism sim-liveness coverage \
+.PHONY: help venv demo demo-restart test test-all check unit sim mutants sim-determinism sim-liveness coverage \
         e2e security disk ha upgrade-test spin fuzz fuzz-live chaos chaos-stall check-history test-gpu bench \
         torch-matrix deploy-check docs wheel audit lock sbom format clean
 
 help:  ## show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
+
+venv: $(VENV)/ready  ## only set up .venv, with torch and an editable rdzv
 
 demo: $(VENV)/ready-demo  ## watch a torchrun job lose a node and finish anyway (1 minute)
 	@$(BIN)/python deploy/demo/run.py

@@ -42,7 +42,7 @@ def test_a_barrier_timeout_names_the_arrivals(cluster: Cluster) -> None:
     late = rdzv(server, "barrier", "job", "b", "--count", "2", "--timeout", "0.3", "--as", "alice")
     assert late.returncode == 1
     (line,) = late.stderr.decode().splitlines()
-    assert "1 of 2 came within 0.3 s" in line
+    assert "1 of 2 arrived within 0.3 s" in line
     assert "alice" in line
     assert "RDZV-E009" in line
 

@@ -61,7 +61,7 @@ def test_s30_a_standby_redirects_clients_to_the_leader(cluster: Cluster, store: 
     assert shown["server"]["leader"] == first.endpoint
     assert shown["server"]["state"] == "etcd"
     people = second.rdzv("status").stdout
-    assert f"state etcd · leads as {first.endpoint}" in people
+    assert f"state etcd · leader {first.endpoint}" in people
 
 
 @pytest.mark.slow

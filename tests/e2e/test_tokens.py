@@ -44,8 +44,8 @@ def test_b40b_a_missing_or_wrong_token_is_refused(cluster: Cluster, guarded: Gua
     inside.joined(1)
     wrong = guarded.keys.file(Token(EVERYTHING, os.urandom(32)))
     for path, why in (
-        ("", "demands authentication; this client has no token"),
-        (str(wrong), "is not in force on this server"),
+        ("", "requires authentication; this client has no token"),
+        (str(wrong), "is not valid on this server"),
     ):
         look = guarded.server.rdzv("status", token_file=path)
         assert look.returncode == 1
@@ -143,7 +143,7 @@ def test_both_tokens_are_valid_only_during_a_rotation(cluster: Cluster, guarded:
     guarded.server.reload()
     late = server.rdzv("status", token_file=str(old))
     assert late.returncode == 1
-    assert "not in force" in late.stderr
+    assert "is not valid on this server" in late.stderr
     server.credentials = Credentials(token_file=str(new_file))
     run = server.status("job")
     assert run.participants == 1, "existing members stay"
@@ -180,7 +180,7 @@ def test_t2_a_job_with_a_run_token_survives_a_loss(cluster: Cluster, guarded: Gu
 def test_torchrun_reports_a_missing_token(cluster: Cluster, guarded: Guarded) -> None:
     agent = cluster.agent(guarded.server, "job", "1")
     last = agent.error()
-    assert "demands authentication; this client has no token" in last
+    assert "requires authentication; this client has no token" in last
     assert "--rdzv-conf=token_file" in last
 
 

@@ -56,7 +56,7 @@ def test_a_standby_server_proves_its_redirect_and_refuses_a_wrong_token(cluster:
     flags = ("--token-file", token, "--state", store.state())
     leader, standby = (cluster.server(*flags, port=free_port()) for _ in range(2))
     with (
-        pytest.raises(RdzvError, match="is not in force"),
+        pytest.raises(RdzvError, match="is not valid on this server"),
         Client(standby.endpoint, run="job", token_file=wrong) as stranger,
     ):
         stranger.join()

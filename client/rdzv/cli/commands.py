@@ -98,6 +98,12 @@ class _Group(click.Group):
         except ValueError as error:
             say(f"rdzv: {error}", err=True)
             sys.exit(EXIT_USAGE)
+        except click.NoSuchOption as error:
+            name = error.option_name
+            if any(name in option.opts for option in self.params):
+                text = f"{name} goes before the command: rdzv {name} … {ctx.invoked_subcommand}"
+                raise click.UsageError(text, ctx) from None
+            raise
 
 
 @click.group(
@@ -258,7 +264,7 @@ def kv_set(
 ) -> None:
     """Set KEY to VALUE and print the new revision.
 
-    If VALUE is `-`, it is read from stdin.
+    If VALUE is `-`, it is read from stdin. Put `--` before any other VALUE that begins with `-`.
     """
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent cannot be combined with --if-revision")

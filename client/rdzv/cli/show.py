@@ -64,7 +64,7 @@ def server_lines(
     if status.starved:
         trouble += f"\nSTARVED: {status.starved}"
     refused = f" · {status.denied} refused for their credentials" if status.denied else ""
-    leads = f" · leads as {status.leader}" if status.leader else ""
+    leads = f" · leader {status.leader}" if status.leader else ""
     oldest = status.protocol_min or status.protocol
     protocol = versions(oldest, status.protocol).partition(" ")[2]
     if agreed not in (None, status.protocol):
@@ -118,9 +118,9 @@ def why(run: msg.RunStatus) -> str:
 
 def run_lines(run: msg.RunStatus, members: Sequence[msg.MemberStatus], newest: int = 0) -> str:
     """Describe a run and its members. `newest` is the server's protocol version, if known."""
-    fence = _NONE if run.fence is None else str(run.fence)
+    generation = _NONE if run.fence is None else f"{run.fence.generation} (fence {run.fence})"
     lines = [
-        f"run {run.run} · {run.phase} for {duration(run.phase_age_ms)} · fence {fence}",
+        f"run {run.run} · {run.phase} for {duration(run.phase_age_ms)} · generation {generation}",
         f"nodes: {nodes(run)}",
         f"why: {why(run)}",
     ]

@@ -83,7 +83,7 @@ class Prover:
         if self._token is None:
             if not welcome.challenge:
                 return None
-            return unauthenticated(f"{where} demands authentication; this client has no token")
+            return unauthenticated(f"{where} requires authentication; this client has no token")
         if self._expected is None:
             return unauthenticated(
                 f"{where} did not ask for proof of the token{self._source}: it is not the "

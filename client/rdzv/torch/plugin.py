@@ -51,7 +51,7 @@ def create_handler(params: "RendezvousParameters") -> "RendezvousHandler":
         what = f"module {error.name!r}" if error.name else "a module"
         raise RuntimeError(
             f"the torchrun backend 'rdzv' (package rdzv {__version__}) cannot be loaded: {what} "
-            f"is missing or broken ({error}); reinstall it: pip install --force-reinstall rdzv"
+            f"is missing or broken ({error}); reinstall the wheel with pip --force-reinstall"
         ) from None
     if ENDPOINT_KEY in params.config:
         params.config["endpoint"] = params.config.pop(ENDPOINT_KEY)

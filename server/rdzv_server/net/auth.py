@@ -159,7 +159,7 @@ def wrong_proof(answer: Authenticate) -> Error:
         code=ErrorCode.UNAUTHENTICATED,
         message=(
             f"the token with key id {answer.key.hex()} (scope {answer.scope!r}, {run}) "
-            "is not in force on this server"
+            "is not valid on this server"
         ),
         action=ERRORS[ErrorCode.UNAUTHENTICATED].action,
     )

@@ -134,7 +134,7 @@ def main(file: Path = FILE) -> int:
     wrong = changed(examples)
     if wrong:
         print("\n".join(wrong), file=sys.stderr)
-        print(f"{file.name} is frozen: mend the messages, not the file", file=sys.stderr)
+        print(f"{file.name} is frozen: fix the messages, not the file", file=sys.stderr)
         return 1
     new = missing(examples)
     if new:

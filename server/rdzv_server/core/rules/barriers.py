@@ -69,7 +69,7 @@ def expire_round(tables: Tables, serial: int) -> None:
     terms = barrier.terms
     assert terms is not None, "a deadline for a round that is not open"
     text = (
-        f"{title(barrier)}: {len(barrier.arrivals)} of {terms.needed} came within "
+        f"{title(barrier)}: {len(barrier.arrivals)} of {terms.needed} arrived within "
         f"{words.seconds(tables.t - barrier.began_at)}."
     )
     if terms.of == "count":

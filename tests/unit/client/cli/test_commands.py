@@ -94,6 +94,12 @@ def test_wrong_usage_exits_with_2(arguments: tuple[str, ...]) -> None:
     assert "Error:" in result.output
 
 
+def test_a_global_option_after_the_command_is_explained() -> None:
+    result = rdzv("status", "--server", "host")
+    assert result.exit_code == 2
+    assert "--server goes before the command" in result.output
+
+
 @pytest.mark.parametrize("where", ["::1:29500", "host:x", ":5", ","])
 def test_a_wrong_endpoint_is_one_line_and_exits_with_2(where: str) -> None:
     result = rdzv("--server", where, "status")

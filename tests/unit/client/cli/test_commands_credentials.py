@@ -70,7 +70,7 @@ def test_without_one_the_error_is_one_line_that_says_what_is_missing(server: Fak
     result = at(server, "status")
     assert result.exit_code == 1
     (line,) = result.output.splitlines()
-    assert "demands authentication; this client has no token" in line
+    assert "requires authentication; this client has no token" in line
     assert "RDZV_TOKEN_FILE" in line
 
 

@@ -146,7 +146,7 @@ def test_one_run_is_shown_with_its_members_in_the_order_given() -> None:
     text = show.run_lines(run(participants=2, phase_age_ms=5_000, ended=ended), members)
     lines = text.splitlines()
     assert lines[:5] == [
-        "run llama · live for 5 s · fence 7.3",
+        "run llama · live for 5 s · generation 3 (fence 7.3)",
         "nodes: 2 of 2:4",
         "why: 3 of 4 joined",
         "last end (lost): node b was lost",
@@ -162,7 +162,7 @@ def test_one_run_is_shown_with_its_members_in_the_order_given() -> None:
 
 def test_a_run_without_members_says_so() -> None:
     text = show.run_lines(run(fence=None, members=0), [])
-    assert text.splitlines()[0].endswith("fence –")
+    assert text.splitlines()[0].endswith("generation –")
     assert text.splitlines()[-1] == "no members"
 
 

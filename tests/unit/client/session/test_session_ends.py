@@ -249,7 +249,7 @@ def test_a_challenge_without_a_token_ends_the_session(driver: Driver) -> None:
     assert driver.greet(hello_id, challenge=b"nonce") == []
     failure = driver.failure()
     assert failure.code == ErrorCode.UNAUTHENTICATED
-    assert failure.message == "host:29500 demands authentication; this client has no token"
+    assert failure.message == "host:29500 requires authentication; this client has no token"
     assert "--rdzv-conf=token_file" in failure.action
     assert "RDZV_TOKEN_FILE" in failure.action
     assert failure.action == ERRORS[ErrorCode.UNAUTHENTICATED].action

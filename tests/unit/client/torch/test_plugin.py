@@ -85,7 +85,7 @@ def test_a_broken_msgspec_is_a_runtime_error_that_names_it(
     text, _, cause = run.stdout.strip().partition(" | ")
     assert f"the torchrun backend 'rdzv' (package rdzv {__version__}) cannot be loaded" in text
     assert f"module {module} is missing or broken" in text
-    assert "pip install --force-reinstall rdzv" in text
+    assert "reinstall the wheel" in text
     assert cause == "None True", "ours is the last line of the traceback"
 
 

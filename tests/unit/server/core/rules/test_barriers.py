@@ -465,7 +465,7 @@ def test_a_count_barrier_that_times_out_names_its_arrivals(lab: Lab) -> None:
     (a,) = lab.nodes("a")
     visit(a, count=2, timeout_s=1)
     beat_all(lab, [a], 1.2, 0.2)
-    assert "1 of 2 came within 1.0 s. Here: a." in refused(answer(a, 900)).message
+    assert "1 of 2 arrived within 1.0 s. Here: a." in refused(answer(a, 900)).message
 
 
 def test_a_run_is_not_forgotten_while_a_client_waits_in_it() -> None:
