@@ -1,6 +1,6 @@
 """A small server on a loopback socket, in threads of this process, with the real codec.
 
-It answers the way a server does in the good case; a test replaces the answers it is about:
+By default it answers like a healthy server. A test overrides the replies that it cares about:
 
     with FakeServer() as server:
         server.on(KvGet, lambda request: KvValue(value=b"v"))
@@ -179,7 +179,7 @@ class FakeServer:
     def address(self) -> str:
         return f"127.0.0.1:{self.port}"
 
-    # --- what a test arranges -----------------------------------------------------------------
+    # --- setup --------------------------------------------------------------------------------
 
     def on(self, kind: type[R], answer: Callable[[R], msg.AnyReply | None] | None) -> None:
         """Set the handler for a kind of request. None leaves them unanswered."""
@@ -195,7 +195,7 @@ class FakeServer:
         self._thread.join(PATIENCE_S)
         self._listener.close()
 
-    # --- what a test looks at -----------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------------
 
     def all(self, kind: type[R]) -> list[R]:
         return [m for _, m in list(self.got) if isinstance(m, kind)]
@@ -208,7 +208,7 @@ class FakeServer:
         what = f"{count} x {kind.op} at the server"
         return until(lambda: self.all(kind)[count - 1 :], PATIENCE_S, what)[-1]
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def take(self, peer: Peer, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         self.got.append((request_id, message))

@@ -31,7 +31,7 @@ async def test_waiting_for_the_end_gives_the_reason(server: FakeServer) -> None:
         waiting = asyncio.create_task(g.wait_ended())
         server.push(msg.ViewChanged(view=LOST))
         assert await asyncio.wait_for(waiting, PATIENCE_S) == "node b was lost"
-        assert await g.wait_ended() == "node b was lost", "at once, when it has ended"
+        assert await g.wait_ended() == "node b was lost", "it returns at once after the end"
         assert (g.ended.kind, g.waiting) == ("lost", 1)
 
 
@@ -85,4 +85,4 @@ async def test_a_cancelled_call_does_not_disturb_the_next(server: FakeServer) ->
         with pytest.raises(asyncio.CancelledError):
             await waiting
         server.on(msg.Barrier, lambda m: msg.Released(round=3))
-        assert (await g.barrier("b")).round == 3, "and the client goes on"
+        assert (await g.barrier("b")).round == 3, "the client still works"

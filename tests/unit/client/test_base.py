@@ -130,7 +130,7 @@ def test_the_with_block_leaves_with_a_reason(
         if raised:
             raise raised
     assert server.wait_for(msg.Leave) == msg.Leave(kind=kind, detail=detail)
-    assert server.peers[-1].gone.wait(PATIENCE_S), "and the connection is closed"
+    assert server.peers[-1].gone.wait(PATIENCE_S), "the connection is closed"
 
 
 @pytest.mark.parametrize("error", [None, ZeroDivisionError])
@@ -268,4 +268,4 @@ def test_an_arrival_is_sent_again_after_a_broken_connection(
     waiting.join(PATIENCE_S)
     assert [m.round for m in met] == [3]
     first, again = server.ids(msg.Barrier)
-    assert first == again, "under the same request id, so that it counts once"
+    assert first == again, "the request id is reused, so it counts once"

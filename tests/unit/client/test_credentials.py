@@ -96,7 +96,7 @@ def test_a_credentials_object_is_used_unchanged(monkeypatch: pytest.MonkeyPatch)
         Credentials.take({"credentials": ready, "tls_ca": "/ca"})
 
 
-def test_another_process_finds_the_same() -> None:
+def test_another_process_finds_the_same_credentials() -> None:
     made = Credentials(token_file="/t", tls_ca="/ca", tls_server_name="rdzv")
     environ = made.environment()
     assert environ == {
@@ -110,12 +110,12 @@ def test_another_process_finds_the_same() -> None:
 # --- the token file ---------------------------------------------------------------------------
 
 
-def test_without_a_token_file_there_is_not_a_token() -> None:
+def test_there_is_no_token_without_a_token_file() -> None:
     assert Credentials().token(JOIN_LLAMA) is None
     assert Credentials().tokens() == []
 
 
-def test_the_first_token_that_allows_it_is_used(write: Write) -> None:
+def test_the_first_token_with_enough_rights_is_used(write: Write) -> None:
     reader, joiner = MASTER.derive(READ), MASTER.derive(JOIN_LLAMA)
     given = Credentials(token_file=str(write(reader, joiner, MASTER)))
     assert given.token(JOIN_LLAMA) == joiner
@@ -145,7 +145,7 @@ def test_a_missing_grant_lists_the_available_ones(write: Write, wanted: Grant, w
     assert str(path) in str(refused.value)
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_file_is_named(tmp_path: Path) -> None:
     path = tmp_path / "none"
     with pytest.raises(ValueError, match=rf"token file {path}: No such file or directory"):
         Credentials(token_file=str(path)).token(READ)

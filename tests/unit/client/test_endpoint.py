@@ -19,7 +19,7 @@ from rdzv.endpoint import FALLBACK, VARIABLE, Endpoint, find, parse, show
         (" a:1 , [::2]:2 ,", [Endpoint("a", 1), Endpoint("::2", 2)]),
     ],
 )
-def test_an_endpoint_is_a_host_and_perhaps_a_port(text: str, expected: list[Endpoint]) -> None:
+def test_an_endpoint_is_a_host_with_an_optional_port(text: str, expected: list[Endpoint]) -> None:
     assert parse(text) == expected
 
 
@@ -48,7 +48,7 @@ def test_an_endpoint_is_a_host_and_perhaps_a_port(text: str, expected: list[Endp
         ("http://host", "not a URL; write host"),
     ],
 )
-def test_a_wrong_endpoint_is_named_with_what_is_wrong(text: str, words: str) -> None:
+def test_an_invalid_endpoint_is_named_with_the_reason(text: str, words: str) -> None:
     with pytest.raises(ValueError) as caught:
         parse(text)
     assert words in str(caught.value)
@@ -71,7 +71,7 @@ def test_the_hint_for_an_ipv6_address_with_port_is_a_form_that_works() -> None:
 
 
 @pytest.mark.parametrize("text", ["host:1234", "[::1]:29501", "a:1,[::2]:2"])
-def test_what_is_shown_can_be_parsed_again(text: str) -> None:
+def test_a_formatted_endpoint_can_be_parsed_again(text: str) -> None:
     assert show(parse(text)) == text
 
 

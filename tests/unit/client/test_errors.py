@@ -25,7 +25,7 @@ def test_the_text_has_a_message_an_action_and_a_label(code: ErrorCode) -> None:
 
 
 @EACH
-def test_without_an_action_the_tables_own_is_used(code: ErrorCode) -> None:
+def test_the_default_action_comes_from_the_table(code: ErrorCode) -> None:
     error = raised(code)
     assert error.action == ERRORS[code].action
     assert ERRORS[code].action in str(error)

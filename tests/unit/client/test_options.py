@@ -99,7 +99,7 @@ def test_a_wrong_value_is_refused_by_name(wrong: dict[str, Any], words: str) -> 
         {"lease_s": 0.05},
     ],
 )
-def test_values_at_their_bounds_are_taken(good: dict[str, Any]) -> None:
+def test_values_at_their_bounds_are_accepted(good: dict[str, Any]) -> None:
     NodeOptions("llama", **good)
 
 
@@ -159,7 +159,7 @@ def test_a_timeout_given_with_the_join_wins() -> None:
     join_timeout_s=st.floats(-1, 1e10),
     expected=st.lists(st.text(max_size=4), max_size=3),
 )
-def test_whatever_the_options_accept_the_server_can_read(
+def test_the_server_can_decode_all_valid_options(
     run: str, name: str, min_nodes: int, join_timeout_s: float, expected: list[str]
 ) -> None:
     try:

@@ -59,7 +59,7 @@ def test_derivation_is_hkdf() -> None:
     assert MASTER.derive(Grant(Scope.JOIN, "llama")).secret == okm
 
 
-def test_nothing_is_derived_from_a_lesser_token() -> None:
+def test_only_a_master_token_can_derive_others() -> None:
     lesser = MASTER.derive(Grant(Scope.ADMIN, "llama"))
     with pytest.raises(ValueError, match="master token"):
         lesser.derive(Grant(Scope.JOIN, "llama"))

@@ -58,7 +58,7 @@ def test_beyond_their_limits_all_answers_and_records_can_be_read(extreme: Extrem
 
 
 @pytest.mark.parametrize("character", CHARACTERS)
-def test_what_an_older_server_stored_too_long_is_cut_by_the_same_rule(character: str) -> None:
+def test_overlong_texts_from_an_older_server_are_cut_by_the_same_rule(character: str) -> None:
     over, unchecked = Extreme(character, " and more", bytes_max=64), msgspec.msgpack.encode
     for record in map(over.of, RECORDS):
         assert records.unpack(unchecked(record), type(record)) == bounds.fit(record)

@@ -106,7 +106,7 @@ def test_frames_are_what_msgpack_expects(message: msg.Message, payload: dict[str
     assert decode(type(message), pack(request_id, message.op, payload)) == (request_id, message)
 
 
-def test_a_body_of_any_length_has_it_before_it() -> None:
+def test_a_body_of_any_size_gets_a_length_prefix() -> None:
     lengths = set()
     for size in (*range(600), *range(65_200, 65_600)):
         message = msg.KvValue(value=b"v" * size)
@@ -148,7 +148,7 @@ def test_the_version_in_a_frame_does_not_matter_before_one_is_agreed_on(version:
 
 @pytest.mark.parametrize("version", OTHER_VERSIONS)
 @pytest.mark.parametrize("payload", [{}, {"acknowledged": "in another version a text"}])
-def test_t21_a_frame_of_another_version_than_the_agreed_one_is_refused_whatever_is_in_it(
+def test_t21_any_frame_that_is_not_in_the_agreed_version_is_refused(
     version: int, payload: dict[str, object]
 ) -> None:
     text = f"version {version}, where version {PROTOCOL_VERSION} was agreed on"
@@ -296,7 +296,7 @@ def spoken(low: int, high: int) -> SupportedVersions:
 
 
 @pytest.mark.parametrize(("ours", "theirs"), list(itertools.product(RANGES, RANGES)))
-def test_s34_both_sides_agree_on_the_newest_that_both_speak(
+def test_s34_both_sides_agree_on_the_newest_common_version(
     ours: tuple[int, int], theirs: tuple[int, int]
 ) -> None:
     common = set(range(ours[0], ours[1] + 1)) & set(range(theirs[0], theirs[1] + 1))
@@ -305,7 +305,7 @@ def test_s34_both_sides_agree_on_the_newest_that_both_speak(
     if found is not None:
         assert found.version == max(common)
         back = spoken(*theirs).agree(*ours)
-        assert back is found, "it does not matter who asks"
+        assert back is found, "the agreement is symmetric"
 
 
 @pytest.mark.parametrize(
@@ -323,7 +323,7 @@ def test_invalid_version_ranges_lead_to_no_agreement(oldest: int, newest: int) -
     ],
     ids=["node", "admin"],
 )
-def test_a_hello_says_the_oldest_in_its_frame_and_the_newest_in_a_field(
+def test_a_hello_has_the_oldest_version_in_its_frame_and_the_newest_in_a_field(
     hello: HelloNode | HelloAdmin,
 ) -> None:
     for low, high in RANGES:
@@ -340,13 +340,13 @@ def test_a_client_with_one_version_omits_protocol_max() -> None:
     assert announced(hello, codec.encode(1, hello)[4:]) == (1, 1)
 
 
-def test_a_newest_below_the_oldest_is_the_oldest() -> None:
+def test_a_protocol_max_below_the_oldest_version_is_ignored() -> None:
     hello = HelloAdmin(protocol_max=2)
     assert announced(hello, CODECS[3].encode(1, hello)[4:]) == (3, 3)
 
 
 @pytest.mark.parametrize("numbers", [[], [1, 3], [2, 1], [1, 1]])
-def test_versions_follow_each_other(numbers: list[int]) -> None:
+def test_versions_are_consecutive(numbers: list[int]) -> None:
     with pytest.raises(ValueError, match="must be consecutive"):
         SupportedVersions([CODECS[n] for n in numbers])
 
@@ -357,12 +357,12 @@ def test_a_preamble_is_accepted_if_an_agreement_is_still_possible() -> None:
     ]  # fmt: skip
 
 
-def test_versions_in_words() -> None:
+def test_version_ranges_are_formatted() -> None:
     assert versions(1, 1) == str(spoken(1, 1)) == "version 1"
     assert versions(1, 2) == str(spoken(1, 2)) == "versions 1 to 2"
 
 
-def test_a_side_knows_its_versions_by_their_numbers() -> None:
+def test_versions_are_looked_up_by_number() -> None:
     side = spoken(2, 3)
     assert (side.oldest.version, side.newest.version, side.protocol_max) == (2, 3, 3)
     assert [side.get(n) is CODECS.get(n) for n in range(6)] == [
@@ -376,7 +376,7 @@ def test_this_software_speaks_its_newest_version_and_at_most_the_one_before() ->
     assert codec.SUPPORTED.oldest.version == 1, "frozen frames of version 1 are served"
 
 
-def test_the_preamble_says_the_oldest() -> None:
+def test_the_preamble_has_the_oldest_version() -> None:
     assert preamble(SUPPORTED.oldest.version) == PREAMBLE
     assert preamble(7) == b"RDZV\x07\0\0\0"
 

@@ -122,7 +122,7 @@ def test_nesting_in_an_unknown_field_is_ignored_or_malformed_but_never_fatal(nes
 
 
 @pytest.mark.parametrize("liar", LIARS)
-def test_a_length_of_gigabytes_is_malformed_wherever_it_stands(liar: bytes) -> None:
+def test_a_length_of_gigabytes_is_malformed_in_any_position(liar: bytes) -> None:
     bodies = [liar, b"\x94\x01\x05" + liar, b"\x94\x01\x05\xa6status" + liar]
     bodies += [in_field(liar, field) for field in (b"key", b"fence", b"delta", b"unknown")]
     for body in bodies:
@@ -154,7 +154,7 @@ def test_extension_types_are_malformed(extension: bytes) -> None:
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), float("-inf"), 1.5, -0.5, 1e300])
-def test_floats_are_malformed_where_numbers_are(number: float) -> None:
+def test_floats_are_malformed_in_integer_fields(number: float) -> None:
     as_field = {
         "kv_add": {"fence": [1, 1], "key": "k", "delta": number},
         "kv_get": {"fence": [1, 1], "key": "k", "timeout_ms": number},

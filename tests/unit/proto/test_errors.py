@@ -32,7 +32,7 @@ def test_every_code_has_exactly_one_row() -> None:
         and isinstance(node.func, ast.Name)
         and node.func.id == ErrorInfo.__name__
     ]
-    assert len(calls) == len(ErrorCode), "a row that is there twice would win silently"
+    assert len(calls) == len(ErrorCode), "a duplicate row would silently replace the first"
 
 
 def test_codes_on_the_wire_never_change() -> None:
@@ -85,7 +85,7 @@ def test_final_errors_allow_no_retry() -> None:
         assert ERRORS[code].retry is Retry.NO
 
 
-def test_what_ends_a_generation_asks_for_a_rejoin() -> None:
+def test_errors_that_end_a_generation_ask_for_a_rejoin() -> None:
     rejoin = {code for code, row in ERRORS.items() if row.retry is Retry.REJOIN}
     assert rejoin == {
         ErrorCode.SESSION_LOST, ErrorCode.STALE_GENERATION, ErrorCode.UNKNOWN_EPOCH,

@@ -80,7 +80,7 @@ def test_frames_do_not_depend_on_how_the_stream_was_cut(
     assert len(buffer) == 0
 
 
-def test_length_counts_what_was_not_handed_out() -> None:
+def test_length_counts_the_buffered_bytes() -> None:
     buffer = FrameBuffer(1000)
     buffer.feed(framed(b"abc") + framed(b"defg")[:5])
     assert len(buffer) == 7 + 5
@@ -192,7 +192,7 @@ def test_rubbish_is_unknown_at_its_first_byte() -> None:
     bodies=st.lists(st.binary(max_size=40), max_size=8),
     cuts=st.lists(st.integers(1, 50), max_size=12),
 )
-def test_split_gives_what_feed_and_pop_give(bodies: list[bytes], cuts: list[int]) -> None:
+def test_split_is_equivalent_to_feed_and_pop(bodies: list[bytes], cuts: list[int]) -> None:
     stream = b"".join(len(body).to_bytes(4, "big") + body for body in bodies)
     buffer, at = FrameBuffer(40), 0
     got: list[bytes] = []

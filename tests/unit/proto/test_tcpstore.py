@@ -88,7 +88,7 @@ def test_every_op_of_the_wire_has_an_example() -> None:
     assert {request.op for request in REQUESTS} == set(range(1, 19))
 
 
-def test_requests_behind_each_other_are_all_read() -> None:
+def test_pipelined_requests_are_all_read() -> None:
     assert read(ALL) == REQUESTS
 
 
@@ -117,7 +117,7 @@ INT64 = st.integers(-(1 << 63), (1 << 63) - 1)
     ),
     st.integers(1, 64),
 )
-def test_what_was_written_is_read(example: tuple[bytes, AnyRequest], step: int) -> None:
+def test_requests_survive_a_round_trip(example: tuple[bytes, AnyRequest], step: int) -> None:
     data, request = example
     assert read(*(data[i : i + step] for i in range(0, len(data), step))) == [request]
 
@@ -211,7 +211,7 @@ def test_one_request_cannot_hold_more_than_a_run_may() -> None:
         parser.next()
 
 
-def test_it_knows_how_much_it_holds() -> None:
+def test_the_parser_counts_its_buffered_bytes() -> None:
     parser = Parser()
     parser.feed(HELLO)
     assert parser.next() is None
@@ -263,5 +263,5 @@ def test_counters_are_read_as_the_c_library_does(value: bytes, number: int | Non
     ("number", "result"),
     [(0, 0), (1 << 63, -(1 << 63)), (-(1 << 63) - 1, (1 << 63) - 1), ((1 << 64) + 5, 5), (-7, -7)],
 )
-def test_sums_wrap_as_the_c_library_s_do(number: int, result: int) -> None:
+def test_sums_wrap_as_in_c(number: int, result: int) -> None:
     assert wrapped(number) == result

@@ -6,7 +6,7 @@ from rdzv_proto.text import visible
 
 
 @pytest.mark.parametrize("text", ["node-7", "Größe µ 漢字", "a b", 'say "hi"', "back\\slash", ""])
-def test_what_prints_as_itself_is_left_alone(text: str) -> None:
+def test_printable_text_is_unchanged(text: str) -> None:
     assert visible(text) == text
 
 
@@ -22,17 +22,17 @@ def test_what_prints_as_itself_is_left_alone(text: str) -> None:
         ("\\n\n", "\\\\n\\n"),
     ],
 )
-def test_what_does_not_print_is_escaped(text: str, shown: str) -> None:
+def test_unprintable_characters_are_escaped(text: str, shown: str) -> None:
     assert visible(text) == shown
 
 
 @given(st.text(alphabet=st.characters()))
-def test_whatever_comes_out_prints_on_one_line(text: str) -> None:
+def test_the_result_is_always_one_printable_line(text: str) -> None:
     assert visible(text).isprintable()
 
 
 @given(st.text(), st.integers(0, 50))
-def test_a_long_text_is_cut_and_says_so(text: str, chars_max: int) -> None:
+def test_a_long_text_is_cut_and_marked(text: str, chars_max: int) -> None:
     shown = visible(text, chars_max)
     assert len(shown) <= chars_max + 1
     assert shown.endswith("…") or shown == visible(text)

@@ -75,7 +75,7 @@ def test_a_field_with_a_default_may_be_left_out_and_one_of_another_version_is_ig
     assert CODEC_2.decode_request(body(2, "kv_set", noted)) == (5, msg.KvSet(key="k", value=b"v"))
 
 
-def test_a_reply_loses_what_its_version_does_not_have_in_a_frame_and_in_a_tail() -> None:
+def test_frames_and_tails_omit_fields_that_their_version_lacks() -> None:
     released = msg.Released(round=3, committed=False, against=[1])
     less: dict[str, Any] = {"round": 3, "committed": False}
     assert payload(CODEC_2.encode(5, released)) == less
@@ -85,7 +85,7 @@ def test_a_reply_loses_what_its_version_does_not_have_in_a_frame_and_in_a_tail()
     assert payload(codec.encode(5, released)) == {**less, "against": [1]}
 
 
-def test_bounds_of_a_version_hold_as_the_tables_do() -> None:
+def test_field_bounds_apply_in_every_version() -> None:
     wrongs: list[dict[str, Any]] = [
         {"name": ""}, {"name": "b", "within_ms": -1}, {"name": "b", "payload": 7},
     ]  # fmt: skip
@@ -107,7 +107,7 @@ def test_s34_unchanged_messages_differ_only_in_their_version_number(
 
 
 @pytest.mark.parametrize("rubbish", [b"", b"\xc1", b"\x94\x01", msgpack.packb(["1", 1, "op", {}])])
-def test_only_a_frame_says_a_version(rubbish: bytes) -> None:
+def test_version_of_refuses_anything_but_a_frame(rubbish: bytes) -> None:
     with pytest.raises(MalformedError):
         codec.version_of(rubbish)
 
@@ -122,7 +122,7 @@ def without(
 
 
 @pytest.mark.parametrize("kind", OPENING, ids=[kind.op for kind in OPENING])
-def test_what_opens_a_connection_is_the_same_in_every_version(kind: type[msg.Message]) -> None:
+def test_opening_messages_are_the_same_in_every_version(kind: type[msg.Message]) -> None:
     with pytest.raises(ValueError, match=f"version 9: {kind.op} must not differ by version"):
         Version(9, without(V1.requests, kind), without(V1.replies, kind), without(V1.pushes, kind))
     other = Form(Barrier2, up=lambda m: m, down=lambda m: m)
@@ -147,7 +147,7 @@ def test_a_form_needs_a_message_with_the_same_operation() -> None:
         Version(9, V1.requests, V1.replies, fewer, forms={msg.Progress: form})
 
 
-def test_the_opening_is_what_either_side_says_before_the_welcome_is_read() -> None:
+def test_the_opening_covers_all_messages_up_to_the_welcome() -> None:
     asked = {kind for kind in msg.REQUESTS.values() if kind.answer == msg.Welcome.op}
     assert {kind for kind in OPENING if kind.op in msg.REQUESTS} == asked
     assert {kind.op for kind in OPENING if kind.op not in msg.REQUESTS} == {

@@ -22,7 +22,7 @@ def admin(server: FakeServer) -> Iterator[Admin]:
     made.close()
 
 
-def test_it_introduces_itself_and_belongs_to_no_run(server: FakeServer, admin: Admin) -> None:
+def test_the_admin_hello_names_no_run(server: FakeServer, admin: Admin) -> None:
     assert server.all(msg.HelloAdmin) == [msg.HelloAdmin(client=CLIENT)]
     assert admin.welcome.instance == "fake"
 
@@ -57,9 +57,7 @@ def test_members_are_asked_for_page_by_page(server: FakeServer, admin: Admin) ->
     assert [ask.offset for ask in server.all(msg.Members)] == [0, 2, 4]
 
 
-def test_members_that_leave_meanwhile_do_not_make_it_ask_for_ever(
-    server: FakeServer, admin: Admin
-) -> None:
+def test_paging_ends_even_if_members_leave_meanwhile(server: FakeServer, admin: Admin) -> None:
     server.on(msg.Members, lambda m: msg.MemberPage(total=10))
     assert admin.members("r") == []
 
@@ -69,7 +67,7 @@ def test_a_run_is_closed_with_a_reason(server: FakeServer, admin: Admin) -> None
     assert server.wait_for(msg.CloseRun) == msg.CloseRun(run="llama", detail="enough")
 
 
-def test_a_server_that_does_not_answer_is_not_waited_for_long(server: FakeServer) -> None:
+def test_a_silent_server_times_out(server: FakeServer) -> None:
     server.on(msg.Status, None)
     admin = Admin(server.address, timeout_s=0.1)
     try:
@@ -105,7 +103,7 @@ def test_the_endpoint_may_come_from_the_environment(
         admin.close()
 
 
-def test_a_token_is_chosen_for_what_it_is_about_to_do(tmp_path: Path) -> None:
+def test_the_token_is_chosen_by_the_rights_needed(tmp_path: Path) -> None:
     master = Token(EVERYTHING, b"s" * 32)
     path = tmp_path / "token"
     path.touch(0o600)

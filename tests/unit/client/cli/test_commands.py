@@ -153,7 +153,7 @@ def test_an_unknown_run_is_one_line_and_exits_with_1(server: FakeServer) -> None
     assert error_line(result).startswith("rdzv: there is no run 'x'. ")
 
 
-def test_for_programs_there_is_one_json_document(server: FakeServer) -> None:
+def test_json_output_is_one_document(server: FakeServer) -> None:
     server.runs = {"llama": LLAMA, "bert": BERT}
     result = at(server, "status", "-o", "json")
     assert result.exit_code == 0
@@ -172,7 +172,7 @@ def test_the_endpoint_may_come_from_the_environment(
     assert rdzv("status").exit_code == 0
 
 
-def test_close_says_what_it_did(server: FakeServer) -> None:
+def test_close_prints_a_confirmation(server: FakeServer) -> None:
     result = at(server, "close", "llama", "--yes", "--reason", "maintenance")
     assert result.exit_code == 0
     assert result.output == "run llama is closed\n"
@@ -228,7 +228,7 @@ def test_wrong_use_of_barriers_and_keys_exits_with_2(arguments: tuple[str, ...])
     assert rdzv(*arguments).exit_code == 2
 
 
-def test_a_run_is_shown_with_what_goes_on_inside_it(server: FakeServer) -> None:
+def test_a_run_is_shown_with_its_details(server: FakeServer) -> None:
     server.runs = {"llama": LLAMA}
     row = msg.BarrierStatus(name="ckpt", of="nodes", round=1, arrived=1, needed=2)
     server.inside = msg.GenerationStatus(barriers=[row])

@@ -66,7 +66,7 @@ def test_a_token_is_taken_from_the_option_or_the_variable(
         assert "run llama" in result.output
 
 
-def test_without_one_the_error_is_one_line_that_says_what_is_missing(server: FakeServer) -> None:
+def test_a_missing_token_is_reported_in_one_line(server: FakeServer) -> None:
     result = at(server, "status")
     assert result.exit_code == 1
     (line,) = result.output.splitlines()
@@ -74,7 +74,7 @@ def test_without_one_the_error_is_one_line_that_says_what_is_missing(server: Fak
     assert "RDZV_TOKEN_FILE" in line
 
 
-def test_a_token_for_one_run_is_enough_to_look_at_what_it_may(
+def test_a_run_token_shows_the_status_of_its_own_run_only(
     server: FakeServer, token_file: Path
 ) -> None:
     only(token_file, Scope.JOIN, "llama")
@@ -85,7 +85,7 @@ def test_a_token_for_one_run_is_enough_to_look_at_what_it_may(
     assert "allows read for run bert; it contains: join for run llama" in result.output
 
 
-def test_closing_needs_more_than_looking(server: FakeServer, token_file: Path) -> None:
+def test_closing_needs_more_than_read_access(server: FakeServer, token_file: Path) -> None:
     only(token_file, Scope.JOIN)
     refused = at(server, "--token-file", str(token_file), "close", "llama", "--yes")
     assert refused.exit_code == 2
@@ -105,7 +105,7 @@ def test_keys_need_a_token_that_may_join(server: FakeServer, token_file: Path) -
     assert [answer.scope for answer in server.all(msg.Authenticate)] == ["join"]
 
 
-def test_a_wrong_file_is_one_line_and_wrong_usage(server: FakeServer, token_file: Path) -> None:
+def test_a_bad_file_is_a_one_line_usage_error(server: FakeServer, token_file: Path) -> None:
     token_file.chmod(0o644)
     result = at(server, "--token-file", str(token_file), "status")
     assert result.exit_code == 2
@@ -114,7 +114,7 @@ def test_a_wrong_file_is_one_line_and_wrong_usage(server: FakeServer, token_file
     assert server.all(msg.HelloAdmin) == []
 
 
-def test_all_of_tls_can_be_said_on_the_command_line(tmp_path: Path, token_file: Path) -> None:
+def test_all_tls_settings_have_flags(tmp_path: Path, token_file: Path) -> None:
     ca = Authority(tmp_path)
     leaf = ca.issue("rdzv.example")
     own = ca.client()
@@ -139,7 +139,7 @@ def test_a_certificate_that_is_refused_is_one_line(tmp_path: Path) -> None:
     assert "the server's certificate has expired" in line
 
 
-# --- what others wrote ------------------------------------------------------------------------
+# --- untrusted text ---------------------------------------------------------------------------
 
 
 def test_control_characters_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:

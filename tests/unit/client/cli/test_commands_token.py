@@ -1,4 +1,4 @@
-"""`rdzv token`: making tokens, and looking at them."""
+"""`rdzv token`: creating and inspecting tokens."""
 
 import os
 import pty
@@ -42,13 +42,13 @@ def made(result: Result) -> Token:
     return auth.parse(line)
 
 
-def test_a_new_one_is_a_master_token_and_another_one_each_time() -> None:
+def test_new_creates_a_different_master_token_each_time() -> None:
     first, second = made(rdzv("token", "new")), made(rdzv("token", "new"))
     assert first.master
     assert first.secret != second.secret
 
 
-def test_a_new_one_is_made_whatever_the_token_file_holds(master: Path) -> None:
+def test_new_works_whatever_the_token_file_holds(master: Path) -> None:
     token = made(rdzv("--token-file", master, "token", "new"))
     assert token.master
     assert token.key != MASTER.key
@@ -78,7 +78,7 @@ def test_a_second_name_for_a_master_token_is_refused(master: Path) -> None:
     assert "a token for everything is a master token" in result.output
 
 
-def test_without_a_master_token_the_error_says_so(master: Path) -> None:
+def test_a_missing_master_token_is_reported(master: Path) -> None:
     result = rdzv("token", "new", "--run", "llama")
     assert result.exit_code == 2
     assert "RDZV_TOKEN_FILE" in result.output
@@ -89,7 +89,7 @@ def test_without_a_master_token_the_error_says_so(master: Path) -> None:
     assert "the file only contains: join for all runs" in result.output
 
 
-def test_show_tells_what_they_are_good_for_and_nothing_secret(master: Path) -> None:
+def test_show_prints_grants_and_no_secrets(master: Path) -> None:
     derived = MASTER.derive(Grant(Scope.JOIN, "a\u202eb"))
     with master.open("a") as file:
         file.write(derived.text() + "\n")
@@ -105,17 +105,17 @@ def test_show_tells_what_they_are_good_for_and_nothing_secret(master: Path) -> N
         assert token.text().rpartition(":")[2] not in result.output
 
 
-def test_show_without_a_file_says_what_is_missing() -> None:
+def test_show_reports_a_missing_token_file() -> None:
     result = rdzv("token", "show")
     assert result.exit_code == 2
     assert "--token-file" in result.output
 
 
-# --- where it goes ----------------------------------------------------------------------------
+# --- output -----------------------------------------------------------------------------------
 
 
 def into(path: Path, flags: int = os.O_TRUNC) -> str:
-    """Run it as a shell does with `>` or `>>`; returns what it says on stderr."""
+    """Run the command as a shell does with `>` or `>>`, and return its stderr."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | flags, 0o644)
     try:
         run = subprocess.run(COMMAND, stdout=file, stderr=subprocess.PIPE, text=True, check=True)
@@ -124,7 +124,7 @@ def into(path: Path, flags: int = os.O_TRUNC) -> str:
     return run.stderr
 
 
-def test_a_file_that_the_shell_made_becomes_its_owners_alone(tmp_path: Path) -> None:
+def test_a_file_created_by_the_shell_is_made_private(tmp_path: Path) -> None:
     path = tmp_path / "token"
     assert into(path) == ""
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -132,7 +132,7 @@ def test_a_file_that_the_shell_made_becomes_its_owners_alone(tmp_path: Path) -> 
     assert token.master
 
 
-def test_a_file_that_is_added_to_keeps_its_group(tmp_path: Path) -> None:
+def test_appending_to_a_file_keeps_its_group_access(tmp_path: Path) -> None:
     path = tmp_path / "token"
     into(path)
     path.chmod(0o640)
@@ -161,7 +161,7 @@ def test_on_a_terminal_it_warns_that_this_is_a_secret() -> None:
         os.close(its)
 
 
-def test_somebody_elses_file_is_only_warned_of(
+def test_another_users_file_only_causes_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from rdzv.cli import commands

@@ -61,7 +61,7 @@ def test_columns_are_as_wide_as_they_need_to_be() -> None:
     )  # fmt: skip
 
 
-def test_a_table_without_rows_is_its_head() -> None:
+def test_an_empty_table_has_only_its_header() -> None:
     assert show.runs_table([]) == "RUN  STATE  GEN  NODES  SINCE  WHY"
 
 
@@ -88,12 +88,12 @@ def test_s34_both_sides_versions_are_shown_where_they_differ(
     assert text in show.server_lines("host:29500", server, 0.001, spoken)
 
 
-def test_s34_nodes_are_told_apart_by_their_versions_only_where_those_differ() -> None:
+def test_s34_node_versions_are_shown_only_if_they_differ() -> None:
     new = [member(name, client="rdzv 2", protocol=2) for name in "ab"]
     old = [member(name, client="rdzv 1", protocol=1) for name in "cdefghijkl"]
     away = [member("m", client="rdzv 1", protocol=0)]
     assert show.skew([], 2) == show.skew(new, 2) == show.skew([*new, *away], 2) == ""
-    assert show.skew(old, 0) == "", "it is not known what the server speaks"
+    assert show.skew(old, 0) == "", "the server's versions are unknown"
     behind = "10 × rdzv 1, protocol 1 (c, d, e, f, g, h, i, j, …)"
     assert show.skew(old, 2) == behind
     assert show.skew([*new, *old], 2) == f"{behind} · 2 × rdzv 2, protocol 2 (a, b)"
@@ -116,7 +116,7 @@ def test_nodes_are_counted_against_what_the_run_wants(status: msg.RunStatus, tex
     assert show.nodes(status) == text
 
 
-def test_the_reason_is_followed_by_who_is_missing() -> None:
+def test_the_reason_is_followed_by_the_missing_nodes() -> None:
     assert show.why(run()) == "3 of 4 joined"
     assert show.why(run(waiting_for=["c", "d"])) == "3 of 4 joined · waiting for c, d"
     assert show.why(run(reason="")) == "–"
@@ -217,7 +217,7 @@ def test_an_empty_generation_prints_nothing() -> None:
     assert show.generation_lines(msg.GenerationStatus()) == ""
 
 
-def test_a_barrier_line_says_who_is_missing_since_when_and_for_how_long_still() -> None:
+def test_a_barrier_line_shows_missing_members_age_and_time_left() -> None:
     row = msg.BarrierStatus(
         name="ckpt", of="nodes", round=3, arrived=3, needed=4, missing=["node-7 (group rank 2)"],
         age_ms=41_000, left_ms=19_000,
@@ -257,7 +257,7 @@ def test_the_servers_own_store_shows_who_is_connected_and_who_is_not() -> None:
     )
 
 
-def test_a_store_that_ended_with_its_server_is_said_to_be_lost() -> None:
+def test_a_store_that_ended_with_its_server_is_shown_as_lost() -> None:
     shown = show.generation_lines(
         msg.GenerationStatus(master=msg.Address(host="10.0.0.1", port=0), store_lost=True)
     )
@@ -265,7 +265,7 @@ def test_a_store_that_ended_with_its_server_is_said_to_be_lost() -> None:
     assert "10.0.0.1:0" not in shown
 
 
-def test_a_communicator_line_says_who_has_not_fetched_the_id() -> None:
+def test_a_communicator_line_lists_ranks_that_have_not_fetched_the_id() -> None:
     row = msg.CommunicatorStatus(
         name="dp", via="broker", state="published", attempt=1, minter="rank 0 on node-0", fetched=3,
         ready=2, needed=4, missing=["rank 3 on node-1"], age_ms=2_500,
@@ -276,7 +276,7 @@ def test_a_communicator_line_says_who_has_not_fetched_the_id() -> None:
     )
 
 
-def test_a_failed_communicator_says_why() -> None:
+def test_a_failed_communicator_shows_the_reason() -> None:
     row = msg.CommunicatorStatus(name="dp", via="store", state="failed", reason="rank 1 was lost")
     assert "failed · fetched by 0 · rank 1 was lost" in show.generation_lines(
         msg.GenerationStatus(communicators=[row])

@@ -19,7 +19,7 @@ def test_a_call_that_timed_out_is_forgotten(engine: Engine, server: FakeServer) 
     until(lambda: not engine._callbacks, 30, "nothing is kept for it")
 
 
-def test_a_reply_that_came_before_its_thread_waits_is_there_at_once() -> None:
+def test_an_early_reply_is_returned_at_once() -> None:
     waiter = Waiter()
     waiter.take(Done())
     assert waiter.wait(0.0)

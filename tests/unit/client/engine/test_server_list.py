@@ -88,7 +88,7 @@ def test_a_redirect_to_the_silent_server_is_suspect() -> None:
     assert reached(servers, ended(leader="b")) == ("b", False)
     servers.welcomed()
     assert reached(servers) == ("b", False)
-    assert reached(servers) == ("a", False), "what was before the last welcome is forgotten"
+    assert reached(servers) == ("a", False), "a welcome clears the earlier history"
 
 
 def test_an_explicit_port_matches_the_default_port() -> None:

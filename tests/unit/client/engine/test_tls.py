@@ -83,9 +83,7 @@ def test_only_tls_1_3_with_checks_of_certificate_and_name(ca: Authority) -> None
     assert made.check_hostname
 
 
-def test_the_system_has_authorities_of_its_own(
-    ca: Authority, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_system_authorities_can_be_used(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     made = server_context(ca.issue(*NAMES))
     words = "rejected: the server's certificate comes from an authority that is not in the system's"
     assert outcome(Credentials(tls_ca="system"), made).startswith(words)
@@ -173,7 +171,7 @@ def test_an_expired_client_certificate_is_explained(ca: Authority) -> None:
     assert found == f"rejected: this client's certificate {given.tls_cert} has expired"
 
 
-# --- no TLS, or another one -------------------------------------------------------------------
+# --- no TLS, or an older version --------------------------------------------------------------
 
 
 def failure(ca: Authority, talk: Callable[[socket.socket], object]) -> str:
@@ -206,7 +204,7 @@ def test_tls_1_2_is_refused(ca: Authority) -> None:
     assert failure(ca, echo(made)) == "the server does not offer TLS 1.3"
 
 
-def test_an_error_of_another_kind_keeps_its_own_words(ca: Authority) -> None:
+def test_other_errors_keep_their_message(ca: Authority) -> None:
     tls = ClientTls(Credentials(tls_ca=ca.file))
     error = ssl.SSLError(1, "[SSL] something (_ssl.c:1)")
     error.reason = "BAD_RECORD_TYPE"
@@ -219,9 +217,7 @@ def test_an_error_of_another_kind_keeps_its_own_words(ca: Authority) -> None:
 # --- files ------------------------------------------------------------------------------------
 
 
-def test_a_file_that_is_replaced_counts_at_the_next_connection(
-    ca: Authority, other: Authority
-) -> None:
+def test_a_replaced_file_is_used_for_the_next_connection(ca: Authority, other: Authority) -> None:
     tls = ClientTls(Credentials(tls_ca=ca.file))
     made = server_context(other.issue(*NAMES))
     with serving(echo(made)) as sock, pytest.raises(CertificateError):
@@ -239,7 +235,7 @@ def test_a_file_that_is_gone_fails_the_next_connection_and_is_named(ca: Authorit
         tls.handshake(sock, "localhost")
 
 
-def test_a_context_is_made_once_while_the_files_stay(
+def test_the_context_is_cached_until_the_files_change(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tls = ClientTls(Credentials(tls_ca=ca.file))

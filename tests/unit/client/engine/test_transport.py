@@ -85,7 +85,7 @@ def wait_readable(connection: Transport) -> None:
         assert selector.select(PATIENCE_S), "nothing came"
 
 
-def test_what_is_sent_arrives_and_nothing_is_kept(pair: Pair) -> None:
+def test_sent_bytes_arrive_and_leave_the_buffer(pair: Pair) -> None:
     connection, far = pair
     connection.send(b"hello")
     assert far.recv(100) == b"hello"
@@ -169,7 +169,7 @@ def test_tls_that_must_read_before_it_can_write_does_not_spin() -> None:
     assert (connection.unsent, connection.interest) == (b"hello", BOTH)
 
 
-def test_what_tls_has_decrypted_already_is_read_too() -> None:
+def test_bytes_already_decrypted_by_tls_are_read_too() -> None:
     connection = scripted(b"one", b"two", b"three")
     assert connection.receive() == b"onetwothree"
 

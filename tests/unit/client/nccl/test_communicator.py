@@ -77,7 +77,7 @@ def test_s22_no_repr_shows_an_id(g: Generation) -> None:
 
 
 @pytest.mark.parametrize(("version", "kind"), [("14.2.0", bytes), ("13.6.0", tuple), ("", bytes)])
-def test_cupy_gets_what_its_version_takes(
+def test_cupy_gets_the_format_that_its_version_expects(
     g: Generation, monkeypatch: pytest.MonkeyPatch, version: str, kind: type
 ) -> None:
     monkeypatch.setitem(sys.modules, "cupy", SimpleNamespace(__version__=version))
@@ -191,7 +191,7 @@ def test_the_end_of_the_generation_revokes_within_the_block_only(
     assert not done.revoked, "its block had already ended"
 
 
-def test_ids_are_there_in_the_block_only(g: Generation) -> None:
+def test_ids_are_available_only_inside_the_block(g: Generation) -> None:
     with pytest.raises(ValueError, match="`with` block"):
         _ = g.nccl_comm("dp", rank=1, nranks=2).id
 

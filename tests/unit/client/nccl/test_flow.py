@@ -163,7 +163,7 @@ def test_the_minter_sends_its_version_with_the_first_request(
     assert start(wanted(1))[1].version == 0, "others load nothing"
 
 
-def test_a_chosen_library_is_handed_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_chosen_library_is_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
     paths: list[str | None] = []
 
     def find(path: str | None = None) -> Source:

@@ -35,7 +35,7 @@ needs_nccl = pytest.mark.skipif(not nccl_here.path(), reason=nccl_here.MISSING)
         library._UniqueId.from_buffer_copy(ID),
     ],
 )
-def test_every_form_in_which_libraries_give_an_id(minted: object) -> None:
+def test_the_id_formats_of_all_libraries_are_accepted(minted: object) -> None:
     assert library.to_raw(minted) == ID
 
 
@@ -55,7 +55,7 @@ def test_b35_other_values_are_refused(minted: object, text: str) -> None:
         library.to_raw(minted)
 
 
-# --- where it is looked for -------------------------------------------------------------------
+# --- search order -----------------------------------------------------------------------------
 
 
 def found(
@@ -77,7 +77,7 @@ def test_a_chosen_path_is_tried_before_anything_else() -> None:
     assert rows[:2] == [("RDZV_NCCL_LIB", "/a.so"), ("VLLM_NCCL_SO_PATH", "/b.so")]
 
 
-def test_a_wheel_is_tried_before_what_the_loader_finds_and_that_before_prefixes(
+def test_the_search_order_is_wheel_then_loader_then_prefixes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wheel = library_in(tmp_path / "site" / "nvidia" / "nccl" / "lib")
@@ -144,7 +144,7 @@ def test_nccl_comm_id_is_seen(value: str | None, is_set: bool) -> None:
     assert library.comm_id_set(environ) is is_set
 
 
-# --- with the real thing ----------------------------------------------------------------------
+# --- the real library -------------------------------------------------------------------------
 
 
 def play(code: str, **environ: str) -> str:
@@ -176,7 +176,7 @@ print(len(a), a != b, s.version, library.version_here() == s.version, family)
 
 
 @needs_nccl
-def test_nothing_is_loaded_to_tell_the_version() -> None:
+def test_asking_for_the_version_loads_nothing() -> None:
     code = "from rdzv.nccl import library; print(library.version_here(), library.mapped())"
     assert play(code) == "0 []"
 

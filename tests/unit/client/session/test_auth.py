@@ -100,7 +100,7 @@ def test_each_hello_gets_a_new_nonce() -> None:
     assert one.verify(welcome(old), "host:1") is not None, "an earlier proof is invalid"
 
 
-def test_no_secret_is_in_what_a_prover_shows() -> None:
+def test_a_prover_shows_no_secret() -> None:
     assert TOKEN.secret.hex() not in repr(vars(prover())) + repr(prover())
     assert "\\x" not in repr(TOKEN)
 

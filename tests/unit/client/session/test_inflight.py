@@ -1,4 +1,4 @@
-"""Request ids, what is unanswered, and what may be acknowledged."""
+"""Request ids, pending requests and acknowledgements."""
 
 from rdzv.session.inflight import ACKNOWLEDGE_BYTES, ACKNOWLEDGE_EVERY, InFlight
 from rdzv_proto.messages import ListRuns, Status

@@ -157,7 +157,7 @@ def test_the_first_warning_comes_after_five_seconds() -> None:
 def test_warnings_are_five_seconds_apart() -> None:
     plan = new()
     plan.failed(START + 5)
-    assert plan.warn_at == START + 5, "failures do not put it off"
+    assert plan.warn_at == START + 5, "failures do not delay the warning"
     plan.warned(START + 5.5)
     assert plan.warn_at == START + 10.5
 
@@ -179,7 +179,7 @@ def test_a_pause_never_brings_an_attempt_forward() -> None:
     assert due(plan) == START + 50
 
 
-def test_a_pause_plans_no_attempt_where_there_is_none() -> None:
+def test_a_pause_schedules_no_new_attempt() -> None:
     plan = connected()
     assert plan.attempt_at is None
     plan.hold_off(START, 1.0)
@@ -226,6 +226,6 @@ def test_the_quick_attempts_lie_within_the_servers_grace() -> None:
     assert reconnect.QUICK_S[-1] + reconnect.QUICK_CONNECT_S < grace_s
 
 
-def test_the_bounds_go_together() -> None:
+def test_the_bounds_are_consistent() -> None:
     assert 0 < reconnect.BASE_S < reconnect.CAP_S
     assert reconnect.QUICK_CONNECT_S < 1.0 < reconnect.CONNECT_S

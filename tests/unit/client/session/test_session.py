@@ -41,7 +41,7 @@ def test_a_welcome_is_reported_with_the_server_and_no_absence(driver: Driver) ->
     assert driver.session.lease_s == 15.0
 
 
-def test_a_request_on_a_standing_connection_is_sent_at_once(online: Driver) -> None:
+def test_a_request_on_an_open_connection_is_sent_at_once(online: Driver) -> None:
     request_id = online.ask(ADD)
     assert online.sent() == [(request_id, ADD)]
     assert online.sent() == [], "bytes are returned once"
@@ -127,12 +127,12 @@ def test_the_largest_value_is_not_too_large(online: Driver) -> None:
 
 
 def beats(sent: list[tuple[int, msg.AnyRequest]]) -> list[tuple[int, int]]:
-    """Heartbeats among what was sent: request id and what they acknowledge."""
+    """Return the request id and the acknowledgement of each heartbeat that was sent."""
     return [(i, m.acknowledged) for i, m in sent if isinstance(m, msg.Heartbeat)]
 
 
 def until_beat(driver: Driver) -> tuple[int, int]:
-    """Let time pass until a heartbeat is due; returns it."""
+    """Advance time until a heartbeat is due, and return it."""
     due = driver.session.next_deadline()
     assert due is not None
     driver.advance(due - driver.now)
@@ -251,7 +251,7 @@ def test_a_heartbeat_resets_the_reply_count(online: Driver) -> None:
     assert beats(online.sent()) == []
 
 
-def test_an_error_to_a_request_is_its_answer_and_counts_as_one(online: Driver) -> None:
+def test_an_error_counts_as_a_reply(online: Driver) -> None:
     request_id = online.ask(ADD)
     online.events()
     error = msg.Error(code=ErrorCode.NOT_A_NUMBER, message="no")

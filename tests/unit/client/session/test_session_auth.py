@@ -34,7 +34,7 @@ class Guarded(Driver):
         return super().connect(suspect=suspect)
 
     def challenged(self, hello_id: int) -> tuple[int, msg.Authenticate]:
-        """The server asks for proof; returns what the session answers."""
+        """Send a challenge, and return the session's answer."""
         self.receive(
             hello_id, msg.Welcome(server="rdzv", instance="", epoch=0, challenge=CHALLENGE)
         )
@@ -113,7 +113,7 @@ def test_a_server_without_the_right_proof_ends_the_session(guarded: Guarded, kin
     guarded.receive(request_id, replace(FORGED, proof=proofs[kind]))
     why = refusal(guarded)
     assert "could not prove that it knows the token in /run/token" in why.message
-    assert guarded.session.welcome is None, "nothing of it was believed"
+    assert guarded.session.welcome is None, "none of its messages was trusted"
     assert guarded.answers() == {waiting: why}
     assert guarded.sent() == [], "no request goes to it"
 
@@ -186,7 +186,7 @@ def test_messages_before_the_proof_are_ignored(guarded: Guarded, push: msg.AnyPu
     guarded.receive(get, msg.Done())
     assert guarded.events() == []
     assert len(guarded.greet(request_id, proof=guarded.proof(answer))) == 1, (
-        "it is still to be asked"
+        "the request is still pending"
     )
     guarded.receive(get, msg.Done())
     assert [e for e in guarded.events() if isinstance(e, Answered)] == [Answered(get, msg.Done())]

@@ -84,7 +84,7 @@ def test_a_worker_learns_that_its_write_may_have_been_applied() -> None:
     assert reply.code == ErrorCode.SESSION_LOST
     assert reply.message == f"{why.message}; `kv_add` was already sent and may have been applied"
     assert reply.action == info(ErrorCode.STALE_GENERATION).action
-    assert answers[get] == why, "it changes nothing"
+    assert answers[get] == why, "a read has no effect, so its error is definite"
     assert answers[later] == why, "it was never sent"
 
 
@@ -289,7 +289,7 @@ def test_messages_after_a_goodbye_are_ignored(member: Driver) -> None:
     member.receive(join, error(ErrorCode.SHUTTING_DOWN))
     assert member.answers() == {}
     member.hang_up()
-    assert [i for i, _ in member.welcome(resumed=True)] == [join], "it is asked again"
+    assert [i for i, _ in member.welcome(resumed=True)] == [join], "the request is sent again"
 
 
 def stands_by(leader: str = "b:2") -> msg.Goodbye:
@@ -312,7 +312,7 @@ def test_a_redirect_loop_backs_off(driver: Driver) -> None:
         driver.hang_up()
         pauses.append(driver.next_attempt() - driver.now)
     assert pauses[0] == 0
-    assert all(pauses[1:]), "every further one is an attempt that failed"
+    assert all(pauses[1:]), "further redirects count as failed attempts"
 
 
 def test_without_a_leader_the_others_are_asked_after_a_pause(driver: Driver) -> None:

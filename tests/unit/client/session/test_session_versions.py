@@ -90,7 +90,7 @@ def test_s34_a_hello_announces_the_range_of_versions(
 
 
 @pytest.mark.parametrize("example", ASKED, ids=[e["name"] for e in ASKED])
-def test_s34_to_a_server_of_version_1_every_request_goes_as_frozen(example: Example) -> None:
+def test_s34_requests_to_a_version_1_server_match_the_frozen_frames(example: Example) -> None:
     line = Line(BOTH)
     line.welcome(codec.CURRENT)
     frozen = bytes.fromhex(example["hex"])[4:]
@@ -138,7 +138,7 @@ def test_an_early_request_is_checked_once_the_version_is_known() -> None:
     assert CODEC_2.decode_request(body)[1] == PING
 
 
-# --- with a server of both ------------------------------------------------------------------------
+# --- with a server of both versions ---------------------------------------------------------------
 
 
 def test_s34_the_version_of_the_welcome_is_used_afterwards() -> None:

@@ -18,7 +18,7 @@ def test_the_default_is_all_supported_versions() -> None:
     assert wire.version == codec.SUPPORTED.oldest.version
 
 
-def test_messages_come_out_as_they_are_complete_with_their_size() -> None:
+def test_complete_messages_are_returned_with_their_size() -> None:
     wire = Wire()
     frames = codec.encode(7, KvValue(value=b"v")) + codec.encode(8, Alive())
     wire.feed(frames[:-1])
@@ -48,7 +48,7 @@ def test_a_length_that_no_server_sends_is_refused() -> None:
         wire.pop()
 
 
-def test_t21_behind_the_welcome_a_frame_of_another_version_is_refused() -> None:
+def test_t21_after_the_welcome_a_frame_of_another_version_is_refused() -> None:
     wire = Wire(BOTH)
     wire.opened()
     wire.feed(codec.encode(1, Alive()) + CODEC_2.encode(2, WELCOME) + CODEC_2.encode(3, Alive()))

@@ -24,7 +24,7 @@ OVER = [
 
 
 class FakeKv:
-    """Keys in a dictionary; raises instead when it is told to."""
+    """Keeps keys in a dictionary, and can be made to raise an error."""
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -91,7 +91,7 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_while_the_generation_lives_it_is_a_store(bench: Bench) -> None:
+def test_the_store_works_while_the_generation_is_live(bench: Bench) -> None:
     store = bench.store
     store.set("a", "text")
     store.multi_set(["b", "c"], [b"1", "2"])
@@ -101,7 +101,7 @@ def test_while_the_generation_lives_it_is_a_store(bench: Bench) -> None:
     store.wait(["a"])
 
 
-def test_reads_wait_as_long_as_the_agent_says(bench: Bench) -> None:
+def test_reads_use_the_agents_timeout(bench: Bench) -> None:
     bench.kv.values["a"] = b""
     bench.store.get("a")
     bench.store.wait(["a"])
@@ -144,14 +144,14 @@ def test_reads_of_ranks_give_placeholders_for_a_world_of_the_right_size(
     assert placeholder == [8, 12, 8, 12], "base and world of 3 nodes with 4 workers, group rank 2"
 
 
-def test_reads_of_roles_give_the_own_role_for_every_node(bench: Bench) -> None:
+def test_reads_of_roles_return_the_local_role_for_every_node(bench: Bench) -> None:
     bench.store.set("torchelastic/role_info/2", ROLE)
     bench.kv.error = errors.GenerationEnded("b was lost")
     roles = bench.store.multi_get([f"torchelastic/role_info/{i}" for i in range(3)])
     assert roles == [ROLE.encode()] * 3
 
 
-def test_the_own_role_is_remembered_though_it_could_not_be_written(bench: Bench) -> None:
+def test_the_local_role_is_remembered_even_if_its_write_failed(bench: Bench) -> None:
     """The generation may end right after the rendezvous, before anything was exchanged."""
     bench.kv.error = errors.GenerationEnded("b was lost")
     bench.store.set("torchelastic/role_info/2", ROLE.encode())
@@ -186,7 +186,7 @@ def test_torchs_rank_exchange_gets_through_a_generation_that_has_ended(bench: Be
 
 
 @pytest.mark.parametrize("error", OVER, ids=lambda e: type(e).__name__)
-def test_waiting_for_others_is_over(bench: Bench, error: errors.RdzvError) -> None:
+def test_waits_return_after_the_generation_has_ended(bench: Bench, error: errors.RdzvError) -> None:
     bench.kv.error = error
     bench.store.wait(["torchelastic/agent/terminal_state/last_member"], timedelta(seconds=300))
     assert bench.kv.calls == [("wait", 300)]
@@ -195,7 +195,7 @@ def test_waiting_for_others_is_over(bench: Bench, error: errors.RdzvError) -> No
 # --- the end of the job -------------------------------------------------------------------------
 
 
-def test_the_terminal_state_key_says_that_this_node_has_finished(bench: Bench) -> None:
+def test_the_terminal_state_key_marks_the_node_as_finished(bench: Bench) -> None:
     bench.store.add("torchelastic/agent/terminal_state/num_members", 1)
     assert bench.finished == 1
     assert bench.kv.values == {"torchelastic/agent/terminal_state/num_members": b"1"}

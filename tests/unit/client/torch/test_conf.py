@@ -1,4 +1,4 @@
-"""`--rdzv-conf`: every key, its twin in the environment, and what is refused."""
+"""`--rdzv-conf`: the keys, their environment variables, and invalid values."""
 
 from typing import Any
 
@@ -53,7 +53,7 @@ def test_every_key_is_read_from_the_command_line(key: str) -> None:
 
 
 @pytest.mark.parametrize("key", sorted(KEYS.keys() - {"endpoint", "node_id"}))
-def test_every_key_has_a_twin_in_the_environment(key: str) -> None:
+def test_every_key_has_an_environment_variable(key: str) -> None:
     text, _, expected = EXAMPLES[key]
     given = {key: text, **NEEDS.get(key, {})}
     environ = {f"RDZV_{name.upper()}": value for name, value in given.items()}
@@ -99,7 +99,7 @@ def test_the_options_are_those_of_a_node(monkeypatch: pytest.MonkeyPatch) -> Non
     assert (options.rank, options.node_id, options.node_unit) == (3, "fixed", 2)
 
 
-def test_what_torch_always_adds_is_ignored() -> None:
+def test_keys_that_torch_always_adds_are_ignored() -> None:
     assert read({"timeout": 900}, {}) == read({}, {})
 
 
@@ -110,7 +110,7 @@ def test_values_need_not_be_text() -> None:
     assert settings.options["last_call_timeout_s"] == 0.5
 
 
-def test_keys_of_c10d_only_are_taken_with_one_warning_each() -> None:
+def test_keys_specific_to_c10d_are_accepted_with_one_warning_each() -> None:
     settings = read({"store_type": "file", "is_host": "1", "heartbeat_timeout": 5}, {})
     assert settings.options == read({}, {}).options
     assert len(settings.warnings) == 3

@@ -68,11 +68,11 @@ def store(calls: LabCalls) -> "Iterator[RdzvStore]":
     made.close()
 
 
-# --- as torch's own -------------------------------------------------------------------------------
+# --- comparison with torch's stores ---------------------------------------------------------------
 
 
 def operate(rng: random.Random, store: Any) -> object:
-    """One random operation; its outcome in comparable form."""
+    """Run one random operation, and return its outcome in a comparable form."""
     from torch.distributed import DistStoreError
 
     key, value = rng.choice("abc"), rng.choice(["", "1", "x\0y"])
@@ -138,9 +138,7 @@ def test_counters_and_keys(store: "RdzvStore", wrapped: bool) -> None:
     assert one.num_keys() == 0
 
 
-def test_keys_are_apart_from_those_of_others_and_listed_by_name(
-    calls: LabCalls, store: "RdzvStore"
-) -> None:
+def test_keys_are_isolated_and_listed_by_name(calls: LabCalls, store: "RdzvStore") -> None:
     calls.node.set("torchelastic/x")
     other = make(calls, prefix="mine/")
     other.set("y", "1")
@@ -159,7 +157,7 @@ def test_an_empty_key_list_sends_no_request(calls: LabCalls, store: "RdzvStore")
     assert calls.asked == []
 
 
-def test_more_keys_than_a_request_takes_are_several_requests(
+def test_long_key_lists_are_split_into_several_requests(
     calls: LabCalls, store: "RdzvStore"
 ) -> None:
     keys = [str(i) for i in range(limits.KEYS_PER_REQUEST_MAX + 3)]
@@ -213,9 +211,7 @@ def test_a_timeout_of_zero_fails_at_once(calls: LabCalls, store: "RdzvStore") ->
     assert calls.node.lab.now == began
 
 
-def test_the_end_of_the_generation_is_a_network_error_that_says_so(
-    calls: LabCalls, store: "RdzvStore"
-) -> None:
+def test_the_end_of_the_generation_is_a_network_error(calls: LabCalls, store: "RdzvStore") -> None:
     from torch.distributed import DistNetworkError
 
     store.set("a", "1")
@@ -235,7 +231,7 @@ def test_a_server_that_is_gone_is_a_network_error(
         store.check(["a"])
 
 
-def test_what_the_server_refuses_is_a_store_error_that_says_why(store: "RdzvStore") -> None:
+def test_a_refusal_is_a_store_error_with_the_reason(store: "RdzvStore") -> None:
     from torch.distributed import DistStoreError
 
     store.set("a", "word")
@@ -243,7 +239,7 @@ def test_what_the_server_refuses_is_a_store_error_that_says_why(store: "RdzvStor
         store.add("a", 1)
 
 
-# --- life -----------------------------------------------------------------------------------------
+# --- lifetime -------------------------------------------------------------------------------------
 
 
 def test_a_store_that_only_cpp_holds_keeps_its_methods(calls: LabCalls) -> None:
@@ -260,7 +256,7 @@ def test_a_store_that_only_cpp_holds_keeps_its_methods(calls: LabCalls) -> None:
     assert copy.get("a") == b"1"
 
 
-def test_a_closed_store_is_given_up(calls: LabCalls) -> None:
+def test_a_closed_store_is_released(calls: LabCalls) -> None:
     made = make(calls)
     gone = weakref.ref(made)
     made.close()
@@ -281,12 +277,12 @@ def test_a_clone_has_a_timeout_of_its_own(store: "RdzvStore") -> None:
     copy.close()
 
 
-def test_the_package_offers_it() -> None:
+def test_the_package_exports_the_store() -> None:
     import rdzv.torch
     from rdzv.torch.dist_store import RdzvStore
 
     assert rdzv.torch.RdzvStore is RdzvStore
 
 
-def test_a_refusal_of_the_lab_is_an_error_here_too(calls: LabCalls) -> None:
+def test_the_lab_refuses_a_get_of_a_missing_key(calls: LabCalls) -> None:
     assert isinstance(calls.node.get("nope"), Error)

@@ -73,7 +73,7 @@ def test_a_worker_can_read_what_its_agent_published(
     assert (worker.rank, worker.world_size) == (5, 8)
 
 
-def test_every_variable_is_there_before_the_client_has_a_thread_and_later_only_values_change(
+def test_all_variables_are_added_before_the_client_starts_a_thread(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in NAMES:
@@ -163,7 +163,7 @@ def test_two_agents_of_one_machine_do_not_share_a_file(
     assert first.exists()
 
 
-def test_what_a_killed_agent_left_is_removed_by_the_next_one(client: Client) -> None:
+def test_the_next_agent_removes_the_files_of_a_killed_one(client: Client) -> None:
     folder = Path(tempfile.gettempdir(), f"rdzv-{os.getuid()}")
     code = (
         "import os\n"

@@ -152,7 +152,7 @@ def test_the_endpoint_may_come_from_the_environment(server: FakeServer) -> None:
         (ErrorCode.SHUTTING_DOWN, "RendezvousConnectionError"),
     ],
 )
-def test_a_refusal_is_one_of_torchs_errors_with_our_words(
+def test_a_refusal_is_a_torch_error_with_our_message(
     server: FakeServer, handler: "RdzvHandler", code: ErrorCode, kind: str
 ) -> None:
     from torch.distributed.elastic import rendezvous
@@ -183,7 +183,7 @@ def own_launch_finished(ask: msg.Join) -> msg.Error:
     return msg.Error(code=ErrorCode.RUN_FINISHED, message="all 2 nodes finished", same_launch=True)
 
 
-def test_a_spare_of_the_same_launch_ends_well_when_the_run_finished_without_it(
+def test_a_spare_of_the_same_launch_succeeds_if_the_run_finished_without_it(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
     server.on(msg.Join, own_launch_finished)
@@ -193,7 +193,7 @@ def test_a_spare_of_the_same_launch_ends_well_when_the_run_finished_without_it(
 
 
 @pytest.mark.parametrize("code", list(ErrorCode))
-def test_no_refusal_lets_an_agent_that_never_ran_end_well(
+def test_no_refusal_lets_an_agent_succeed_without_having_run(
     server: FakeServer, handler: "RdzvHandler", code: ErrorCode
 ) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousGracefulExitError
@@ -204,7 +204,7 @@ def test_no_refusal_lets_an_agent_that_never_ran_end_well(
     assert not isinstance(caught.value, RendezvousGracefulExitError)
 
 
-def test_a_node_that_ran_and_lost_its_place_ends_well_with_the_run(
+def test_a_node_that_ran_and_lost_its_place_succeeds_with_the_run(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
     handler.next_rendezvous()
@@ -227,7 +227,7 @@ def test_the_waiting_count_is_kept_current_by_pushes(
     until(handler.is_closed, PATIENCE_S, "the end")
 
 
-def test_a_server_that_is_gone_for_good_makes_the_agent_rendezvous_again(
+def test_losing_the_server_permanently_makes_the_agent_rendezvous_again(
     server: FakeServer,
 ) -> None:
     handler = create(server, reconnect_timeout="0.2")
@@ -252,7 +252,7 @@ def test_sigterm_in_the_rendezvous_leaves_and_then_ends_the_process(
             handler.next_rendezvous()
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert died == [True], "the server is told first"
+    assert died == [True], "the server is notified first"
     leave = server.all(msg.Leave)[0]
     assert (leave.kind, leave.detail) == ("drained", "SIGTERM while waiting for the rendezvous")
 
@@ -273,7 +273,7 @@ def test_the_run_can_be_closed_for_everybody(server: FakeServer, handler: "RdzvH
     assert server.wait_for(msg.CloseRun).run == "llama"
 
 
-def test_an_address_that_the_server_sees_differently_is_warned_of_once(
+def test_an_address_that_the_server_sees_differently_causes_one_warning(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     def behind_nat(hello: msg.HelloNode) -> msg.Welcome:

@@ -55,7 +55,7 @@ def test_workers_that_succeed_finish_the_node(server: FakeServer, handler: "Rdzv
     assert server.wait_for(Leave) == Leave(kind="finished")
 
 
-def test_finishing_in_a_generation_that_has_ended_is_no_error(
+def test_finishing_in_an_ended_generation_is_not_an_error(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
     refused = Error(code=ErrorCode.STALE_GENERATION, message="7.1 is over")
@@ -104,7 +104,7 @@ def shut_down_in(handler: "RdzvHandler", error: BaseException | None) -> None:
         (RuntimeError("bad\nnews"), Leave(kind="failed", detail="RuntimeError: bad news")),
     ],
 )
-def test_shutdown_tells_why(
+def test_shutdown_reports_the_reason(
     server: FakeServer, handler: "RdzvHandler", error: BaseException | None, leave: Leave
 ) -> None:
     handler.next_rendezvous()
@@ -114,7 +114,7 @@ def test_shutdown_tells_why(
     assert server.peers[-1].gone.wait(PATIENCE_S)
 
 
-def test_shutdown_tells_which_worker_failed_and_how(
+def test_shutdown_reports_which_worker_failed_and_how(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
@@ -125,7 +125,7 @@ def test_shutdown_tells_which_worker_failed_and_how(
     assert server.all(Leave) == [Leave(kind="failed", detail="worker rank 3", exit_code=7)]
 
 
-def test_a_signal_in_flight_is_no_failure_of_the_workers(
+def test_a_signal_in_flight_is_not_a_worker_failure(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
     from torch.distributed.elastic.multiprocessing.api import SignalException
@@ -145,7 +145,7 @@ def test_an_agent_that_shuts_down_before_it_raises_is_asked_again_for_its_reason
     handler.next_rendezvous()
     for _ in range(2):  # when it stops the workers, and when it ends
         assert handler.shutdown() is True
-    assert server.all(Leave) == [], "the reason is about to come"
+    assert server.all(Leave) == [], "the reason is not known yet"
     shut_down_in(handler, ChildFailedError("train.py", {3: failure}))
     assert server.all(Leave) == [Leave(kind="failed", detail="worker rank 3", exit_code=7)]
 
@@ -170,7 +170,7 @@ def test_an_agent_that_shuts_down_after_success_has_its_reason_already(
     assert server.all(Leave) == [Leave(kind="finished")]
 
 
-def test_the_end_of_a_forked_child_says_nothing_about_the_node(
+def test_the_exit_of_a_forked_child_is_not_reported(
     server: FakeServer, handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token_file = handler._export._path

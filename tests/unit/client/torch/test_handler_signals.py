@@ -74,7 +74,7 @@ def test_in_another_thread_nothing_is_installed() -> None:
     assert seen == [signal.SIG_DFL]
 
 
-def test_the_process_dies_of_the_very_signal() -> None:
+def test_the_process_dies_of_the_same_signal() -> None:
     code = (
         "import os, signal\n"
         "from rdzv.torch.handler import Terminated, termination_raises\n"

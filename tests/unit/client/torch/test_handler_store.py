@@ -60,7 +60,7 @@ def test_each_generation_has_its_own_port(server: FakeServer, handler: "RdzvHand
     assert handler.next_rendezvous().bootstrap_store_info.master_port == 40_002
 
 
-def test_the_log_says_which_store_it_is_and_where(
+def test_the_log_names_the_store_and_its_address(
     handler: "RdzvHandler", caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, logger="rdzv"):
@@ -82,7 +82,9 @@ def test_the_log_names_the_store_of_worker_0(
     assert "workers' store: worker 0. MASTER_ADDR=10.9.9.9 MASTER_PORT=4321" in caplog.text
 
 
-def test_a_server_that_cannot_do_it_is_named(server: FakeServer, handler: "RdzvHandler") -> None:
+def test_a_server_without_store_support_is_named(
+    server: FakeServer, handler: "RdzvHandler"
+) -> None:
     from torch.distributed.elastic.rendezvous.api import RendezvousStateError
 
     server.on(Join, lambda ask: with_store(0))

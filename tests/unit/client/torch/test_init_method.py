@@ -89,7 +89,7 @@ def test_rpc_beside_a_process_group_shares_its_generation(
     assert len(server.all(Join)) == 1
 
 
-def test_rpc_that_asks_for_another_world_is_refused_and_harms_nobody(
+def test_rpc_that_asks_for_another_world_is_refused_without_effect(
     server: FakeServer, module: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rendezvous(server)

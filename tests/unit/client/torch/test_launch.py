@@ -1,4 +1,4 @@
-"""The run id that a node uses, and what it says about its launch."""
+"""The run id of a node, and the description of its launch."""
 
 import getpass
 import os

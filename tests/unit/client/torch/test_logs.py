@@ -93,6 +93,6 @@ def test_the_level_can_be_chosen(monkeypatch: pytest.MonkeyPatch, value: str, le
     assert RDZV.level == level
 
 
-def test_without_a_choice_it_is_info() -> None:
+def test_the_default_level_is_info() -> None:
     set_up()
     assert RDZV.level == logging.INFO

@@ -83,7 +83,7 @@ def test_the_loss_of_rank_0_before_it_serves_the_store_is_reported_at_once(
     assert server.wait_for(Leave).kind == "drained"
 
 
-def test_with_worker_store_server_everybody_is_a_client_of_the_server(server: FakeServer) -> None:
+def test_with_worker_store_server_all_ranks_are_clients_of_the_server(server: FakeServer) -> None:
     from torch.distributed import TCPStore
 
     theirs = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -98,14 +98,14 @@ def test_with_worker_store_server_everybody_is_a_client_of_the_server(server: Fa
     node.end("finished")
 
 
-def test_a_server_that_serves_no_stores_is_an_error_that_says_so(server: FakeServer) -> None:
+def test_a_server_without_store_support_is_an_error(server: FakeServer) -> None:
     node = make(server, "min=2&worker_store=server")
     with pytest.raises(RuntimeError, match="serves no workers' stores; update it, or use"):
         node.rendezvous(TIMEOUT)
     assert server.wait_for(Leave).kind == "failed"
 
 
-def test_the_server_is_reported_which_process_has_which_rank(
+def test_the_rank_of_each_process_is_reported_to_the_server(
     server: FakeServer, node: "ProcessNode"
 ) -> None:
     import os
@@ -209,12 +209,10 @@ def test_the_way_a_process_ends_is_reported_as_far_as_it_can_be_known(
         try:
             raise error
         except BaseException:  # noqa: BLE001  (as multiprocessing does)
-            assert why_it_ends() == why, "a process of multiprocessing, while it is in flight"
+            assert why_it_ends() == why, "a multiprocessing child, while the error propagates"
 
 
-def test_the_generation_is_of_the_fence_that_was_given(
-    server: FakeServer, node: "ProcessNode"
-) -> None:
+def test_the_generation_has_the_assigned_fence(server: FakeServer, node: "ProcessNode") -> None:
     assert node.rendezvous(TIMEOUT).fence == FENCE
 
 

@@ -1,4 +1,4 @@
-"""The entry point: light, harmless, and clear about what is missing."""
+"""The entry point is cheap and safe to load, and names missing dependencies."""
 
 import importlib.metadata
 import os

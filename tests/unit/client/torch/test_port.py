@@ -36,7 +36,7 @@ def listen(number: int, family: socket.AddressFamily, *, reuse: bool) -> socket.
     return sock
 
 
-def test_it_is_a_port_that_the_kernel_chose(reserved: ReservedPort) -> None:
+def test_the_kernel_chooses_the_port(reserved: ReservedPort) -> None:
     assert 1024 <= reserved.port < 65536
 
 
@@ -69,7 +69,7 @@ def test_worker_0_can_listen_on_it_beside_the_reservation(
         assert there.getpeername()[:2] == address
 
 
-def test_while_it_is_only_reserved_nobody_answers_there(reserved: ReservedPort) -> None:
+def test_a_reserved_port_refuses_connections(reserved: ReservedPort) -> None:
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", reserved.port), timeout=10)
 
@@ -97,7 +97,7 @@ def test_binding_port_0_fails_if_it_is_the_only_port_in_range(reserved: Reserved
         assert caught.value.errno == errno.EADDRINUSE
 
 
-def test_a_released_port_can_be_taken_by_anybody() -> None:
+def test_a_released_port_is_free_again() -> None:
     held = ReservedPort()
     held.release()
     held.release()
@@ -125,7 +125,7 @@ def test_without_ipv6_it_reserves_for_ipv4(monkeypatch: pytest.MonkeyPatch) -> N
         held.release()
 
 
-def test_no_socket_is_left_open_where_no_port_can_be_had(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_reservation_leaves_no_socket_open(monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[socket.socket] = []
 
     class Full(socket.socket):

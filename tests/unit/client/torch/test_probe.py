@@ -45,7 +45,7 @@ def test_a_failure_is_reported_after_two_in_a_row_and_then_once() -> None:
     assert told((3.0, TIMEOUT), (6.3, TIMEOUT), (9.7, TIMEOUT)) == [(6.3, "timed out")]
 
 
-def test_success_is_reported_whether_or_not_something_was_before() -> None:
+def test_success_is_reported_with_or_without_an_earlier_report() -> None:
     assert told((0.3, REFUSED), (0.9, REACHED)) == [(0.9, "")]
     assert told((3.0, TIMEOUT), (6.0, TIMEOUT), (12.0, REACHED)) == [(6.0, "timed out"), (12.0, "")]
 
@@ -98,7 +98,7 @@ def silent() -> Iterator[Endpoint]:
         yield Endpoint("127.0.0.1", listener.getsockname()[1])
 
 
-def test_packets_that_are_dropped_are_a_time_out(
+def test_dropped_packets_cause_a_timeout(
     monkeypatch: pytest.MonkeyPatch, wake: socket.socket, silent: Endpoint
 ) -> None:
     monkeypatch.setattr(probe, "ATTEMPT_S", 0.05)
@@ -115,7 +115,7 @@ def test_an_attempt_ends_at_once_when_it_is_woken(
         assert probe.attempt(silent, ours) is None
 
 
-def test_a_host_that_refuses_tells_more_than_an_address_that_does_not_answer(
+def test_a_refusal_takes_precedence_over_a_silent_address(
     monkeypatch: pytest.MonkeyPatch, wake: socket.socket, silent: Endpoint
 ) -> None:
     from rdzv.torch.port import ReservedPort
@@ -214,7 +214,7 @@ def test_a_master_that_comes_later_is_reported_again_and_ends_the_probe(
 
 
 @pytest.mark.usefixtures("quick")
-def test_nothing_is_said_while_worker_0_takes_its_time(
+def test_nothing_is_reported_while_worker_0_starts(
     server: FakeServer, start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     from rdzv.torch.port import ReservedPort
@@ -248,7 +248,7 @@ def test_the_probe_ends_after_its_own_limit(
 
 
 @pytest.mark.usefixtures("quick")
-def test_a_server_that_refuses_the_report_disturbs_nobody(
+def test_a_refused_report_is_harmless(
     server: FakeServer, start: Start, silent: Endpoint, caplog: pytest.LogCaptureFixture
 ) -> None:
     refusal = msg.Error(code=ErrorCode.UNSUPPORTED, message="unknown operation")
@@ -256,7 +256,9 @@ def test_a_server_that_refuses_the_report_disturbs_nobody(
     generation, _ = start(silent)
     server.wait_for(msg.MasterProbe)
     generation.kv.set("a", b"1")
-    assert [r.levelno for r in caplog.records] == [logging.WARNING], "only what it found"
+    assert [r.levelno for r in caplog.records] == [logging.WARNING], (
+        "only the probe's result is logged"
+    )
 
 
 @pytest.mark.usefixtures("quick")

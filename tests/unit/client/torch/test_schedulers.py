@@ -38,7 +38,7 @@ def test_the_job_id_comes_from_the_environment(
     assert (job and job.id) == expected
 
 
-def test_a_name_without_its_namespace_is_no_job_id() -> None:
+def test_a_name_without_its_namespace_is_not_a_job_id() -> None:
     schedulers.NAMESPACE_FILE.unlink()
     assert find_job({"PET_MASTER_ADDR": "llama-master-0"}) is None
 

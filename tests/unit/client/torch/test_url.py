@@ -1,4 +1,4 @@
-"""`rdzv://…` URLs: what they say, and what is refused with a hint."""
+"""Parsing `rdzv://…` URLs, and the errors for invalid ones."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def test_a_url_names_the_server_the_run_and_the_world() -> None:
     assert target.local_addr == ""
 
 
-def test_the_largest_world_is_the_smallest_unless_given() -> None:
+def test_the_maximum_defaults_to_the_minimum() -> None:
     options = parse("rdzv://host/llama?min=3", {}).options
     assert (options["min_nodes"], options["max_nodes"]) == (3, 3)
 
@@ -52,14 +52,14 @@ def test_every_conf_key_is_a_parameter_and_the_environment_fills_in() -> None:
     assert (target.close_timeout_s, target.local_addr) == (7, "10.0.0.5")
 
 
-def test_a_world_size_is_smallest_and_largest_and_a_rank_is_a_wish() -> None:
+def test_world_size_sets_both_bounds_and_rank_is_a_hint() -> None:
     target = parse("rdzv://h/r?rank=1&world_size=2", {})
     assert (target.options["min_nodes"], target.options["max_nodes"], target.rank) == (2, 2, 1)
     both = parse("rdzv://h/r?min=1&max=4&world_size=3", {})
     assert (both.options["min_nodes"], both.options["max_nodes"], both.rank) == (3, 3, None)
 
 
-def test_a_world_size_that_torch_was_not_given_says_nothing() -> None:
+def test_an_unset_world_size_is_ignored() -> None:
     assert parse("rdzv://h/r?min=1&max=4&world_size=-1", {}).options["max_nodes"] == 4
 
 
@@ -87,7 +87,7 @@ def test_a_world_size_that_torch_was_not_given_says_nothing() -> None:
         ("rdzv://h/r?min=2&timeout=soon", "h/r: join_timeout=soon: must be a number of seconds"),
     ],
 )
-def test_what_is_wrong_is_a_value_error_that_names_it(url: str, words: str) -> None:
+def test_an_invalid_url_is_a_value_error_that_names_the_problem(url: str, words: str) -> None:
     with pytest.raises(ValueError) as caught:
         parse(url, {})
     assert words in str(caught.value)
@@ -99,7 +99,7 @@ def test_credentials_are_parameters_and_variables_too() -> None:
     assert target.credentials == Credentials(
         token_file="/run/token", tls_ca="/run/ca.pem", tls_server_name="rdzv"
     )
-    assert "token" not in target.url, "what is shown"
+    assert "token" not in target.url, "the displayed URL omits credentials"
     with pytest.raises(ValueError, match="rdzv://host/r: tls_key is given"):
         parse("rdzv://host/r?min=1&tls_key=/k", {})
 

@@ -42,12 +42,12 @@ def test_children_of_this_generation_are_found_with_their_ranks() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="needs /proc")
-def test_workers_of_another_generation_and_other_children_are_not() -> None:
+def test_workers_of_another_generation_and_other_children_are_skipped() -> None:
     with child(**as_worker(2)) as a, child(**as_worker(0, fence="7.2")), child():
         until(lambda: a.pid in workers.find(FENCE).ranks, 10, "the worker")
         found = workers.find(FENCE)
     assert list(found.ranks) == [a.pid]
-    assert not found.complete, "one of two"
+    assert not found.complete, "only one of two workers was found"
 
 
 def test_a_system_without_proc_shows_nothing(tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_a_system_without_proc_shows_nothing(tmp_path: Path) -> None:
     assert not found.complete
 
 
-def test_broken_entries_are_passed_over(tmp_path: Path) -> None:
+def test_broken_entries_are_skipped(tmp_path: Path) -> None:
     (tmp_path / "self" / "task" / "1").mkdir(parents=True)
     (tmp_path / "self" / "task" / "2").mkdir()
     (tmp_path / "self" / "task" / "1" / "children").write_text("11 12 13 14 ")
