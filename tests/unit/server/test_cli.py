@@ -71,7 +71,7 @@ def test_durations_are_written_as_people_write_them(text: str, seconds: float) -
     assert Duration().convert(text, None, None) == seconds
 
 
-def test_t1_a_wider_bind_is_refused_and_the_refusal_names_the_way_out() -> None:
+def test_t1_a_wider_bind_is_refused_with_advice() -> None:
     result = run("--host", "0.0.0.0", "--port", "0")
     assert result.returncode == 2
     assert "--insecure-no-auth" in result.stderr
@@ -96,7 +96,7 @@ def test_a_missing_extra_is_one_line(monkeypatch: pytest.MonkeyPatch, flags: lis
     assert result.output == 'rdzv-server needs the server extra: pip install "rdzv[server]"\n'
 
 
-def test_without_uvloop_it_runs_on_asyncio_and_says_so(tmp_path: Path) -> None:
+def test_without_uvloop_it_runs_on_asyncio_and_logs_that(tmp_path: Path) -> None:
     (tmp_path / "uvloop.py").write_text("raise ImportError('no uvloop here')\n")
     (tmp_path / "aiohttp.py").write_text("raise SystemExit('aiohttp was loaded without need')\n")
     path = {"PYTHONPATH": f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}"}

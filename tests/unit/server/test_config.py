@@ -51,7 +51,7 @@ def test_two_places_for_state_contradict_each_other(state: str) -> None:
 ETCD = "etcd://h:1,i:2/p"
 
 
-def test_a_cluster_s_state_is_in_etcd_and_in_no_file() -> None:
+def test_a_cluster_keeps_its_state_only_in_etcd() -> None:
     config = Config(state=ETCD)
     assert config.state_path() is config.state_path_default({"STATE_DIRECTORY": HERE}) is None
     place = config.etcd_place()
@@ -141,7 +141,7 @@ def test_the_default_path_is_in_the_home_directory(monkeypatch: pytest.MonkeyPat
     assert Config().state_path_default({"XDG_STATE_HOME": ""}) == expected
 
 
-def test_two_servers_of_one_user_have_two_places() -> None:
+def test_two_servers_of_one_user_have_different_paths() -> None:
     environ = {"XDG_STATE_HOME": HERE}
     places = {
         Config(host=host, port=port).state_path_default(environ)
@@ -205,7 +205,7 @@ def test_flags_that_contradict_each_other_are_named(config: Config, text: str) -
         Config(tls_cert="c", insecure_no_auth=True),
     ],
 )
-def test_flags_that_go_together(config: Config) -> None:
+def test_compatible_flags_are_accepted(config: Config) -> None:
     config.check()
 
 
@@ -213,7 +213,7 @@ def test_flags_that_go_together(config: Config) -> None:
 
 
 @pytest.mark.parametrize("port", ["", "off", "0", "9000", "65535"])
-def test_a_port_for_http(port: str) -> None:
+def test_a_valid_http_port_is_accepted(port: str) -> None:
     Config(http_port=port).check()
 
 
@@ -223,7 +223,7 @@ def test_an_invalid_http_port_is_refused(port: str) -> None:
         Config(http_port=port).check()
 
 
-def test_the_core_gets_what_concerns_it() -> None:
+def test_the_core_gets_its_settings() -> None:
     config = Config(reconnect_grace_s=2, scale_up_delay_s=3, run_keep_s=4, token_file="t")
     settings = config.settings("sqlite")
     assert (settings.reconnect_grace_s, settings.scale_up_delay_s, settings.run_keep_s) == (2, 3, 4)
@@ -239,6 +239,6 @@ def test_a_negative_time_is_named(name: str) -> None:
         msgspec.convert({name: -1.0}, Config).settings()
 
 
-def test_a_configuration_does_not_change() -> None:
+def test_a_configuration_is_immutable() -> None:
     with pytest.raises(AttributeError):
         Config().port = 5  # type: ignore[misc]

@@ -52,7 +52,7 @@ def test_shutdown_overrides_standby_which_overrides_read_only() -> None:
     assert health.state == "shutting_down"
 
 
-def test_a_reason_is_one_short_line_whatever_an_error_says() -> None:
+def test_a_reason_is_one_short_line_for_any_error() -> None:
     health = Health()
     health.started = True
     health.read_only = "a\nb\u202e" + "x" * 1000

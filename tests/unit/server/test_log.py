@@ -78,7 +78,7 @@ PATIENCE_S = 30.0
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-def test_what_does_not_fit_into_the_queue_is_counted(blocking: bool) -> None:
+def test_lines_that_overflow_the_queue_are_counted(blocking: bool) -> None:
     reader, writer = os.pipe()
     os.set_blocking(writer, blocking)
     stream = Output(writer)

@@ -58,7 +58,7 @@ def test_a_changed_file_is_reloaded_once(thing: Thing, reloader: Reloader, lines
     assert [event for event, _ in lines] == ["reloaded"]
 
 
-def test_a_file_that_was_exchanged_is_noticed_whatever_its_time(
+def test_a_replaced_file_is_noticed_regardless_of_its_mtime(
     thing: Thing, reloader: Reloader, lines: Lines
 ) -> None:
     new = thing.path.with_name("new")
@@ -75,7 +75,7 @@ def test_a_signal_reloads_everything(thing: Thing, reloader: Reloader, lines: Li
     assert thing.loads == 2
 
 
-def test_what_cannot_be_read_is_logged_and_nothing_changes(
+def test_an_unreadable_file_is_logged_and_changes_nothing(
     thing: Thing, reloader: Reloader, lines: Lines
 ) -> None:
     thing.path.unlink()
@@ -141,7 +141,7 @@ ALL = ["debug", "info", "warning", "error"]
 
 
 @pytest.mark.parametrize("level", ALL)
-def test_without_a_file_the_flag_counts(level: Level) -> None:
+def test_without_a_file_the_flag_sets_the_level(level: Level) -> None:
     made = LogLevel(Config(log_level=level))
     assert made.reloadable() == []
     assert log.level() == level
@@ -151,7 +151,7 @@ def test_without_a_file_the_flag_counts(level: Level) -> None:
 
 
 @pytest.mark.parametrize("text", ["warning", "warning\n", "  WARNING \n", "\nwarning"])
-def test_the_file_counts_from_the_start(path: Path, text: str) -> None:
+def test_the_file_sets_the_level_at_startup(path: Path, text: str) -> None:
     path.write_text(text)
     levels(path, "debug")
     assert log.level() == "warning"
@@ -159,7 +159,7 @@ def test_the_file_counts_from_the_start(path: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize("text", [None, "", " \n"])
-def test_no_file_or_nothing_in_it_leaves_it_to_the_flag(path: Path, text: str | None) -> None:
+def test_a_missing_or_empty_file_falls_back_to_the_flag(path: Path, text: str | None) -> None:
     if text is not None:
         path.write_text(text)
     made = levels(path, "error")
@@ -209,7 +209,7 @@ def test_an_invalid_level_fails_a_start_and_is_logged_on_reload(
     reloader = Reloader(made.reloadable())
     path.write_bytes(text.encode() if isinstance(text, str) else text)
     reloader.reload_changed()
-    assert log.level() == "warning", "that of before stays"
+    assert log.level() == "warning", "the previous level stays"
     err = capsys.readouterr().err
     assert err.count("\n") == 1
     assert err[:-1].isprintable()
@@ -217,7 +217,7 @@ def test_an_invalid_level_fails_a_start_and_is_logged_on_reload(
         assert part in err
     assert "the previous value stays in force" in err
     reloader.reload_changed()
-    assert not capsys.readouterr().err, "the same file is not told again"
+    assert not capsys.readouterr().err, "an unchanged file is not logged again"
     with pytest.raises(LevelError, match="is not a level"):
         levels(path)
 

@@ -42,7 +42,7 @@ META = key_bytes(("meta",))
 
 @pytest.fixture(autouse=True)
 def lines(monkeypatch: pytest.MonkeyPatch) -> Logged:
-    """What was logged."""
+    """Collect the log events."""
     seen: Logged = []
 
     def note(name: str, level: str = "info", **more: object) -> None:
@@ -70,12 +70,12 @@ def fill(path: Path, records: Mapping[bytes, bytes]) -> None:
     store.close()
 
 
-def test_memory_opens_nothing_and_says_nothing(lines: Logged) -> None:
+def test_memory_opens_nothing_and_logs_nothing(lines: Logged) -> None:
     assert open_stored(Config(state="memory")) is None
     assert lines == []
 
 
-def test_a_free_port_has_its_state_in_memory_with_a_warning(lines: Logged) -> None:
+def test_port_0_keeps_state_in_memory_with_a_warning(lines: Logged) -> None:
     assert open_stored(Config(port=0)) is None
     assert [(event, level) for event, level, _ in lines] == [("state_in_memory", "warning")]
 
@@ -87,7 +87,7 @@ def test_a_new_database_is_empty_and_has_no_epoch(tmp_path: Path) -> None:
     assert found.place == str(tmp_path / "data" / DATABASE)
 
 
-def test_what_was_stored_is_there_with_its_epoch(tmp_path: Path) -> None:
+def test_stored_records_are_loaded_with_their_epoch(tmp_path: Path) -> None:
     lab = Lab()
     lab.world("a", "b", rules=policy(2))
     fill(tmp_path / "x.db", lab.stored)
@@ -151,7 +151,7 @@ def test_a_database_in_use_is_refused_and_the_other_server_keeps_it(tmp_path: Pa
 def test_an_unreadable_database_is_unlocked(tmp_path: Path) -> None:
     (tmp_path / DATABASE).write_bytes(b"no database at all, and rather short")
     config = Config(data_dir=str(tmp_path))
-    for _ in range(2):  # the second time it would be `owned`, had the first kept it
+    for _ in range(2):  # a leaked lock would make the second error `owned`
         with pytest.raises(StorageError) as caught:
             open_stored(config)
         assert caught.value.cause == "corrupt"
@@ -182,12 +182,12 @@ def test_an_unusable_default_directory_is_a_warning(
     assert (event, level) == ("state_in_memory", "warning")
     assert f"{tmp_path / DATABASE}: not for you" in str(more["text"])
     assert "--data-dir" in str(more["text"])
-    with pytest.raises(StorageError):  # but not where it was asked for
+    with pytest.raises(StorageError):  # an explicit directory must be usable
         open_stored(Config(data_dir=str(tmp_path)))
 
 
 @pytest.mark.parametrize("forced", [False, True])
-def test_a_network_file_system_is_taken_only_when_that_is_asked_for(
+def test_a_network_file_system_must_be_allowed_explicitly(
     forced: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(files, "is_network", lambda kind: True)
@@ -232,7 +232,7 @@ def test_another_server_in_the_default_directory_is_an_error(
 # --- repair -----------------------------------------------------------------------------------
 
 
-def test_a_repair_needs_a_place() -> None:
+def test_a_repair_needs_a_database_path() -> None:
     for config in (Config(state="memory"), Config(port=0)):
         with pytest.raises(StorageError, match="--repair needs"):
             repair_state(config)
@@ -360,7 +360,7 @@ async def test_a_session_goes_on_in_the_next_server_process(starts: Starts) -> N
     assert await peer.until(msg.KvNumber) == first
 
 
-async def test_a_server_that_resumes_overwrites_nothing_of_what_it_resumes(
+async def test_a_resuming_server_does_not_overwrite_the_stored_state(
     starts: Starts,
 ) -> None:
     """The reserved session ids and the lowest generation number matter most."""
@@ -375,7 +375,7 @@ async def test_a_server_that_resumes_overwrites_nothing_of_what_it_resumes(
     assert starts.kept.records == before
 
 
-async def test_session_ids_are_not_given_out_again_by_the_second_server_after(
+async def test_session_ids_are_not_reused_after_two_restarts(
     starts: Starts,
 ) -> None:
     rig = await starts.start()
@@ -509,12 +509,12 @@ def test_records_of_a_later_version_are_one_line_and_exit_code_2(
     assert str(tmp_path / DATABASE) in result.stderr
     assert result.stdout == ""
     store = SqliteStore(tmp_path / DATABASE)
-    assert store.load() == records, "it wrote to what it could not read"
+    assert store.load() == records, "it wrote to a state that it could not read"
     store.close()
 
 
 def test_the_next_server_executes_a_request_that_shutdown_left_unanswered() -> None:
-    """The same without sockets."""
+    """This checks the core alone, without sockets."""
     lab = Lab()
     (a,) = lab.world("a", rules=policy(1))
     lab.apply(lab.core.shut_down(lab.now, 500))

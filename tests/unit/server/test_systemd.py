@@ -68,7 +68,7 @@ def test_each_state_is_one_message(systemd: Systemd) -> None:
     assert systemd.heard()[0] == "STOPPING=1"
 
 
-def test_a_reload_carries_the_time_of_its_beginning(systemd: Systemd) -> None:
+def test_a_reload_carries_its_start_time(systemd: Systemd) -> None:
     before = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000
     Notifier({"NOTIFY_SOCKET": systemd.name}).reloading()
     first, second = systemd.heard()
@@ -118,7 +118,7 @@ def test_a_full_socket_does_not_block(systemd: Systemd) -> None:
     assert systemd.heard() == ["STATUS=again"]
 
 
-async def test_the_loop_pings_twice_in_the_time_of_the_watchdog(systemd: Systemd) -> None:
+async def test_the_loop_pings_twice_per_watchdog_interval(systemd: Systemd) -> None:
     loop = asyncio.get_running_loop()
     notifier = watched(systemd, "400000")
     began = loop.time()
@@ -130,7 +130,7 @@ async def test_the_loop_pings_twice_in_the_time_of_the_watchdog(systemd: Systemd
     notifier.stop_watchdog()
 
 
-async def test_pinging_begun_twice_ends_with_one_stop(systemd: Systemd) -> None:
+async def test_one_stop_ends_pinging_that_was_started_twice(systemd: Systemd) -> None:
     """A server that stood by begins again when it leads."""
     notifier = watched(systemd, "100000")
     notifier.start_watchdog()

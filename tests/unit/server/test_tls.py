@@ -84,7 +84,7 @@ def test_t4_older_tls_is_refused(files: Files) -> None:
         shake(ServerTls(cert, None, None).context, old)
 
 
-def test_t4_the_digest_is_that_of_the_connection_also_after_a_reload(files: Files) -> None:
+def test_t4_a_connection_keeps_its_digest_after_a_reload(files: Files) -> None:
     path = files.write("s.pem", files.ca.issue_cert("server"))
     server = ServerTls(path, None, None)
     _, before = shake(server.context, client_context(files))
@@ -168,7 +168,7 @@ def test_key_and_certificate_may_be_in_two_files(files: Files) -> None:
     shake(server.context, client_context(files, files.ca.issue_cert("n")))
 
 
-def test_a_bad_file_is_named_with_what_it_should_be(files: Files) -> None:
+def test_a_bad_file_is_named_with_the_expected_content(files: Files) -> None:
     good = files.write("s.pem", files.ca.issue_cert("server"))
     other = files.folder / "other.pem"
     files.ca.issue_cert("x").private_key_pem.write_to_path(str(other))

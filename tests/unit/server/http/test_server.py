@@ -92,7 +92,7 @@ async def test_health_is_good_as_long_as_the_loop_answers(running: Running) -> N
         ("standby", "10.0.0.7:29500", b"standby: 10.0.0.7:29500 leads"),
     ],
 )
-async def test_a_server_that_does_not_serve_says_why_in_one_line(
+async def test_a_server_that_is_not_ready_gives_a_one_line_reason(
     running: Running, what: str, value: object, words: bytes
 ) -> None:
     before = getattr(running.health, what)

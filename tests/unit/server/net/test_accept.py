@@ -151,7 +151,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- openings ---------------------------------------------------------------------------------
 
 
-async def test_t11_the_surplus_of_openings_waits_in_the_backlog_and_is_served_later(
+async def test_t11_excess_connections_wait_in_the_backlog_and_are_served_later(
     listen: Listen,
 ) -> None:
     port = listen(Admission(100, 4))
@@ -193,7 +193,7 @@ async def test_l10_the_backlog_ends_when_its_clients_give_up(listen: Listen) -> 
     await until(lambda: port.behind == [True, False])
 
 
-async def test_b24_a_burst_of_good_hellos_gets_in_whole(listen: Listen) -> None:
+async def test_b24_all_valid_hellos_of_a_burst_are_admitted(listen: Listen) -> None:
     port = listen(Admission(1000, 8))
     await asyncio.gather(*[port.member() for _ in range(200)])
     assert port.admission.connections == 200
@@ -201,13 +201,13 @@ async def test_b24_a_burst_of_good_hellos_gets_in_whole(listen: Listen) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_t11_silent_ones_are_evicted_oldest_first_and_only_as_many_as_are_needed(
+async def test_t11_silent_connections_are_evicted_oldest_first_and_only_as_needed(
     listen: Listen,
 ) -> None:
     port = listen(Admission(100, 2))
     first, second = await port.opening(), await port.opening()
     await pause(0.1)
-    assert port.lost() == [], "without pressure they have all their time"
+    assert port.lost() == [], "none is evicted while there is room"
     await port.member()
     assert port.lost() == [0]
     assert await first.rest() == b""
@@ -215,7 +215,7 @@ async def test_t11_silent_ones_are_evicted_oldest_first_and_only_as_many_as_are_
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_t11_an_address_with_many_silent_ones_is_evicted_first(
+async def test_t11_an_address_with_many_silent_connections_is_evicted_first(
     listen: Listen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rdzv_server.net.admission.OPENINGS_PER_HOST", 1)
@@ -269,7 +269,7 @@ async def test_t12_above_the_limit_new_clients_get_a_reason_and_members_stay(
     members = [await port.member() for _ in range(3)]
     for _ in range(5):
         client = await port.connect(b"hello")
-        assert await client.rest() == BUSY, "and no reset, though its hello was not wanted"
+        assert await client.rest() == BUSY, "the unread hello causes no reset"
     for member in members:
         await greet(member)
     assert port.lost() == []
@@ -284,7 +284,7 @@ async def test_t12_above_the_limit_new_clients_get_a_reason_and_members_stay(
     await port.member()
 
 
-async def test_a_flood_above_the_limit_is_turned_away_in_portions(
+async def test_a_flood_above_the_limit_is_refused_in_batches(
     listen: Listen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accept, "ACCEPTS_PER_TURN", 4)
@@ -459,7 +459,7 @@ async def test_handshakes_are_limited_and_the_oldest_silent_one_makes_way(
     await greet(client)
     assert await first.rest() == b""
     assert (len(port.guests), port.admission.openings, port.admission.evicted) == (3, 1, 1)
-    assert not port.lines, "a peer that had to go did nothing wrong"
+    assert not port.lines, "an eviction is not logged as a failure"
 
 
 async def test_a_flood_does_not_shorten_the_time_of_a_real_handshake(
@@ -612,7 +612,7 @@ async def test_half_a_message_waits_for_the_rest_and_stays_unread(pair: Pair, re
     assert accepted.recv(4) == b"half"
 
 
-async def test_silence_has_a_deadline(pair: Pair) -> None:
+async def test_a_silent_connection_times_out(pair: Pair) -> None:
     ends: list[str | None] = []
     Peek(pair[1], bool, 0.01, ends.append)
     await until(lambda: ends == ["its first message took longer than 0.01 seconds"])

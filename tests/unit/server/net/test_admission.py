@@ -57,7 +57,7 @@ def test_a_reserve_of_descriptors_is_kept_and_one_connection_is_always_possible(
 
 
 @pytest.mark.parametrize(("most", "openings"), [(20_000, OPENINGS_MAX), (192, 48), (3, 1), (1, 1)])
-def test_strangers_get_a_quarter_at_most(most: int, openings: int) -> None:
+def test_unauthenticated_connections_get_at_most_a_quarter(most: int, openings: int) -> None:
     assert Admission(most).openings_max == openings
 
 
@@ -97,7 +97,7 @@ def test_the_oldest_opening_is_evicted_first_and_none_early() -> None:
     assert admission.evicted == 2
 
 
-def test_an_evicted_one_holds_its_descriptor_until_it_is_closed() -> None:
+def test_an_evicted_connection_holds_its_descriptor_until_it_is_closed() -> None:
     admission = Admission(1)
     (entry,) = filled(admission, 1)
     admission.evict(LATE)
@@ -178,7 +178,7 @@ def test_a_waiter_is_called_once_when_there_is_room() -> None:
     admission.when_room(room)
     admission.when_room(room)
     admission.greeted(openings[0])
-    assert seen == [], "no opening too many, but no descriptor either"
+    assert seen == [], "an opening is allowed, but no descriptor is free"
     admission.closed(members[0])
     admission.closed(members[1])
     assert seen == [3]

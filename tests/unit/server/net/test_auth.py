@@ -103,13 +103,13 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "token"
 
 
-def test_a_master_token_stands_for_all_that_is_derived_from_it(path: Path) -> None:
+def test_a_master_token_admits_all_tokens_derived_from_it(path: Path) -> None:
     book = TokenBook(write(path, A))
     assert book.secret(A.key, EVERYTHING) == (A.secret, True)
     assert book.secret(A.key, JOIN) == (A.derive(JOIN).secret, True)
 
 
-def test_a_derived_token_in_the_file_stands_for_itself_only(path: Path) -> None:
+def test_a_derived_token_in_the_file_admits_only_itself(path: Path) -> None:
     book = TokenBook(write(path, A.derive(JOIN)))
     assert book.secret(A.key, JOIN) == (A.derive(JOIN).secret, True)
     for grant in (EVERYTHING, Grant(Scope.JOIN, "other"), Grant(Scope.READ, "llama")):
@@ -133,7 +133,7 @@ def test_an_unknown_key_gets_a_random_secret(path: Path) -> None:
     assert secret != other.secret(B.key, JOIN)[0]
 
 
-def test_a_removed_token_is_out_of_force_after_a_reload(path: Path) -> None:
+def test_a_removed_token_is_invalid_after_a_reload(path: Path) -> None:
     book = TokenBook(write(path, A, B))
     write(path, B)
     assert book.secret(A.key, JOIN)[1]

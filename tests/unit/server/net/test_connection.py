@@ -25,7 +25,7 @@ async def rig(serve: Serve, gate: Gate) -> Rig:
 
 
 async def begin(rig: Rig, hello: msg.AnyRequest = NODE) -> tuple[Peer, bytes, bytes]:
-    """Say hello; returns the connection, the hello's body and the challenge."""
+    """Send a hello. Return the connection, the hello's body and the challenge."""
     frame = codec.encode(HELLO_ID, hello)
     peer = await rig.connect(PREAMBLE + frame)
     challenge = await peer.expect(msg.Welcome)

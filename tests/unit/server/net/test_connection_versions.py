@@ -75,7 +75,7 @@ async def test_s34_frozen_requests_of_version_1_get_the_answers_of_a_server_of_v
     new = await heard(serve, *frames)
     assert new == old
     assert {frame[0] for frame in new} == {1}
-    assert new[-1][2] == "alive", "and the connection is good after it"
+    assert new[-1][2] == "alive", "the connection still works"
 
 
 @pytest.mark.parametrize("example", HELLOS, ids=[e["name"] for e in HELLOS])
@@ -128,7 +128,7 @@ async def test_s34_clients_of_both_versions_meet_in_one_run(rig: Rig) -> None:
     assert await peers["new"].until(Pong) == Pong(text="x")
     assert await peers["both"].until(Nudge) == Nudge(by="new")
     peers["old"].send(msg.Heartbeat())
-    assert await peers["old"].next() == msg.Alive(), "and no push before it"
+    assert await peers["old"].next() == msg.Alive(), "no push came first"
 
     peers["old"].send(msg.Members(run="r"))
     page = await peers["old"].until(msg.MemberPage)

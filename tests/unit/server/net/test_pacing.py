@@ -101,7 +101,7 @@ def test_t14_a_session_below_its_rate_is_never_held_back() -> None:
         assert bucket.left >= 0 or bucket.refill(now) == 0
 
 
-def test_t14_a_pause_gives_back_no_more_than_a_burst() -> None:
+def test_t14_an_idle_session_saves_up_at_most_one_burst() -> None:
     bucket = TokenBucket(100.0)
     bucket.left -= BURST + 1
     bucket.refill(10_000.0)
@@ -143,7 +143,7 @@ def test_a_small_outbox_is_written_at_once() -> None:
     assert {peer.flushed for peer in peers} == {1}
 
 
-def test_l10_thousands_are_written_to_in_turns_in_order() -> None:
+def test_l10_a_large_outbox_is_written_in_order_over_several_turns() -> None:
     loop, peers = Loop(), [FakePeer() for _ in range(3 * FLUSHES_PER_TURN)]
     box = outbox(loop, peers)
     box.flush()
@@ -218,7 +218,9 @@ def test_t11_a_frame_that_is_never_complete_ends_the_connection(
     assert peer.why == ["half_frame"]
 
 
-def test_t11_a_byte_now_and_then_does_not_help(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
+def test_t11_trickling_bytes_does_not_extend_the_deadline(
+    loop: Loop, slow: SlowPeers, peer: FakePeer
+) -> None:
     slow.half_frame(peer, fresh=True)
     for _ in range(FRAME_SWEEPS + 1):
         slow.half_frame(peer, fresh=False)
@@ -239,7 +241,7 @@ def test_a_complete_frame_is_no_longer_watched(loop: Loop, slow: SlowPeers, peer
     slow.frame_complete(peer)
     loop.turn(1, SWEEP_S)
     assert not peer.why
-    assert not loop.timers, "it keeps sweeping without a slow peer"
+    assert not loop.timers, "sweeps stop when no peer is slow"
 
 
 def test_t13_a_peer_that_reads_nothing_is_cut(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
@@ -251,7 +253,9 @@ def test_t13_a_peer_that_reads_nothing_is_cut(loop: Loop, slow: SlowPeers, peer:
     assert peer.why == ["slow_reader"]
 
 
-def test_t13_a_slow_peer_that_reads_on_stays(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
+def test_t13_a_slow_peer_that_keeps_reading_stays_connected(
+    loop: Loop, slow: SlowPeers, peer: FakePeer
+) -> None:
     slow.unread(peer)
     for _ in range(10 * UNREAD_SWEEPS):
         peer.sent_bytes += 1

@@ -192,7 +192,7 @@ async def test_a_closed_connection_is_seen_while_its_join_waits(rig: Rig, logged
 
 
 @pytest.mark.slow
-async def test_s32_a_blocked_loop_costs_nobody_its_lease(rig: Rig, logged: Logged) -> None:
+async def test_s32_a_blocked_loop_expires_no_lease(rig: Rig, logged: Logged) -> None:
     """The timer may fire before the heartbeats in the sockets are read."""
     peers = [await rig.node(f"n{i}", lease_s=0.4) for i in range(20)]
     for peer in peers:
@@ -273,7 +273,7 @@ async def test_s30_a_deposed_server_drops_all_clients_without_an_answer(rig: Rig
     assert rig.server._lead.why == "its lease was not renewed in time"
 
 
-async def test_s30_a_lead_that_ran_out_is_noticed_without_any_input(rig: Rig) -> None:
+async def test_s30_expired_leadership_is_noticed_without_any_input(rig: Rig) -> None:
     peer = await rig.node("a")
     rig.server._lead.until = 0.0
     await peer.dropped()

@@ -273,7 +273,7 @@ def test_l10_a_session_is_never_ahead_of_its_rate_by_more_than_a_step(
         loop.turn()
         loop.time += 0.01
         assert len(taker.taken) <= BURST + STEP + (loop.time - began) * RATE_PER_S
-    assert len(taker.taken) == BURST + 2_000, "and it gets what is its due"
+    assert len(taker.taken) == BURST + 2_000, "it still gets its full rate"
 
 
 def test_t13_a_turn_ends_when_its_answers_are_large(loop: Loop, taker: Taker) -> None:

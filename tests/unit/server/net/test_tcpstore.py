@@ -70,7 +70,7 @@ async def test_a_port_can_be_connected_to_before_the_loop_accepts(
 ) -> None:
     port = any_port.open(7)
     with socket.create_connection(("127.0.0.1", port), 5):
-        assert not seen, "the loop had no chance yet"
+        assert not seen, "the loop has not run yet"
         await until(lambda: seen)
     assert seen == [7]
 
@@ -91,7 +91,7 @@ async def test_a_closed_port_refuses_connections(any_port: StoreListeners, accep
     assert not refused(other)
 
 
-async def test_ports_come_from_the_range_and_the_one_used_longest_ago_is_next(
+async def test_the_least_recently_used_port_of_the_range_is_next(
     seen: list[int],
 ) -> None:
     low, high = free_ports(3)
@@ -152,7 +152,7 @@ async def test_open_ports_count_among_the_descriptors_and_are_given_back(seen: l
     assert admission.connections == 0
 
 
-async def test_above_the_limit_clients_are_closed_without_a_word(seen: list[int]) -> None:
+async def test_above_the_limit_clients_are_closed_silently(seen: list[int]) -> None:
     admission, lines = Admission(2), []
     made = listeners(
         seen, admission=admission, report=lambda event, level, fields: lines.append((event, level))

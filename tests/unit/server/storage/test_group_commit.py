@@ -79,7 +79,7 @@ class Bench:
         self.troubles: list[str] = []
         self.took: list[float] = []
         self.on: dict[str, Callable[[], object]] = {}
-        """Reactions to an effect or a trouble, by its text."""
+        """Callbacks for effects and storage problems, keyed by their text."""
         self.raised: list[str] = []
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: self.raised.append(str(context["exception"])))
@@ -219,7 +219,7 @@ async def test_changes_during_a_commit_share_the_next_one(bench: Bench, disk: Di
     assert bench.done == [f"e{n}" for n in range(20)]
 
 
-async def test_the_newest_state_of_a_record_is_what_is_written(bench: Bench, disk: Disk) -> None:
+async def test_only_the_newest_state_of_a_record_is_written(bench: Bench, disk: Disk) -> None:
     bench.take("e0", z=b"0")
     await begun(disk, 1)
     bench.take("e1", a=b"1", b=b"1")
@@ -450,7 +450,7 @@ async def test_closing_is_immediate_when_idle(bench: Bench, disk: Disk) -> None:
     assert disk.closed == 1
 
 
-async def test_a_store_that_keeps_failing_holds_up_the_end_for_a_limited_time(
+async def test_a_failing_store_delays_closing_for_a_limited_time(
     bench: Bench, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_commit, "CLOSE_S", 0.1)
@@ -464,7 +464,7 @@ async def test_a_store_that_keeps_failing_holds_up_the_end_for_a_limited_time(
     assert disk.closed == 1
 
 
-async def test_after_the_end_a_failed_commit_is_not_tried_again(
+async def test_a_failed_commit_is_not_retried_after_closing(
     bench: Bench, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server runs for up to two more seconds while clients read their goodbye."""
@@ -488,7 +488,7 @@ async def test_changes_after_closing_are_dropped(bench: Bench, disk: Disk) -> No
     assert bench.done == []
 
 
-async def test_a_disk_that_hangs_does_not_hold_up_the_end(
+async def test_a_hanging_disk_does_not_block_closing(
     bench: Bench, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A dead NFS server or a failing device must not prevent shutdown (L12)."""

@@ -52,7 +52,7 @@ def test_the_copies_of_an_older_server_become_one_and_end_with_their_sessions(
     assert copies(lab) == 0
 
 
-def test_asking_for_a_past_round_again_and_again_stores_it_once_more(lab: Lab) -> None:
+def test_repeated_requests_for_a_past_round_store_only_one_more_copy(lab: Lab) -> None:
     (node,) = lab.world("a")
     first = node.meet(payload=LARGE)
     for _ in range(10):

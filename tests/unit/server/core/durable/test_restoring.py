@@ -160,7 +160,7 @@ def test_two_restarts_in_a_row_change_nothing(lab: Lab) -> None:
     assert lab.status().phase == "live"
 
 
-def test_a_restart_during_the_last_call_forms_when_the_joins_are_asked_again(lab: Lab) -> None:
+def test_after_a_restart_in_the_last_call_retried_joins_form_the_world(lab: Lab) -> None:
     rules = policy(2, 4, last_call_s=2)
     a, b = lab.nodes("a", "b", rules=rules)
     a.join()
@@ -312,7 +312,7 @@ def test_a_reservation_of_session_ids_is_written_before_it_is_used_up(lab: Lab) 
 # --- keys -------------------------------------------------------------------------------------
 
 
-def test_keys_of_run_and_generation_and_their_revisions_are_there(lab: Lab) -> None:
+def test_keys_and_revisions_survive_a_restart(lab: Lab) -> None:
     (a,) = lab.world("a")
     a.set("k", b"of the generation")
     a.ask(msg.KvSet(key="k", value=b"of the run"))
@@ -427,7 +427,7 @@ def test_a_retry_of_an_acknowledged_request_is_refused(lab: Lab) -> None:
     assert value(a.add("n", request_id=53)) == 3
 
 
-def test_a_wait_for_a_key_is_asked_again_and_woken(lab: Lab) -> None:
+def test_a_retried_wait_for_a_key_is_woken(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     assert a.get("k", timeout_s=30, request_id=60) is None
     restart(lab, a, b)
@@ -690,7 +690,9 @@ def test_a_suspect_gets_a_whole_lease_again(lab: Lab) -> None:
     assert lab.status().phase == "live"
 
 
-def test_thousands_get_two_milliseconds_each(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_recovery_time_grows_by_two_milliseconds_per_session(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with monkeypatch.context() as setup:  # Checking all sessions after each hello is quadratic.
         for name in ("check_stored", "check_restored", "Monitor.check"):
             setup.setattr(f"tests.lab.{name}", lambda *args: None)
@@ -723,7 +725,7 @@ def test_a_node_that_is_back_has_the_normal_grace_period(lab: Lab, back_s: float
 # --- workers, stores, standbys, hints ---------------------------------------------------------
 
 
-def test_workers_resume_and_new_ones_attach_with_the_token_of_before(lab: Lab) -> None:
+def test_workers_resume_and_new_ones_attach_with_the_old_token(lab: Lab) -> None:
     (a,) = lab.world("a")
     first = expect(msg.Welcome, a.worker(0)[1])
     restart(lab, a)
@@ -739,7 +741,7 @@ def test_a_worker_gets_in_before_its_agent_is_back(lab: Lab) -> None:
     expect(msg.Welcome, a.worker(0)[1])
 
 
-def test_the_worker_tokens_of_before_and_after_a_restart_are_both_good(lab: Lab) -> None:
+def test_worker_tokens_from_before_and_after_a_restart_are_valid(lab: Lab) -> None:
     (a,) = lab.world("a")
     old = a.assignment.worker_token
     restart(lab, a)

@@ -148,7 +148,7 @@ def test_in_a_new_epoch_no_session_and_no_generation_goes_on(lab: Lab) -> None:
     assert run.kv.names() == ["of the run"]
 
 
-def test_a_new_epoch_is_above_the_old_one_whatever_the_clock_says(lab: Lab) -> None:
+def test_a_new_epoch_is_higher_regardless_of_the_clock(lab: Lab) -> None:
     assert restoring.epoch_of(repaired(lab.stored, epoch=3)) == EPOCH + 1
 
 

@@ -177,7 +177,7 @@ def test_a_server_without_storage_keeps_no_marks() -> None:
 # --- marks ------------------------------------------------------------------------------------
 
 
-def test_changes_are_given_out_once(lab: RecordingLab) -> None:
+def test_changes_are_returned_once(lab: RecordingLab) -> None:
     (a,) = lab.world("a")
     state = lab.core.tables
     lab.run().reason = "unlike"
@@ -377,7 +377,7 @@ def test_only_as_many_decisions_are_stored_as_are_kept(lab: RecordingLab) -> Non
     assert sorted(map(int, kept)) == list(range(13, 21))
 
 
-def test_a_lost_session_takes_its_replies_along(lab: RecordingLab) -> None:
+def test_the_replies_of_a_lost_session_are_deleted(lab: RecordingLab) -> None:
     (a,) = lab.world("a")
     a.set("k")
     a.lose()
@@ -385,7 +385,7 @@ def test_a_lost_session_takes_its_replies_along(lab: RecordingLab) -> None:
     assert not [raw for raw in lab.stored if raw.startswith((b"reply", b"session"))]
 
 
-def test_a_superseded_process_is_written_down(lab: RecordingLab) -> None:
+def test_a_superseded_process_is_stored(lab: RecordingLab) -> None:
     a = lab.node("a")
     lab.node("a", incarnation=2)
     assert key_bytes(("fenced", a.resume_proof.session)) in lab.stored

@@ -245,7 +245,7 @@ def test_s16_clients_that_disagree_on_the_count_fail_the_round_for_all(lab: Lab)
         msg.Barrier(name="b", of="count", count=1, members=[1], timeout_ms=1),
     ],
 )
-def test_a_barrier_that_makes_no_sense_is_refused(ask: msg.Barrier) -> None:
+def test_an_invalid_barrier_is_refused(ask: msg.Barrier) -> None:
     a, _ = Lab().world("a", "b")
     assert code(a.ask(ask)) is ErrorCode.MALFORMED
 
@@ -349,7 +349,7 @@ def test_l3_a_node_that_has_finished_breaks_the_rounds_that_need_it(lab: Lab) ->
     assert code(answer(b, 900)) is ErrorCode.BARRIER_BROKEN
 
 
-def test_l3_a_rejoin_ends_the_round_of_those_who_wait(lab: Lab) -> None:
+def test_l3_a_rejoin_ends_the_open_round(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     a.meet(timeout_s=60, request_id=900)
     b.join()
@@ -387,7 +387,7 @@ def test_a_payload_above_the_total_limit_is_refused_without_effect(lab: Lab) -> 
         ((None, None), None, []),
     ],
 )
-def test_a_vote_commits_only_if_all_say_yes(
+def test_a_vote_commits_only_if_it_is_unanimous(
     lab: Lab, votes: tuple[bool | None, ...], committed: bool | None, against: list[int]
 ) -> None:
     nodes = lab.world("a", "b")
@@ -450,7 +450,7 @@ def test_clients_meet_at_a_count_barrier_without_joining(lab: Lab) -> None:
     assert answer(a, 900) == answer(b, 900) == msg.Released(round=1)
 
 
-def test_a_client_that_goes_while_it_waits_is_not_counted_any_more(lab: Lab) -> None:
+def test_a_client_that_leaves_while_waiting_no_longer_counts(lab: Lab) -> None:
     a, b, c = lab.nodes("a", "b", "c")
     visit(a)
     a.lose()
@@ -561,7 +561,7 @@ def test_a_barrier_of_workers_needs_a_count(lab: Lab) -> None:
     assert lab.send(wire, 3, replace(ask, count=1)) == msg.Released(round=1)
 
 
-def test_a_client_that_goes_while_it_waits_takes_its_payload_along(lab: Lab) -> None:
+def test_the_payload_of_a_client_that_leaves_while_waiting_is_dropped(lab: Lab) -> None:
     big = b"x" * (limits.BARRIER_PAYLOADS_BYTES_MAX // 2)
     keeper, *others = lab.nodes("keeper", "a", "b", "c")
     ask = msg.Barrier(name="b", of="count", count=3, timeout_ms=60_000)

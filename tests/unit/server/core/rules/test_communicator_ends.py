@@ -262,7 +262,7 @@ def test_s20_waits_end_with_the_generation_however_it_ends(lab: Lab, kind: str) 
     assert some(lab.run().generation).communicators.waiters() == []
 
 
-def test_a_session_that_goes_leaves_no_wait_behind(lab: Lab) -> None:
+def test_an_ended_session_leaves_no_wait_behind(lab: Lab) -> None:
     _, (a, b, _) = team(lab, 3)
     a.get(3)
     b.get(3, timeout_s=30)
@@ -323,7 +323,7 @@ def test_all_minters_that_are_missing_are_named(lab: Lab) -> None:
     assert "rank 2 (n2) was told to mint 0.0 s ago and has not; it is alive" in error.message
 
 
-def test_no_process_is_guessed_where_the_ranks_are_numbered_otherwise(lab: Lab) -> None:
+def test_no_process_is_guessed_if_the_ranks_are_numbered_differently(lab: Lab) -> None:
     nodes, _ = processes(lab, 3)
     _, b, c = workers(lab, nodes)
     b.get(2, rank=0, minter=1)

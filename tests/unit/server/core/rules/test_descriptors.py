@@ -52,7 +52,7 @@ def test_a_disconnected_session_counts_until_it_expires() -> None:
     assert late.hello().refused is None
 
 
-def test_tools_give_their_places_back_however_they_end() -> None:
+def test_tools_free_their_slots_however_they_end() -> None:
     lab = Lab(SMALL)
     lab.lose(lab.admin())
     assert tool(lab)

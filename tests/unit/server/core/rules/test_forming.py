@@ -564,7 +564,7 @@ def test_a_standby_that_timed_out_is_not_waited_for_and_may_come_again(lab: Lab)
     assert c.rank == 1
 
 
-def test_a_newcomer_in_a_hurry_does_not_push_out_a_survivor(lab: Lab) -> None:
+def test_a_newcomer_with_a_short_timeout_does_not_displace_a_survivor(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=ELASTIC)
     a.join()
     c = lab.node("c", rules=ELASTIC).join(timeout_ms=0)

@@ -153,7 +153,7 @@ def test_the_waits_of_a_lost_node_are_gone(lab: Lab) -> None:
 # --- keys of a run -------------------------------------------------------------------------------
 
 
-def test_keys_of_a_run_outlive_its_generations_and_are_apart_from_theirs(lab: Lab) -> None:
+def test_run_keys_outlive_generations_and_are_separate_from_their_keys(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     a.ask(msg.KvSet(key="k", value=b"run"))
     a.set("k", b"generation")
@@ -197,7 +197,7 @@ def test_b23_runs_do_not_see_each_others_keys(lab: Lab) -> None:
     assert code(two.ask(msg.KvGet(key="k"))) == ErrorCode.WAIT_TIMEOUT
 
 
-def test_an_unknown_run_looks_empty_and_a_get_says_that_it_is_unknown(lab: Lab) -> None:
+def test_an_unknown_run_looks_empty_and_a_get_reports_it_as_unknown(lab: Lab) -> None:
     a = lab.node("a")
     assert code(a.ask(msg.KvGet(key="k"))) == ErrorCode.UNKNOWN_RUN
     assert a.ask(msg.KvCheck(keys=["k"])) == msg.KvMissing(keys=["k"])
@@ -243,9 +243,7 @@ def test_s25_all_key_spaces_of_a_run_share_one_limit(monkeypatch: pytest.MonkeyP
     assert code(a.set("x")) == ErrorCode.LIMIT_EXCEEDED
     a.join()
     b.join()
-    assert isinstance(a.set("x", b"1234"), msg.Done), (
-        "a generation that is over gives its room back"
-    )
+    assert isinstance(a.set("x", b"1234"), msg.Done), "an ended generation frees its quota"
 
 
 def test_b26_generations_leave_nothing_behind(lab: Lab) -> None:
@@ -279,7 +277,7 @@ def test_lists_come_in_pages_bounded_in_rows_and_bytes(monkeypatch: pytest.Monke
     assert a.ask(msg.KvCount(fence=fence, prefix="k")) == msg.KvNumber(value=7)
 
 
-def test_b26_a_forgotten_run_lets_go_of_its_keys_and_payloads() -> None:
+def test_b26_a_forgotten_run_frees_its_keys_and_payloads() -> None:
     lab = Lab(Settings(run_keep_s=2))
     a, b = lab.world("a", "b")
     a.ask(msg.KvSet(key="k", value=b"x" * 1000))

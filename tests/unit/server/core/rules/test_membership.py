@@ -100,7 +100,7 @@ def test_s23_the_recorded_assignment_is_repeated_to_a_retry(lab: Lab) -> None:
     assert lab.run().live is not None
 
 
-def test_s8_an_assignment_that_is_no_longer_true_is_not_repeated(lab: Lab) -> None:
+def test_s8_a_stale_assignment_is_not_repeated(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(1, 2))
     first = a.live_fence()
     a.lose()
@@ -268,7 +268,7 @@ def test_leaving_fails_the_waiting_requests_of_the_node(lab: Lab) -> None:
     assert isinstance(answer, Error)
 
 
-def test_b16_too_few_after_an_orderly_failure_tells_the_rest_to_stop(lab: Lab) -> None:
+def test_b16_an_orderly_failure_below_the_minimum_stops_the_rest(lab: Lab) -> None:
     a, b, c = lab.world("a", "b", "c")
     c.leave("failed", exit_code=7)
     assert "2 of min 3 are left" in a.ended.reason

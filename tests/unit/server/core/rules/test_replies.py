@@ -17,7 +17,7 @@ def test_a_recorded_reply_is_repeated_until_it_is_acknowledged(lab: Lab) -> None
     assert a.add("n", request_id=52) == KvNumber(value=2, revision=2)
 
 
-def test_an_acknowledgement_forgets_what_it_names_and_nothing_else(lab: Lab) -> None:
+def test_an_acknowledgement_drops_only_the_replies_that_it_covers(lab: Lab) -> None:
     session = lab.world("a")[0].session
     session.replies.clear()
     session.replies.update(dict.fromkeys((7, 5, 9), Done()))  # Replies can be out of order.
@@ -58,7 +58,7 @@ def test_t14_unacknowledged_replies_are_limited(lab: Lab, monkeypatch: pytest.Mo
     assert code(a.add("n")) is ErrorCode.LIMIT_EXCEEDED
     assert len(session.replies) == 4
     a.ask(Heartbeat(acknowledged=10_000))
-    assert isinstance(a.add("n", request_id=5_001), Error), "acknowledged before it was asked"
+    assert isinstance(a.add("n", request_id=5_001), Error), "this id was already acknowledged"
     assert not session.replies
     wire, _ = a.worker()
     lab.send(wire, 7, Finished(fence=a.live_fence()))  # not for workers

@@ -144,7 +144,7 @@ def test_b04_a_timeout_names_other_runs_only_with_the_right_to_see_them(lab: Lab
         ((), "node-3", False),
     ],
 )
-def test_t4_a_certificate_speaks_for_the_nodes_it_names(
+def test_t4_a_certificate_is_valid_for_the_nodes_it_names(
     names: tuple[str, ...], node_id: str, speaks: bool
 ) -> None:
     assert speaks_for(names, node_id) is speaks

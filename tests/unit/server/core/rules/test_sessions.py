@@ -230,7 +230,7 @@ def test_s32_a_stall_during_an_expiry_adds_one_more_poll(lab: Lab, first: str) -
     assert lab.run().live is not None
     assert not lab.reported("node_lost")
     beat_all(lab, [b], 6, every=0.1)
-    assert lab.reported("node_lost"), "one more look is all it gets"
+    assert lab.reported("node_lost"), "it gets only one more poll"
 
 
 def test_s32_a_grace_that_runs_during_a_stall_is_not_shortened(lab: Lab) -> None:
@@ -251,7 +251,7 @@ def test_a_mass_disconnect_extends_the_grace_to_the_lease(lab: Lab) -> None:
         node.lose()
         nodes[3].beat()
     lab.advance(GRACE_S + 1)
-    assert lab.run().live is not None, "three of four within a moment: not three dead nodes"
+    assert lab.run().live is not None, "three of four disconnects at once are a network fault"
     assert lab.reported("connections_lost_together")
     for node in nodes[:3]:
         node.resume()
@@ -515,10 +515,10 @@ def test_the_oldest_lost_process_is_forgotten_first(
 def test_l11_a_node_that_drops_between_two_mass_disconnects_is_spared_too(lab: Lab) -> None:
     nodes = lab.world("a", "b", "c", "d")
     for node in nodes[:3]:
-        node.lose()  # three of four: the network
+        node.lose()  # three of four, which counts as a network fault
     for node in nodes[:3]:
         node.resume()
-    for node in nodes[3:] + nodes[:2]:  # d first, when only it is away
+    for node in nodes[3:] + nodes[:2]:  # d drops first, while the others are connected
         node.lose()
     lab.advance(GRACE_S + 0.5)
     assert set(lab.members()) == {"a", "b", "c", "d"}

@@ -227,7 +227,7 @@ def test_a_process_id_from_another_host_identifies_no_rank(job: Job) -> None:
     job.started(0, r0=11)
     job.client(1, pid=11)
     assert job.store.ranks == []
-    assert job.store.missing == [], "one that is not known may be any rank"
+    assert job.store.missing == [], "an unidentified client may be any rank"
 
 
 def test_a_process_id_that_two_ranks_claim_identifies_neither(job: Job) -> None:

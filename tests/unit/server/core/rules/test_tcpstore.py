@@ -66,7 +66,7 @@ def test_a_client_that_wakes_itself_reads_that_first(lab: Lab, port: int) -> Non
     assert wire.send(wait(b"/n") + add(b"/n", 7)) == YES + number(7)
 
 
-def test_a_wait_is_answered_by_another_client_s_write(lab: Lab, port: int) -> None:
+def test_a_wait_is_answered_by_another_clients_write(lab: Lab, port: int) -> None:
     a, b = lab.store(port), lab.store(port)
     assert a.send(wait(b"/k")) == b""
     assert b.send(set_(b"/k", b"v")) == b""
@@ -166,7 +166,7 @@ def test_a_full_store_notifies_the_agents_once_and_spares_their_keys() -> None:
     assert isinstance(a.set("k", bytes(1_000_000)), Done)
 
 
-def test_a_run_s_keys_are_bounded(lab: Lab, port: int) -> None:
+def test_the_keys_of_a_run_are_bounded(lab: Lab, port: int) -> None:
     quota_of(lab).bytes_max = 100
     a, b = lab.store(port), lab.store(port)
     a.send(set_(b"/k", b"v" * 90))
@@ -361,7 +361,7 @@ def test_a_world_that_waits_long_for_its_port_does_not_keep_the_server_busy() ->
         lab.now += 0.1
         lab.core.tick(lab.now)
     due = some(lab.core.next_deadline())
-    assert due > lab.now + 10 * SOCKET_POLL_S, "what is over is not due again and again"
+    assert due > lab.now + 10 * SOCKET_POLL_S, "an expired deadline does not fire repeatedly"
     lab.apply(lab.core.handle(lab.now, ListenerOpened(asked.listener, 40_001)))
     assert any(isinstance(m, Joined) for m in a.wire.replies(99))
 

@@ -97,7 +97,7 @@ def test_l3_reusing_the_id_of_a_waiting_request_does_not_end_the_wait(
         case _:
             a.leave()
             b.join()
-    assert asker.wire.replies(900)[1:], "what it waited for came"
+    assert asker.wire.replies(900)[1:], "the wait was answered"
 
 
 def test_l3_a_hello_with_the_id_of_a_waiting_request_leaves_it_waiting(lab: Lab) -> None:

@@ -20,7 +20,7 @@ def test_a_gap_of_two_ticks_is_not_a_stall() -> None:
     assert clock.stalls == 0
 
 
-def test_s32_the_excess_of_a_longer_gap_is_taken_out_of_time() -> None:
+def test_s32_the_excess_of_a_longer_gap_does_not_count() -> None:
     clock = RunClock()
     clock.advance(0.0)
     t, stall = clock.advance(8.0)
@@ -30,7 +30,7 @@ def test_s32_the_excess_of_a_longer_gap_is_taken_out_of_time() -> None:
     assert clock.advance(8.1)[0] == 8.1 - stall
 
 
-def test_s32_deadlines_move_by_as_much_as_the_server_stood_still() -> None:
+def test_s32_deadlines_move_by_the_length_of_a_stall() -> None:
     clock = RunClock()
     t, _ = clock.advance(100.0)
     due = t + 5.0
@@ -88,7 +88,7 @@ def test_moving_a_deadline_later_does_not_grow_the_heap() -> None:
     assert deadlines.next() == 999
 
 
-def test_none_before_is_certain_but_may_know_less_than_next() -> None:
+def test_none_before_is_conservative() -> None:
     deadlines: Deadlines[str] = Deadlines()
     assert deadlines.none_before(1e9)
     deadlines.set("a", 5.0)

@@ -29,7 +29,7 @@ def wait_for(*keys: str) -> KvWait:
     return KvWait(fence=FENCE, keys=list(keys), timeout_ms=1000)
 
 
-def test_a_value_is_what_was_set_last(kv: KeySpace) -> None:
+def test_the_last_write_wins(kv: KeySpace) -> None:
     kv.set(("k",), (b"1",))
     kv.set(("k",), (b"22",))
     assert values(kv, "k") == [b"22"]
@@ -49,9 +49,7 @@ def test_a_counter_starts_at_0_and_shows_as_decimal_text(kv: KeySpace) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"x", b"1.5", b"1_0", b" 1", b"0x10", b"\xff"])
-def test_adding_to_something_else_is_refused_and_changes_nothing(
-    kv: KeySpace, value: bytes
-) -> None:
+def test_adding_to_a_non_number_is_refused_without_effect(kv: KeySpace, value: bytes) -> None:
     kv.set(("n",), (value,))
     with pytest.raises(Refused) as caught:
         kv.add("n", 1)
@@ -158,7 +156,7 @@ def test_s25_an_append_beyond_the_size_of_a_value_is_refused(kv: KeySpace) -> No
     assert len(values(kv, "a")[0]) == limits.VALUE_BYTES_MAX
 
 
-def test_appending_begins_with_nothing(kv: KeySpace) -> None:
+def test_appending_to_a_missing_key_creates_it(kv: KeySpace) -> None:
     assert kv.append("a", b"12")[0] == 2
     assert kv.append("a", b"3")[0] == 3
     assert values(kv, "a") == [b"123"]
@@ -172,7 +170,7 @@ def test_s24_a_key_that_is_deleted_before_the_others_come_is_waited_for_again(kv
     assert [w.waiter for w in kv.set(("a",), (b"",))] == [(1, 1)]
 
 
-def test_deleting_counts_each_key_once_and_missing_ones_not(kv: KeySpace) -> None:
+def test_deleting_counts_each_existing_key_once(kv: KeySpace) -> None:
     kv.set(("a", "b"), (b"12", b"34"))
     assert kv.delete(["a", "a", "c"]) == 1
     assert kv.get(("a",)) is None
@@ -189,7 +187,7 @@ def test_a_key_has_the_revision_of_its_last_change(kv: KeySpace) -> None:
     assert (entry.revision, kv.revision) == (2, 3)
 
 
-def test_a_page_is_in_order_begins_behind_a_key_and_has_an_end(kv: KeySpace) -> None:
+def test_a_page_is_sorted_bounded_and_starts_after_a_key(kv: KeySpace) -> None:
     keys = [f"x/{i:02}" for i in range(9, -1, -1)] + ["y"]
     kv.set(keys, [b""] * len(keys))
     assert [key for key, _ in kv.page("x/", "x/03", 3)] == ["x/04", "x/05", "x/06"]

@@ -163,7 +163,7 @@ def test_a_run_cannot_lift_the_fences_of_another(lab: Lab, monkeypatch: pytest.M
     assert refusal.code == ErrorCode.FENCED
 
 
-def test_a_barrier_of_count_does_not_grow_with_its_visitors(lab: Lab) -> None:
+def test_a_count_barrier_does_not_grow_with_its_visitors(lab: Lab) -> None:
     sizes = set()
     for i in range(12):
         lab.node(f"cron{i}").ask(msg.Barrier(name="daily", of="count", count=1, timeout_ms=1))
@@ -215,14 +215,16 @@ def test_visitors_that_an_older_server_stored_are_dropped(lab: Lab) -> None:
     ("grown_bytes", "new_keys", "allowed"),
     [(10, 2, True), (11, 0, False), (0, 3, False), (-5, 2, True), (10, -1, True), (0, 0, True)],
 )
-def test_a_change_fits_or_does_not(grown_bytes: int, new_keys: int, allowed: bool) -> None:
+def test_a_change_is_checked_against_the_limits(
+    grown_bytes: int, new_keys: int, allowed: bool
+) -> None:
     quota = Quota(bytes_max=20, keys_max=5)
     quota.take(10, 3)
     assert quota.allows(grown_bytes, new_keys) is allowed
-    assert (quota.bytes_used, quota.keys_used) == (10, 3), "asking takes nothing"
+    assert (quota.bytes_used, quota.keys_used) == (10, 3), "a check reserves nothing"
 
 
-def test_giving_back_makes_room_again() -> None:
+def test_freed_space_can_be_used_again() -> None:
     quota = Quota(bytes_max=20, keys_max=5)
     quota.take(20, 5)
     assert not quota.allows(1, 1)

@@ -120,12 +120,12 @@ def test_holds_double_up_to_a_limit_and_a_quiet_window_resets_them() -> None:
     assert flaps.hold_s == 600
 
 
-def test_nodes_that_go_together_count_once() -> None:
+def test_nodes_that_leave_together_count_once() -> None:
     flaps = Flaps()
     assert not any(flaps.note(0, 600, 1, f"n{i}") for i in range(8))
 
 
-def test_nodes_that_came_together_and_go_one_by_one_count_once() -> None:
+def test_nodes_that_joined_together_and_leave_one_by_one_count_once() -> None:
     lab, rules = Lab(), policy(1, 4, last_call_s=0)
     nodes = [lab.node(name, rules=rules).join() for name in "abcd"]
     nodes[0].join()

@@ -355,7 +355,7 @@ def test_an_answer_is_bounded_however_often_a_value_is_asked_for() -> None:
     assert play.step("a", MultiGet((b"k",) * 90)) == CLOSED
 
 
-# --- anything -------------------------------------------------------------------------------------
+# --- random requests ------------------------------------------------------------------------------
 
 NAMES = st.sampled_from([b"", b"k", b"l", b"q"])
 TEXTS = st.sampled_from([b"", b"1", b"-7", b"x", b"long" * 4])

@@ -27,14 +27,14 @@ class Row:
 
 
 class FakeGateway:
-    """In place of `Gateway`.
+    """Stands in for `Gateway`.
 
     Attributes:
-        rows: what is stored.
-        faults: what happens to the next transactions: "" done, "lost" done and the answer lost, "refused" not done,
-            "late" not done yet (see `arrive`).
-        renewals: of leases, so far.
-        written: names of keys that transactions put or deleted, one set each.
+        rows: The stored keys.
+        faults: The outcomes of the next transactions. "" succeeds, "lost" is applied but loses its
+            reply, "refused" is not applied, and "late" is delayed until `arrive`.
+        renewals: The number of lease renewals.
+        written: The keys that each transaction put or deleted.
     """
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ class FakeGateway:
         names = (key for key in self.rows if key.startswith(prefix) and not key.endswith(b"schema"))
         return {key[len(prefix) :]: self.rows[key].value for key in names}
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _range(self, body: Mapping[str, Any]) -> dict[str, Any]:
         low = _bytes(body["key"])

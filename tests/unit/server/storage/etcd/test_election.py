@@ -40,7 +40,7 @@ async def test_the_first_leads_and_the_next_one_stands_by_until_its_lease_is_ove
     assert seen[-1] == ("", False)
 
 
-async def test_a_leader_that_resigns_is_followed_at_once() -> None:
+async def test_a_leader_that_resigns_is_replaced_at_once() -> None:
     etcd = FakeGateway()
     election = candidate(etcd, "a:1")
     term, _ = await win(election)
@@ -48,7 +48,7 @@ async def test_a_leader_that_resigns_is_followed_at_once() -> None:
     assert (await win(candidate(etcd, "b:1")))[0].fence != term.fence
 
 
-async def test_of_two_at_the_same_time_one_wins_and_the_other_keeps_no_lease() -> None:
+async def test_one_of_two_candidates_wins_and_the_other_keeps_no_lease() -> None:
     etcd = FakeGateway()
     both = [asyncio.create_task(win(candidate(etcd, name))) for name in ("a:1", "b:1")]
     done, pending = await asyncio.wait(
@@ -75,7 +75,7 @@ async def test_a_winner_whose_reply_was_lost_still_leads() -> None:
     assert term.fence == etcd.rows[b"/p/leader"].created
 
 
-async def test_the_lead_ends_when_etcd_took_the_lease() -> None:
+async def test_leadership_ends_when_etcd_drops_the_lease() -> None:
     etcd = FakeGateway()
     election = candidate(etcd, "a:1")
     term, lead = await win(election)
@@ -85,7 +85,7 @@ async def test_the_lead_ends_when_etcd_took_the_lease() -> None:
     assert lead.lapsed(0.0)
 
 
-async def test_the_lead_ends_when_etcd_does_not_answer_in_time() -> None:
+async def test_leadership_ends_when_etcd_does_not_answer_in_time() -> None:
     etcd = FakeGateway()
     election = candidate(etcd, "a:1")
     term, lead = await win(election)
@@ -98,7 +98,7 @@ async def test_the_lead_ends_when_etcd_does_not_answer_in_time() -> None:
     assert lead.why == "no answer from etcd"
 
 
-async def test_an_owed_lease_is_revoked_first() -> None:
+async def test_a_leftover_lease_is_revoked_first() -> None:
     """Otherwise a leader that lost etcd for a while would wait for its own lease."""
     etcd, owed = FakeGateway(), set[str]()
     gateway, call = cast("Gateway", etcd), etcd.call
@@ -131,7 +131,7 @@ async def test_leadership_lasts_while_the_lease_is_renewed() -> None:
     await asyncio.wait_for(keeping, PATIENCE_S)
 
 
-async def test_it_is_renewed_at_once_when_etcd_has_a_new_leader_of_its_own() -> None:
+async def test_the_lease_is_renewed_at_once_after_an_etcd_election() -> None:
     """etcd's new leader extends the lease, which would delay a failover."""
     etcd = FakeGateway()
     election = Election(cast("Gateway", etcd), PLACE, "a:1", 3000, set())
@@ -146,7 +146,7 @@ async def test_it_is_renewed_at_once_when_etcd_has_a_new_leader_of_its_own() -> 
     assert etcd.renewals == 2
 
 
-async def test_a_renewal_that_waits_for_the_old_leader_is_asked_again() -> None:
+async def test_a_renewal_that_waits_for_the_old_leader_is_retried() -> None:
     etcd = FakeGateway()
     election = candidate(etcd, "a:1")
     term, lead = await win(election)
@@ -166,7 +166,7 @@ async def test_a_renewal_that_waits_for_the_old_leader_is_asked_again() -> None:
     keeping.cancel()
 
 
-def test_a_server_alone_leads_for_ever() -> None:
+def test_a_single_server_always_leads() -> None:
     lead = Lead()
     assert not lead.lapsed(time.monotonic() + 1e9)
     lead.end("one")

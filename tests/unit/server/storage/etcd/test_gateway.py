@@ -83,7 +83,7 @@ async def test_the_member_that_answered_is_asked_again() -> None:
         lambda request, body: web.Response(status=502, text="<html>"),
     ],
 )
-async def test_a_member_that_cannot_answer_now_is_left_for_the_next(fault: Answer) -> None:
+async def test_an_unavailable_member_is_skipped(fault: Answer) -> None:
     async with members(2) as (made, gateway):
         made.answer[0] = fault
         assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
@@ -126,7 +126,7 @@ async def test_a_timeout_reports_its_duration_and_the_last_error() -> None:
         (lambda request, body: web.Response(status=404), "unsupported", "--enable-grpc-gateway"),
     ],
 )
-async def test_a_refusal_is_final_and_says_what_to_do(
+async def test_a_refusal_is_final_and_comes_with_advice(
     fault: Answer, cause: str, words: str
 ) -> None:
     async with members(2) as (made, gateway):
@@ -174,7 +174,7 @@ async def test_a_text_from_etcd_cannot_forge_a_line(tmp_path: Path) -> None:
         assert len(str(caught.value)) < 500
 
 
-async def test_a_new_leader_among_the_members_is_noticed_in_whatever_they_answer() -> None:
+async def test_a_new_etcd_leader_is_noticed_in_any_reply() -> None:
     def in_term(term: int, *, inside: str = "") -> Answer:
         header: dict[str, object] = {"header": {"raft_term": str(term)}}
         told = {inside: header} if inside else header

@@ -24,7 +24,7 @@ from rdzv_server.storage.etcd.place import EtcdCredentials, Place, parse
         ("etcd://[::1]/p", Place(("[::1]:2379",), "p")),
     ],
 )
-def test_a_place_is_members_and_a_prefix(text: str, place: Place) -> None:
+def test_a_url_names_members_and_a_prefix(text: str, place: Place) -> None:
     assert parse(text) == place
 
 
@@ -69,7 +69,7 @@ def test_a_certificate_turns_tls_on(tmp_path: Path) -> None:
     assert caught.value.cause == "access"
 
 
-def test_a_password_is_the_file_without_its_last_line_end(tmp_path: Path) -> None:
+def test_a_password_is_read_without_its_trailing_newline(tmp_path: Path) -> None:
     path = tmp_path / "password"
     path.write_text(" with blanks \r\n")
     path.chmod(0o600)

@@ -54,7 +54,7 @@ def changes(count: int, bytes_each: int = 1) -> dict[bytes, bytes | None]:
     return {b"k%d" % i: os.urandom(bytes_each) for i in range(count)}
 
 
-async def test_what_was_committed_is_there_for_the_next_leader() -> None:
+async def test_the_next_leader_loads_committed_records() -> None:
     cluster = Cluster()
     store, found = await cluster.loaded()
     assert found == {}
@@ -63,7 +63,7 @@ async def test_what_was_committed_is_there_for_the_next_leader() -> None:
     assert (await cluster.loaded())[1] == {b"b": b"3", b"c": b""}
 
 
-async def test_s30_a_deposed_server_writes_nothing_and_its_lead_is_over() -> None:
+async def test_s30_a_deposed_server_writes_nothing_and_steps_down() -> None:
     cluster = Cluster()
     old, _ = await cluster.loaded()
     lead = cluster.lead
@@ -90,7 +90,7 @@ async def test_s30_no_write_is_sent_after_the_lease_expires() -> None:
 
 
 @pytest.mark.parametrize("fault", ["lost", "refused", "late"])
-async def test_s26_a_write_whose_answer_was_lost_is_repeated_with_the_effect_of_once(
+async def test_s26_a_write_whose_reply_was_lost_is_retried_and_applied_once(
     fault: str,
 ) -> None:
     cluster = Cluster()
@@ -99,7 +99,7 @@ async def test_s26_a_write_whose_answer_was_lost_is_repeated_with_the_effect_of_
     with pytest.raises(StorageError):
         await off(store.commit, {b"a": b"1", b"b": b"1"})
     await off(store.commit, {b"a": b"2", b"b": b"1"})
-    assert not any(cluster.etcd.arrive()), "it must not come behind the later one"
+    assert not any(cluster.etcd.arrive()), "a delayed write must not follow a later one"
     assert cluster.etcd.records() == {b"a": b"2", b"b": b"1"}
 
 
@@ -135,7 +135,7 @@ async def test_a_foreign_write_ends_the_lead_and_the_next_leader_goes_on() -> No
 @pytest.mark.parametrize(
     "large", [changes(2500), changes(7, 1 << 20), changes(300, 20_000)], ids=len
 )
-async def test_a_commit_of_any_size_goes_into_transactions_that_etcd_takes(
+async def test_a_commit_of_any_size_is_split_to_fit_etcds_limits(
     large: dict[bytes, bytes | None],
 ) -> None:
     cluster = Cluster()
@@ -148,7 +148,7 @@ async def test_a_commit_of_any_size_goes_into_transactions_that_etcd_takes(
     assert not [key for key in cluster.etcd.rows if b"/parts/" in key or b"/large" in key]
 
 
-async def test_s26_a_large_commit_is_whole_or_not_at_all_wherever_the_server_ends() -> None:
+async def test_s26_a_large_commit_is_atomic_wherever_it_is_interrupted() -> None:
     before, large = {b"k1": b"before", b"other": b"x"}, changes(250)
     outcomes = []
     for at in range(40):
@@ -170,9 +170,7 @@ async def test_s26_a_large_commit_is_whole_or_not_at_all_wherever_the_server_end
     assert len(outcomes) >= 5, "parts, marker, records, and the marker again"
 
 
-async def test_what_is_committed_after_an_interrupted_large_commit_is_not_undone_by_its_rest() -> (
-    None
-):
+async def test_an_interrupted_large_commit_does_not_undo_later_commits() -> None:
     for at in range(12):
         cluster = Cluster()
         store, _ = await cluster.loaded()
@@ -296,7 +294,7 @@ async def test_records_that_are_too_large_to_arrive_together_are_read_in_smaller
     assert (await cluster.loaded())[1] == many
 
 
-# --- whose prefix it is -------------------------------------------------------------------------
+# --- ownership of the prefix --------------------------------------------------------------------
 
 
 async def test_t23_a_prefix_of_another_cluster_is_refused() -> None:
@@ -308,7 +306,7 @@ async def test_t23_a_prefix_of_another_cluster_is_refused() -> None:
     assert caught.value.cause == "owned"
 
 
-async def test_t23_a_prefix_with_something_else_below_it_is_refused() -> None:
+async def test_t23_a_prefix_with_foreign_keys_is_refused() -> None:
     cluster = Cluster()
     await cluster.etcd.call(
         "kv/txn",

@@ -17,7 +17,7 @@ def mode(path: Path | str) -> int:
     return stat.S_IMODE(os.stat(path).st_mode)
 
 
-def test_a_directory_that_is_there_keeps_its_rights(tmp_path: Path) -> None:
+def test_an_existing_directory_keeps_its_permissions(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a").chmod(0o750)
     files.prepare_directory(tmp_path / "a")
@@ -51,7 +51,7 @@ def test_a_lock_file_without_a_pid_still_locks(tmp_path: Path) -> None:
     lock.release()
 
 
-def test_the_lock_goes_although_a_child_has_a_copy(tmp_path: Path) -> None:
+def test_the_lock_is_released_even_if_a_child_has_a_copy(tmp_path: Path) -> None:
     lock = Lock(Files(tmp_path / "rdzv.db"))
     copy = os.dup(lock._fd)
     lock.release()
@@ -75,7 +75,7 @@ def test_t20_files_are_closed_to_others_whatever_the_umask(tmp_path: Path) -> No
     assert mode(tmp_path / "open") == 0o600
 
 
-def test_t20_links_and_other_things_are_refused(tmp_path: Path) -> None:
+def test_t20_only_regular_files_are_accepted(tmp_path: Path) -> None:
     (tmp_path / "target").write_bytes(b"")
     (tmp_path / "link").symlink_to("target")
     (tmp_path / "rdzv.db-lock").symlink_to("target")
@@ -91,7 +91,9 @@ def test_t20_links_and_other_things_are_refused(tmp_path: Path) -> None:
     assert not files.check(str(tmp_path / "nothing"))
 
 
-def test_t20_files_of_others_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_t20_files_of_other_users_are_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "a").write_bytes(b"")
     monkeypatch.setattr("os.geteuid", lambda: os.getuid() + 1)
     with pytest.raises(StorageError, match="belongs to user") as caught:
@@ -138,7 +140,7 @@ def test_s28_a_short_write_is_finished_or_raised(
     os.close(fd)
 
 
-def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
+def test_a_file_is_replaced_atomically(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"old")
     (tmp_path / "a.tmp").write_bytes(b"left over")
@@ -158,7 +160,7 @@ def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
         (errno.EMFILE, "io"),
     ],
 )
-def test_errors_of_the_system_have_their_cause(number: int, cause: Cause, tmp_path: Path) -> None:
+def test_os_errors_are_classified(number: int, cause: Cause, tmp_path: Path) -> None:
     error = files.translate(OSError(number, "so it is"), str(tmp_path / "a.db"), "write it")
     assert error.cause == cause
     assert str(error).startswith(f"{tmp_path}/a.db: cannot write it: so it is: ")
@@ -178,14 +180,14 @@ def test_errors_of_the_system_have_their_cause(number: int, cause: Cause, tmp_pa
         ("no such table: records", "corrupt"),
     ],
 )
-def test_errors_of_sqlite_have_their_cause_without_a_code_as_well(
+def test_sqlite_errors_are_classified_even_without_a_code(
     text: str, cause: Cause, tmp_path: Path
 ) -> None:
     error = files.translate(sqlite3.OperationalError(text), str(tmp_path / "a.db"), "read it")
     assert error.cause == cause
 
 
-def test_the_code_of_sqlite_counts_more_than_its_words(tmp_path: Path) -> None:
+def test_a_sqlite_error_code_overrides_the_message(tmp_path: Path) -> None:
     error = sqlite3.OperationalError("something else")
     vars(error)["sqlite_errorcode"] = 13 | 256  # as Python 3.11 and later set it
     assert files.translate(error, str(tmp_path / "a.db"), "write it").cause == "full"
@@ -230,7 +232,7 @@ not a line of a mount
         ("/twice/a", "fuse.sshfs"),
     ],
 )
-def test_the_nearest_mount_counts_and_the_later_of_two(path: str, kind: str) -> None:
+def test_the_nearest_and_latest_mount_wins(path: str, kind: str) -> None:
     assert files.file_system(Path(path), MOUNTS) == kind
 
 
@@ -242,11 +244,11 @@ def test_network_file_systems_are_known(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "fuseblk"])
-def test_local_ones_are_let_through(kind: str) -> None:
+def test_local_file_systems_are_accepted(kind: str) -> None:
     assert not files.is_network(kind)
 
 
-def test_the_refusal_says_why_and_how_to_force(tmp_path: Path) -> None:
+def test_the_refusal_gives_the_reason_and_the_override(tmp_path: Path) -> None:
     table = tmp_path / "mountinfo"
     table.write_text(f"30 22 0:40 / {tmp_path.resolve()} rw - nfs4 server:/export rw\n")
     with pytest.raises(StorageError) as caught:

@@ -41,7 +41,7 @@ META = committed(EMPTY, RECORDS)
 ROWS = [row(key, value) for key, value in RECORDS.items()]
 
 
-def test_what_was_written_is_read() -> None:
+def test_intact_rows_pass_verification() -> None:
     assert dict(verify(ROWS, META)) == RECORDS
 
 
@@ -85,7 +85,7 @@ def test_a_record_that_is_replaced_or_gone_no_longer_counts() -> None:
         dict(verify([ROWS[0], ROWS[2]], after))
 
 
-def test_equal_content_by_another_way_has_another_chain() -> None:
+def test_equal_content_with_a_different_history_has_a_different_chain() -> None:
     step = CommitSums(EMPTY)
     step.delete(b"x")
     for key, value in RECORDS.items():
@@ -105,7 +105,7 @@ def test_every_part_is_sealed(name: str) -> None:
     ("key", "shown"),
     [(b"run/llama", "run"), (b"kv\0llama/x", "kv"), (b"epoch", "epoch"), (b"\xff\n/", "\\xff\n")],
 )
-def test_kinds_are_what_precedes_the_first_slash_or_nul(key: bytes, shown: str) -> None:
+def test_the_kind_ends_at_the_first_slash_or_nul(key: bytes, shown: str) -> None:
     assert kind(key) == shown
 
 
@@ -138,7 +138,7 @@ def test_the_last_number_is_read(path: str) -> None:
     assert integrity.read_acked(path) == Acked(9, META.identity, after(9).chain)
 
 
-def test_s27_less_than_was_acknowledged_is_refused(path: str) -> None:
+def test_s27_a_state_behind_the_acknowledged_commit_is_refused(path: str) -> None:
     last = integrity.read_acked(path)
     for number, text in (
         (6, "acknowledged commit 7 is lost"),
@@ -168,7 +168,7 @@ def test_a_missing_file_is_refused(tmp_path: Path) -> None:
         integrity.check_acked(name, None, META)
 
 
-def test_s27_a_torn_write_is_let_through_since_its_commit_is_there(path: str) -> None:
+def test_s27_a_torn_write_is_accepted_because_its_commit_exists(path: str) -> None:
     write(path, 8, 9)
     flip(Path(path), 512 + 20)  # of 9, an odd number
     last = integrity.read_acked(path)
@@ -180,7 +180,7 @@ def test_s27_a_torn_write_is_let_through_since_its_commit_is_there(path: str) ->
         integrity.check_acked(path, last, after(7))
 
 
-def test_a_file_without_a_whole_slot_is_refused(path: str) -> None:
+def test_a_file_without_an_intact_slot_is_refused(path: str) -> None:
     flip(Path(path), 3)
     flip(Path(path), 512 + 3)
     with pytest.raises(StorageError, match="it is damaged") as caught:
@@ -189,7 +189,7 @@ def test_a_file_without_a_whole_slot_is_refused(path: str) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, 63, 64, 100, 511, 512, 575])
-def test_a_file_that_is_too_short_is_never_whole(path: str, length: int) -> None:
+def test_a_truncated_file_is_never_intact(path: str, length: int) -> None:
     Path(path).write_bytes(Path(path).read_bytes()[:length])
     if length < 64:
         with pytest.raises(StorageError):
@@ -200,7 +200,7 @@ def test_a_file_that_is_too_short_is_never_whole(path: str, length: int) -> None
         assert not last.intact
 
 
-def test_a_start_makes_both_slots_whole(path: str) -> None:
+def test_a_start_repairs_both_slots(path: str) -> None:
     flip(Path(path), 3)
     file = AckedFile(path)
     file.renew(after(12))

@@ -94,7 +94,7 @@ def test_a_second_repair_keeps_the_files_of_the_first(data: Path) -> None:
     assert all((data / name).stat().st_mode & 0o777 == 0o600 for name in names(data))
 
 
-def test_a_repaired_database_goes_on(data: Path) -> None:
+def test_a_repaired_database_accepts_commits(data: Path) -> None:
     repaired(data)
     store, _ = opened(data)
     store.commit({b"epoch": b"8"})

@@ -64,7 +64,7 @@ def test_a_connection_for_reading_cannot_write(path: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["with blank", "100%", "what?", "a#b", "ü"])
-def test_any_name_will_do(tmp_path: Path, name: str) -> None:
+def test_any_file_name_works(tmp_path: Path, name: str) -> None:
     files = Files(tmp_path / name)
     schema.create(files, files.database, 1, ())
     with closing(schema.connect(files.database, writing=False)) as connection:

@@ -49,13 +49,13 @@ def fail_once(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, *, after:
     monkeypatch.setattr(owner, name, failing)
 
 
-def test_s26_what_was_committed_is_there_again(store: SqliteStore) -> None:
+def test_s26_committed_records_survive_a_restart(store: SqliteStore) -> None:
     store.commit({b"a": b"1", b"b": b"", b"\0": b"\xff" * 5000})
     store.commit({b"a": b"2", b"b": None, b"nothing": None})
     assert reopened(store) == {b"a": b"2", b"\0": b"\xff" * 5000}
 
 
-def test_large_values_and_many_changes_are_taken(store: SqliteStore) -> None:
+def test_large_values_and_many_changes_are_accepted(store: SqliteStore) -> None:
     wanted: dict[bytes, bytes | None] = {b"kv/%d" % number: b"x" * 50 for number in range(3000)}
     wanted[b"large"] = os.urandom(8 << 20)
     store.commit(wanted)
@@ -79,7 +79,7 @@ Steps = st.lists(
 
 @given(Steps)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-def test_s26_a_store_is_a_dictionary_that_survives(steps: list[Changes | str]) -> None:
+def test_s26_a_store_behaves_like_a_persistent_dictionary(steps: list[Changes | str]) -> None:
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with TemporaryDirectory(dir=memory) as name, pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setattr(sqlite, "TIDY_BYTES", 1)
@@ -196,7 +196,7 @@ def test_s28_a_failed_commit_that_got_through_counts_once(
     assert reopened(store) == {b"a": b"1", b"b": b"2"}
 
 
-def test_s28_what_got_through_stays_when_other_changes_follow(
+def test_s28_a_failed_commit_that_got_through_survives_later_changes(
     store: SqliteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fail_once(monkeypatch, AckedFile, "write", after=False)
@@ -208,7 +208,7 @@ def test_s28_what_got_through_stays_when_other_changes_follow(
     assert reopened(store) == {b"a": b"2", b"b": b"2"}
 
 
-def test_s28_nothing_is_written_on_files_that_are_not_what_was_acknowledged(
+def test_s28_files_that_differ_from_the_acknowledged_state_are_not_written(
     store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.commit({b"a": b"1"})
@@ -344,7 +344,7 @@ def test_a_later_version_is_refused_with_both_numbers(tmp_path: Path) -> None:
     ) as c:
         opened(tmp_path)
     assert c.value.cause == "newer"
-    assert files_of(tmp_path) == before, "and nothing was touched"
+    assert files_of(tmp_path) == before, "nothing was changed"
     later = SqliteStore(tmp_path / NAME, layout=Schema(3))
     assert later.load() == {}, "the later server starts on it as before"
     later.close()
@@ -387,11 +387,13 @@ def test_older_versions_are_migrated_in_one_commit(tmp_path: Path) -> None:
         assert store.load() == {b"new/a": b"1", b"new/b": b"2", b"count": b"2"}
         assert store.migrated == migrated
         assert store._meta is not None
-        assert (store._meta.schema, store._meta.number) == (4, 2), "commit 2 is all of it"
+        assert (store._meta.schema, store._meta.number) == (4, 2), (
+            "the migration is a single commit"
+        )
         store.close()
 
 
-def test_what_one_migration_makes_the_next_may_take_away(tmp_path: Path) -> None:
+def test_a_migration_may_delete_records_of_the_previous_one(tmp_path: Path) -> None:
     store, _ = opened(tmp_path)
     store.commit({b"a": b"1"})
     store.close()
@@ -440,7 +442,7 @@ def test_state_that_is_moved_after_a_fault_is_locked_again(
         opened(tmp_path / "data")
 
 
-def test_closing_twice_is_closing_once(store: SqliteStore) -> None:
+def test_close_is_idempotent(store: SqliteStore) -> None:
     assert store.name == "sqlite"
     store.close()
     store.close()
@@ -478,7 +480,7 @@ def test_a_migration_without_room_goes_into_the_first_commit(
 
 
 @pytest.mark.parametrize("name", ["", NAME, f"{NAME}-wal", f"{NAME}-acked"])
-def test_nothing_is_committed_while_a_file_is_away(
+def test_nothing_is_committed_while_a_file_is_missing(
     store: SqliteStore, tmp_path: Path, name: str
 ) -> None:
     away = (tmp_path / "data" / name).rename(tmp_path / "away")

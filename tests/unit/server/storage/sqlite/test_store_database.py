@@ -52,7 +52,7 @@ def test_s28_abandoned_files_stay_as_they_are(paths: Files, tmp_path: Path) -> N
     database.abandon()
 
 
-def test_an_orderly_end_leaves_no_log(paths: Files, tmp_path: Path) -> None:
+def test_a_clean_close_leaves_no_log(paths: Files, tmp_path: Path) -> None:
     database, meta = opened(paths)
     commit(database, meta, b"a", b"1")
     database.close()
@@ -87,7 +87,7 @@ def test_a_refusal_changes_nothing(paths: Files, tmp_path: Path) -> None:
     assert content(tmp_path) == before
 
 
-def test_a_database_that_is_not_there_is_lost(tmp_path: Path) -> None:
+def test_a_missing_database_counts_as_lost(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="it is missing"):
         Database(Files(tmp_path / "rdzv.db"))
 
@@ -99,7 +99,7 @@ def test_a_file_of_another_format_is_refused(paths: Files) -> None:
     assert caught.value.cause == "corrupt"
 
 
-def test_writing_begins_only_on_what_was_verified(paths: Files) -> None:
+def test_writing_begins_only_on_verified_state(paths: Files) -> None:
     database, meta = opened(paths)
     commit(database, meta, b"a", b"1")
     database.abandon()
