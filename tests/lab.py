@@ -145,7 +145,7 @@ def save(stored: dict[bytes, bytes], changes: Mapping[bytes, bytes | None]) -> N
 def check_stored(tables: Tables, stored: Mapping[bytes, bytes]) -> None:
     """Check that the stored and deferred changes add up to an image of the whole state."""
     assert tables.marks is not None
-    assert not tables.marks.pending, "marked, and not written"
+    assert not tables.marks.pending, "a marked record was not written"
     now = dict(stored)
     for key in tables.marks.deferred:
         record = record_of(tables, key)

@@ -119,9 +119,9 @@ def test_a_run_has_recovered_when_all_healthy_members_pass_one_barrier(
     for slot in range(4):
         crew.board.write(slot, Place(1, 5, slot, 4, 10.0 + slot / 10, 12.0 + slot))
     assert crew.together(9.0) == 15.0
-    assert crew.together(10.2) is None, "two of them came to it before"
+    assert crew.together(10.2) is None, "two members arrived before that time"
     crew.board.write(0, Place(1, 6, 0, 3, 20.0, 21.0))
-    assert crew.together(9.0) is None, "one is elsewhere"
+    assert crew.together(9.0) is None, "one member is in another generation"
     crew.members[0].healthy = False
     assert crew.together(9.0) == 15.0
     for member in crew.members[:3]:

@@ -76,7 +76,7 @@ def component(name: str, version: str, kind: str = "library", marker: str = "") 
 
 def bill() -> dict[str, Any]:
     have: dict[str, list[Pin]] = {}
-    for pin in pins(RUN):  # one Python may have another version than the next
+    for pin in pins(RUN):  # the version may depend on the Python version
         have.setdefault(pin.name, []).append(pin)
     every = [pin for each in have.values() for pin in each]
     root = purl(NAME, __version__)

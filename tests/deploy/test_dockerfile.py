@@ -164,7 +164,9 @@ def test_the_health_check_uses_the_servers_variables(tmp_path: Path, what: tuple
     with serving(tmp_path, settings) as server:
         ran = health("127.0.0.1", server.port, settings)
         assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")
-        assert health("127.0.0.1", server.port).returncode == 1, "without them"
+        assert health("127.0.0.1", server.port).returncode == 1, (
+            "the check fails without the credentials"
+        )
 
 
 def test_the_health_check_uses_the_servers_certificate_for_mutual_tls(

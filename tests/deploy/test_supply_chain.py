@@ -128,7 +128,7 @@ def test_the_build_backend_is_the_one_that_is_locked() -> None:
     assert re.search(rf'^requires = \["{BACKEND}[^,\]]*"\]$', text, re.MULTILINE)
 
 
-def test_all_that_the_tests_install_is_pinned_and_here_in_that_version() -> None:
+def test_all_test_dependencies_are_installed_at_their_pinned_versions() -> None:
     there = target(".".join(map(str, sys.version_info[:2])))
     pinned = of(pins(CONSTRAINTS), there)
     installed = closure({"rdzv": {"server"}} | dict.fromkeys(tools(), ()), there) - {"rdzv"}
@@ -136,7 +136,7 @@ def test_all_that_the_tests_install_is_pinned_and_here_in_that_version() -> None
     assert here == {name: pinned.get(name) for name in installed}
 
 
-def test_the_bill_of_materials_names_each_package_with_its_licence_and_what_it_needs() -> None:
+def test_the_bill_of_materials_lists_each_package_with_licence_and_dependencies() -> None:
     made = bill()
     assert made["bomFormat"] == "CycloneDX"
     parts = made["components"]

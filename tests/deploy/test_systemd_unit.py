@@ -158,7 +158,7 @@ def test_the_drop_in_sets_only_the_token_and_its_group() -> None:
 
 
 @pytest.mark.parametrize("drop_in", ["", TOKEN.read_text()], ids=["alone", "with a token"])
-def test_systemd_calls_the_exposure_low(tmp_path: Path, drop_in: str) -> None:
+def test_systemd_rates_the_exposure_as_low(tmp_path: Path, drop_in: str) -> None:
     words = ("security", "--no-pager", "--offline=true", f"--threshold={EXPOSURE_MAX}")
     ran = systemd_analyze(*words, folder=tmp_path, drop_in=drop_in)
     assert ran.returncode == 0, ran.stdout + ran.stderr

@@ -29,7 +29,7 @@ def test_s27_truncated_files_and_flipped_bits_lose_nothing_silently() -> None:
 
 
 @pytest.mark.parametrize("name", ["a new database", "going on after a crash", "a repair"])
-def test_s26_killed_at_a_system_call_everything_acknowledged_is_there(name: str) -> None:
+def test_s26_a_kill_at_any_system_call_loses_no_acknowledged_commit(name: str) -> None:
     need(traced.available())
     all_good(kills.killed(name, disk.QUICK_CALLS, PROCESSES))
 
@@ -38,8 +38,8 @@ def test_s26_a_migration_that_is_killed_leaves_the_old_state_or_the_new_one() ->
     need(traced.available())
     tally = migration.killed(3, PROCESSES)
     all_good(tally)
-    assert tally.whole, "some were killed before"
-    assert tally.refused, "and some after"
+    assert tally.whole, "some kills came before the migration's commit"
+    assert tally.refused, "some kills came after the migration's commit"
 
 
 @pytest.mark.parametrize("lasting", [False, True])

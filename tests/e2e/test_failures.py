@@ -117,7 +117,7 @@ def test_a_worker_failure_with_restarts_left_is_one_more_generation(cluster: Clu
 
 
 @pytest.mark.slow
-def test_b17_a_replacement_makes_the_world_whole_again(cluster: Cluster) -> None:
+def test_b17_a_replacement_restores_the_world_size(cluster: Cluster) -> None:
     server = cluster.server()
     work = ("gloo", "hold")
     a1 = cluster.agent(server, "b17", "2", *work, restarts=3)

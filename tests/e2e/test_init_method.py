@@ -128,7 +128,7 @@ def test_a_killed_process_is_reported_to_its_peers_and_logged(cluster: Cluster) 
     (line,) = server.log_lines("node_lost")
     assert f"-{rows[1]['pid']}-" in line
     processes[0].logs("generation 1 ended: ")
-    assert processes[0].code is None, "nothing restarts it, nothing kills it"
+    assert processes[0].code is None, "it is neither restarted nor killed"
 
 
 @pytest.mark.slow

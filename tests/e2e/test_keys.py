@@ -109,7 +109,7 @@ def test_b26_memory_does_not_grow_with_generations(cluster: Cluster) -> None:
             if number % block == 0:
                 sizes.append(server.rss_bytes())
         shown = server.details("long")
-        assert (shown.keys, shown.run_keys) == (100, 0), "only the last generation's"
+        assert (shown.keys, shown.run_keys) == (100, 0), "only the last generation's keys remain"
         assert shown.value_bytes < 2 * 100 * 1100
         assert worlds[-1][0].kv.list(f"{generations - 2}/") == []
         with pytest.raises(GenerationEnded):

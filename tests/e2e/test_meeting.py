@@ -69,7 +69,7 @@ def test_b33_a_member_that_retries_counts_once_and_a_stranger_not_at_all(cluster
 
 
 @pytest.mark.slow
-def test_b33_after_a_kill_of_all_the_count_starts_at_0(cluster: Cluster) -> None:
+def test_b33_the_count_restarts_at_0_after_all_members_are_killed(cluster: Cluster) -> None:
     server = cluster.server()
     first = cluster.world(server, "b33r", 3, "c", rejoin=False)
     for node in first[:2]:
@@ -88,7 +88,7 @@ def test_b33_after_a_kill_of_all_the_count_starts_at_0(cluster: Cluster) -> None
 
 
 @pytest.mark.slow
-def test_b34a_a_timeout_names_who_is_missing_and_when_it_was_heard(cluster: Cluster) -> None:
+def test_b34a_a_timeout_names_missing_members_and_their_last_contact(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = cluster.world(server, "b34a", 4, "c", rejoin=False)
     missing = nodes.pop(2)
@@ -140,7 +140,7 @@ def test_b34c_a_wait_names_the_key_that_is_missing(cluster: Cluster) -> None:
         assert line["took"] > 0.9
     fence = nodes[1].joined(2, 1)["fence"]
     assert f"generation {fence}" in lines[0]["message"]
-    assert "generation" not in lines[1]["message"], "a key of the run belongs to none"
+    assert "generation" not in lines[1]["message"], "a run key has no generation"
 
 
 @pytest.mark.torch

@@ -165,7 +165,7 @@ def test_status_of_an_unknown_run_is_an_error(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_stopped_server_tells_its_clients_and_exits_0(cluster: Cluster) -> None:
+def test_a_stopped_server_notifies_its_clients_and_exits_0(cluster: Cluster) -> None:
     server = cluster.server()
     nodes = cluster.world(server, "job", 2)
     assert server.stop(5) == 0

@@ -121,7 +121,7 @@ def test_collectives_survive_the_loss_of_the_store_on_the_server(cluster: Cluste
         agent.in_world(2, event="step", above=done + 10)
         assert agent.starts == 1
     shown = server.rdzv("status", "served").stdout
-    assert "lost" in shown, "status says what became of the store"
+    assert "lost" in shown, "the status shows the store as lost"
 
     agents.append(cluster.agent(server, "served", "2:3", "gloo", "forever", **options))
     server.live("served", 3, above=1)
@@ -414,7 +414,7 @@ def test_s28_a_full_disk_delays_writes_and_loses_no_node(cluster: Cluster) -> No
         "no write is acknowledged and no node is lost for three leases",
     )
     seen = n2.ended(read)
-    assert seen is None or seen["value"] == "old", "what is not stored cannot be read"
+    assert seen is None or seen["value"] == "old", "an unstored write cannot be read"
     (line,) = server.log_lines("storage_failed")
     assert str(disk.folder / "state" / "rdzv.db") in line
     assert "make room" in line

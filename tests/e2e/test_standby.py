@@ -86,7 +86,7 @@ def test_a_leader_that_shuts_down_hands_over_at_once(cluster: Cluster, store: Et
     with Client(endpoints(first, second), run="r", min_nodes=1) as client:
         world = client.join(timeout=20)
         assert first.stop() == 0
-        assert world.kv.add("n", 1) == 1, "long before its lease of a minute is over"
+        assert world.kv.add("n", 1) == 1, "the handover does not wait for the lease"
         assert not world.ended
     assert second.log_lines("leading")
 

@@ -80,7 +80,7 @@ def test_a_second_c10d_job_finds_no_keys_of_the_first(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_restart_never_reads_the_keys_of_the_attempt_before(cluster: Cluster) -> None:
+def test_a_restart_never_reads_the_keys_of_the_previous_attempt(cluster: Cluster) -> None:
     server = cluster.server()
     agents = pair(cluster, server, "fresh", f"restart={cluster.folder}", restarts=3, **SERVED)
     succeed(agents)
@@ -102,7 +102,7 @@ def test_a_restart_with_c10d_does_read_stale_keys(cluster: Cluster) -> None:
     endpoint, step = f"127.0.0.1:{free_port()}", f"restart={cluster.folder}"
     agents = pair(cluster, endpoint, "stale", step, restarts=3, backend="c10d")
     rows = until(lambda: events(agents, "looked"), 60, "a restart looks")
-    assert rows[0]["stale"], "the address of the attempt before is still there"
+    assert rows[0]["stale"], "the previous attempt's address is still there"
 
 
 @pytest.mark.slow

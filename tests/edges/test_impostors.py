@@ -37,7 +37,7 @@ def test_a_stranger_on_the_port_of_a_restarting_server_ends_no_job(cluster: Clus
 
 
 @pytest.mark.slow
-def test_a_client_believes_the_real_server_that_its_state_is_lost(cluster: Cluster) -> None:
+def test_a_client_trusts_the_real_servers_report_of_lost_state(cluster: Cluster) -> None:
     token = str(Keys(cluster.folder).master()[1])
     server = cluster.server("--token-file", token, port=free_port())
     with Client(server.endpoint, run="job", token_file=token) as client:

@@ -80,7 +80,7 @@ for ending in sys.argv[2:]:
 
 
 @pytest.mark.slow
-def test_a_main_process_tells_how_it_exits(cluster: Cluster) -> None:
+def test_a_main_process_reports_how_it_exits(cluster: Cluster) -> None:
     endings = {
         "signal.raise_signal(signal.SIGTERM)": "drained",
         "sys.exit(143)": "drained",

@@ -134,6 +134,6 @@ def test_an_input_that_is_always_slow_is_counted_and_saved(
     assert len(list(tmp_path.iterdir())) == 1
 
 
-def test_the_slope_of_a_line_is_its_slope() -> None:
+def test_the_slope_of_a_straight_line_is_computed() -> None:
     assert slope([(x, 3.0 + 0.5 * x) for x in (0.0, 1.0, 2.0, 5.0)]) == pytest.approx(0.5)
     assert slope([]) == slope([(1.0, 2.0)]) == 0.0

@@ -128,7 +128,7 @@ def play(pair: Pair, load: Load, kind: str, gaps: dict[str, list[tuple[float, fl
     """Inject one fault, and wait until all clients are served and a standby is ready."""
     leader, led = pair.leader(), pair.led()
     act, undo = FAULTS[kind](pair, leader)
-    at = time.monotonic()  # to look for etcd's leader takes a while
+    at = time.monotonic()  # finding etcd's leader takes a while
     act()
     if kind not in OF_ETCD:
         until(lambda: pair.led() > led, PATIENCE_S, f"after {kind} another one leads")

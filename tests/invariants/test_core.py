@@ -105,7 +105,7 @@ def test_history_finds_a_second_reason_for_an_end(lab: Lab) -> None:
         monitor.check(lab.core.tables)
 
 
-def test_an_assignment_that_is_not_true_any_more_is_found(lab: Lab) -> None:
+def test_a_stale_assignment_is_found(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     sent = a.joined
     assert isinstance(sent, Joined)

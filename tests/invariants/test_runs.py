@@ -76,7 +76,7 @@ def test_s11_keys_of_a_generation_that_ended(lab: Lab) -> None:
     assert_breaks(lab, "S11: keys of a dead generation")
 
 
-def test_s5_an_attempt_that_falls(lab: Lab) -> None:
+def test_s5_an_attempt_number_that_decreases(lab: Lab) -> None:
     a = lab.node("a", rules=policy(2)).resume()
     monitor = Monitor()
     monitor.check(lab.core.tables)

@@ -38,7 +38,7 @@ def pause_after_an_unanswered_hello(patch: Patch) -> None:
 
 @mutant("S10", seed=10)
 def older_view_believed(patch: Patch) -> None:
-    """The view of a welcome is believed, however old it is."""
+    """The view in a welcome is accepted, however old it is."""
 
     def take(watch: ViewCache, view: View) -> bool:
         changed, watch.view = view != watch.view, view
@@ -50,7 +50,7 @@ def older_view_believed(patch: Patch) -> None:
 
 @mutant("S29", Mode.CRASHES, seed=1)
 def end_not_noticed(patch: Patch) -> None:
-    """A client whose session is gone believes in its generation."""
+    """A client that lost its session still considers its generation live."""
     patch(ViewCache, "end", lambda watch, kind, reason: False)
 
 
@@ -94,7 +94,7 @@ def nothing_sent_again(patch: Patch) -> None:
 
 @mutant("S31", Mode.CRASHES, seed=7)
 def epochs_are_compared(patch: Patch) -> None:
-    """A generation of a server whose clock is behind is taken for an old one."""
+    """A generation from a server whose clock is behind is mistaken for an old one."""
     patch(ViewCache, "_older", lambda watch, fence, mine: fence < mine)
 
 

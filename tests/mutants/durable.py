@@ -47,7 +47,7 @@ def keys_not_stored(patch: Patch) -> None:
 
 @mutant("S23", Mode.DURABLE, seed=0)
 def replies_not_stored(patch: Patch) -> None:
-    """Replies on record are not written."""
+    """Recorded replies are not written."""
     _never_saved(patch, "reply")
 
 
@@ -59,7 +59,7 @@ def fences_not_stored(patch: Patch) -> None:
 
 @mutant("S18", Mode.DURABLE, seed=1)
 def ids_seen_not_stored(patch: Patch) -> None:
-    """Ids that were taken are not written."""
+    """Used ids are not written."""
     _never_saved(patch, "seen")
 
 

@@ -47,7 +47,7 @@ def below_the_minimum(patch: Patch) -> None:
 
 @mutant("S2", Mode.CRASHES, seed=0)
 def epoch_not_raised(patch: Patch) -> None:
-    """A server without memory begins with the epoch of the one before."""
+    """A server that lost its state reuses the previous epoch."""
     patch(generations, "Fence", lambda epoch, generation: Fence(1, generation))
 
 
@@ -102,7 +102,7 @@ def survivors_are_not_told(patch: Patch) -> None:
 
 @mutant("S10", seed=5)
 def generation_not_fenced(patch: Patch) -> None:
-    """A request of an old generation is done in the present one."""
+    """A request for an old generation is executed in the current one."""
 
     def of(tables: Tables, session: Any, fence: Fence) -> tuple[Run, Generation]:
         run = tables.runs[session.run_id]
@@ -223,7 +223,7 @@ def survivors_move(patch: Patch) -> None:
 
 @mutant("S11", seed=0)
 def store_outlives_its_generation(patch: Patch) -> None:
-    """The workers' store of a generation that ended takes clients."""
+    """The workers' store of an ended generation still accepts clients."""
     patch(tcpstore, "retire", lambda tables, generation: None)
 
 

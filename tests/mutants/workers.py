@@ -16,7 +16,7 @@ from tests.sim.world import Mode
 
 @mutant("S9", seed=177)
 def session_ends_generation(patch: Patch) -> None:
-    """A worker whose session was lost takes its generation for dead."""
+    """A worker that lost its session assumes that its generation has ended."""
     gone = ClientSession._session_gone
 
     def ended(session: ClientSession, why: Error) -> None:

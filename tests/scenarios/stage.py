@@ -51,7 +51,7 @@ class Stage(Lab):
         self.next_beat = BEGIN_S
         super().__init__(settings, epoch=1)
 
-    # Hearing
+    # Messages from the server
 
     def apply(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -90,7 +90,7 @@ class Stage(Lab):
             (self.now - BEGIN_S, "(log)", f"{what}{node}" + (f": {more}" if more else ""))
         )
 
-    # Acting
+    # Actions
 
     def process(self, name: str) -> Actor:
         """Start a new process for the node. Its name refers to this process from now on."""

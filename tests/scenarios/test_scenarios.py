@@ -12,7 +12,7 @@ from tests.scenarios.script import Block, files, parse
 @pytest.mark.parametrize("path", files(), ids=lambda path: path.stem)
 def test_a_scenario_has_the_expected_output(path: Path) -> None:
     text = path.read_text()
-    assert played(text) == text, "if this is right now: python -m tests.scenarios --rewrite"
+    assert played(text) == text, "to accept the new output: python -m tests.scenarios --rewrite"
 
 
 @pytest.mark.parametrize("path", files(), ids=lambda path: path.stem)

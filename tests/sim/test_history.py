@@ -93,7 +93,7 @@ def test_an_answer_ends_an_operation() -> None:
     ],
     ids=lambda value: value.op if hasattr(value, "op") else "",
 )
-def test_an_operation_has_what_the_checkers_look_at(
+def test_an_operation_has_the_fields_that_the_checkers_need(
     asked: msg.AnyRequest, reply: msg.AnyReply, args: dict[str, object], result: dict[str, object]
 ) -> None:
     history = recorder()
@@ -167,7 +167,7 @@ def test_the_failure_of_a_round_has_its_number() -> None:
     assert (meets[0].round, meets[0].result) == (12, {"error": "BARRIER_TIMEOUT"})
 
 
-def test_a_key_that_is_not_there_is_read_as_nothing() -> None:
+def test_a_missing_key_is_read_as_none() -> None:
     history = recorder()
     gets = begun(history, msg.KvGet(fence=FENCE, key="k"))
     history.answered(gets, msg.Error(code=ErrorCode.WAIT_TIMEOUT, message=""), 1.1)

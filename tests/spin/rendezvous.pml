@@ -118,10 +118,10 @@ bool my_join[N];        /* id of its last join; one bit tells a new call from a 
 byte epoch = 1;
 byte generation;
 bool live;
-byte members;           /* of the generation; a set, as all below */
+byte members;           /* of the generation; a bit set, like the sets below */
 byte member_session[N];
 byte arrived;           /* in the open round */
-byte rounds;            /* that were released */
+byte rounds;            /* released rounds */
 byte session[N];        /* of the node, 0 for none */
 byte session_by[N];     /* incarnation */
 byte session_on[N] = NOWHERE;
@@ -145,7 +145,7 @@ byte newest;            /* fence */
 byte formed;            /* generations, of all epochs */
 byte member_by[N];      /* incarnations in the table of the generation; 0: not in it */
 byte asked[N];          /* incarnations that called join */
-byte called[N];         /* the last round that its process called in this very generation */
+byte called[N];         /* the last round that its process called in this generation */
 byte fenced[N];         /* incarnations that were fenced since the server's state was created */
 byte passed_fence[N];   /* the last round that was released for the node */
 byte passed_round[N];
@@ -211,7 +211,7 @@ inline tell(i, reply, fact, number_) {
 }
 
 inline tell_joined(i, fence, number_) {
-    /* S4, S8: an assignment is true in the step that sends it */
+    /* S4, S8: an assignment is current in the step that sends it */
     assert(live && fence == NOW && IN_WORLD(i) && member_by[i] == session_by[i]);
     tell(i, JOINED, fence, number_)
 }
@@ -327,7 +327,7 @@ inline hear_hello(x, i) {
 inline park_join(x, i) {
     /* rules/membership: a join */
     if
-    :: live && IN_WORLD(i) && arg < NOW ->         /* it is in, and does not know it yet */
+    :: live && IN_WORLD(i) && arg < NOW ->         /* it has missed its assignment */
         joined_fence[i] = NOW; joined_id[i] = id;
         tell_joined(i, NOW, id)
     :: else ->
@@ -341,7 +341,7 @@ inline park_join(x, i) {
 }
 
 inline hear_join(x, i) {
-    /* rules/replies: a recorded assignment is repeated while it is true (S8) */
+    /* rules/replies: a recorded assignment is repeated while it is current (S8) */
     if
     :: joined_fence[i] && joined_id[i] == id &&
             ((live && joined_fence[i] == NOW) || MUTANT == NO_RECHECK) ->

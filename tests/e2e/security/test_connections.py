@@ -75,7 +75,7 @@ def test_b24c_a_full_server_keeps_members_and_explains_refusals(cluster: Cluster
             assert welcome >= 256 - RESERVE - 100 - 4, "it uses all the room that it has"
             assert len(goodbyes) == 400 - welcome, "every refused client gets a goodbye"
             assert {g.code for g in goodbyes} == {ErrorCode.SERVER_BUSY}
-            assert all(g.retry_after_ms for g in goodbyes), "each says when to retry"
+            assert all(g.retry_after_ms for g in goodbyes), "each goodbye has a retry delay"
             assert descriptors(server) <= 256 - RESERVE + 32
             share = CpuShare(server)
             stays(lambda: share.elapsed_s < 1 or share.of_a_core < 0.5, 2, "it does not spin")

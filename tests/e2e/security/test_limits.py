@@ -31,7 +31,9 @@ def test_t15_an_invalid_name_opens_no_session(cluster: Cluster, field: str) -> N
     assert not server.runs()
     assert not server.log_lines("run_opened")
     with Peer(server) as peer:
-        assert isinstance(peer.hello("r", "n", **{field: LONG[1:]}), msg.Welcome), "128 are fine"
+        assert isinstance(peer.hello("r", "n", **{field: LONG[1:]}), msg.Welcome), (
+            "a name at the limit is accepted"
+        )
 
 
 def test_names_inside_a_run_are_validated_too(cluster: Cluster) -> None:

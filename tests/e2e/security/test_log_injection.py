@@ -230,4 +230,6 @@ def test_status_prints_no_character_that_a_terminal_would_act_upon(cluster: Clus
         for line in rdzv(server, "status", passing):
             assert not UNSEEN.search(line), line
         document = json.loads("\n".join(rdzv(server, "status", "-o", "json")))
-        assert [run["run"] for run in document["runs"]] == [passing], "programs get it as it is"
+        assert [run["run"] for run in document["runs"]] == [passing], (
+            "the JSON output has the original text"
+        )

@@ -41,7 +41,7 @@ def test_a_node_of_one_run_cannot_touch_another_run(cluster: Cluster) -> None:
                 evil.refused(make(run=run)).message.replace(run, "R")
                 for run in (RUN, "no such run")
             }
-            assert len(texts) == 1, "it cannot tell which runs there are"
+            assert len(texts) == 1, "the error does not reveal which runs exist"
         for tool in (
             msg.Status(),
             msg.ListRuns(),

@@ -182,7 +182,9 @@ def test_a_slow_hello_or_frame_times_out(cluster: Cluster) -> None:
 
         state = lambda: f"closed: {ends.took}; open: {list(ends.open)}"
         until(lambda: look() or set(EARLY) <= ends.took.keys(), HELLO_S + SLACK_S, state)
-        assert min(ends.took.values()) > HELLO_S - 1, f"not before their time either: {ends.took}"
+        assert min(ends.took.values()) > HELLO_S - 1, (
+            f"a connection was closed too early: {ends.took}"
+        )
         if cluster.full:
             until(look, FRAME_S - HELLO_S + SLACK_S, state)
             assert min(ends.took[name] for name in LATE) > FRAME_S - 2, ends.took

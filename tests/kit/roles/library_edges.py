@@ -72,7 +72,7 @@ def handler_raises(server: str) -> None:
         add = partial(client.kv.add, str(line))
         more = signal_at(line, add)
         assert add(0) in (0, 1)
-        assert client._engine.session._attempts == 1, "it did not cost the connection"
+        assert client._engine.session._attempts == 1, "the connection survived"
         signal_at(line, client.close)
         client.close()
         if not more:

@@ -289,7 +289,7 @@ def test_bare_values_are_understood() -> None:
     assert made.result == {"value": 5}
 
 
-def test_the_command_says_what_is_wrong_and_where(
+def test_the_command_reports_a_violation_and_its_location(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     good, bad = str(tmp_path / "good.jsonl"), str(tmp_path / "bad.jsonl")
