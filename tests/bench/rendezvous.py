@@ -24,6 +24,7 @@ PROCESSES = 8
 
 
 def main(arguments: list[str]) -> int:
+    os.environ.setdefault("RDZV_LOG_LEVEL", "warning")  # The agents would bury the table.
     parser = argparse.ArgumentParser(prog="python -m tests.bench rendezvous", description=__doc__)
     parser.add_argument("--nodes", default="2,8,32,64,128,256,512")
     parser.add_argument("--repeat", type=int, default=3)
