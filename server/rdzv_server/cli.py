@@ -19,6 +19,8 @@ from rdzv_server.config import OFF, Config
 
 EXIT_USAGE = 2
 
+_INSTALL = f'make wheel && pip install "dist/rdzv-{__version__}-py3-none-any.whl[server]"'
+
 _DURATION = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(ms|s|m|h|)\s*")
 _UNITS = {"ms": 0.001, "s": 1.0, "": 1.0, "m": 60.0, "h": 3600.0}
 
@@ -91,10 +93,10 @@ def command(**options: Any) -> None:
         _fail(str(error))
     needs_http = config.http_port != OFF or config.etcd_place() is not None
     if needs_http and not (find_spec("aiohttp") and find_spec("prometheus_client")):
-        _fail('needs the server extra: pip install "rdzv[server]"', sep=" ")
+        _fail(f"needs the server extra: {_INSTALL}", sep=" ")
     # These take a while to load, so they wait until SIGHUP is ignored and the flags are checked.
     from rdzv_server.net.listen import ListenError, is_loopback
-    from rdzv_server.process import serve
+    from rdzv_server.process import LoopError, serve
     from rdzv_server.reload import LevelError
     from rdzv_server.startup import AccessError, repair_state
     from rdzv_server.storage.base import StorageError
@@ -113,8 +115,8 @@ def command(**options: Any) -> None:
         sys.exit(serve(config))
     except (ListenError, AccessError, LevelError, StorageError) as error:
         _fail(str(error))
-    except ImportError:
-        _fail('--loop uvloop: uvloop is not installed: pip install "rdzv[server]"')
+    except LoopError as error:
+        _fail(f"{error}: {_INSTALL}")
 
 
 def main() -> None:

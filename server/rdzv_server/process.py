@@ -27,8 +27,9 @@ from rdzv_server.net.server import Server
 from rdzv_server.net.standby import Standby
 from rdzv_server.net.tcpstore import StorePorts
 from rdzv_server.reload import LogLevel, Reloadable
-from rdzv_server.startup import Resources, join_cluster, new_identity, salvage
+from rdzv_server.startup import Resources, ServerAccess, join_cluster, new_identity, salvage
 from rdzv_server.storage.base import Lead, Stored
+from rdzv_server.storage.sqlite.store import SqliteStore
 from rdzv_server.systemd import Notifier
 
 if TYPE_CHECKING:
@@ -54,6 +55,10 @@ ms instead of 120 ms for 9,000 nodes).
 """
 
 
+class LoopError(Exception):
+    """The requested event loop is not available."""
+
+
 def serve(config: Config) -> int:
     """Run the server until a signal stops it, and return the exit code.
 
@@ -61,9 +66,10 @@ def serve(config: Config) -> int:
 
     Raises:
         ListenError, AccessError, StorageError, LevelError: the server cannot start.
-        ImportError: `--loop uvloop` was given, and uvloop is missing.
+        LoopError: `--loop uvloop` was given, and uvloop is missing.
     """
-    process = Process(config, LogLevel(config))
+    levels, access = LogLevel(config), ServerAccess(config)
+    process = Process(config, access, levels.reloadable())
     run = _loop_runner(config.loop)
 
     async def run_term(resources: Resources) -> bool:
@@ -81,7 +87,7 @@ def _loop_runner(name: str) -> Callable[[Coroutine[Any, Any, bool]], bool]:
             import uvloop
         except ImportError:
             if name == "uvloop":
-                raise
+                raise LoopError("--loop uvloop: uvloop is not installed") from None
             log.event("uvloop_missing", text="running on asyncio's own loop")
         else:
             return lambda main: uvloop.run(main)
@@ -93,7 +99,8 @@ class Process:
     """The state that outlives a term."""
 
     config: Config
-    levels: LogLevel
+    access: ServerAccess
+    level_files: list[Reloadable]
     announced: bool = False
     owed_leases: set[str] = field(default_factory=set)
 
@@ -109,11 +116,8 @@ class Term:
         self._signals: list[signal.Signals] = []
         self._status = self._serving = f"serving on {self._config.host}:{resources.port}"
         self._metrics: Metrics | None = None
-        cluster = self._cluster = join_cluster(self._config, process.owed_leases)
-        files = process.levels.reloadable()
-        if cluster is not None and cluster.tls_files:
-            files.append(Reloadable("certificate for etcd", cluster.tls_files, cluster.reload))
-        self._reloader = resources.access.reloader(*files)
+        self._cluster = join_cluster(self._config, process.access.etcd, process.owed_leases)
+        self._reloader = process.access.reloader(*process.level_files)
 
     @property
     def stopped(self) -> bool:
@@ -151,8 +155,8 @@ class Term:
             self._health,
             self._throttle.report,
             self._set_status,
-            tokens=resources.access.tokens,
-            certificate=resources.access.tls,
+            tokens=self._process.access.tokens,
+            certificate=self._process.access.tls,
         )
         election = asyncio.create_task(standby.wait_to_lead(lambda: self._announce(0)))
         await first_of(election, self._stop.wait())
@@ -177,7 +181,9 @@ class Term:
             self._metrics.tables = server.tables
             self._metrics.requests = lambda: server.requests
             self._metrics.commits = None if stored is None else server.commits
-        tls = resources.access.tls
+            if stored is not None and isinstance(stored.store, SqliteStore):
+                self._metrics.damaged = stored.store.damaged.is_set
+        tls = self._process.access.tls
         acceptor = Acceptor(
             resources.sockets, server.protocol, resources.admission, self._throttle.report,
             tls=None if tls is None else lambda: tls.context, behind=server.behind, busy=_BUSY,
@@ -243,7 +249,7 @@ class Term:
 
     def _make_server(self, stored: Stored | None, lead: Lead) -> Server:
         config, resources = self._config, self._resources
-        tokens = resources.access.tokens
+        tokens = self._process.access.tokens
         return Server(
             config.settings(resources.state),
             new_identity(self._instance, stored),

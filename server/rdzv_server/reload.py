@@ -54,7 +54,8 @@ class Reloader:
         self._reading = self._stopped = False
         self._requested: Callable[[], None] | None = None
         for item in self._items:
-            item.stamps = _stamps(item.paths)
+            # An item from an earlier term keeps its stamps, or a recent change would be missed.
+            item.stamps = item.stamps or _stamps(item.paths)
 
     def start(self) -> None:
         if self._items:

@@ -15,12 +15,14 @@ from rdzv_server import log
 from rdzv_server.config import OFF, Config
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.settings import Identity
+from rdzv_server.core.state.records import key_of
 from rdzv_server.log import log_migration
 from rdzv_server.net.admission import Admission, capacity
 from rdzv_server.net.auth import TokenBook
 from rdzv_server.net.listen import ListenError, bind, listeners
 from rdzv_server.reload import Reloadable, Reloader
 from rdzv_server.storage.base import StorageError, Stored
+from rdzv_server.storage.etcd.place import EtcdCredentials
 from rdzv_server.storage.sqlite.files import refuse_network
 from rdzv_server.storage.sqlite.repair import repair
 from rdzv_server.storage.sqlite.store import SqliteStore
@@ -41,28 +43,34 @@ class AccessError(Exception):
 
 
 class ServerAccess:
-    """The tokens and the certificate that the configuration names."""
+    """The credentials that the configuration names.
+
+    They outlive a term, so a file that has gone bad cannot stop a deposed leader.
+    """
 
     def __init__(self, config: Config) -> None:
         self.tokens: TokenBook | None = None
         self.tls: ServerTls | None = None
+        self.etcd = config.etcd_credentials()
+        self._files: list[Reloadable] = []
         try:
+            if config.etcd_place() and self.etcd.tls:
+                self.etcd.reload()
+                what = "certificate for etcd"
+                self._files.append(Reloadable(what, self.etcd.tls_files, self.etcd.reload))
             if config.token_file:
                 self.tokens = TokenBook(Path(config.token_file))
+                self._files.append(Reloadable("tokens", [self.tokens.path], self.tokens.reload))
             if config.tls_cert:
                 key, ca = (Path(p) if p else None for p in (config.tls_key, config.tls_client_ca))
                 self.tls = ServerTls(Path(config.tls_cert), key, ca)
+                self._files.append(Reloadable("certificate", self.tls.paths, self.tls.reload))
         except ValueError as error:
             raise AccessError(str(error)) from None
 
     def reloader(self, *more: Reloadable) -> Reloader:
         """Return a reloader for the credentials and the given settings."""
-        items = list(more)
-        if self.tokens is not None:
-            items.append(Reloadable("tokens", [self.tokens.path], self.tokens.reload))
-        if self.tls is not None:
-            items.append(Reloadable("certificate", self.tls.paths, self.tls.reload))
-        return Reloader(items)
+        return Reloader([*more, *self._files])
 
 
 def open_stored(config: Config) -> Stored | None:
@@ -76,6 +84,9 @@ def open_stored(config: Config) -> Stored | None:
             log.event(
                 "state_in_memory", "warning", text="with --port 0, state is not kept by default"
             )
+        elif config.data_dir:  # not an error, because a container may preset RDZV_DATA_DIR
+            text = f"--state memory overrides --data-dir, so nothing is kept in {config.data_dir}"
+            log.event("state_in_memory", "warning", text=text)
         return None
     try:
         return _open(path, config)
@@ -100,16 +111,22 @@ def repair_state(config: Config) -> str:
         raise StorageError("--repair needs --data-dir or --state sqlite:PATH", "access")
     if not config.force_network_fs:
         refuse_network(path.parent)
-    reasons: list[str] = []
+    notes: list[str] = []
 
     def in_new_epoch(records: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        changes, reasons[:] = _set_aside(records, str(path))
+        changes, reasons = _set_aside(records, str(path))
+        notes.extend(f"set aside: {visible(reason)}" for reason in reasons)
+        added = map(key_of, sorted(changes.keys() - records.keys()))
+        notes.extend(
+            f"run {key[1]!r} lost its own record: its keys can be read until a client joins it or "
+            "writes to it"
+            for key in added
+            if key[0] == "run"
+        )
         return restoring.changed(records, changes)
 
-    lines = [str(repair(path, in_new_epoch))]
-    lines += [f"set aside: {visible(reason)}" for reason in reasons]
-    lines.append("a new epoch begins: runs and their keys are kept, and all jobs form again")
-    return "\n".join(lines)
+    report = repair(path, in_new_epoch)
+    return "\n".join([str(report), *notes, "a new epoch begins, and all jobs form again"])
 
 
 def salvage(stored: Stored, why: restoring.UnreadableError) -> Stored:
@@ -184,10 +201,9 @@ def http_sockets(config: Config) -> list[socket.socket]:
 
 
 class Resources:
-    """The files and sockets of one term. Raises `AccessError`, `StorageError` or `ListenError`."""
+    """The files and sockets of one term. Raises `StorageError` or `ListenError`."""
 
     def __init__(self, config: Config) -> None:
-        self.access = ServerAccess(config)
         self.stored = open_stored(config)
         named = config.etcd_place()
         self.state = (
@@ -217,7 +233,7 @@ def _raise_nofile() -> int:
     return hard
 
 
-def join_cluster(config: Config, owed: set[str]) -> "Cluster | None":
+def join_cluster(config: Config, credentials: EtcdCredentials, owed: set[str]) -> "Cluster | None":
     """Connect to the cluster, if one is configured. See `Election` for `owed`."""
     found = config.etcd_place()
     if found is None:
@@ -225,7 +241,7 @@ def join_cluster(config: Config, owed: set[str]) -> "Cluster | None":
     from rdzv_server.storage.etcd.cluster import Cluster  # aiohttp is slow to load
 
     return Cluster(
-        found, config.etcd_credentials(),
+        found, credentials,
         address=config.address(), lease_s=config.leader_lease_s, name=config.cluster_id,
         owed=owed,
     )  # fmt: skip

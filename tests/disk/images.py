@@ -204,9 +204,13 @@ def repaired(
                 with contextlib.closing(SqliteStore(directory / NAME)) as store:
                     records = store.load()
             except StorageError as error:
-                tally.fail(what, f"refused: {error}")
+                if "no record can be" in str(error) and copy(directory) == change(image, point):
+                    tally.refused += 1
+                else:
+                    tally.fail(what, f"refused: {error}")
                 continue
             good = records.items() <= written and len(records) == sum(report.kept.values())
+            good &= not report.lossless or records == script.state(LAST)
             tally.whole += good
             tally.wrong += not good
             if not good:

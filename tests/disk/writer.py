@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from rdzv_server.storage.base import StorageError
+from rdzv_server.storage.sqlite import snapshot
 from rdzv_server.storage.sqlite import store as sqlite
 from rdzv_server.storage.sqlite.repair import repair
 from rdzv_server.storage.sqlite.store import SqliteStore
@@ -120,6 +121,7 @@ def migrate(directory: Path) -> int:
 
 
 def main() -> int:
+    snapshot.FIRST_S = 3600  # the system calls must be the same in every run
     what, directory = sys.argv[1], Path(sys.argv[2])
     try:
         if what == "write":

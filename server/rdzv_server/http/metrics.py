@@ -67,6 +67,7 @@ class Metrics:
     event_counts: Mapping[str, int]
     requests: Callable[[], int] = lambda: 0
     commits: CommitStats | None = None
+    damaged: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
         self.lag = Histogram(LAG_S)
@@ -177,6 +178,9 @@ class Metrics:
             yield _histogram("rdzv_commit_seconds", "Time to store a commit.", commits.latency)
             text = "Times that commits began to fail or hang."
             yield _counter("rdzv_commit_failures_total", text, commits.failures)
+            yield _gauge(
+                "rdzv_storage_damaged", "1 if the database needs a repair.", self.damaged()
+            )
 
 
 @dataclass(eq=False)

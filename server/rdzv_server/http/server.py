@@ -146,6 +146,7 @@ class _QuietHandler(web.RequestHandler):
             fields = {
                 "peer": str(request.remote),
                 "reason": "the request is malformed or too large",
+                "text": "this is the HTTP port; an rdzv client may be using the wrong port",
             }
             self._report("http_refused", "warning", fields)
             return _response(400, "bad request")

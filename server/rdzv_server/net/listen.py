@@ -36,7 +36,6 @@ def listeners(host: str, port: int) -> list[socket.socket]:
 
     `::` includes IPv4. Port 0 picks one free port for all addresses.
     """
-    _resolve.cache_clear()
     try:
         return bind(host, port)
     except OSError as error:
@@ -47,7 +46,7 @@ def listeners(host: str, port: int) -> list[socket.socket]:
 
 
 def bind(host: str, port: int) -> list[socket.socket]:
-    """Like `listeners`, but reuse the last name lookup and raise OSError."""
+    """Like `listeners`, but raise OSError."""
     sockets: list[socket.socket] = []
     absent: list[OSError] = []
     try:
@@ -85,8 +84,17 @@ _Address = tuple[str, int] | tuple[str, int, int, int] | tuple[int, bytes]
 
 @functools.cache
 def _resolve(host: str) -> list[tuple[socket.AddressFamily, _Address]]:
-    """The result is cached, because the event loop opens store ports and must not wait for DNS."""
-    found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    """Look a name up once per process.
+
+    The event loop opens store ports and must not wait for DNS. A deposed leader listens again,
+    possibly during an outage that includes DNS.
+    """
+    try:
+        found = socket.getaddrinfo(
+            host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+    except UnicodeError:
+        raise socket.gaierror(socket.EAI_NONAME, "that is not a valid host name") from None
     unique = {(family, address): None for family, _, _, _, address in found}
     return list(unique)
 

@@ -93,7 +93,16 @@ def test_a_missing_extra_is_one_line(monkeypatch: pytest.MonkeyPatch, flags: lis
     monkeypatch.delattr("rdzv_server.process.serve")
     result = CliRunner().invoke(command, flags)
     assert result.exit_code == 2
-    assert result.output == 'rdzv-server needs the server extra: pip install "rdzv[server]"\n'
+    (line,) = result.output.splitlines()
+    assert line.startswith("rdzv-server needs the server extra: make wheel")
+    assert line.endswith('.whl[server]"')
+
+
+@pytest.mark.parametrize("flag", ["--host=a..b", "--state=etcd://a..b/rdzv"])
+def test_an_invalid_host_name_is_one_line(flag: str) -> None:
+    result = CliRunner().invoke(command, [flag])
+    assert result.exit_code == 2
+    assert "not a valid host name" in result.output
 
 
 def test_without_uvloop_it_runs_on_asyncio_and_logs_that(tmp_path: Path) -> None:

@@ -75,6 +75,17 @@ def test_memory_opens_nothing_and_logs_nothing(lines: Logged) -> None:
     assert lines == []
 
 
+def test_memory_warns_that_it_ignores_a_data_directory(lines: Logged) -> None:
+    assert open_stored(Config(state="memory", data_dir="unused")) is None
+    assert "overrides --data-dir" in str(lines)
+
+
+def test_a_directory_as_the_database_points_to_the_right_flag(tmp_path: Path) -> None:
+    with pytest.raises(StorageError, match="--data-dir"):
+        open_stored(Config(state=f"sqlite:{tmp_path}"))
+    assert not Path(f"{tmp_path}-lock").exists()
+
+
 def test_port_0_keeps_state_in_memory_with_a_warning(lines: Logged) -> None:
     assert open_stored(Config(port=0)) is None
     assert [(event, level) for event, level, _ in lines] == [("state_in_memory", "warning")]
@@ -260,6 +271,17 @@ def test_a_repair_begins_a_new_epoch_and_keeps_keys_of_runs(
     assert b"session" not in kinds
     assert b"generation" not in kinds
     assert key_bytes(("key", RUN, 0, "k")) in found.records
+
+
+def test_a_repair_keeps_and_names_a_run_of_which_only_keys_are_left(tmp_path: Path) -> None:
+    lab, key = Lab(), key_bytes(("key", RUN, 0, "k"))
+    lab.world("a", rules=policy(1))[0].ask(msg.KvSet(key="k", value=b"v"))
+    fill(tmp_path / DATABASE, {key: lab.stored[key]})
+    config = Config(data_dir=str(tmp_path))
+    text = repair_state(config)
+    assert "kept 4 records (key 1, meta 1, revision 1, run 1)" in text
+    assert f"run {RUN!r} lost its own record" in text
+    assert key in loaded(config).records
 
 
 def test_an_epoch_of_a_start_without_state_is_above_every_earlier_one() -> None:

@@ -2,12 +2,13 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trustme
 
 from rdzv_proto.auth import EVERYTHING, Token
-from rdzv_server import log
+from rdzv_server import log, process
 from rdzv_server.config import Config
 from rdzv_server.startup import AccessError, ServerAccess
 
@@ -152,3 +153,36 @@ def test_there_is_nothing_to_reload_by_default(lines: Lines) -> None:
     reloader.reload_all()
     reloader.stop()
     assert lines == []
+
+
+def test_a_later_term_keeps_credentials_whose_files_have_gone_bad(
+    token: Path, cert: Path, lines: Lines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    terms: list[process.Term] = []
+
+    async def run(term: process.Term) -> bool:
+        terms.append(term)
+        assert term._cluster is not None
+        await term._cluster.close()
+        credentials = term._cluster._gateway._credentials
+        assert credentials.password() == TOKEN.text()
+        assert credentials.context() is not None
+        term._reloader.reload_changed()
+        token.unlink(missing_ok=True)
+        cert.unlink(missing_ok=True)
+        return len(terms) == 3
+
+    monkeypatch.setattr(process.Term, "run", run)
+    monkeypatch.setattr(process, "Resources", Mock())
+    monkeypatch.setattr(log, "set_up", Mock())
+    config = Config(
+        state="etcd://localhost/rdzv",
+        token_file=str(token),
+        tls_cert=str(cert),
+        etcd_cert=str(cert),
+        etcd_user="me",
+        etcd_password_file=str(token),
+    )
+    assert process.serve(config) == 0
+    failed = sorted(str(more["what"]) for event, more in lines if event == "reload_failed")
+    assert failed == ["certificate", "certificate for etcd", "password for etcd", "tokens"]

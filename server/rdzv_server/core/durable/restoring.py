@@ -14,7 +14,7 @@ from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, Released
 from rdzv_server.core.durable import contents
-from rdzv_server.core.durable.saving import Saves
+from rdzv_server.core.durable.saving import Saves, run_record
 from rdzv_server.core.rules import roster
 from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
 from rdzv_server.core.settings import Identity, Settings
@@ -300,7 +300,8 @@ def in_new_epoch(stored: Mapping[bytes, bytes], epoch: int) -> Changes:
 
     Closed runs stay closed, runs keep their own keys, and no generation number is used twice.
     """
-    changes: Changes = {}
+    changes = _owners_of_keys(stored)
+    stored = changed(stored, changes)
     keys = {raw: _known_key(raw) for raw in stored}
     runs = {key[1] for key in keys.values() if key[0] == "run"}
     for raw, data in stored.items():
@@ -323,6 +324,29 @@ def in_new_epoch(stored: Mapping[bytes, bytes], epoch: int) -> Changes:
         epoch, reserved = max(epoch, meta.epoch + 1, meta.later_epoch + 1), meta.sessions_reserved
         floor = meta.generation_floor
     changes[meta_key] = records.pack(records.StoredMeta(epoch, reserved, floor))
+    return changes
+
+
+def _owners_of_keys(stored: Mapping[bytes, bytes]) -> Changes:
+    """Give the keys of each run a run record and a revision counter that is not behind them."""
+    revisions: dict[str, int] = {}
+    for raw, data in stored.items():
+        match key := _known_key(raw):
+            case ("key", str(run_id), 0, _):
+                revision = _unpack(key, data, records.StoredEntry).revision
+                revisions[run_id] = max(revision, revisions.get(run_id, 0))
+            case _:
+                pass
+    changes: Changes = {}
+    for run_id, revision in revisions.items():
+        if (raw := records.key_bytes(("run", run_id))) not in stored:
+            # The job may have finished, so the next one with this id must not inherit its keys.
+            run = Run(run_id, 0, phase=Phase.ENDED, kv_abandoned=True)
+            changes[raw] = records.pack(run_record(run))
+        key = ("revision", run_id, OF_RUN)
+        raw = records.key_bytes(key)
+        if raw not in stored or _unpack(key, stored[raw], int) < revision:
+            changes[raw] = records.pack(revision)
     return changes
 
 

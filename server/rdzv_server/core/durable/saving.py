@@ -137,7 +137,7 @@ def _keys(tables: Tables) -> Iterator[Key]:
 def _of_run(run: Run, kind: str, rest: list[str | int]) -> bytes | None:
     generation = run.generation
     if kind == "run":
-        return pack(_run(run))
+        return pack(run_record(run))
     if kind in ("generation", "end"):
         if generation is None:
             return None
@@ -210,7 +210,7 @@ def _session(session: Session) -> records.StoredSession:
     )
 
 
-def _run(run: Run) -> records.StoredRun:
+def run_record(run: Run) -> records.StoredRun:
     over = run.phase in (Phase.ENDED, Phase.CLOSED)
     return records.StoredRun(
         number=run.number,

@@ -26,7 +26,6 @@ class Cluster:
         owed: set[str],
     ) -> None:
         self.address, self._place, self._name = address, place, name
-        self.tls_files = credentials.tls_files
         self._gateway = Gateway(place, credentials, lease_s)
         self._election = Election(self._gateway, place, address, math.ceil(lease_s), owed)
         self._claim: Claim | None = None
@@ -39,9 +38,6 @@ class Cluster:
     @property
     def leaderless(self) -> bool:
         return self._election.leaderless
-
-    def reload(self) -> None:
-        self._gateway.reload()
 
     async def check(self) -> str:
         """Raise `StorageError` unless etcd answers and the prefix is ours. Return the leader."""

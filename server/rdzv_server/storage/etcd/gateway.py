@@ -82,15 +82,7 @@ class Gateway:
         self.elected = asyncio.Event()
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
-        self._tls = credentials.context()
         self._session = aiohttp.ClientSession(trust_env=False)
-
-    def reload(self) -> None:
-        """Reload the TLS files from any thread. On failure, keep the old ones and raise."""
-        try:
-            self._tls = self._credentials.context()
-        except StorageError as error:
-            raise ValueError(str(error)) from None
 
     async def close(self) -> None:
         await self._session.close()
@@ -147,8 +139,9 @@ class Gateway:
         sent = json.dumps(body).encode()
         data = io.BytesIO(sent) if len(sent) > AT_ONCE_BYTES_MAX else sent
         timeout = aiohttp.ClientTimeout(total=timeout_s)
+        tls = self._credentials.context() or False
         async with self._session.post(
-            f"{url}/v3/{path}", data=data, headers=headers, timeout=timeout, ssl=self._tls or False
+            f"{url}/v3/{path}", data=data, headers=headers, timeout=timeout, ssl=tls
         ) as response:
             raw = await response.read()
             answer: Any = None

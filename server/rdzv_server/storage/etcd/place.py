@@ -1,11 +1,12 @@
 """The etcd URL and the credentials of a cluster."""
 
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from rdzv_proto import files
 from rdzv_proto.auth import check_private
+from rdzv_server import log
 from rdzv_server.storage.base import StorageError
 from rdzv_server.tls import load_chain
 
@@ -52,15 +53,22 @@ def _endpoint(host: str, text: str, form: str) -> str:
     name, colon, port = host.rpartition(":")
     if not colon or host.endswith("]"):
         name, port = host, str(PORT_DEFAULT)
+    try:
+        name.encode("idna")
+    except UnicodeError:
+        raise ValueError(f"--state {text}: {name!r} is not a valid host name") from None
     bare = ":" in name and not (name.startswith("[") and name.endswith("]"))
     if not name or bare or not (port.isascii() and port.isdigit() and 0 < int(port) <= 65535):
         raise ValueError(f"--state {text}: {host!r} is not an address; {form}")
     return f"{name}:{port}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class EtcdCredentials:
-    """The credentials for etcd. Files are read on demand, and bad ones raise `StorageError`."""
+    """The credentials for etcd.
+
+    A file that is bad on first use raises `StorageError`. Later, its last good value applies.
+    """
 
     ca: Path | None = None
     """The default is the system's authorities."""
@@ -69,6 +77,9 @@ class EtcdCredentials:
     """By default the key is in the certificate's file."""
     user: str = ""
     password_file: Path | None = None
+    _context: ssl.SSLContext | None = field(default=None, init=False, repr=False)
+    _password: str = field(default="", init=False, repr=False)
+    _password_error: str = field(default="", init=False, repr=False)
 
     @property
     def tls(self) -> bool:
@@ -79,8 +90,31 @@ class EtcdCredentials:
         return [path for path in (self.ca, self.cert, self.key) if path]
 
     def context(self) -> ssl.SSLContext | None:
-        if not self.tls:
-            return None
+        if self.tls and self._context is None:
+            self._context = self._read_context()
+        return self._context
+
+    def reload(self) -> None:
+        """Reload the TLS files from any thread, or keep the old ones and raise `ValueError`."""
+        try:
+            self._context = self._read_context()
+        except StorageError as error:
+            raise ValueError(str(error)) from None
+
+    def password(self) -> str:
+        """Read the file on each call, because etcd refuses the old password once it is changed."""
+        try:
+            self._password, self._password_error = self._read_password(), ""
+        except StorageError as error:
+            if not self._password:
+                raise
+            if str(error) != self._password_error:
+                self._password_error = str(error)
+                what, text = "password for etcd", "the previous value stays in force"
+                log.event("reload_failed", "error", what=what, reason=str(error), text=text)
+        return self._password
+
+    def _read_context(self) -> ssl.SSLContext:
         try:
             context = ssl.create_default_context(cafile=None if self.ca is None else str(self.ca))
             if self.cert is not None:
@@ -91,7 +125,7 @@ class EtcdCredentials:
             raise StorageError(f"{names}: cannot set up TLS for etcd: {why}", "access") from None
         return context
 
-    def password(self) -> str:
+    def _read_password(self) -> str:
         path = self.password_file
         assert path is not None, "an etcd user without a password file"
         try:

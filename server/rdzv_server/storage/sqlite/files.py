@@ -202,6 +202,8 @@ class Lock:
 
     def __init__(self, files: Files) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+        if os.path.isdir(files.database):
+            check(files.database)  # refuse it before a lock file appears next to it
         try:
             self._fd = os.open(files.lock, flags, FILE_MODE)
         except OSError as error:
@@ -364,6 +366,9 @@ def temporary(path: str) -> str:
 
 def _own(fd: int, path: str) -> None:
     status = os.fstat(fd)
+    if stat.S_ISDIR(status.st_mode):
+        text = "is a directory, not a regular file: name a directory with `--data-dir`"
+        raise StorageError(f"{path} {text}", "access")
     if not stat.S_ISREG(status.st_mode):
         raise StorageError(f"{path} is not a regular file: remove it", "access")
     if status.st_uid != os.geteuid():

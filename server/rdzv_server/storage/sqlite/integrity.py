@@ -22,7 +22,7 @@ from rdzv_server.storage.sqlite import files
 SUM_BYTES = 16
 """The checksums guard against accidents, not forgery, so 128 bits are plenty."""
 
-_MODULUS = 1 << (8 * SUM_BYTES)
+MODULUS = 1 << (8 * SUM_BYTES)
 _META = struct.Struct(">QQQ16s16s16s")
 _LENGTHS = struct.Struct(">QQ")
 
@@ -89,7 +89,7 @@ class CommitSums:
             number=self.number,
             rows=self._rows,
             chain=self._chain.digest(),
-            digest=self._digest % _MODULUS,
+            digest=self._digest % MODULUS,
         )
 
 
@@ -128,7 +128,7 @@ def verify(
         digest += int.from_bytes(checksum, "big")
     if count != meta.rows:
         raise ValueError(f"{count} records, but {meta.rows} were stored")
-    if digest % _MODULUS != meta.digest:
+    if digest % MODULUS != meta.digest:
         raise ValueError("a record is older than its last stored version")
 
 

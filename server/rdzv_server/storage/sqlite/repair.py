@@ -22,6 +22,7 @@ from rdzv_server.storage.sqlite.integrity import Acked, Meta
 from rdzv_server.storage.sqlite.schema import CURRENT, READ_ERRORS, DamageError, Schema
 
 Records = dict[bytes, bytes]
+_Row = tuple[bytes, int, bytes, bytes]
 
 VARIED_BYTES_MAX = 256
 """The search around a bad page varies this many bytes of a key. Each costs up to 1,000 queries."""
@@ -37,12 +38,22 @@ class RepairReport:
 
     path: str
     kept: Mapping[str, int] = field(default_factory=dict)
+    """The content of the new database."""
+    removed: Mapping[str, int] = field(default_factory=dict)
+    """Intact records that the rewrite left out."""
+    exact: bool = False
+    """The recovered records add up to the checksum of a commit."""
     dropped: Mapping[str, int] = field(default_factory=dict)
     missing: int | None = None
+    """Unless `exact`, this is a lower bound: a deleted record that returns hides a missing one."""
     lost_commits: int | None = None
     snapshot: str = "not needed"
     saved_as: tuple[str, ...] = ()
     resumed: bool = False
+
+    @property
+    def lossless(self) -> bool:
+        return self.exact and self.lost_commits == 0
 
     def __str__(self) -> str:
         lines = [f"{self.path}: kept {_counts(self.kept)}"]
@@ -50,9 +61,16 @@ class RepairReport:
             lines.append("this completes an earlier repair that was interrupted")
         else:
             lines.append(f"damaged and dropped: {_counts(self.dropped)}")
-            lines.append(f"records that could not be found: {_known(self.missing)}")
+            bound = f"at least {self.missing}" if self.missing else "unknown"
+            lines.append(f"records that could not be found: {0 if self.lossless else bound}")
             lines.append(f"acknowledged commits that are lost: {_known(self.lost_commits)}")
             lines.append(f"snapshot: {self.snapshot}")
+            lines.append(f"intact, but not part of the new epoch: {_counts(self.removed)}")
+            lines.append(
+                "result: all records were recovered, as their checksums confirm"
+                if self.lossless
+                else "result: records may be missing or out of date, and deleted ones may be back"
+            )
         lines += [f"an old file was saved as {name}" for name in self.saved_as]
         return "\n".join(lines)
 
@@ -75,7 +93,9 @@ def repair(
         for name in (*paths.kept, paths.shm):
             files.check(name)
         records, report = _recover(paths, layout)
-        meta = schema.create(paths, paths.new, layout.version, rewrite(records).items())
+        kept = rewrite(records)
+        report.kept, report.removed = _kinds(kept), _kinds(records.keys() - kept.keys())
+        meta = schema.create(paths, paths.new, layout.version, kept.items())
         os.rename(paths.new, paths.repaired)
         files.sync_directory(paths.directory)
         report.saved_as = _install(paths, meta)
@@ -93,7 +113,8 @@ class _Salvage:
         self.records: Records = {}
         self.numbers: dict[bytes, int] = {}
         """The commit that wrote each record."""
-        self.damaged: set[bytes] = set()
+        self.damaged: dict[bytes, bytes] = {}
+        """The key and the checksum of each bad row. Either may be the damaged part."""
         self.meta: Meta | None = None
         self._visited: set[tuple[str, bytes]] = set()
         self._edges: list[bytes] = []
@@ -108,7 +129,7 @@ class _Salvage:
             self.meta = schema.read_meta(self._connection)
         try:
             for row in schema.read_rows(self._connection):
-                self._add(*row)
+                self.add(*row)
         except READ_ERRORS:
             self.search([b"", *(bytes([first]) for first in range(256))])
 
@@ -134,8 +155,25 @@ class _Salvage:
             row = self._connection.execute(_ROW + "WHERE key = ?", (key,)).fetchone()
             if row is None:
                 return False
-            self._add(*row)
+            self.add(*row)
         return True
+
+    def add(self, key: Any, number: Any, checksum: Any, value: Any) -> None:
+        if not integrity.is_intact(key, number, checksum, value):
+            self.damaged[key] = checksum
+        elif number >= self.numbers.get(key, 0):
+            self.records[key], self.numbers[key] = value, number
+            self._alphabet.update(key)
+
+    def checksums(self) -> set[bytes]:
+        return {integrity.row_sum(k, v, self.numbers[k]) for k, v in self.records.items()}
+
+    def shortfall(self) -> int | None:
+        """Return the stored sum of all checksums minus that of the records, if it is known."""
+        if self.meta is None:
+            return None
+        total = sum(int.from_bytes(checksum, "big") for checksum in self.checksums())
+        return (self.meta.digest - total) % integrity.MODULUS
 
     def close(self) -> None:
         self._connection.close()
@@ -153,19 +191,12 @@ class _Salvage:
         try:
             row = self._connection.execute(_KEY + direction, (key,)).fetchone()
             if row is not None and row[0] not in self.records:
-                self._add(*self._connection.execute(_ROW + direction, (key,)).fetchone())
+                self.add(*self._connection.execute(_ROW + direction, (key,)).fetchone())
         except READ_ERRORS:
             if key in self.records:
                 self._edges.append(key)
             return None
         return None if row is None else cast(bytes, row[0])
-
-    def _add(self, key: Any, number: Any, checksum: Any, value: Any) -> None:
-        if not integrity.is_intact(key, number, checksum, value):
-            self.damaged.add(key)
-        elif number >= self.numbers.get(key, 0):
-            self.records[key], self.numbers[key] = value, number
-            self._alphabet.update(key)
 
 
 def _recover(paths: Files, layout: Schema) -> tuple[Records, RepairReport]:
@@ -177,55 +208,100 @@ def _recover(paths: Files, layout: Schema) -> tuple[Records, RepairReport]:
         if error.cause != "corrupt":
             raise
     with closing(_Salvage(paths)) as found:
-        meta = found.meta
-        if not meta or len(found.records) < meta.rows or (acked and acked.number > meta.number):
+        if found.shortfall() != 0 or _lost_commits(found.meta, acked) != 0:
             try:
                 report.snapshot = _fill_gaps(found, paths.snapshot, acked)
             except READ_ERRORS as error:
                 report.snapshot = f"not used ({error})"
     meta, records = found.meta, found.records
-    dropped = found.damaged - records.keys()
-    report.kept, report.dropped = _kinds(records), _kinds(dropped)
-    if meta is not None:
-        report.missing = max(meta.rows - len(records) - len(dropped), 0)
-        report.lost_commits = None if acked is None else max(acked.number - meta.number, 0)
+    report.exact, report.lost_commits = found.shortfall() == 0, _lost_commits(meta, acked)
+    if not report.exact:
+        good = found.checksums()
+        report.dropped = _kinds(
+            key
+            for key, checksum in found.damaged.items()
+            if key not in records and checksum not in good
+        )
+    if meta is not None and report.lost_commits == 0:  # an older row count proves nothing
+        report.missing = max(meta.rows - len(records) - sum(report.dropped.values()), 0)
     # If the version is unknown, assume the oldest: a migration may be repeated but not skipped.
     version = layout.oldest if meta is None else meta.schema
     layout.check(paths.database, version, back="run its `--repair`")
+    if not records and not report.lossless:
+        raise StorageError(
+            f"{paths.database}: no record can be recovered, so nothing was changed (snapshot: "
+            f"{report.snapshot}). Restore a backup of all database files, or move "
+            f"{paths.database}* away to start without state",
+            "lost",
+        )
     layout.forward(version, records)
     return records, report
 
 
+def _lost_commits(meta: Meta | None, acked: Acked | None) -> int | None:
+    if meta is None or acked is None or acked.identity != meta.identity:
+        return None
+    if acked.number < meta.number:
+        return 0
+    if not acked.intact or (acked.number == meta.number and acked.chain != meta.chain):
+        return None
+    return acked.number - meta.number
+
+
 def _fill_gaps(found: _Salvage, path: str, acked: Acked | None) -> str:
-    """Add records from the snapshot, and return a line for the report."""
+    """Add records from the snapshot, and return a line for the report.
+
+    A record is restored if the database is unreadable or older at its place, or if a checksum
+    proves that it is missing. Any other absent record counts as deleted.
+    """
     if not os.path.exists(path):
         return "there is none"
+    meta, rows = _read_snapshot(path, found, acked)
+    found.search({row[0] for row in rows} - found.records.keys())
+    absent = {key for key, *_ in rows if key not in found.records and not found.may_exist(key)}
+    before = dict(found.records)
+    if found.meta.number <= meta.number if found.meta else not found.records:
+        found.meta, absent = meta, set()  # the database knows of no later deletion
+    # The snapshot is complete up to its commit, so only later rows can add to it.
+    found.records = {k: v for k, v in before.items() if found.numbers[k] > meta.number}
+    misnamed = set(found.damaged.values())
+    for key, number, checksum, value in rows:
+        if key not in absent or key in found.damaged or checksum in misnamed:
+            found.add(key, number, checksum, value)
+    if shortfall := found.shortfall():
+        for row in _adding_up_to(shortfall, [row for row in rows if row[0] not in found.records]):
+            found.add(*row)
+    restored = _counts(_kinds(k for k, v in found.records.items() if before.get(k) != v))
+    age = timedelta(seconds=max(0, time.time_ns() - os.stat(path).st_mtime_ns) // 10**9)
+    line = f"restored {restored} from commit {meta.number}, taken {age} (h:mm:ss) ago"
+    deleted = _kinds(absent - found.records.keys())
+    return f"{line}; treated as deleted since then: {_counts(deleted)}" if deleted else line
+
+
+def _read_snapshot(path: str, found: _Salvage, acked: Acked | None) -> tuple[Meta, list[_Row]]:
+    """Raise one of `READ_ERRORS` if the snapshot is damaged or could mix two databases."""
     with closing(schema.connect_immutable(path)) as connection:
-        meta = schema.read_meta(connection)
-        records = dict(integrity.verify(schema.read_rows(connection), meta))
-    witnesses = [each for each in (found.meta, acked) if each is not None]
-    if not witnesses or witnesses[0].identity != meta.identity:
+        meta, rows = schema.read_meta(connection), list(schema.read_rows(connection))
+    for _ in integrity.verify(rows, meta):
+        pass
+    witness = found.meta or acked
+    if witness.identity != meta.identity if witness else found.records:
         raise DamageError("it may belong to another database")
     if found.meta is not None and found.meta.schema != meta.schema:
         raise DamageError("it has another schema version")
-    found.search(records.keys() - found.records.keys())
-    if found.meta is not None and found.meta.number < meta.number:
-        # The log is damaged, and the snapshot is newer than the readable part.
-        found.records = {k: v for k, v in found.records.items() if found.numbers[k] > meta.number}
-        found.meta = meta
-    else:
-        absent = {key for key in records if not found.may_exist(key)}
-        known = found.records.keys() | found.damaged | (records.keys() - absent)
-        # Absent keys were normally deleted after the snapshot. But a bad page can also hide rows
-        # without an error. Restore them if the row count suggests that most of them are hidden.
-        if 2 * ((found.meta or meta).rows - len(known)) <= len(absent):
-            records = {key: value for key, value in records.items() if key not in absent}
-        if found.meta is None and not found.records:
-            found.meta = meta
-    restored = _counts(_kinds(records.keys() - found.records.keys()))
-    found.records = records | found.records
-    age = timedelta(seconds=max(0, time.time_ns() - os.stat(path).st_mtime_ns) // 10**9)
-    return f"restored {restored} from commit {meta.number}, taken {age} (h:mm:ss) ago"
+    return meta, rows
+
+
+def _adding_up_to(shortfall: int, rows: list[_Row]) -> list[_Row]:
+    """Return consecutive rows whose checksums have this sum. A bad page can hide them silently."""
+    total, starts = 0, {0: 0}
+    for end, (_, _, checksum, _) in enumerate(rows, 1):
+        total = (total + int.from_bytes(checksum, "big")) % integrity.MODULUS
+        start = starts.get((total - shortfall) % integrity.MODULUS)
+        if start is not None:
+            return rows[start:end]
+        starts[total] = end
+    return []
 
 
 def _install(paths: Files, meta: Meta) -> tuple[str, ...]:

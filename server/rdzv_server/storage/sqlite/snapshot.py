@@ -15,6 +15,11 @@ from rdzv_server.storage.sqlite import files, integrity, schema
 INTERVAL_S = 300.0
 """A snapshot rewrites the whole database, so it must be rare compared with commits."""
 
+FIRST_S = 5.0
+"""A new, migrated or repaired database has no usable snapshot. So the first wait is short, and each
+later one is twice as long, up to `INTERVAL_S`.
+"""
+
 SPARE_BYTES = 64 << 20
 """A snapshot must leave this much disk space for commits: four times the usual largest log."""
 
@@ -27,14 +32,20 @@ class Snapshotter:
 
     Args:
         source: a read-only connection, which belongs to the thread until `stop` returns.
-        path: the name of the snapshot.
+        paths: the names of the database and its snapshot.
         check_in_place: raises `StorageError` if the directory is no longer this database's.
+        damaged: set when the database is found damaged, and cleared by the next good snapshot.
     """
 
     def __init__(
-        self, source: sqlite3.Connection, path: str, check_in_place: Callable[[], None]
+        self,
+        source: sqlite3.Connection,
+        paths: files.Files,
+        check_in_place: Callable[[], None],
+        damaged: threading.Event,
     ) -> None:
-        self._source, self._path, self._check_in_place = source, path, check_in_place
+        self._source, self._path, self._check_in_place = source, paths.snapshot, check_in_place
+        self._database, self._damaged = paths.database, damaged
         self._copied: integrity.Meta | None = None
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="rdzv-snapshot", daemon=True)
@@ -55,20 +66,46 @@ class Snapshotter:
             files.remove([new])
             try:
                 self._copy(new)
-                meta = self._verify(new)
+                # A copy of a damaged database must not replace a good snapshot.
+                with contextlib.closing(schema.connect_immutable(new)) as copy:
+                    meta = self._verify(copy)
                 self._check_in_place()
                 os.rename(new, self._path)
             finally:
                 files.remove([new])
             files.sync_directory(Path(new).parent)
             self._copied = meta
+            self._damaged.clear()
         except (OSError, StorageError, *schema.READ_ERRORS) as error:
-            if not self._stopping.is_set():
+            if isinstance(error, schema.READ_ERRORS) and (reason := self._find_damage()):
+                self._damaged.set()
+                text = f"the next start will fail: stop the server, then {files.REPAIR}"
+                log.event(
+                    "storage_damaged", "error", place=self._database, reason=reason, text=text
+                )
+            elif not self._stopping.is_set():
                 log.event("snapshot_failed", "warning", place=self._path, reason=str(error))
 
     def _run(self) -> None:
-        while not self._stopping.wait(INTERVAL_S):
+        wait_s = FIRST_S
+        while not self._stopping.wait(wait_s):
             self.take()
+            wait_s = min(2 * wait_s, INTERVAL_S)
+
+    def _find_damage(self) -> str:
+        """Check the database itself, because the fault may have been only in the copy."""
+        try:
+            self._source.execute("BEGIN")
+            try:
+                self._verify(self._source)
+            finally:
+                self._source.rollback()
+        except (OSError, sqlite3.Error) as error:
+            cause = files.translate(error, self._database, "read it").cause
+            return str(error) if cause == "corrupt" else ""
+        except schema.READ_ERRORS as error:
+            return str(error)
+        return ""
 
     def _copy(self, path: str) -> None:
         def after_step(*_: int) -> None:
@@ -88,12 +125,10 @@ class Snapshotter:
             target.execute("PRAGMA journal_mode = OFF")
             self._source.backup(target, pages=STEP_PAGES, progress=after_step)
 
-    def _verify(self, path: str) -> integrity.Meta:
-        """A copy of a damaged database must not replace a good snapshot."""
-        with contextlib.closing(schema.connect_immutable(path)) as copy:
-            meta = schema.read_meta(copy)
-            for _ in integrity.verify(schema.read_rows(copy), meta):
-                self._check_running()
+    def _verify(self, connection: sqlite3.Connection) -> integrity.Meta:
+        meta = schema.read_meta(connection)
+        for _ in integrity.verify(schema.read_rows(connection), meta):
+            self._check_running()
         return meta
 
     def _check_running(self) -> None:

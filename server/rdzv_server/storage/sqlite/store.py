@@ -3,6 +3,7 @@
 import contextlib
 import os
 import sqlite3
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -36,8 +37,11 @@ class Database:
     `StorageError`.
     """
 
-    def __init__(self, paths: Files, *, full: bool = False) -> None:
+    def __init__(
+        self, paths: Files, *, full: bool = False, damaged: threading.Event | None = None
+    ) -> None:
         self._files = paths
+        self._damaged = damaged or threading.Event()
         self._reader: sqlite3.Connection | None = None
         self._writer: sqlite3.Connection | None = None
         self._acked: AckedFile | None = None
@@ -99,7 +103,9 @@ class Database:
             names = (self._files.database, self._files.wal, self._files.acked)
             self._opened = {path: os.stat(path) for path in names}
         assert self._reader is not None
-        self._snapshotter = Snapshotter(self._reader, self._files.snapshot, self.check_in_place)
+        self._snapshotter = Snapshotter(
+            self._reader, self._files, self.check_in_place, self._damaged
+        )
 
     def check_in_place(self) -> None:
         """Raise if a file was removed or replaced. Writes to it would succeed, but be lost."""
@@ -215,6 +221,8 @@ class SqliteStore:
         self._migration: Changes = {}
         """Changes of a migration that are not stored yet. They go into the next commit."""
         self._bytes_since_checkpoint = 0
+        self.damaged = threading.Event()
+        """It is set while snapshots find the database damaged."""
         self.full = False
         """`load` found the disk full. Nothing may be acknowledged until a commit succeeds."""
         self.migrated: tuple[int, int] | None = None
@@ -272,7 +280,7 @@ class SqliteStore:
     def _open(self) -> dict[bytes, bytes]:
         if self._is_new():
             self._create()
-        database = Database(self._files)
+        database = Database(self._files, damaged=self.damaged)
         try:
             meta, records = self._read(database)
             database.start_writing(meta)
@@ -334,7 +342,7 @@ class SqliteStore:
         if not self._lock.guards(self._files):  # The operator moved the state to a disk with room.
             old, self._lock = self._lock, Lock(self._files)
             old.release()
-        database = Database(self._files)
+        database = Database(self._files, damaged=self.damaged)
         try:
             meta = database.read_meta()
             committed = self._failed is not None and meta == self._failed[0]
@@ -372,6 +380,9 @@ class SqliteStore:
         last = integrity.read_acked(self._files.acked)
         if last is not None and (last.number > 0 or not last.intact):
             what = f"it is missing, though {self._files.acked} records {last.number} commits"
+            raise files.lost(self._files.database, what)
+        if files.check(self._files.snapshot):  # a new database would soon overwrite it
+            what = f"it is missing, though {self._files.snapshot} is there"
             raise files.lost(self._files.database, what)
         return True
 

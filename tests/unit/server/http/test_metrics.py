@@ -46,6 +46,7 @@ def full() -> Metrics:
     made = metrics_of(lab, metrics_runs=True)
     made.event_counts, made.requests = {"slow_reader": 4, "made_up": 9}, lambda: 41
     made.commits = CommitStats(failures=3)
+    made.damaged = lambda: True
     made.commits.latency.observe(0.003)
     return made
 
@@ -140,6 +141,7 @@ def test_each_number_comes_from_its_source() -> None:
         'commit_seconds_bucket{le="0.005"}': 1,
         'commit_seconds_bucket{le="0.0025"}': 0,
         "commit_failures_total": 3,
+        "storage_damaged": 1,
         'run_standbys{run="llama"}': 1,
         'run_members{run="a\\"b\\\\c"}': 1,
     }

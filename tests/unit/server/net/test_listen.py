@@ -87,7 +87,7 @@ def test_an_address_of_the_name_that_this_machine_lacks_is_left_out(
 def test_further_ports_are_opened_without_a_name_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     sockets = listeners("localhost", 0)
     monkeypatch.delattr(socket, "getaddrinfo")
-    for sock in sockets + bind("localhost", 0):
+    for sock in sockets + bind("localhost", 0) + listeners("localhost", 0):
         sock.close()
 
 

@@ -1,8 +1,10 @@
 """Repairs, and the snapshots that they fall back on."""
 
 import os
+import random
 import sqlite3
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -10,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from rdzv_server.storage.base import StorageError
-from rdzv_server.storage.sqlite import files, repair, snapshot
+from rdzv_server.storage.sqlite import files, integrity, repair, snapshot
 from rdzv_server.storage.sqlite import store as sqlite
 from rdzv_server.storage.sqlite.repair import RepairReport
 from rdzv_server.storage.sqlite.schema import Schema
+from tests.disk import images
 from tests.kit.wait import until
 from tests.unit.server.storage.kit import NAME, crashed, flip, held, opened, take_snapshot
 
@@ -63,7 +66,7 @@ def test_s27_a_repair_cuts_the_log_where_it_is_damaged(data: Path, tmp_path: Pat
     flip(copy / f"{NAME}-wal", 32 + 2 * 5 * 4120 + 100)
     report = repaired(copy)
     assert report.lost_commits == 3
-    assert report.missing == 0
+    assert (report.exact, report.missing) == (True, None)
     assert held(copy)[b"epoch"] == b"4"
     assert f"{NAME}-wal.damaged-1" in names(copy)
     assert "acknowledged commits that are lost: 3" in str(report)
@@ -255,20 +258,108 @@ def test_the_log_of_an_emptied_database_is_saved(store: sqlite.SqliteStore, tmp_
     assert f"{NAME}-wal.damaged-1" in names(copy)
 
 
-@pytest.mark.parametrize("case", ["foreign", "unproven", "damaged"])
-def test_a_doubtful_snapshot_is_not_used(
+@pytest.mark.parametrize("case", ["foreign", "missing", "damaged"])
+def test_a_repair_that_can_keep_nothing_changes_nothing(
     store: sqlite.SqliteStore, tmp_path: Path, data: Path, case: str
 ) -> None:
     store.close()
     (tmp_path / NAME).write_bytes(b"rubbish")
     if case == "foreign":
         (data / NAME).rename(tmp_path / SNAPSHOT)
-    elif case == "unproven":
-        (tmp_path / f"{NAME}-acked").unlink()
+    elif case == "missing":
+        (tmp_path / SNAPSHOT).unlink()
     else:
         spoil_leaves(tmp_path / SNAPSHOT, slice(3, 4))
-    assert repaired(tmp_path).snapshot.startswith("not used")
-    assert held(tmp_path) == {}
+    before = names(tmp_path)
+    with pytest.raises(StorageError, match=r"nothing was changed.*Restore a backup"):
+        repaired(tmp_path)
+    assert names(tmp_path) == before
+    assert (tmp_path / NAME).read_bytes() == b"rubbish"
+
+
+def test_a_snapshot_is_not_mixed_with_records_of_unknown_origin(
+    store: sqlite.SqliteStore, tmp_path: Path, data: Path
+) -> None:
+    (tmp_path / SNAPSHOT).rename(data / SNAPSHOT)
+    (data / f"{NAME}-acked").unlink()
+    flip(data / NAME, 2 * PAGE - 1)  # the meta row
+    assert repaired(data).snapshot.startswith("not used")
+    assert held(data) == RECORDS
+
+
+def test_a_lone_snapshot_stops_the_server_and_can_be_restored(
+    store: sqlite.SqliteStore, tmp_path: Path
+) -> None:
+    store.close()
+    (tmp_path / NAME).unlink()
+    (tmp_path / f"{NAME}-acked").unlink()
+    with pytest.raises(StorageError, match=r"snapshot is there.*--repair"):
+        opened(tmp_path)
+    assert not repaired(tmp_path).lossless
+    assert held(tmp_path) == MANY
+
+
+def test_a_loss_elsewhere_restores_a_misnamed_record_but_no_deleted_one(
+    store: sqlite.SqliteStore, tmp_path: Path
+) -> None:
+    store.commit({min(MANY): None} | {b"z%d" % n: bytes(200) for n in range(100)})
+    store.close()
+    lost = spoil_leaves(tmp_path / NAME, slice(-1, None))
+    flip(tmp_path / NAME, (tmp_path / NAME).read_bytes().rindex(b"key-00500"))
+    report = repaired(tmp_path)
+    assert (report.missing, report.dropped) == (lost, {})
+    assert MANY.keys() - held(tmp_path).keys() == {min(MANY)}
+
+
+@pytest.mark.parametrize("seeds", [30, pytest.param(300, marks=pytest.mark.slow)])
+def test_the_report_is_true_after_random_damage(seeds: int) -> None:
+    keys, outcomes = [b"k/%03d" % n for n in range(80)], set[bool]()
+    with images.memory_directory() as directory:
+        older = []
+        for turn in range(3):
+            with closing(opened(directory)[0]) as store:
+                store.commit(dict.fromkeys(keys[turn :: 1 + 4 * turn], b"%d" % turn * 200))
+                store.commit({keys[9 * turn]: None, b"gone": b""})
+                if turn == 1:
+                    take_snapshot(store)
+            older.append((directory / NAME).read_bytes())
+        original, image = held(directory), images.copy(directory)
+        extras: tuple[images.Image, ...] = ({}, {SNAPSHOT: (directory / SNAPSHOT).read_bytes()})
+        recovered: list[repair.Records] = []
+
+        def rewrite(records: repair.Records) -> repair.Records:
+            recovered.append(records)
+            return {key: value for key, value in records.items() if key != b"gone"}
+
+        for seed in range(seeds):
+            rng, content = random.Random(seed), bytearray(image[NAME])
+            for at in rng.sample(range(0, len(content), PAGE), rng.randint(1, 2)):
+                if rng.random() < 0.5:
+                    content[at + rng.randrange(rng.choice([40, PAGE]))] ^= 1 << rng.randrange(8)
+                else:
+                    page = rng.choice([*older[:2], b""])[at : at + PAGE]
+                    content[at : at + PAGE] = page.ljust(PAGE, b"\0")
+            images.put(directory, image | {NAME: bytes(content)} | rng.choice(extras))
+            try:
+                report = repair.repair(directory / NAME, rewrite)
+            except StorageError:
+                assert (directory / NAME).read_bytes() == content, seed
+                assert SNAPSHOT not in names(directory), seed
+                continue
+            assert report.kept == Counter(map(integrity.kind, held(directory))), seed
+            assert (report.missing or 0) <= len(original.keys() - recovered[-1].keys()), seed
+            if report.lost_commits == 0:
+                assert report.lossless == (recovered[-1] == original), seed
+            outcomes.add(report.lossless)
+    assert outcomes == {False, True}
+
+
+def test_the_first_snapshot_does_not_wait_for_the_interval(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot, "FIRST_S", 0.01)
+    with closing(opened(data)[0]):
+        until((data / SNAPSHOT).exists, 30, "there is a snapshot")
 
 
 @pytest.mark.parametrize("case", ["unchanged", "full", "failing", "damaged", "moved"])
@@ -295,7 +386,9 @@ def test_only_a_newer_and_intact_copy_replaces_the_snapshot(
     (path,) = tmp_path.glob(f"{SNAPSHOT}*")
     assert os.path.samestat(path.stat(), before)
     assert before.st_mode & 0o777 == 0o600
-    assert ("snapshot_failed" in capsys.readouterr().err) == (case != "unchanged")
+    logged = capsys.readouterr().err
+    assert ("snapshot_failed" in logged) == (case not in ("unchanged", "damaged"))
+    assert ("storage_damaged" in logged) == store.damaged.is_set() == (case == "damaged")
     if case != "moved":
         store.commit({b"a": b"2"})
 
@@ -307,12 +400,11 @@ def test_commits_continue_while_a_snapshot_hangs(
 
     def fsync(_: int) -> None:
         if threading.current_thread().name == "rdzv-snapshot":
-            snapshot.INTERVAL_S = 3600
             hanging.set()
             released.wait(60)
 
     monkeypatch.setattr(os, "fsync", fsync)
-    monkeypatch.setattr(snapshot, "INTERVAL_S", 0)
+    monkeypatch.setattr(snapshot.Snapshotter, "_run", snapshot.Snapshotter.take)
     monkeypatch.setattr(snapshot, "STEP_PAGES", 1)
     monkeypatch.setattr(sqlite, "_LOG_BYTES_MAX", 1)
     (data / f"{SNAPSHOT}.tmp").write_bytes(b"left by a crash")
