@@ -15,8 +15,6 @@ from typing import Any
 from rdzv import arguments, operations
 from rdzv.base import BaseClient
 from rdzv.engine.calls import AsyncCalls, call_soon
-from rdzv.errors import ConnectionLost, RequestTimeout
-from rdzv.exits import is_success
 from rdzv.generation import GenerationState, Member, fields_of, participants
 from rdzv.kv import AsyncKv
 from rdzv.nccl.communicator import AsyncNcclComm, AsyncUniqueIds
@@ -150,7 +148,7 @@ class AsyncClient(BaseClient):
         """Leave the run. See `Client.leave`."""
         request = operations.leave(kind, detail, exit_code)
         await self._calls.ask(request, msg.Done, arguments.seconds(timeout))
-        self._router.keep_open = None
+        self._untrack()
 
     async def close_run(self, detail: str = "") -> None:
         """End the run for all nodes. They see `detail` in their error."""
@@ -165,15 +163,11 @@ class AsyncClient(BaseClient):
         return self
 
     async def __aexit__(self, _: object, error: BaseException | None, trace: object) -> None:
-        if is_success(error):
-            error = None
         try:
-            if departure := self._departure(error):
-                kind, detail, timeout = departure
-                await self.leave(kind, detail, timeout=timeout)
-        except (ConnectionLost, RequestTimeout):
-            if error is None:
-                raise
+            with self._leaving(error) as departure:
+                if departure:
+                    kind, detail, timeout = departure
+                    await self.leave(kind, detail, timeout=timeout)
         finally:
             await self.close()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,12 +10,18 @@ from rdzv import endpoint, operations
 from rdzv.credentials import Credentials
 from rdzv.engine.access import ClientAccess
 from rdzv.engine.engine import Engine
-from rdzv.errors import JoinTimeout, RdzvError, RequestTimeout
+from rdzv.errors import ConnectionLost, JoinTimeout, RdzvError, RequestTimeout
+from rdzv.exits import is_success
 from rdzv.generation import GenerationState, ViewRouter
 from rdzv.operations import OPERATION_S, SLACK_S, LeaveKind
 from rdzv.options import NodeOptions
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope
+
+log = logging.getLogger("rdzv")
+
+Departure = tuple[LeaveKind, str, float]
+"""The kind, detail and timeout of a leave."""
 
 
 class BaseClient:
@@ -24,6 +31,7 @@ class BaseClient:
         self.credentials = Credentials.take(options)
         self.options = NodeOptions(run=run, **options)
         self._router = ViewRouter()
+        self._is_member = False
         self._engine = Engine(
             self.options.hello(),
             endpoint.find(server),
@@ -72,14 +80,37 @@ class BaseClient:
     def _track(self, generation: GenerationState, calls: object) -> None:
         self._router.lifetime = generation.lifetime
         self._router.keep_open = calls
+        self._is_member = True
         self._engine.replay_view()
 
-    def _departure(self, error: BaseException | None) -> tuple[LeaveKind, str, float] | None:
-        """Return the kind, detail and timeout of the leave that ends a `with` block, if any."""
+    def _untrack(self) -> None:
+        self._router.keep_open = None
+        self._is_member = False
+
+    @property
+    def _finish_timeout_s(self) -> float:
+        """Spares wait this long for a server that is down, and rerun a job that did not report."""
+        return max(OPERATION_S, self.options.reconnect_timeout_s)
+
+    @contextlib.contextmanager
+    def _leaving(self, error: BaseException | None) -> Iterator[Departure | None]:
+        """Yield the leave that ends a `with` block, and only warn if it cannot be delivered."""
+        error = None if is_success(error) else error
+        # Giving up on the server sets `ended`, so the block may have stopped before it was done.
+        gave_up = self._engine.failure is not None
+        try:
+            yield self._departure(error)
+        except (ConnectionLost, RequestTimeout) as lost:
+            if error is None and gave_up:
+                raise
+            run = self.options.run
+            log.warning("rdzv[%s] left without telling the server: %s", run, lost.message)
+
+    def _departure(self, error: BaseException | None) -> Departure | None:
         if self._engine.welcome is None or self._engine.closed:
             return None
         if error is None:
-            return "finished", "", OPERATION_S
+            return "finished", "", self._finish_timeout_s if self._is_member else SLACK_S
         if isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
             return "drained", type(error).__name__, SLACK_S
         return "failed", f"{type(error).__name__}: {error}", SLACK_S

@@ -19,8 +19,7 @@ from rdzv.credentials import Credentials
 from rdzv.engine.access import ClientAccess
 from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
-from rdzv.errors import ConnectionLost, RequestTimeout, from_reply
-from rdzv.exits import is_success
+from rdzv.errors import ConnectionLost, from_reply
 from rdzv.generation import GenerationState, Member, ViewRouter, fields_of, participants
 from rdzv.kv import Kv
 from rdzv.nccl.communicator import NcclComm, UniqueIds
@@ -253,7 +252,7 @@ class Client(BaseClient):
         """
         request = operations.leave(kind, detail, exit_code)
         self._calls.ask(request, msg.Done, arguments.seconds(timeout))
-        self._router.keep_open = None
+        self._untrack()
 
     def close_run(self, detail: str = "") -> None:
         """End the run for all nodes. They see `detail` in their error."""
@@ -268,15 +267,11 @@ class Client(BaseClient):
         return self
 
     def __exit__(self, _: object, error: BaseException | None, trace: object) -> None:
-        if is_success(error):
-            error = None
         try:
-            if departure := self._departure(error):
-                kind, detail, timeout = departure
-                self.leave(kind, detail, timeout=timeout)
-        except (ConnectionLost, RequestTimeout):
-            if error is None:
-                raise
+            with self._leaving(error) as departure:
+                if departure:
+                    kind, detail, timeout = departure
+                    self.leave(kind, detail, timeout=timeout)
         finally:
             self.close()
 

@@ -53,8 +53,8 @@ class RdzvError(Exception):
         """The row of the error table."""
         return ERRORS[self.code]
 
-    def __reduce__(self) -> tuple[type["RdzvError"], tuple[str, str]]:
-        return type(self), (self.message, self.action)
+    def __reduce__(self) -> tuple[type["RdzvError"], tuple[str, str], dict[str, object]]:
+        return type(self), (self.message, self.action), vars(self)
 
 
 class Final(RdzvError):

@@ -1,16 +1,19 @@
 """Distinguishes a program that has finished from one that exits because it was preempted."""
 
+import functools
 import inspect
+import signal
 import traceback
 from collections.abc import Iterable
 from itertools import pairwise
-from types import FrameType
+from types import CodeType, FrameType
 
 
 def in_signal_handler(frames: Iterable[FrameType]) -> bool:
     """Return True if one of these frames, outermost first, belongs to a signal handler.
 
-    Python passes the interrupted frame to the handler, however it is wrapped or installed.
+    Python passes the interrupted frame to the handler, however it is wrapped or installed. That
+    proof is gone if the handler deletes its arguments, so then its code has to identify it.
     """
     for caller, frame in pairwise(frames):
         names, rest, _, values = inspect.getargvalues(frame)
@@ -19,7 +22,25 @@ def in_signal_handler(frames: Iterable[FrameType]) -> bool:
             arguments += values[rest]
         if any(argument is caller for argument in arguments):
             return True
+        deleted = any(name not in values for name in (*names, rest) if name)
+        if deleted and _is_handler(frame.f_code):
+            return True
     return False
+
+
+def _is_handler(code: CodeType) -> bool:
+    """Return True if this code is installed for a signal, or has a handler's usual parameters."""
+    for number in signal.valid_signals():
+        handler: object = signal.getsignal(number)
+        while isinstance(handler, functools.partial):
+            handler = handler.func
+        if callable(handler) and not inspect.isroutine(handler):
+            handler = type(handler).__call__
+        if getattr(handler, "__code__", None) is code:
+            return True
+    # Many handlers uninstall themselves before they exit.
+    names = code.co_varnames[: code.co_argcount]
+    return any("sig" in first and "frame" in second for first, second in pairwise(names))
 
 
 def raised_by_signal(error: BaseException) -> bool:

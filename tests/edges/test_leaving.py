@@ -94,3 +94,26 @@ def test_a_main_process_reports_how_it_exits(cluster: Cluster) -> None:
     until(lambda: len(server.log_lines("node_left")) == len(endings), TIMEOUT_S, "all leave")
     for line, kind in zip(server.log_lines("node_left"), endings.values(), strict=True):
         assert f"kind={kind}" in line
+
+
+CHILDREN = """
+import signal, sys, torch.multiprocessing
+from rdzv.torch import init_method
+
+def child(index):
+    signal.signal(signal.SIGINT, [signal.default_int_handler, lambda *_: None][index])
+    next(init_method.handler(f"rdzv://{sys.argv[1]}/child{index}?min=1"))
+    signal.raise_signal(signal.SIGINT)
+
+torch.multiprocessing.start_processes(child, nprocs=2, start_method="fork")
+"""
+
+
+@pytest.mark.slow
+def test_an_interrupt_that_torch_swallows_counts_as_drained(cluster: Cluster) -> None:
+    server = cluster.server()
+    words = [sys.executable, "-c", CHILDREN, server.endpoint]
+    subprocess.run(words, check=True, timeout=3 * TIMEOUT_S)
+    server.logged("node_left", count=2)
+    for line in server.log_lines("node_left"):
+        assert ("kind=drained" if "child0" in line else "kind=finished") in line

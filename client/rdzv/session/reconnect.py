@@ -100,6 +100,8 @@ class Reconnect:
 
     @property
     def give_up_at(self) -> float:
+        if not (self._connect_timeout_s or self._had_contact or self._failures):
+            return self.away_since + CONNECT_S + HELLO_S  # A timeout of 0 allows one attempt.
         return self.away_since + self.timeout_s
 
     @property

@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import traceback
+from collections.abc import Callable
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
@@ -27,6 +28,8 @@ class ExitWatch:
 
     def __init__(self) -> None:
         self._last: tuple[Exit, FrameType] | None = None
+        self._interrupted = False
+        self._on_interrupt: Callable[[int, FrameType | None], None] | None = None
         original = sys.exit
 
         @functools.wraps(original)
@@ -39,8 +42,35 @@ class ExitWatch:
 
         sys.exit = recording_exit
 
+    def watch_interrupts(self) -> None:
+        """In a `multiprocessing` child, remember any KeyboardInterrupt from now on.
+
+        torch's `spawn` swallows it, and its children also get SIGINT when their parent dies.
+        """
+        self._interrupted = False
+        original = signal.getsignal(signal.SIGINT)
+        if (
+            multiprocessing.parent_process() is None
+            or threading.current_thread() is not threading.main_thread()
+            or not callable(original)
+            or original is self._on_interrupt
+        ):
+            return
+
+        def on_interrupt(number: int, frame: FrameType | None) -> None:
+            try:
+                original(number, frame)
+            except KeyboardInterrupt:
+                self._interrupted = True
+                raise
+
+        self._on_interrupt = on_interrupt
+        signal.signal(signal.SIGINT, on_interrupt)
+
     def pending(self) -> Exit | None:
-        """Return the call that is ending the main process, unless the program caught it."""
+        """Return a child's interrupt, or the uncaught call that is ending the main process."""
+        if self._interrupted:
+            return Exit(None, by_signal=True)
         if self._last is None or multiprocessing.parent_process() is not None:
             return None
         call, outermost = self._last
@@ -56,7 +86,8 @@ def why_it_ends(call: Exit | None = None) -> tuple[LeaveKind, str, int | None]:
     """
     error = sys.exc_info()[1] or getattr(sys, "last_value", None)
     if isinstance(error, SystemExit):
-        call, error = Exit(error.code, raised_by_signal(error)), None
+        by_signal = raised_by_signal(error) or (call is not None and call.by_signal)
+        call, error = Exit(error.code, by_signal), None
     if error is None and call is not None:
         if call.by_signal or call.code == 128 + signal.SIGTERM:
             return "drained", "it exited on a signal", None

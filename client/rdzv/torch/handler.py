@@ -26,7 +26,7 @@ from torch.distributed.elastic.rendezvous import (
     api,
 )
 
-from rdzv import endpoint, operations
+from rdzv import endpoint
 from rdzv.blocking import Client, Generation
 from rdzv.errors import RdzvError, RunFinished
 from rdzv.operations import LeaveKind
@@ -89,6 +89,7 @@ class RdzvHandler(RendezvousHandler):
     ) -> None:
         self._backend = backend
         self._client = client
+        self._run = client.options.run
         self._settings = settings
         self._node = Node(client, local_addr or "")
         self._node.reserve_port()  # now, before other nodes are waiting for this one
@@ -142,7 +143,8 @@ class RdzvHandler(RendezvousHandler):
         return self._backend
 
     def get_run_id(self) -> str:
-        return self._client.options.run
+        """Return the run id without slashes, because torch makes it part of a folder's name."""
+        return self._run.replace("/", "_")
 
     @property
     def use_agent_store(self) -> bool:
@@ -195,7 +197,7 @@ class RdzvHandler(RendezvousHandler):
         kind, detail, exit_code = self._why()
         self._end(kind, detail, exit_code, self._settings.close_timeout_s)
         if self._finished:
-            log.info("rdzv[%s] the workers of this node ran and succeeded", self.get_run_id())
+            log.info("rdzv[%s] the workers of this node ran and succeeded", self._run)
         return True
 
     def _not_needed(self, done: RunFinished) -> BaseException:
@@ -225,7 +227,7 @@ class RdzvHandler(RendezvousHandler):
             )
             return self._torch_error(RunFinished(done.message, advice))
         self._end("drained", "it was not needed", None, self._settings.close_timeout_s)
-        log.warning("rdzv[%s] %s; this node exits with 0: %s", self.get_run_id(), done.message, why)
+        log.warning("rdzv[%s] %s; this node exits with 0: %s", self._run, done.message, why)
         return SystemExit(0)
 
     def _torch_error(self, error: RdzvError) -> Exception:
@@ -266,8 +268,7 @@ class RdzvHandler(RendezvousHandler):
     def _note_finished(self, generation: Generation) -> None:
         """The agent's workers succeeded; it is about to enter the exit barrier."""
         self._finished = True
-        # Spares wait this long for a server that is down, and would rerun the job without this.
-        timeout_s = max(operations.OPERATION_S, self._client.options.reconnect_timeout_s)
+        timeout_s = self._client._finish_timeout_s
         try:
             self._client._calls.ask(Finished(fence=generation.fence), Done, timeout_s)
         except RdzvError as error:
@@ -285,7 +286,7 @@ class RdzvHandler(RendezvousHandler):
                 "rdzv[%s] this node's address towards the server is %s, but the server sees it as "
                 "%s: there is a proxy or NAT between them. If other nodes cannot reach %s, give "
                 "this node's address with --local-addr",
-                self.get_run_id(), engine.local_host, welcome.observed_host, engine.local_host,
+                self._run, engine.local_host, welcome.observed_host, engine.local_host,
             )  # fmt: skip
 
     def _workers_failed(self) -> bool:

@@ -27,7 +27,7 @@ DEFAULT_TIMEOUT = timedelta(minutes=30)
 """torch's default for process groups."""
 
 _nodes: dict[str, ProcessNode] = {}
-"""The node for each run. It lives until the process ends or uses another URL for that run."""
+"""The node for each run. It lives until the process ends or asks for another kind of world."""
 
 _newest: ProcessNode | None = None
 
@@ -56,6 +56,7 @@ def handler(
         _newest = node
     else:
         node = _newest = _reuse_or_create(node, target)
+        _exits.watch_interrupts()
         node.rendezvous(timeout)
     generation, store = node.generation, node.store
     assert generation is not None, "a rendezvous without a generation"
@@ -65,12 +66,14 @@ def handler(
 
 
 def _reuse_or_create(node: ProcessNode | None, target: InitUrl) -> ProcessNode:
-    """Reuse the node as long as the URL stays the same."""
-    if node is not None and not node.ended and node.target == target:
+    """Reuse the node if possible, so that the process keeps its place ahead of any spare."""
+    changed = node is not None and not node.fits(target)
+    if node is not None and not node.ended and not changed:
+        node.retarget(target)
         return node
     if node is not None:
-        node.end("finished")
-    made = _nodes[target.run] = ProcessNode(target)
+        node.end("drained", "it joins again with other settings")
+    made = _nodes[target.run] = ProcessNode(target, follows=changed)
     multiprocessing.util.Finalize(None, _at_exit, args=(os.getpid(), made), exitpriority=0)
     return made
 

@@ -1,5 +1,6 @@
 """A node as torch needs it: a client, plus the address and the probe of the workers' store."""
 
+import dataclasses
 import logging
 import os
 import time
@@ -10,7 +11,7 @@ from torch.distributed import Store, TCPStore
 
 from rdzv.blocking import Client, Generation
 from rdzv.endpoint import Endpoint
-from rdzv.errors import RdzvError, RunFinished
+from rdzv.errors import DuplicateRank, PolicyMismatch, RdzvError, RunFinished
 from rdzv.operations import CONNECT_S, LeaveKind
 from rdzv.torch.launch import find_command, identify
 from rdzv.torch.port import ReservedPort
@@ -32,6 +33,15 @@ STORE_SERVED = "rdzv/store_served"
 """Rank 0 sets this key once its store listens. A TCPStore client cannot be interrupted while it
 connects, whereas a wait for this key ends with the generation and says why.
 """
+
+WORLD_OPTIONS = ("min_nodes", "max_nodes", "node_unit", "worker_store")
+"""The server keeps these until all nodes of the job have left."""
+
+SESSION_OPTIONS = ("node_id", "lease_s", "connect_timeout_s", "reconnect_timeout_s")
+"""These are fixed when the client is created."""
+
+RETRY_S, RETRY_MAX_S = 0.1, 2.0
+"""The first and the longest pause between refused joins. The server logs each refusal."""
 
 
 class Node:
@@ -93,8 +103,7 @@ class Node:
         """Tell the server that this node leaves, if it ever connected. A failure is only logged."""
         if self.engine.welcome is None:
             return
-        if not self.engine.connected:
-            timeout_s = min(timeout_s, LEAVE_S)
+        timeout_s = self._leave_timeout_s(kind, timeout_s)
         try:
             self.client.leave(kind, detail, exit_code=exit_code, timeout=timeout_s)
         except RdzvError as error:
@@ -116,6 +125,9 @@ class Node:
             if port is not None:
                 port.release()
 
+    def _leave_timeout_s(self, kind: LeaveKind, timeout_s: float) -> float:
+        return timeout_s if self.engine.connected else min(timeout_s, LEAVE_S)
+
     def _log_end(self, generation: Generation) -> None:
         if not self.ended:
             self.engine.log.log(
@@ -130,10 +142,14 @@ class ProcessNode(Node):
 
     It stays a member until it exits, and each `init_process_group` joins a new generation. There is
     no agent to restart it when a peer is lost, so it must watch `generation.ended` itself.
+
+    A node `follows` if this process was in the run before, with settings that its peers may still
+    hold.
     """
 
-    def __init__(self, target: InitUrl) -> None:
+    def __init__(self, target: InitUrl, *, follows: bool = False) -> None:
         self.target = target
+        self._follows = follows
         self.generation: Generation | None = None
         self.store: Store | None = None
         run, launch = identify(
@@ -147,6 +163,26 @@ class ProcessNode(Node):
             **target.options,
         )
         super().__init__(client, target.local_addr)
+
+    def fits(self, target: InitUrl) -> bool:
+        """Return True if this node can join with that URL without leaving the run first."""
+        old = self.target
+        return (
+            old.servers == target.servers
+            and all(old.options[name] == target.options[name] for name in WORLD_OPTIONS)
+            and (old.rank is None or target.rank in (None, old.rank))
+        )
+
+    def retarget(self, target: InitUrl) -> None:
+        """Use a URL that `fits` for the next joins."""
+        options = {**target.options, "rank": target.rank}
+        kept = [name for name in SESSION_OPTIONS if options.pop(name) != self.target.options[name]]
+        if target.credentials != self.target.credentials:
+            kept.append("credentials")
+        if kept:
+            log.warning("rdzv[%s] this process keeps its first %s", target.run, ", ".join(kept))
+        self.client.options = dataclasses.replace(self.client.options, **options)
+        self.target, self.local_addr = target, target.local_addr
 
     def rendezvous(self, timeout: timedelta) -> Generation:
         """Join a new generation and open its store, each within the process group's `timeout`.
@@ -178,19 +214,38 @@ class ProcessNode(Node):
         self.close(kind, detail, exit_code, self.target.close_timeout_s)
         self.store = None  # Its port closes once no process group uses it.
 
+    def _leave_timeout_s(self, kind: LeaveKind, timeout_s: float) -> float:
+        if kind == "finished":  # Unlike an agent, this node has not reported its finish yet.
+            return max(timeout_s, self.client._finish_timeout_s)
+        return super()._leave_timeout_s(kind, timeout_s)
+
     def _connect_and_join(self, timeout_s: float) -> Generation:
         timeout_s = min(self.client.options.join_timeout_s, timeout_s)
         deadline = time.monotonic() + timeout_s
         self.client.connect(max(timeout_s, CONNECT_S))
-        # A spare stands by for as long as the job runs.
-        stands_by = self.target.spare and self.generation is None
-        generation = self.join(None if stands_by else max(0.0, deadline - time.monotonic()))
+        generation = self._join_until(deadline)
         log.info(
             "rdzv[%s] generation %d: rank %d of %d (%s)",
             generation.run, generation.number, generation.rank, generation.world_size,
             generation.reason,
         )  # fmt: skip
         return generation
+
+    def _join_until(self, deadline: float) -> Generation:
+        # A spare stands by for as long as the job runs.
+        stands_by = self.target.spare and self.generation is None
+        pause_s = RETRY_S
+        while True:
+            try:
+                return self.join(None if stands_by else max(0.0, deadline - time.monotonic()))
+            except (PolicyMismatch, DuplicateRank) as error:
+                if not self._follows or time.monotonic() + pause_s >= deadline:
+                    raise
+                if pause_s == RETRY_S:
+                    text = "waiting for the other nodes to change their settings too"
+                    log.warning("rdzv[%s] %s: %s", self.target.run, text, error.message)
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, RETRY_MAX_S)
 
     def _check_rank(self, generation: Generation) -> None:
         asked = self.target.rank

@@ -134,19 +134,46 @@ def test_the_with_block_leaves_with_a_reason(
 
 
 @pytest.mark.parametrize("error", [None, ZeroDivisionError])
-def test_a_failed_leave_is_raised_unless_it_would_hide_an_error(
+def test_a_server_lost_within_the_block_is_raised_unless_it_would_hide_an_error(
     server: FakeServer, new_client: NewClient, error: type[Exception] | None
 ) -> None:
     def use() -> None:
         with new_client(reconnect_timeout_s=0.2) as client:
-            client.join()
+            g = client.join()
             server.stop_listening()
             server.peers[-1].cut()
+            assert g.ended.wait(PATIENCE_S)
             if error:
                 raise error
 
     with pytest.raises(error or errors.ConnectionLost):
         use()
+
+
+@pytest.mark.parametrize(("joins", "waited_s"), [(True, 0.05), (False, 0.02)])
+def test_a_finished_member_waits_for_the_reconnect_timeout_and_then_warns(
+    server: FakeServer,
+    new_client: NewClient,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    joins: bool,
+    waited_s: float,
+) -> None:
+    monkeypatch.setattr("rdzv.base.OPERATION_S", 0.01)
+    monkeypatch.setattr("rdzv.base.SLACK_S", 0.02)
+    server.on(msg.Leave, None)
+    with new_client(reconnect_timeout_s=0.05) as client:
+        (client.join() if joins else client).kv.set("k", "v")
+    assert f"the server: leave: no answer from {server.address} for {waited_s} s" in caplog.text
+
+
+def test_a_connect_timeout_of_0_allows_one_attempt(
+    server: FakeServer, new_client: NewClient
+) -> None:
+    new_client(connect_timeout_s=0).join()
+    server.stop_listening()
+    with pytest.raises(errors.ConnectionLost, match="refused"):
+        new_client(connect_timeout_s=0).join()
 
 
 def test_a_fenced_client_stays_fenced(server: FakeServer, client: Client) -> None:

@@ -116,3 +116,8 @@ def test_server_texts_are_escaped() -> None:
 def test_a_question_needs_no_full_stop() -> None:
     error = errors.from_reply(Error(code=ErrorCode.INTERNAL, message="is it on?", action="look"))
     assert str(error).startswith("is it on? look [")
+
+
+def test_pickle_keeps_same_launch() -> None:
+    error = errors.from_reply(Error(code=ErrorCode.RUN_FINISHED, message="done", same_launch=True))
+    assert pickle.loads(pickle.dumps(error)).same_launch

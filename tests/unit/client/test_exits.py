@@ -3,6 +3,7 @@
 import functools
 import signal
 import sys
+from typing import Any
 
 import pytest
 
@@ -16,11 +17,44 @@ def test_only_code_0_is_success(code: int | str | None) -> None:
     assert is_success(caught.value) == (not code)
 
 
-def test_an_exit_from_a_wrapped_signal_handler_is_not_a_success() -> None:
-    before = signal.signal(signal.SIGUSR1, functools.partial(lambda code, *_: sys.exit(code), 0))
+class Deletes:
+    def __call__(self, *unused: object) -> None:
+        del unused
+        sys.exit(0)
+
+
+def uninstalls(signum: int, frame: object) -> None:
+    del frame
+    signal.signal(signum, signal.SIG_IGN)
+    sys.exit(0)
+
+
+@pytest.mark.parametrize("function", [Deletes(), lambda *_: sys.exit(0)])
+def test_an_ordinary_call_is_not_taken_for_a_signal(function: Any) -> None:
+    installed = signal.SIG_IGN if isinstance(function, Deletes) else function
+    before = signal.signal(signal.SIGUSR1, installed)
+    try:
+        with pytest.raises(SystemExit) as caught:
+            function()
+        assert is_success(caught.value)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        functools.partial(lambda code, *_: sys.exit(code), 0),
+        functools.partial(Deletes().__call__, 0),
+        Deletes(),
+        uninstalls,
+    ],
+)
+def test_an_exit_from_a_signal_handler_is_not_a_success(handler: Any) -> None:
+    before = signal.signal(signal.SIGUSR1, handler)
     try:
         with pytest.raises(SystemExit) as caught:
             signal.raise_signal(signal.SIGUSR1)
+        assert not is_success(caught.value)
     finally:
         signal.signal(signal.SIGUSR1, before)
-    assert not is_success(caught.value)

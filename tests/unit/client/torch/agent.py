@@ -54,7 +54,8 @@ def create(server: FakeServer, local_addr: str | None = None, **config: Any) -> 
     from rdzv.torch.plugin import create_handler
 
     endpoint = config.pop("endpoint", server.address)
+    run = config.pop("run", "llama")
     made: RdzvHandler = create_handler(
-        RendezvousParameters("rdzv", endpoint, "llama", 1, 2, local_addr, **config)
+        RendezvousParameters("rdzv", endpoint, run, 1, 2, local_addr, **config)
     )
     return made

@@ -179,6 +179,13 @@ def test_an_unreachable_server_is_a_connection_error_after_connect_timeout(
     handler.shutdown()
 
 
+def test_torch_gets_a_run_id_that_can_name_a_folder(server: FakeServer) -> None:
+    handler = create(server, run="exp/1")
+    handler.next_rendezvous()
+    handler.shutdown()
+    assert (server.wait_for(msg.HelloNode).run, handler.get_run_id()) == ("exp/1", "exp_1")
+
+
 def own_launch_finished(ask: msg.Join) -> msg.Error:
     return msg.Error(code=ErrorCode.RUN_FINISHED, message="all 2 nodes finished", same_launch=True)
 

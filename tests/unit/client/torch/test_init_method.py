@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from rdzv_proto.messages import Fence, Join
+from rdzv.errors import PolicyMismatch
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import Error, Fence, Join, Leave
 from tests.unit.client.fake_server import FENCE, FakeServer
 from tests.unit.client.torch.agent import rank_0_server, with_master
 
@@ -69,10 +71,33 @@ def test_the_next_process_group_of_the_process_is_a_rejoin(server: FakeServer, m
     assert len(server.peers) == 1, "the same client"
 
 
-def test_another_url_for_the_run_is_another_node(server: FakeServer, module: Any) -> None:
+def test_other_options_keep_the_node(server: FakeServer, module: Any) -> None:
     rendezvous(server)
     second_generation(server)
+    rendezvous(server, "min=2&timeout=20&keep_alive_interval=9", rank=0)
+    ask = server.all(Join)[-1]
+    assert (ask.last, ask.policy.join_timeout_ms, ask.rank_hint) == (FENCE, 20_000, 0)
+    assert server.all(Leave) == []
+
+
+MISMATCH = Error(code=ErrorCode.POLICY_MISMATCH, message="the run has another size")
+
+
+def test_a_size_that_the_peers_never_adopt_is_refused(server: FakeServer, module: Any) -> None:
+    server.on(Join, lambda ask: MISMATCH)
+    for query in ("min=2", "min=3&timeout=0.2"):
+        with pytest.raises(PolicyMismatch):
+            rendezvous(server, query)
+
+
+def test_another_size_drains_the_node_and_waits_for_its_peers(
+    server: FakeServer, module: Any
+) -> None:
+    rendezvous(server)
+    refusals = [MISMATCH]
+    server.on(Join, lambda ask: refusals.pop() if refusals else with_master(ask, Fence(7, 2)))
     rendezvous(server, "min=1&max=2")
+    assert [leave.kind for leave in server.all(Leave)] == ["drained"]
     assert len(server.peers) == 2
     assert len(module._nodes) == 1
 

@@ -13,8 +13,19 @@ from msgspec.structs import replace
 from rdzv.errors import GenerationEnded, JoinTimeout
 from rdzv.torch.url import parse
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Address, Error, Fence, Join, Joined, KvWait, Leave, WorkersStarted
-from tests.unit.client.fake_server import FENCE, FakeServer, joined
+from rdzv_proto.messages import (
+    Address,
+    Error,
+    Fence,
+    HelloNode,
+    Join,
+    Joined,
+    KvWait,
+    Leave,
+    WorkersStarted,
+)
+from tests.kit.wait import until
+from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
 from tests.unit.client.torch.agent import rank_0_server, with_master
 
 if TYPE_CHECKING:
@@ -179,6 +190,20 @@ def test_it_leaves_once_and_never_raises(server: FakeServer, node: "ProcessNode"
     node.end("finished")
     (leave,) = server.all(Leave)
     assert (leave.kind, leave.detail, leave.exit_code) == ("failed", "RuntimeError: x", 3)
+
+
+def test_a_finish_waits_for_a_server_that_is_away(
+    server: FakeServer, node: "ProcessNode", monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.torch.node.LEAVE_S", 0.0)
+    node.rendezvous(TIMEOUT)
+    busy = Error(code=ErrorCode.SERVER_BUSY, message="later", retry_after_ms=100)
+    server.on(HelloNode, lambda hello: busy)
+    server.peers[-1].cut()
+    until(lambda: node.engine.last_error == "later", PATIENCE_S, "a refusal")
+    server.on(HelloNode, server.welcome)
+    node.end("finished")
+    assert server.all(Leave) == [Leave(kind="finished")]
 
 
 # --- why a process ends ---------------------------------------------------------------------------
