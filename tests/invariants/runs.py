@@ -33,8 +33,10 @@ def _check_members(tables: Tables, run: Run) -> None:
         tally[kind] += 1
         assert (join is not None) == (node_id in joins), f"{node_id}: joins disagree"
         assert join is None or not member.finished, f"{node_id} finished and joins"
-        assert not member.successor or (run.live and run.live.finished), f"{node_id} follows no job"
+        assert not member.successor or run.live or run.forming, f"{node_id} follows no job"
         assert join is None or member.successor == bool(join.deferred), "a join stays deferred"
+    successors = {node_id: m for node_id, m in run.members.items() if m.successor}
+    assert successors == run.successors, "the index of successors is wrong"
     ready = {name for m in run.members.values() if m.ready for name in (m.name, m.node_id)}
     assert ready == run.ready_names.keys(), "the tally of ready names is wrong"
     assert run.expected_ready == len(ready & run.expected.keys()), "expected nodes are miscounted"

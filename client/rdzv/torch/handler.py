@@ -96,6 +96,7 @@ class RdzvHandler(RendezvousHandler):
         self._was_in_world = False
         self._export = WorkerExport(client)
         self._finished = False
+        self._finish_confirmed = False
         self._reason_follows = False
         self._pid = os.getpid()
         self._nat_warned = False
@@ -168,7 +169,7 @@ class RdzvHandler(RendezvousHandler):
 
         Exits with 0 if the run finished and this node was certainly a spare of it.
         """
-        self._finished = False
+        self._finished = self._finish_confirmed = False
         try:
             with termination_raises():
                 self._client.connect()
@@ -271,6 +272,7 @@ class RdzvHandler(RendezvousHandler):
         timeout_s = self._client._finish_timeout_s
         try:
             self._client._calls.ask(Finished(fence=generation.fence), Done, timeout_s)
+            self._finish_confirmed = True
         except RdzvError as error:
             log.info("rdzv[%s] %s", generation.run, error.message)
 
@@ -295,6 +297,8 @@ class RdzvHandler(RendezvousHandler):
     def _why(self) -> tuple[LeaveKind, str, int | None]:
         """torch does not say why it shuts down, so look at the exception that is being handled."""
         error = sys.exc_info()[1]
+        if self._finished and isinstance(error, SignalException):
+            return self._kind_after_signal(), "", None
         if self._finished or error is None:
             return "finished", "", None
         if isinstance(error, ChildFailedError):
@@ -304,12 +308,16 @@ class RdzvHandler(RendezvousHandler):
             return "drained", type(error).__name__, None
         return "failed", f"{type(error).__name__}: {error}", None
 
+    def _kind_after_signal(self) -> LeaveKind:
+        """A confirmed finish stands. `drained` then adds that this agent may be started again."""
+        return "finished" if self._finished and not self._finish_confirmed else "drained"
+
     def _at_exit(self) -> None:
         """Leave at interpreter exit, because torch does not call `shutdown()` after a signal."""
         # A forked child must not leave on behalf of its parent.
         if self._node.ended or os.getpid() != self._pid:
             return
-        kind: LeaveKind = "finished" if self._finished else "drained"
+        kind = self._kind_after_signal()
         if self._reason_follows:
             kind = "failed"
         self._end(kind, "the agent ended", None, LEAVE_S)

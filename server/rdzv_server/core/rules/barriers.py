@@ -55,6 +55,8 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
         _fail(tables, barrier, ErrorCode.BARRIER_MISMATCH, text)
     elif generation is not None and generation.finished:
         _break_if_finished(tables, generation, barrier)
+    elif generation is None and barrier.complete:
+        _withdraw_disconnected(barrier)
     if barrier.complete:
         _decide(tables, barrier, _release(barrier))
     return None
@@ -257,6 +259,16 @@ def _enter(
 
 
 # --- how a round ends ---------------------------------------------------------------------------
+
+
+def _withdraw_disconnected(barrier: BarrierRounds) -> None:
+    """Do not count clients that may be dead, or a retried command would meet its own last try.
+
+    A client that resumes sends its unanswered request again, and so arrives again.
+    """
+    for arrival in [a for a in barrier.arrivals.values() if a.session.suspect]:
+        barrier.withdraw(arrival.member)
+        del arrival.session.parked[arrival.request_id]
 
 
 def _release(barrier: BarrierRounds) -> Released:

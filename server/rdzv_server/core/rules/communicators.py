@@ -267,10 +267,12 @@ def _check_loopback(name: str, attempt: Attempt, root: str) -> None:
 
 def _check_reachable(tables: Tables, run: Run, generation: Generation, attempt: Attempt) -> None:
     """Fail the attempt if a rank on another host appeared after a loopback root was accepted."""
+    name = communicator_name(run, generation, attempt)
     try:
-        _check_loopback(communicator_name(run, generation, attempt), attempt, attempt.loopback)
+        _check_loopback(name, attempt, attempt.loopback)
     except Refused as refused:
-        communicator_ends.fail(tables, run, generation, attempt, refused.code, refused.message)
+        text = refused.message.removeprefix(f"{name}: ")  # `fail` adds the name itself.
+        communicator_ends.fail(tables, run, generation, attempt, refused.code, text)
         raise
 
 

@@ -33,6 +33,8 @@ def settle(tables: Tables, run: Run) -> None:
     wake: list[float] = []
     if run.forming:
         _refuse_if_too_few_left(tables, run)
+    membership.admit_successors(tables, run)
+    if run.forming:
         ends_at = _try_to_form(tables, run)
         # The wait can be over while the store's port is still being opened. That event will settle
         # the run again. A deadline in the past would fire nonstop and starve the others.
@@ -111,9 +113,7 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
     _note_min(tables, run, policy)
     decision = decide(tables.t, roster.roster_of(run, tables.t, _joins_end_at(run)), policy)
     obstacle = "" if decision.participants is None else tcpstore.obstacle(tables, run)
-    reason = obstacle or decision.reason
-    if reason != run.reason:
-        run.reason, run.reason_at = reason, tables.t
+    run.reason = obstacle or decision.reason
     if decision.participants is not None and not obstacle:
         generations.form(tables, run, decision.participants, decision.reason)
         return None
@@ -181,6 +181,11 @@ def _timeout_text(tables: Tables, run: Run, obstacle: str, waited_s: float) -> s
     here = [words.node(m) for m in run.joins.values() if m.ready]
     if 0 < roster.early_spares(run) == len(here) and not roster.spares_resume(run):
         obstacle = ONLY_SPARES
+    if not here and run.successors:
+        return (
+            f"run {run.id!r}: the previous job did not stop within {words.seconds(waited_s)}. "
+            f"Missing: {words.names(missing_names(run))}."
+        )
     if obstacle:
         return (
             f"run {run.id!r}: no generation could form within "
@@ -215,7 +220,12 @@ def _refuse_if_too_few_left(tables: Tables, run: Run) -> None:
         f"run {run.id!r} cannot continue: {words.names(run.departed)}; "
         f"{run.counts.possible} of min {policy.min_nodes} nodes are left"
     )
-    generations.refuse_joins(tables, run, ErrorCode.RUN_FAILED, text, up_to=run.departed_order)
+    for member in list(run.joins.values()):
+        if member.order <= run.departed_order and not member.successor:
+            member.gave_up = True
+            run.failure = run.failure or text
+            refusal = Refused(ErrorCode.RUN_FAILED, run.failure).reply()
+            generations.refuse_join(tables, run, member, refusal)
 
 
 def _settle_rivals(tables: Tables, run: Run) -> None:
@@ -285,7 +295,7 @@ def _warn_of_duplicate_agents(tables: Tables, run: Run) -> None:
     generation = run.live
     if generation is None or not run.joins or "same_node" in run.warned:
         return
-    standbys = [m for m in run.joins.values() if m.ready and not m.successor]
+    standbys = [m for m in run.joins.values() if m.ready and not roster.is_unused_spare(m)]
     if not standbys:
         return
     by_name: dict[str, str] = {}

@@ -161,18 +161,25 @@ def end(tables: Tables, run: Run, ended: Ended) -> None:
 
 
 def _release_successors(tables: Tables, run: Run, generation: Generation, ended: Ended) -> None:
-    """If the job restarts, use successors with its command as replacements and fail the rest."""
-    for member in [m for m in run.members.values() if m.successor]:
-        member.successor = False
-        tables.save("session", member.session.id)
-        if ended.kind in ("finished", "closed"):
-            continue
+    """When a generation ends unfinished, each successor waits on, replaces a node, or is refused.
+
+    Waiting is the rule, because a refusal puts its host one trial ahead of the others.
+    """
+    if ended.kind in ("finished", "closed"):
+        return
+    stops = ended.kind == "failed" and run.policy is not None and run.policy.below_min == "stop"
+    for member in [m for m in run.joins.values() if m.successor]:
         join = member.join
         if join and (ask := join.deferred) and launches.can_replace(run, generation, ask):
-            join.address, join.last, join.launch = ask.address, ask.last, ask.launch
-            join.deferred = None
-            roster.take_hint(run, member, ask.rank_hint, None)
-        else:
+            # Without torchrun, a preempted process can look as if it had finished.
+            if not stops and (ask.launch is None or ask.launch.opaque):
+                join.address, join.last, join.launch = ask.address, ask.last, ask.launch
+                join.deferred, member.successor = None, False
+                del run.successors[member.node_id]
+                roster.take_hint(run, member, ask.rank_hint, None)
+                roster.recount(run, member)
+                tables.save("session", member.session.id)
+        elif ended.kind in ("lost", "drained", "replaced"):  # That node may be started again.
             text = f"run {run.id!r}: the previous job did not finish: {ended.reason}"
             advice = "Start this job again when that one is over, or give it its own run id."
             refuse_join(tables, run, member, Refused(ErrorCode.RUN_FAILED, text, advice).reply())
@@ -216,7 +223,8 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
             end(tables, run, Ended(kind="finished", reason=text))
     else:
         _note_departure(run, f"{words.node(member, rank)} finished")
-        if run.forming and run.formed and all(m.finished for m in run.members.values()):
+        done = (m.finished or m.successor for m in run.members.values())
+        if run.forming and run.formed and all(done):
             run.kv_over = True  # The survivors finished the job without a new generation.
     tables.touch(run)
 
@@ -239,6 +247,8 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         tables.settle(session, join.request_id, gone, keep=False)
     elif join is not None:
         tables.answer(session, join.request_id, gone, keep=True)
+    if generation and member.finished and ended.kind != "finished" and session.seen_since_start:
+        generation.interrupted.add(session.id)
     if failed and not member.finished:
         _note_departure(run, ended.reason)
     if in_world and not member.finished:
@@ -319,14 +329,10 @@ def end_waits(tables: Tables, run: Run | None, session: Session, why: str) -> No
     waits.fail_for_session(tables, session, lost.reply())
 
 
-def refuse_joins(
-    tables: Tables, run: Run, code: ErrorCode, text: str, *, up_to: int | None = None
-) -> None:
-    """Refuse all waiting joins, or only those whose `Member.order` is at most `up_to`."""
+def refuse_joins(tables: Tables, run: Run, code: ErrorCode, text: str) -> None:
     refusal = Refused(code, text).reply()
     for member in list(run.joins.values()):
-        if member.join is not None and (up_to is None or member.order <= up_to):
-            refuse_join(tables, run, member, refusal)
+        refuse_join(tables, run, member, refusal)
 
 
 def refuse_join(tables: Tables, run: Run, member: Member, refusal: Error) -> None:
@@ -347,7 +353,7 @@ def possible_world(run: Run) -> int:
 def _note_departure(run: Run, text: str) -> None:
     if len(run.departed) < len(run.seats):  # One session can join and finish repeatedly.
         run.departed.append(text)
-    run.departed_order = run.arrivals
+    run.departed_order, run.failure = run.arrivals, ""
 
 
 def _note_finished(run: Run, generation: Generation) -> None:

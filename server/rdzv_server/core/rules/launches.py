@@ -156,14 +156,23 @@ def is_successor(run: Run, session: Session, launch: Launch | None) -> bool:
     return places > 0
 
 
-def is_restart(run: Run, launch: Launch | None) -> bool:
-    """Return True if an apparent successor is really the same agent, restarted.
+def is_restart(run: Run, session: Session, launch: Launch | None) -> bool:
+    """Return True if an apparent successor is really an agent that was killed in the exit barrier.
 
-    Agents wait for each other in the exit barrier, so one that comes back early was killed there.
+    An agent also leaves early when that barrier times out, but then it reports that it finished.
+    A scheduler with steps restarts no task within a step, so there the new agent comes from a loop.
     """
-    if launch is None or launch.opaque or run.live is None:
+    generation = run.live
+    if launch is None or launch.opaque or launch.step or generation is None:
         return False
-    return any(_same_start(launch, other) for other in run.live.launches)
+    killed = generation.interrupted | {m.session.id for m in run.members.values() if _dropped(m)}
+    if not any(p.name == session.name and p.session_id in killed for p in generation.participants):
+        return False
+    return any(_same_start(launch, other) for other in generation.launches)
+
+
+def _dropped(member: Member) -> bool:
+    return member.finished and member.session.suspect and member.session.seen_since_start
 
 
 def can_replace(run: Run, generation: Generation, ask: Join) -> bool:

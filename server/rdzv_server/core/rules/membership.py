@@ -19,6 +19,11 @@ DEFAULT_RUN_ID = "none"
 
 _MAY_DIFFER = ("join_timeout_ms", "last_call_timeout_ms", "below_min")
 
+_RETRY_LATER = (
+    "No node of that job is connected. Try again when their leases have expired, or use another "
+    "run id."
+)
+
 
 def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> msg.Joined | None:
     """Join the run's next generation.
@@ -30,10 +35,13 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
     run = tables.open_run(session.run_id)
     _check_open(tables, run)
     follows = launches.is_successor(run, session, ask.launch)
-    restarted = follows and session.member is None and launches.is_restart(run, ask.launch)
-    if follows and not restarted:
+    restarted = follows and session.member is None and launches.is_restart(run, session, ask.launch)
+    after_failure = _follows_failed_job(run, session, ask)
+    if (follows and not restarted) or (after_failure and run.counts.awaited_prior):
         _defer(tables, run, session, request_id, ask)
         return None
+    if after_failure and not run.joins and not run.successors:
+        _abandon_job(tables, run)
     if launches.comes_too_late(run, session, ask):
         raise launches.dismissal(run, session, ask.launch, ask.last)
     _take_over_from_spares(tables, run, session, ask)
@@ -77,7 +85,6 @@ def finished(tables: Tables, session: Session, ask: msg.Finished) -> msg.Done:
             f"generation {ask.fence} is over, and this node has asked for the next one",
         )
     generations.finish(tables, run, member)
-    _admit_successors(tables, run)
     return msg.Done()
 
 
@@ -101,7 +108,6 @@ def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
     )
     ended = msg.Ended(kind=ask.kind, reason=text, node_id=member.node_id, exit_code=ask.exit_code)
     generations.depart(tables, run, member, ended)
-    _admit_successors(tables, run)
     return msg.Done()
 
 
@@ -131,45 +137,67 @@ def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: msg.
     for member, refusal in launches.foreign_spares(tables, run, ask.launch, ask.policy):
         generations.refuse_join(tables, run, member, refusal.reply())
         generations.turn_away(tables, run, member)
+    _abandon_job(tables, run)
+
+
+def _abandon_job(tables: Tables, run: Run) -> None:
+    """End a forming run, so that the next join begins a new job."""
     move(tables, run, Cause.EMPTIED)
     tcpstore.close_unused(tables, run)
     tables.touch(run)
+
+
+def _follows_failed_job(run: Run, session: Session, ask: msg.Join) -> bool:
+    """Return True if a new node comes from a host of a job that has too few nodes left.
+
+    It may be its host's next trial, so it must not revive that job.
+    """
+    if session.member is not None or ask.last is not None or (ask.launch and ask.launch.spare):
+        return False
+    stops = run.forming and run.policy is not None and run.policy.below_min == "stop"
+    if not stops or not run.departed or generations.possible_world(run):
+        return False
+    return any(seat.name == session.name for seat in run.seats)
 
 
 def _defer(tables: Tables, run: Run, session: Session, request_id: int, ask: msg.Join) -> None:
     """Park a successor's join without applying its policy, launch or rank hint to this job."""
     member = session.member or _enter(tables, run, session)
     member.successor = True
+    run.successors[member.node_id] = member
     bare = msg.Join(policy=ask.policy, timeout_ms=ask.timeout_ms)
     _park(tables, run, member, request_id, bare, None)
     assert member.join is not None, "a parked join is missing"
     member.join.deferred = ask
     text = (
-        f"an earlier job of run {run.id!r} has finished on {session.name}, but not on all nodes; "
+        f"an earlier job of run {run.id!r} is still ending on other nodes; "
         "this node waits for them and then starts the next job"
     )
     tables.push(session, msg.Notice(message=text))
 
 
-def _admit_successors(tables: Tables, run: Run) -> None:
-    """Once the job has finished, replay the deferred joins. They keep their own deadlines."""
-    if run.phase is not Phase.ENDED:
+def admit_successors(tables: Tables, run: Run) -> None:
+    """Once the job is over, replay the deferred joins. They keep their own deadlines."""
+    if not run.successors or run.live is not None:
         return
-    waiting = [
-        (m, m.join, m.join.deferred) for m in run.joins.values() if m.join and m.join.deferred
-    ]
-    for member, _, _ in waiting:
-        member.join = None
-        del run.joins[member.node_id]
-        roster.recount(run, member)
-    for member, pending, ask in waiting:
+    survivors = run.counts.ready_prior + run.counts.awaited_prior
+    if run.forming and (survivors or generations.possible_world(run)):
+        return
+    successors = list(run.successors.values())
+    for member in successors:
+        generations.turn_away(tables, run, member)
+    if run.forming and not run.joins:
+        _abandon_job(tables, run)
+    for member in successors:
+        session, pending = member.session, member.join
+        if pending is None or pending.deferred is None:
+            continue
         try:
-            join(tables, member.session, pending.request_id, replace(ask, timeout_ms=None))
+            join(tables, session, pending.request_id, replace(pending.deferred, timeout_ms=None))
         except Refused as refused:
-            tables.answer(member.session, pending.request_id, refused.reply(), keep=True)
-            generations.turn_away(tables, run, member)
-        if member.join is not None:
-            member.join.timeout_s = pending.timeout_s
+            tables.answer(session, pending.request_id, refused.reply(), keep=True)
+        if session.member is not None and session.member.join is not None:
+            session.member.join.timeout_s = pending.timeout_s
 
 
 def _check_open(tables: Tables, run: Run) -> None:
@@ -200,15 +228,23 @@ def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy
             "policy_mismatch", level="warning", run=run.id, node=session.node_id,
             first=run.policy_from, reason=values,
         )  # fmt: skip
-        raise Refused(ErrorCode.POLICY_MISMATCH, f"run {run.id!r}: {values}")
+        text = f"run {run.id!r}: {values}"
+        if all(member.session.suspect for member in run.members.values()):
+            raise Refused(ErrorCode.POLICY_MISMATCH, text, _RETRY_LATER)
+        raise Refused(ErrorCode.POLICY_MISMATCH, text)
     differs = [name for name in _MAY_DIFFER if getattr(fixed, name) != getattr(policy, name)]
     if differs and (session.member is None or session.member.join is None):
         text = "; ".join(
-            f"{name.removesuffix('_ms')}: the run keeps {getattr(fixed, name)!r} from its "
-            f"first node and ignores {getattr(policy, name)!r}"
+            f"{name.removesuffix('_ms')}: the run keeps {_setting(fixed, name)} from its "
+            f"first node and ignores {_setting(policy, name)}"
             for name in differs
         )
         tables.push(session, msg.Notice(message=text))
+
+
+def _setting(policy: msg.Policy, name: str) -> str:
+    value = getattr(policy, name)
+    return words.seconds(value / 1000) if name.endswith("_ms") else repr(value)
 
 
 def _check_possible(policy: msg.Policy) -> None:

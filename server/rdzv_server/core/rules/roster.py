@@ -9,7 +9,7 @@ from rdzv_server.core.state.sessions import Kind, Member
 
 
 def kind_of(member: Member) -> Kind:
-    if member.finished or member.gave_up or member.rival is not None:
+    if member.finished or member.gave_up or member.successor or member.rival is not None:
         return Kind.ASIDE
     if member.join is not None and not member.session.suspect:
         return Kind.READY_NEW if member.seat is None else Kind.READY_PRIOR
@@ -18,6 +18,8 @@ def kind_of(member: Member) -> Kind:
 
 def enter(run: Run, member: Member) -> None:
     run.members[member.node_id] = member
+    if member.successor:
+        run.successors[member.node_id] = member
     member.kind = kind_of(member)
     _count(run, member, 1)
     # The sort keys are cached now, because all other runs wait while a world forms.
@@ -64,6 +66,7 @@ def leave(run: Run, member: Member) -> None:
     release_hint(run, member)
     _count(run, member, -1)
     del run.members[member.node_id]
+    run.successors.pop(member.node_id, None)
     run.spares.pop(member.node_id, None)
     run.joins.pop(member.node_id, None)
 

@@ -227,6 +227,8 @@ class Generation:
     """The different launches of the participants."""
     finished: set[int] = field(default_factory=set)
     """Session ids of participants whose work is done."""
+    interrupted: set[int] = field(default_factory=set)
+    """Those of them that were then killed. Not stored, since a next job is the safer guess."""
     probes: dict[int, msg.MasterProbe] = field(default_factory=dict)
     """Each node's latest probe of MASTER_ADDR and MASTER_PORT, by session id."""
     worker_pids: dict[int, dict[int, int]] = field(default_factory=dict)
@@ -308,6 +310,8 @@ class Run:
     """Sentences about nodes of the last generation that cannot come back (failed or finished)."""
     departed_order: int = 0
     """If too few nodes are left, the members with an `order` up to this fail with the run."""
+    failure: str = ""
+    """Their error. It is kept so that it does not change as they are refused one by one."""
     disconnects: Disconnects = field(default_factory=Disconnects)
     newcomer_at: float | None = None
     """The time at which the first newcomer to the live generation arrived."""
@@ -319,7 +323,6 @@ class Run:
     arrivals: int = 0
     reason: str = ""
     """The reason for the last quorum decision, or for the end of the run."""
-    reason_at: float = 0.0
     progress_at: float | None = None
     progress_sent: object = None
     warned: set[str] = field(default_factory=set)
@@ -332,6 +335,8 @@ class Run:
     """The key spaces of the run and of its generation share this."""
     spares: dict[str, Member] = field(default_factory=dict)
     """Members that have joined as spares, so that counting them does not visit all members."""
+    successors: dict[str, Member] = field(default_factory=dict)
+    """Members that wait for the next job, for the same reason."""
     kv: KeySpace = field(init=False)
     """The run's own keys. They outlive its generations and end with the job (`keys.drop_old`)."""
     kv_over: bool = False

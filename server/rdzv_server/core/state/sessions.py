@@ -101,6 +101,11 @@ class Session:
         """True while the session has no connection."""
         return self.dropped_at is not None
 
+    @property
+    def seen_since_start(self) -> bool:
+        """False for a restored session whose process may have left while the server was down."""
+        return self.protocol != 0
+
     def record(self, request_id: int, reply: msg.AnyReply, *, apart: bool = False) -> None:
         """Keep a reply for a retry. With `apart`, it is not stored with the session."""
         self.replies[request_id] = reply
@@ -147,7 +152,7 @@ class PendingJoin:
     hurried: bool = False
     """That timeout has ended the last call."""
     deferred: msg.Join | None = None
-    """The request of a successor. It is replayed when the live generation has finished."""
+    """The request of a successor. It is replayed when the current job is over."""
 
 
 @dataclass(slots=True, eq=False)
@@ -167,11 +172,11 @@ class Member:
     finished: bool = False
     kind: Kind = Kind.ASIDE
     gave_up: bool = False
-    """Its join reached its own timeout. The run does not wait for it until it joins again."""
+    """Its join reached its own timeout, or its job failed. It counts again when it rejoins."""
     admitted_at: float | None = None
     """The time at which it was announced or admitted as a newcomer. None in the first world."""
     successor: bool = False
-    """It belongs to the next job under this run id, and waits for the live generation to finish."""
+    """It belongs to the next job under this run id, and waits for the current one to end."""
     restarted: bool = False
     """It replaces a finished agent on its host, and has the same launch."""
 

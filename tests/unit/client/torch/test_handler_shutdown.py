@@ -67,20 +67,22 @@ def test_finishing_in_an_ended_generation_is_not_an_error(
     assert server.all(Leave) == [Leave(kind="finished")]
 
 
-@pytest.mark.parametrize("finished", [False, True])
+@pytest.mark.parametrize(("finished", "confirmed"), [(False, False), (True, False), (True, True)])
 def test_the_end_of_the_interpreter_is_the_last_chance_to_leave(
-    server: FakeServer, monkeypatch: pytest.MonkeyPatch, finished: bool
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, finished: bool, confirmed: bool
 ) -> None:
     registered: list[Callable[[], None]] = []
     monkeypatch.setattr(atexit, "register", registered.append)
     handler = create(server)
     store = handler.next_rendezvous().store
+    if not confirmed:
+        server.on(Finished, lambda m: Error(code=ErrorCode.STALE_GENERATION, message="over"))
     if finished:
         store.add("torchelastic/agent/terminal_state/num_members", 1)
     for _ in range(2):
         (at_exit,) = registered
         at_exit()
-    kind: Literal["finished", "drained"] = "finished" if finished else "drained"
+    kind: Literal["finished", "drained"] = "finished" if finished and not confirmed else "drained"
     assert server.all(Leave) == [Leave(kind=kind, detail="the agent ended")]
     assert handler.shutdown() is True
 

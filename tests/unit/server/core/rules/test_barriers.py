@@ -632,3 +632,14 @@ def test_a_long_list_of_missing_members_is_cut(lab: Lab) -> None:
     assert text.count("group rank") == 8
     assert text.endswith("; and 3 more")
     assert len(barriers.missing_names(lab.core.tables, lab.run(), lab.run().live, barrier)) == 8
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_a_disconnected_client_does_not_complete_a_count(lab: Lab, resumes: bool) -> None:
+    ask = msg.Barrier(name="b", of="count", count=2, timeout_ms=10_000)
+    a, b, c = lab.nodes("a", "b", "c")
+    a.ask(ask, 900)
+    a.lose()
+    assert b.ask(ask, 900) is None
+    assert (a.resume() if resumes else c).ask(ask, 900) == msg.Released(round=1)
+    assert b.replies(900) == [msg.Released(round=1)]

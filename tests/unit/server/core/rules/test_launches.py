@@ -207,12 +207,22 @@ def test_a_spare_resumes_its_job_after_the_last_node_left(lab: Lab, first: Launc
 
 
 @pytest.mark.parametrize("node_id", ["a", "a2"])
-def test_an_agent_restarted_in_the_exit_barrier_is_not_the_next_job(lab: Lab, node_id: str) -> None:
-    a, b = (join(lab, name, JOB, 2, 2) for name in "ab")
-    a.leave()
-    again = lab.node("a", node_id=node_id, incarnation=2, rules=a.rules).join(launch=JOB)
+@pytest.mark.parametrize("step", ["", "0"])
+@pytest.mark.parametrize("killed_s_ago", [None, 0, 2])
+def test_an_agent_restarted_in_the_exit_barrier_is_the_next_job_only_in_a_step(
+    lab: Lab, node_id: str, killed_s_ago: int | None, step: str
+) -> None:
+    launch = replace(JOB, step=step)
+    a, b = (join(lab, name, launch, 2, 2) for name in "ab")
+    a.finish()
+    if killed_s_ago is None:
+        a.leave("drained")
+    else:
+        a.lose()
+        lab.advance(killed_s_ago)
+    again = lab.node("a", node_id=node_id, incarnation=2, rules=a.rules).join(launch=launch)
     b.leave()
-    assert its_own_job_finished(again)
+    assert again.answer is None if step else its_own_job_finished(again)
 
 
 def test_a_mixed_world_has_no_certain_spare(lab: Lab) -> None:

@@ -34,7 +34,7 @@ def test_different_timeouts_only_cause_a_notice(lab: Lab) -> None:
     lab.node("a", rules=policy(3, join_timeout_s=30)).join()
     b = lab.node("b", rules=policy(3, join_timeout_s=60)).join()
     assert b.error is None
-    assert "join_timeout: the run keeps 30000" in b.notices[0]
+    assert "join_timeout: the run keeps 30 s" in b.notices[0]
 
 
 def test_the_policy_is_free_again_when_the_last_node_has_left(lab: Lab) -> None:

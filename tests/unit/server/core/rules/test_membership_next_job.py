@@ -46,7 +46,15 @@ def test_the_next_job_never_fills_a_place_of_a_job_that_restarts(lab: Lab) -> No
     slow = half_finished(lab)
     fast = lab.node("a", node_id="a2").join()
     slow.join()
-    assert fast.code is slow.code is ErrorCode.RUN_FAILED
+    assert slow.code is ErrorCode.RUN_FAILED
+    assert lab.node("b", node_id="b2").join().live_fence() == fast.live_fence()
+
+
+def test_another_job_is_refused_if_a_preempted_node_may_come_back(lab: Lab) -> None:
+    slow = half_finished(lab)
+    fast = lab.node("a", node_id="a2").join()
+    slow.leave("drained")
+    assert fast.code is ErrorCode.RUN_FAILED
 
 
 def test_deferred_joins_keep_their_deadlines_and_must_agree(lab: Lab) -> None:
@@ -114,3 +122,55 @@ def test_run_keys_end_if_the_last_survivor_finishes(lab: Lab, finish_comes_last:
     a.leave("drained" if finish_comes_last else "finished")
     b.leave("finished" if finish_comes_last else "drained")
     assert value(lab.node("visitor").ask(KvCount())) == (0 if finish_comes_last else 1)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("survivor_dies", [False, True])
+def test_the_next_job_waits_until_a_failed_one_has_stopped(
+    lab: Lab, survivor_dies: bool, restart: bool
+) -> None:
+    a, b = lab.world("a", "b")
+    a.leave("failed")
+    fast = lab.node("a", node_id="a2", rules=policy(1)).join()
+    if restart:
+        lab.restart()
+        b.resume()
+        fast.resume().join()
+    assert fast.answer is None
+    if survivor_dies:
+        b.lose()
+        lab.advance(2)
+    else:
+        assert b.join().code is ErrorCode.RUN_FAILED
+    assert fast.assignment.world_size == 1
+
+
+@pytest.mark.parametrize(("below_min", "spare"), [("wait", False), ("stop", True)])
+def test_a_failed_node_can_still_be_replaced(lab: Lab, below_min: str, spare: bool) -> None:
+    a, b = lab.world("a", "b", rules=policy(2, below_min=below_min))
+    a.leave("failed")
+    new = lab.node("a", node_id="a2", rules=a.rules).join(launch=Launch(spare=spare))
+    assert b.join().live_fence() == new.live_fence()
+
+
+def test_a_lost_node_that_returns_in_time_still_saves_its_job(lab: Lab) -> None:
+    a, b, c = lab.world("a", "b", "c", rules=policy(2, 3))
+    a.leave("failed")
+    b.lose()
+    lab.advance(2)
+    b.hello().join()
+    c.join()
+    lab.advance(2.5)
+    assert b.live_fence() == c.live_fence()
+
+
+def test_a_declared_spare_is_not_taken_for_a_duplicate_agent(lab: Lab) -> None:
+    for node_id in "ab":
+        lab.node("host", node_id=node_id).join()
+    assert not lab.node("other").join(launch=Launch(spare=True)).notices
+
+
+def test_a_job_that_meets_only_disconnected_nodes_is_advised_to_retry(lab: Lab) -> None:
+    lab.world("a", "b")
+    lab.restart()
+    assert "Try again" in str(lab.node("c", rules=policy(1)).join().error)
