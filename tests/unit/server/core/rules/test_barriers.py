@@ -279,7 +279,7 @@ def test_s17_the_time_counts_from_the_first_arrival_and_the_missing_are_named(la
     lab.advance(0.2)
     texts = {refused(answer(nodes[i], 900)).message for i in (0, 1, 3)}
     (text,) = texts
-    assert "barrier 'ckpt' of run 'llama' generation 1000.1, round 1: 3 of 4 came" in text
+    assert "barrier 'ckpt' of run 'llama' generation 1000.1, round 1: 3 of 4 arrived" in text
     assert "Missing: c (group rank 2), alive, last heard" in text
     assert "d (group" not in text
 
