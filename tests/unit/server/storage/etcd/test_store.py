@@ -36,7 +36,8 @@ class Cluster:
         gateway = cast("Gateway", self.etcd)
         if self.term is not None:
             self.etcd.expire(self.term.lease)
-        election = Election(gateway, PLACE, "me:1", 3, set())
+        # These tests do not renew the lease, so it must outlast them on a slow machine.
+        election = Election(gateway, PLACE, "me:1", 3600, set())
         self.term, self.lead = await election.win(lambda leader, alive: None, lambda text: None)
         return EtcdStore(gateway, PLACE, self.term, self.lead, cluster, layout)
 
