@@ -17,6 +17,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
 from datetime import datetime, timezone
@@ -270,6 +271,19 @@ class Throttle:
         if suppressed := self._suppressed.pop(name, 0):
             fields = {**fields, "suppressed": suppressed}
         event(name, level, **fields)
+
+    def report_unhandled(self, _loop: object, context: Mapping[str, object]) -> None:
+        """Log an exception that reached the event loop, with the innermost frame first."""
+        fields = {"text": f"internal error: {context['message']}"}
+        if isinstance(error := context.get("exception"), BaseException):
+            frames = [
+                f"{os.path.basename(frame.f_code.co_filename)}:{line} {frame.f_code.co_name}"
+                for frame, line in traceback.walk_tb(error.__traceback__)
+            ]
+            # The repr of some exceptions holds the whole input, which may be secret.
+            fields["reason"] = f"{type(error).__name__}: {error}"
+            fields["stack"] = ", ".join(reversed(frames))
+        self.report("internal_error", "error", fields)
 
 
 def log_migration(versions: tuple[int, int] | None, records: int) -> None:

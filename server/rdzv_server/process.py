@@ -125,6 +125,7 @@ class Term:
 
     async def run(self) -> bool:
         """Return True if a signal ended the term, and False if leadership was lost."""
+        asyncio.get_running_loop().set_exception_handler(self._throttle.report_unhandled)
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self._notifier.stop_watchdog)
             for sock in self._resources.sockets:

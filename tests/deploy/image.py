@@ -237,7 +237,7 @@ def check_container(
     took = time.monotonic() - start
     code = do(*made.podman, "inspect", "--format", "{{.State.ExitCode}}", name)
     hold(code == "0" and took < STOP_S, f"stopped in {took:.2f} s with exit code {code}")
-    hold("Traceback" not in logs(), "no fault in its log")
+    hold("Traceback" not in logs() and "internal error" not in logs(), "no fault in its log")
 
 
 if __name__ == "__main__":

@@ -34,6 +34,7 @@ def finish(cluster: Cluster, demo: Process, code: int, timeout_s: float) -> str:
     assert not marked(cluster.marker, "DEMO_TEST_MARKER")
     assert not list((cluster.folder / "tmp").iterdir())
     assert "Traceback" not in demo.log
+    assert "internal error" not in demo.log
     return demo.log
 
 

@@ -314,6 +314,7 @@ def our_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     yield server
     server.kill()
     assert "Traceback" not in server.log
+    assert "internal error" not in server.log
 
 
 @pytest.fixture

@@ -11,8 +11,10 @@ import asyncio
 import socket
 from collections import Counter
 from collections.abc import Sequence
+from typing import Any
 
 from aiohttp import web
+from aiohttp.http import RawRequestMessage
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from rdzv_server.http.metrics import Metrics
@@ -33,6 +35,9 @@ FIELD_BYTES_MAX = 4096
 
 FIELDS_MAX = 64
 """Prometheus sends 5 headers, and a browser 15."""
+
+HEAD_BYTES_MAX = 16 << 10
+"""The request line and all headers must fit in this. Probes send less than 2 KiB."""
 
 HEADERS = {
     "Server": "rdzv",
@@ -100,6 +105,12 @@ class HttpServer(web.Server):
         if handler in self._open:
             self._open.pop(handler)[1].cancel()
 
+    def _make_request(self, message: RawRequestMessage, *args: Any, **kw: Any) -> web.BaseRequest:
+        """Ignore the host in a URL, because aiohttp decodes it outside its error handling."""
+        if message.url.absolute:
+            message = message._replace(url=message.url.relative())
+        return super()._make_request(message, *args, **kw)
+
     async def _handle(self, request: web.BaseRequest) -> web.Response:
         self._idle.pop(request.protocol, None)
         if request.method not in ("GET", "HEAD"):
@@ -131,6 +142,19 @@ class _QuietHandler(web.RequestHandler):
             auto_decompress=False,
         )
         self._report = server.report
+        self._head = bytearray()
+        self._head_bytes_max = HEAD_BYTES_MAX
+
+    def data_received(self, data: bytes) -> None:
+        """Read only up to the first blank line. aiohttp would parse whatever follows, unpaced."""
+        head, start = self._head, len(self._head)
+        head += data[: self._head_bytes_max - start]
+        if (end := head.find(b"\r\n\r\n", max(0, start - 3))) >= 0:
+            self._head_bytes_max = end + 4
+            del head[self._head_bytes_max :]
+        super().data_received(bytes(head[start:]))
+        if len(head) == self._head_bytes_max and self.transport is not None:
+            self.transport.pause_reading()
 
     def log_exception(self, *args: object, **kw: object) -> None:
         self._report("http_fault", "error", {"reason": str(kw.get("exc_info", args))})

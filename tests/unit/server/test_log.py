@@ -1,5 +1,6 @@
 """Log lines cannot be forged (T16), and each is either written or counted as lost."""
 
+import asyncio
 import errno
 import json
 import os
@@ -131,3 +132,18 @@ def test_a_throttled_line_counts_those_that_were_suppressed(
     lines = re.findall(r"event=(.).*fence=-(.*)", capsys.readouterr().err)
     assert lines == [("a", ""), ("b", ""), ("a", " suppressed=1"), ("a", "")]
     assert throttle.counts == {"a": 4, "b": 1}
+
+
+async def test_unhandled_exceptions_are_throttled_internal_errors(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log, "THROTTLE_S", 100)
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(log.Throttle().report_unhandled)
+    for _ in range(3):
+        loop.call_soon(lambda: 1 / 0)
+    done = asyncio.Event()
+    loop.call_soon(done.set)
+    await done.wait()
+    [line] = capsys.readouterr().err.splitlines()
+    assert re.search(r'level=error .*internal error.*ZeroDivisionError.*stack="test_log.py:', line)

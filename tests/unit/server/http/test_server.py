@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 import pytest
+from aiohttp import web
 
 from rdzv_server.http import server
 from rdzv_server.http.server import FIELD_BYTES_MAX, FIELDS_MAX, LINE_BYTES_MAX, HttpServer
@@ -71,7 +72,7 @@ async def running(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
         await running.server.close()
 
 
-@pytest.mark.parametrize("path", ["/healthz", "/readyz", "/healthz?x=1"])
+@pytest.mark.parametrize("path", ["/healthz", "/readyz", "/healthz?x=1", "http://xn--a/healthz"])
 async def test_a_healthy_server_answers_ok(running: Running, path: str) -> None:
     found = await running.get(path)
     assert (found.status, found.body) == (200, b"ok\n")
@@ -176,6 +177,30 @@ async def test_a_body_is_not_waited_for(running: Running) -> None:
 async def test_only_the_first_of_several_requests_is_answered(running: Running) -> None:
     found = await running.ask(get("/healthz") * 50)
     assert found.body == b"ok\n"
+
+
+@pytest.mark.parametrize(
+    ("head", "rest"),
+    [
+        (b"\r\n\r\n", b"\r\n"),
+        (b"\n" * (16 << 10), b"\n"),
+        (get("/healthz"), get("/healthz")),
+        (get("/healthz", "GET", "Transfer-Encoding: chunked"), b"1\r\na\r\n"),
+    ],
+    ids=["blank", "endless", "pipelined", "chunks"],
+)
+async def test_reading_stops_after_the_headers(
+    running: Running, monkeypatch: pytest.MonkeyPatch, head: bytes, rest: bytes
+) -> None:
+    parsed = bytearray()
+    monkeypatch.setattr(web.RequestHandler, "data_received", lambda _, data: parsed.extend(data))
+    sock = running.connect(head[:-1])
+    await until(lambda: parsed == head[:-1])
+    sock.sendall(head[-1:] + rest * 100)
+    await until(lambda: len(parsed) >= len(head))
+    assert parsed == head
+    [(transport, _)] = running.server._open.values()
+    assert not transport.is_reading()
 
 
 async def test_an_internal_error_is_logged_and_not_revealed(running: Running) -> None:
