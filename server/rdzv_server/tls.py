@@ -2,10 +2,23 @@
 
 import os
 import ssl
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from rdzv_proto.auth import certificate_digest, check_private
+
+TLS_HEADER_BYTES = 5
+"""A TLS record begins with its type, two bytes of version and two of length."""
+
+RECORD_BYTES_MAX = 1 << 14
+"""A record holds at most this much data, so a larger read only allocates more."""
+
+RECORDS_MAX = 128
+"""A client needs about 10 records to authenticate. This many cost about as much as a handshake."""
+
+BYTES_PER_EMPTY_RECORD = 64 << 10
+"""This much data earns one more record without data. Honest peers update keys after gigabytes."""
 
 
 def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
@@ -19,11 +32,79 @@ def _no_password() -> str:
     raise ValueError("the key is encrypted; the server cannot ask for a password")
 
 
+class TlsConnection(ssl.SSLObject):
+    """Limits the records of a peer, because pacing sees only their data.
+
+    OpenSSL would work through any number of key updates in one call, so it gets one record at a
+    time. Every record counts until the peer has authenticated, and then only those without data.
+    """
+
+    received: ssl.MemoryBIO
+    """The event loop writes to this."""
+    admitted: ssl.MemoryBIO
+    """OpenSSL reads from this."""
+    authenticated = False
+
+    _records_left: float = RECORDS_MAX
+    _header = b""
+    _body_bytes_left = 0
+
+    def do_handshake(self) -> None:
+        self._drive(super().do_handshake)
+
+    def unwrap(self) -> None:
+        self._drive(super().unwrap)
+
+    def read(self, size: int = 1024, buffer: Any = None) -> Any:
+        if self.pending():
+            return super().read(size, buffer)
+        data = self._drive(super().read, min(size, RECORD_BYTES_MAX), buffer)
+        if self.authenticated:
+            earned = 1 + (len(data) if buffer is None else data) / BYTES_PER_EMPTY_RECORD
+            self._records_left = min(self._records_left + earned, RECORDS_MAX)
+        return data
+
+    def _drive(self, operation: Callable[..., Any], *args: object) -> Any:
+        """Admit records until the operation succeeds or the input runs out."""
+        while True:
+            self._admit_record()
+            try:
+                return operation(*args)
+            except ssl.SSLWantReadError:
+                if not self.received.pending:
+                    raise
+
+    def _admit_record(self) -> None:
+        """Pass on as much of one record as has arrived."""
+        if not self._body_bytes_left:
+            part = self.received.read(TLS_HEADER_BYTES - len(self._header))
+            self.admitted.write(part)
+            self._header += part
+            if len(self._header) < TLS_HEADER_BYTES:
+                return
+            self._body_bytes_left = int.from_bytes(self._header[3:], "big")
+            self._header = b""
+            self._records_left -= 1
+        if self._records_left < 0:
+            error = ssl.SSLError(ssl.SSL_ERROR_SSL, "too many TLS records with little or no data")
+            error.reason = "TOO_MANY_RECORDS"
+            raise error
+        self._body_bytes_left -= self.admitted.write(self.received.read(self._body_bytes_left))
+
+
 class TlsContext(ssl.SSLContext):
-    """A context that knows its own certificate."""
+    """A context that knows its own certificate, and limits the records of its connections."""
+
+    sslobject_class: type[ssl.SSLObject] = TlsConnection
 
     digest: bytes
     """SHA-256 of the certificate (DER), for `auth.Transcript`."""
+
+    def wrap_bio(self, incoming: ssl.MemoryBIO, *args: Any, **kw: Any) -> TlsConnection:
+        admitted = ssl.MemoryBIO()
+        connection = cast("TlsConnection", super().wrap_bio(admitted, *args, **kw))
+        connection.received, connection.admitted = incoming, admitted
+        return connection
 
 
 class ServerTls:
@@ -67,6 +148,12 @@ class ServerTls:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ValueError(f"TLS {what} {path}: {reason}") from None
         return context
+
+
+def mark_authenticated(ssl_object: Any) -> None:
+    """Allow the peer any number of records that hold data."""
+    if isinstance(ssl_object, TlsConnection):
+        ssl_object.authenticated = True
 
 
 def own_digest(ssl_object: Any) -> bytes:

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 import trustme
 
+from rdzv import Client
 from rdzv.credentials import Credentials
 from rdzv_proto.framing import PREAMBLE
+from rdzv_server.tls import RECORDS_MAX
 from tests.kit.agents import in_world
 from tests.kit.cluster import Cluster
 from tests.kit.keys import Keys
@@ -184,3 +186,15 @@ def test_a_job_with_mutual_tls_and_a_token_survives_a_node_loss(cluster: Cluster
     in_world(agents, 2, event="gloo")
     agents[0].kill()
     agents[1].in_world(1, event="gloo")
+
+
+def test_an_authenticated_client_may_send_many_records(encrypted: Encrypted) -> None:
+    tls: dict[str, Any] = {**encrypted.keys.node("a"), "node_id": "a"}
+    endpoint = f"127.0.0.1:{encrypted.server.port}"
+    with Client(endpoint, run="job", min_nodes=1, max_nodes=1, **tls) as client:
+        kv = client.join().kv
+        for _ in range(2 * RECORDS_MAX):
+            kv.set("key", b"value")
+    encrypted.server.logged("node_left")
+    assert "TLS records" not in encrypted.server.log
+    assert "resumed" not in encrypted.server.log

@@ -16,6 +16,7 @@ from functools import partial
 
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission, Stage
 from rdzv_server.net.listen import host_of, shown
+from rdzv_server.tls import TLS_HEADER_BYTES
 
 PEEK_BYTES = 8192
 """This many bytes count as a complete first message. Every socket buffer can hold them."""
@@ -48,8 +49,8 @@ FLOOD_ACCEPTS_PER_TURN = 16
 turns of the loop that it takes to read its hello, however long they are.
 """
 
-TLS_HEADER_BYTES, TLS_HANDSHAKE = 5, 0x16
-"""A TLS record begins with its type, two bytes of version and two of length."""
+TLS_HANDSHAKE = 0x16
+"""This is the first byte of a handshake record."""
 
 TURN_AWAY_PAUSE_S = 0.05
 """The pause after a turn of refusals keeps a flood from taking the whole core. 1,280 refusals a

@@ -403,6 +403,8 @@ class Connection(FrameStream):
                 events.Authenticated(self.conn, passed.grant, tls.peer_names(ssl_object))
             )
             message = passed.hello
+        if isinstance(message, Hello):
+            tls.mark_authenticated(ssl_object)
         if isinstance(message, msg.HelloNode | msg.HelloWorker):
             self.resuming = message.resume is not None
             if not self.resuming and (why := self._host.core.tables.read_only):

@@ -1,13 +1,17 @@
 """Certificates of the server and of its clients; handshakes are made in memory."""
 
+import contextlib
 import datetime
 import hashlib
+import hmac
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 import trustme
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from rdzv_server import tls
 from rdzv_server.tls import ServerTls
@@ -202,3 +206,76 @@ def test_a_failed_reload_keeps_the_old_certificate(files: Files) -> None:
     with pytest.raises(ValueError, match="PEM"):
         server.reload()
     assert server.context is before
+
+
+class RawPeer:
+    """A client that makes its own records, because `ssl` cannot send a key update (RFC 8446)."""
+
+    def __init__(self, files: Files) -> None:
+        cert, keys = files.write("s.pem", files.ca.issue_cert("server")), files.folder / "keys"
+        context = client_context(files)
+        context.keylog_filename = str(keys)
+        _, server = shake(ServerTls(cert, None, None).context, context)
+        assert isinstance(server, tls.TlsConnection)
+        self.server = server
+        self.secret = bytes.fromhex(keys.read_text().split("CLIENT_TRAFFIC_SECRET_0")[1].split()[1])
+        self.sequence = 0
+
+    def derive(self, label: bytes, size: int) -> bytes:
+        info = bytes([0, size, len(label) + 6]) + b"tls13 " + label + b"\0\1"
+        return hmac.digest(self.secret, info, "sha384")[:size]
+
+    def record(self, data: bytes, kind: bytes = b"\x17") -> bytes:
+        header = b"\x17\3\3" + (len(data) + 17).to_bytes(2, "big")
+        nonce = int.from_bytes(self.derive(b"iv", 12), "big") ^ self.sequence
+        self.sequence += 1
+        cipher = AESGCM(self.derive(b"key", 32))
+        return header + cipher.encrypt(nonce.to_bytes(12, "big"), data + kind, header)
+
+    def key_update(self) -> bytes:
+        record = self.record(b"\x18\0\0\1\1", b"\x16")
+        self.secret, self.sequence = self.derive(b"traffic upd", 48), 0
+        return record
+
+    def deliver(self, records: bytes) -> bytes:
+        """Return the data that the server reads. Like uvloop, it reads only if input is pending."""
+        self.server.received.write(records)
+        data = b""
+        with contextlib.suppress(ssl.SSLWantReadError):
+            while self.server.received.pending or self.server.pending():
+                data += self.server.read(1 << 14)
+        return data
+
+
+@pytest.mark.parametrize("kind", ["updates", "empty", "mixed", "stranger"])
+def test_a_flood_of_records_is_refused_before_it_is_decrypted(files: Files, kind: str) -> None:
+    peer = RawPeer(files)
+    if kind != "stranger":
+        tls.mark_authenticated(peer.server)
+    makers: dict[str, Callable[[], bytes]] = {
+        "updates": peer.key_update,
+        "empty": lambda: peer.record(b""),
+        "mixed": lambda: peer.key_update() + peer.record(b"x" * 100),
+        "stranger": lambda: peer.record(b"x"),
+    }
+    flood = b"".join(makers[kind]() for _ in range(4 * tls.RECORDS_MAX))
+    with pytest.raises(ssl.SSLError):
+        peer.deliver(flood)
+    assert peer.server.received.pending > len(flood) / 2
+
+
+@pytest.mark.parametrize("step", [1, 7, 1 << 20])
+def test_records_with_data_are_unlimited_however_they_arrive(files: Files, step: int) -> None:
+    peer, count = RawPeer(files), 2 * tls.RECORDS_MAX
+    tls.mark_authenticated(peer.server)
+    sent = peer.key_update() + b"".join(peer.record(b"x") for _ in range(count))
+    found = [peer.deliver(sent[at : at + step]) for at in range(0, len(sent), step)]
+    assert b"".join(found) == b"x" * count
+
+
+def test_data_earns_key_updates(files: Files) -> None:
+    peer, data = RawPeer(files), bytes(tls.BYTES_PER_EMPTY_RECORD // 4)
+    tls.mark_authenticated(peer.server)
+    for _ in range(2 * tls.RECORDS_MAX):
+        sent = peer.key_update() + b"".join(peer.record(data) for _ in range(4))
+        assert peer.deliver(sent) == data * 4
