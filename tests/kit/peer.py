@@ -195,11 +195,12 @@ class AsyncPeer(PeerProtocol):
 
     async def open(self, port: int, *requests: msg.Request) -> msg.Message:
         """Connect, send the preamble and the requests in one write, and return the last reply."""
-        await self.loop.sock_connect(self.sock, ("127.0.0.1", port))
-        self.loop.add_reader(self.sock.fileno(), self._readable)
         ids, frames = zip(*map(self.encode, requests), strict=True)
         self._waiting[ids[-1]] = reply = self.loop.create_future()
-        self.sock.sendall(PREAMBLE + b"".join(frames))
+        # Send without yielding to the other peers first. The server evicts silent connections.
+        self.sock.connect_ex(("127.0.0.1", port))
+        await self.loop.sock_sendall(self.sock, PREAMBLE + b"".join(frames))
+        self.loop.add_reader(self.sock.fileno(), self._readable)
         return await reply
 
     def post(self, request: msg.Request) -> int:
