@@ -14,6 +14,12 @@ TLS_HEADER_BYTES = 5
 RECORD_BYTES_MAX = 1 << 14
 """A record holds at most this much data, so a larger read only allocates more."""
 
+HANDSHAKE_RECORD = 22
+"""The type of record that carries a ClientHello. TLS 1.3 uses it for nothing else from a client."""
+
+CLIENT_HELLO_BYTES_MAX = 8 << 10
+"""Two hellos with post-quantum keys take half of this. One of 64 KB can cost OpenSSL 80 ms."""
+
 RECORDS_MAX = 128
 """A client needs about 10 records to authenticate. This many cost about as much as a handshake."""
 
@@ -32,6 +38,12 @@ def _no_password() -> str:
     raise ValueError("the key is encrypted; the server cannot ask for a password")
 
 
+def _refusal(reason: str, text: str) -> ssl.SSLError:
+    error = ssl.SSLError(ssl.SSL_ERROR_SSL, text)
+    error.reason = reason
+    return error
+
+
 class TlsConnection(ssl.SSLObject):
     """Limits the records of a peer, because pacing sees only their data.
 
@@ -46,6 +58,7 @@ class TlsConnection(ssl.SSLObject):
     authenticated = False
 
     _records_left: float = RECORDS_MAX
+    _hello_bytes = 0
     _header = b""
     _body_bytes_left = 0
 
@@ -83,12 +96,14 @@ class TlsConnection(ssl.SSLObject):
             if len(self._header) < TLS_HEADER_BYTES:
                 return
             self._body_bytes_left = int.from_bytes(self._header[3:], "big")
+            if self._header[0] == HANDSHAKE_RECORD:
+                self._hello_bytes += self._body_bytes_left
             self._header = b""
             self._records_left -= 1
         if self._records_left < 0:
-            error = ssl.SSLError(ssl.SSL_ERROR_SSL, "too many TLS records with little or no data")
-            error.reason = "TOO_MANY_RECORDS"
-            raise error
+            raise _refusal("TOO_MANY_RECORDS", "too many TLS records with little or no data")
+        if self._hello_bytes > CLIENT_HELLO_BYTES_MAX:
+            raise _refusal("CLIENT_HELLO_TOO_LARGE", "the ClientHello is too large")
         self._body_bytes_left -= self.admitted.write(self.received.read(self._body_bytes_left))
 
 

@@ -152,7 +152,10 @@ class _QuietHandler(web.RequestHandler):
         if (end := head.find(b"\r\n\r\n", max(0, start - 3))) >= 0:
             self._head_bytes_max = end + 4
             del head[self._head_bytes_max :]
-        super().data_received(bytes(head[start:]))
+        try:
+            super().data_received(bytes(head[start:]))
+        except (LookupError, ValueError):  # aiohttp does not catch all errors of its URL parser.
+            self.force_close()
         if len(head) == self._head_bytes_max and self.transport is not None:
             self.transport.pause_reading()
 

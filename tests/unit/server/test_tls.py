@@ -279,3 +279,13 @@ def test_data_earns_key_updates(files: Files) -> None:
     for _ in range(2 * tls.RECORDS_MAX):
         sent = peer.key_update() + b"".join(peer.record(data) for _ in range(4))
         assert peer.deliver(sent) == data * 4
+
+
+def test_an_oversized_client_hello_is_refused(files: Files) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+    client = client_context(files)
+    client.set_alpn_protocols(["x" * 200] * 20)
+    shake(server, client)
+    client.set_alpn_protocols(["x" * 200] * 50)
+    with pytest.raises(ssl.SSLError, match="ClientHello is too large"):
+        shake(server, client)

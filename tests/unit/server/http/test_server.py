@@ -78,6 +78,17 @@ async def test_a_healthy_server_answers_ok(running: Running, path: str) -> None:
     assert (found.status, found.body) == (200, b"ok\n")
 
 
+async def test_a_url_that_breaks_the_parser_is_not_an_internal_error(
+    running: Running, caplog: pytest.LogCaptureFixture
+) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
+    writer.write(b"GET http://[]@/ HTTP/1.1\r\nHost: a\r\n\r\n")
+    await reader.read()
+    writer.close()
+    await writer.wait_closed()
+    assert not caplog.records
+
+
 async def test_health_is_good_as_long_as_the_loop_answers(running: Running) -> None:
     for running.health.started in (False, True):
         for running.health.stopping in (False, True):
