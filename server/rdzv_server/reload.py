@@ -58,8 +58,9 @@ class Reloader:
             item.stamps = item.stamps or _stamps(item.paths)
 
     def start(self) -> None:
+        """Poll at once, because every term may end before `POLL_S` has passed."""
         if self._items:
-            self._after(POLL_S, self._read)
+            self._read()
 
     def stop(self) -> None:
         self._stopped = True

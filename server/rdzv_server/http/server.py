@@ -158,6 +158,8 @@ class _QuietHandler(web.RequestHandler):
             self.force_close()
         if len(head) == self._head_bytes_max and self.transport is not None:
             self.transport.pause_reading()
+            if not self._request_count:  # The parser waits for bytes that it will never get.
+                self.force_close()
 
     def log_exception(self, *args: object, **kw: object) -> None:
         self._report("http_fault", "error", {"reason": str(kw.get("exc_info", args))})

@@ -70,6 +70,17 @@ def test_a_replaced_file_is_noticed_regardless_of_its_mtime(
     assert thing.content == "2"
 
 
+async def test_a_new_term_polls_at_once(
+    thing: Thing, reloader: Reloader, lines: Lines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reload, "POLL_S", 1000)
+    thing.path.write_text("22")
+    reloader.start()
+    await until(lambda: bool(lines))
+    reloader.stop()
+    assert thing.content == "22"
+
+
 def test_a_signal_reloads_everything(thing: Thing, reloader: Reloader, lines: Lines) -> None:
     reloader.reload_all()
     assert thing.loads == 2

@@ -17,7 +17,7 @@ DIRECTORY_MODE = 0o700
 _CHUNK = 1 << 20
 _PID_BYTES_MAX = 20
 
-REPAIR = "restore a backup of all database files, or run `rdzv-server --repair`"
+REPAIR = "restore a backup into an empty folder, or run `rdzv-server --repair`"
 
 _ERRNOS: dict[int, Cause] = {
     errno.ENOSPC: "full",

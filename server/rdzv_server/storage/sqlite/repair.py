@@ -230,7 +230,7 @@ def _recover(paths: Files, layout: Schema) -> tuple[Records, RepairReport]:
     if not records and not report.lossless:
         raise StorageError(
             f"{paths.database}: no record can be recovered, so nothing was changed (snapshot: "
-            f"{report.snapshot}). Restore a backup of all database files, or move "
+            f"{report.snapshot}). Restore a backup into an empty folder, or move "
             f"{paths.database}* away to start without state",
             "lost",
         )
@@ -252,7 +252,8 @@ def _fill_gaps(found: _Salvage, path: str, acked: Acked | None) -> str:
     """Add records from the snapshot, and return a line for the report.
 
     A record is restored if the database is unreadable or older at its place, or if a checksum
-    proves that it is missing. Any other absent record counts as deleted.
+    proves that it is missing. Any other absent record is left out, because it may have been
+    deleted.
     """
     if not os.path.exists(path):
         return "there is none"
@@ -274,8 +275,10 @@ def _fill_gaps(found: _Salvage, path: str, acked: Acked | None) -> str:
     restored = _counts(_kinds(k for k, v in found.records.items() if before.get(k) != v))
     age = timedelta(seconds=max(0, time.time_ns() - os.stat(path).st_mtime_ns) // 10**9)
     line = f"restored {restored} from commit {meta.number}, taken {age} (h:mm:ss) ago"
-    deleted = _kinds(absent - found.records.keys())
-    return f"{line}; treated as deleted since then: {_counts(deleted)}" if deleted else line
+    if left_out := _kinds(absent - found.records.keys()):
+        fate = "deleted" if found.shortfall() == 0 else "deleted or lost"
+        line += f"; {fate} since then, and not restored: {_counts(left_out)}"
+    return line
 
 
 def _read_snapshot(path: str, found: _Salvage, acked: Acked | None) -> tuple[Meta, list[_Row]]:

@@ -200,6 +200,13 @@ def read_version(connection: sqlite3.Connection) -> int:
     return version
 
 
+def check_structure(connection: sqlite3.Connection) -> None:
+    """Find damage that the checksums miss, such as a page that is both free and in use."""
+    found = connection.execute("PRAGMA integrity_check(1)").fetchall()[0][0]
+    if found != b"ok":
+        raise DamageError(" ".join(found.decode("utf-8", "replace").split()))
+
+
 def read_meta(connection: sqlite3.Connection) -> Meta:
     """Return the verified meta row, or raise `DamageError`."""
     found = connection.execute(

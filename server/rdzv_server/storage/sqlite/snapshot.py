@@ -129,6 +129,7 @@ class Snapshotter:
         meta = schema.read_meta(connection)
         for _ in integrity.verify(schema.read_rows(connection), meta):
             self._check_running()
+        schema.check_structure(connection)
         return meta
 
     def _check_running(self) -> None:

@@ -50,6 +50,9 @@ class Database:
         try:
             if not files.check(paths.database):
                 raise files.lost(paths.database, "it is missing")
+            with self._translating("read it"):
+                if not os.path.getsize(paths.database):  # SQLite would delete the log.
+                    raise DamageError("it is empty")
             files.check(paths.wal)
             files.check(paths.shm)
             self._last = integrity.read_acked(paths.acked)
@@ -77,10 +80,7 @@ class Database:
     def read_records(self, meta: Meta) -> dict[bytes, bytes]:
         assert self._reader is not None
         with self._translating("read it"):
-            # Check the structure first: a page that is both free and in use would be overwritten.
-            found = self._reader.execute("PRAGMA integrity_check(1)").fetchall()[0][0]
-            if found != b"ok":
-                raise DamageError(" ".join(found.decode("utf-8", "replace").split()))
+            schema.check_structure(self._reader)
             return dict(integrity.verify(schema.read_rows(self._reader), meta))
 
     def start_writing(self, meta: Meta) -> None:
@@ -222,7 +222,7 @@ class SqliteStore:
         """Changes of a migration that are not stored yet. They go into the next commit."""
         self._bytes_since_checkpoint = 0
         self.damaged = threading.Event()
-        """It is set while snapshots find the database damaged."""
+        """A commit or a snapshot that finds damage sets it, and a good snapshot clears it."""
         self.full = False
         """`load` found the disk full. Nothing may be acknowledged until a commit succeeds."""
         self.migrated: tuple[int, int] | None = None
@@ -262,7 +262,12 @@ class SqliteStore:
         if self._meta is None and self.full and self._lock is not None:
             self._open_new()
         assert self._meta is not None, "a commit before the store was loaded"
-        self._commit({**self._migration, **changes}, self._layout.version)
+        try:
+            self._commit({**self._migration, **changes}, self._layout.version)
+        except StorageError as error:
+            if error.cause == "corrupt":
+                self.damaged.set()
+            raise
         self._migration = {}
 
     def tidy(self) -> None:
@@ -307,7 +312,7 @@ class SqliteStore:
         return records
 
     def _read(self, database: Database) -> tuple[Meta, dict[bytes, bytes]]:
-        back = "restore a copy from before the upgrade and run `rdzv-server --repair`"
+        back = "restore a pre-upgrade copy into an empty folder and run `rdzv-server --repair`"
         self._layout.check(self._files.database, database.version, back=back)
         meta = database.read_meta()
         return meta, database.read_records(meta)

@@ -204,7 +204,12 @@ async def test_reading_stops_after_the_headers(
     running: Running, monkeypatch: pytest.MonkeyPatch, head: bytes, rest: bytes
 ) -> None:
     parsed = bytearray()
-    monkeypatch.setattr(web.RequestHandler, "data_received", lambda _, data: parsed.extend(data))
+
+    def parse(handler: web.RequestHandler, data: bytes) -> None:
+        parsed.extend(data)
+        handler._request_count = 1
+
+    monkeypatch.setattr(web.RequestHandler, "data_received", parse)
     sock = running.connect(head[:-1])
     await until(lambda: parsed == head[:-1])
     sock.sendall(head[-1:] + rest * 100)
@@ -212,6 +217,19 @@ async def test_reading_stops_after_the_headers(
     assert parsed == head
     [(transport, _)] = running.server._open.values()
     assert not transport.is_reading()
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        b"\r\n\r\n" + get("/healthz"),
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        get("/healthz", "GET", *(f"X-{n}: {'a' * 3500}" for n in range(5))),
+    ],
+    ids=["blank", "http2", "large"],
+)
+async def test_a_head_without_a_request_is_closed_at_once(running: Running, head: bytes) -> None:
+    assert b"200 OK" not in await read_all(running.connect(head))
 
 
 async def test_an_internal_error_is_logged_and_not_revealed(running: Running) -> None:

@@ -254,6 +254,8 @@ def test_the_snapshot_restores_rows_that_vanish_without_an_error(
 def test_the_log_of_an_emptied_database_is_saved(store: sqlite.SqliteStore, tmp_path: Path) -> None:
     copy = crashed(tmp_path, tmp_path / "copy")
     (copy / NAME).write_bytes(b"")
+    with pytest.raises(StorageError, match=r"into an empty folder.*--repair"):
+        opened(copy)
     repaired(copy)
     assert f"{NAME}-wal.damaged-1" in names(copy)
 
@@ -307,6 +309,7 @@ def test_a_loss_elsewhere_restores_a_misnamed_record_but_no_deleted_one(
     lost = spoil_leaves(tmp_path / NAME, slice(-1, None))
     flip(tmp_path / NAME, (tmp_path / NAME).read_bytes().rindex(b"key-00500"))
     report = repaired(tmp_path)
+    assert "deleted or lost since then, and not restored: 1 record" in report.snapshot
     assert (report.missing, report.dropped) == (lost, {})
     assert MANY.keys() - held(tmp_path).keys() == {min(MANY)}
 
@@ -391,6 +394,26 @@ def test_only_a_newer_and_intact_copy_replaces_the_snapshot(
     assert ("storage_damaged" in logged) == store.damaged.is_set() == (case == "damaged")
     if case != "moved":
         store.commit({b"a": b"2"})
+
+
+def test_a_commit_reports_a_bad_page(store: sqlite.SqliteStore, tmp_path: Path) -> None:
+    store.close()
+    with closing(opened(tmp_path)[0]) as again:
+        spoil_leaves(tmp_path / NAME, slice(3, 4))
+        with pytest.raises(StorageError):
+            again.commit(MANY)
+        assert again.damaged.is_set()
+
+
+def test_a_snapshot_reports_a_bad_free_list(store: sqlite.SqliteStore, tmp_path: Path) -> None:
+    store.commit(dict.fromkeys(MANY))
+    store.close()
+    with closing(opened(tmp_path)[0]) as again, open(tmp_path / NAME, "r+b") as file:
+        trunk = int.from_bytes(file.read(36)[32:], "big")
+        os.pwrite(file.fileno(), bytes(PAGE), (trunk - 1) * PAGE)
+        again.commit({b"a": b"1"})
+        take_snapshot(again)
+        assert again.damaged.is_set()
 
 
 def test_commits_continue_while_a_snapshot_hangs(
