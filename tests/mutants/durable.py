@@ -7,7 +7,7 @@ from rdzv_server.core.durable import restoring
 from rdzv_server.core.events import Effect, Persist
 from rdzv_server.core.state.tables import Tables
 from tests.mutants.mutant import Patch, mutant
-from tests.sim.disk import SimLedger
+from tests.sim.disk import SimGroupCommit
 from tests.sim.world import Mode
 
 
@@ -28,15 +28,15 @@ def _never_saved(patch: Patch, *kinds: str) -> None:
 @mutant("S26", Mode.DURABLE, seed=9)
 def reply_before_commit(patch: Patch) -> None:
     """Replies are sent before their changes are stored."""
-    take = SimLedger.take
+    take = SimGroupCommit.take
 
-    def taking(ledger: SimLedger, effects: list[Effect]) -> None:
+    def taking(group_commit: SimGroupCommit, effects: list[Effect]) -> None:
         if effects and isinstance(effects[0], Persist):
-            take(ledger, effects[:1])
+            take(group_commit, effects[:1])
             effects = effects[1:]
-        ledger._execute(effects)
+        group_commit._execute(effects)
 
-    patch(SimLedger, "take", taking)
+    patch(SimGroupCommit, "take", taking)
 
 
 @mutant("S26", Mode.DURABLE, seed=0)

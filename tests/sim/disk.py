@@ -33,7 +33,7 @@ class Disk:
         return self.rng.expovariate(500) if self.rng.random() < 0.95 else 0.3
 
 
-class SimLedger:
+class SimGroupCommit:
     """Holds effects back until their changes are stored. Without a disk nothing waits."""
 
     def __init__(

@@ -40,7 +40,7 @@ from rdzv_server.core.state.clock import TICK_S
 from rdzv_server.net.auth import Hello
 from tests.invariants.core import Monitor, check_effects, check_times
 from tests.lab import check_stored
-from tests.sim.disk import Disk, SimLedger
+from tests.sim.disk import Disk, SimGroupCommit
 from tests.sim.gate import SimGate
 from tests.sim.lives import Lives
 from tests.sim.net import Clock, Link, Pipe
@@ -134,7 +134,7 @@ class SimServer:
         self.core = Coordinator(self._settings, identity, durable=self.disk is not None)
         self.core.due_per_step = self._due_per_step
         self.monitor = Monitor()
-        self.ledger = SimLedger(self._clock, self.disk, self._do, self._trouble)
+        self.group_commit = SimGroupCommit(self._clock, self.disk, self._do, self._trouble)
         self._ports: dict[int, int] = {}
         self._asked = 0
         self.up = True
@@ -164,7 +164,7 @@ class SimServer:
     def crash(self) -> None:
         self.up = False
         self._timer, self._fires_at = self._timer + 1, None
-        self.ledger.crash()
+        self.group_commit.crash()
         for peer in list(self.peers.values()):
             peer.link.reset()
         self.peers.clear()
@@ -263,7 +263,7 @@ class SimServer:
                 break
 
     def _request(self, conn: int, request_id: int, message: msg.AnyRequest) -> None:
-        reply = self.core.request(conn, request_id, message, not self.ledger.clean)
+        reply = self.core.request(conn, request_id, message, not self.group_commit.clean)
         run_id = self.core.run_of(conn) or None  # a tick looks at all runs
         if isinstance(message, msg.HelloNode):
             holder = self.core.tables.nodes.get((message.run, message.node_id))
@@ -336,9 +336,13 @@ class SimServer:
         if at_once:
             self._do(effects)
         else:
-            self.ledger.take(effects)
+            self.group_commit.take(effects)
         self._steps += 1
-        if self.disk is not None and self._steps % STORED_CHECK_EVERY == 0 and self.ledger.clean:
+        if (
+            self.disk is not None
+            and self._steps % STORED_CHECK_EVERY == 0
+            and self.group_commit.clean
+        ):
             check_stored(tables, self.disk.stored)
         self._arm()
 
