@@ -8,6 +8,7 @@ Rank and world size come from the server. Importing this module registers the sc
 package itself does not, since torchrun loads it for every job.
 """
 
+import contextlib
 import multiprocessing.util
 import os
 import sys
@@ -72,7 +73,7 @@ def _reuse_or_create(node: ProcessNode | None, target: InitUrl) -> ProcessNode:
         node.retarget(target)
         return node
     if node is not None:
-        node.end("drained", "it joins again with other settings")
+        node.end_before(target)
     made = _nodes[target.run] = ProcessNode(target, follows=changed)
     multiprocessing.util.Finalize(None, _at_exit, args=(os.getpid(), made), exitpriority=0)
     return made
@@ -101,7 +102,8 @@ def _in_use() -> bool:
 
 def _at_exit(pid: int, node: ProcessNode) -> None:
     if pid == os.getpid():  # a forked child must not leave for its parent
-        node.end(*why_it_ends(_exits.pending()))
+        with contextlib.suppress(KeyboardInterrupt):  # Ctrl-C ends the wait for the server.
+            node.end(*why_it_ends(_exits.pending()))
 
 
 dist.register_rendezvous_handler(SCHEME, handler)

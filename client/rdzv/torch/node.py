@@ -11,7 +11,7 @@ from torch.distributed import Store, TCPStore
 
 from rdzv.blocking import Client, Generation
 from rdzv.endpoint import Endpoint
-from rdzv.errors import DuplicateRank, PolicyMismatch, RdzvError, RunFinished
+from rdzv.errors import DuplicateRank, PolicyMismatch, RdzvError, RunFailed, RunFinished
 from rdzv.operations import CONNECT_S, LeaveKind
 from rdzv.torch.launch import find_command, identify
 from rdzv.torch.port import ReservedPort
@@ -166,12 +166,23 @@ class ProcessNode(Node):
 
     def fits(self, target: InitUrl) -> bool:
         """Return True if this node can join with that URL without leaving the run first."""
+        rank = self.target.rank
+        return self._same_job(target) and (rank is None or target.rank in (None, rank))
+
+    def end_before(self, target: InitUrl) -> None:
+        """Leave for a URL that does not fit.
+
+        A finish lets slower peers complete their work. It would be false if the generation has
+        ended, or if only the rank changes, since the job then goes on.
+        """
+        intact = self.generation is not None and not self.generation.ended
+        done = intact and not self._same_job(target)
+        self.end("finished" if done else "drained", "it joins again with other settings")
+
+    def _same_job(self, target: InitUrl) -> bool:
         old = self.target
-        return (
-            old.servers == target.servers
-            and all(old.options[name] == target.options[name] for name in WORLD_OPTIONS)
-            and (old.rank is None or target.rank in (None, old.rank))
-        )
+        agrees = all(old.options[name] == target.options[name] for name in WORLD_OPTIONS)
+        return agrees and old.servers == target.servers
 
     def retarget(self, target: InitUrl) -> None:
         """Use a URL that `fits` for the next joins."""
@@ -238,8 +249,10 @@ class ProcessNode(Node):
         while True:
             try:
                 return self.join(None if stands_by else max(0.0, deadline - time.monotonic()))
-            except (PolicyMismatch, DuplicateRank) as error:
-                if not self._follows or time.monotonic() + pause_s >= deadline:
+            except (PolicyMismatch, DuplicateRank, RunFailed) as error:
+                # Before the first generation, RunFailed is about the job that this process left.
+                follows = self._follows and self.generation is None
+                if not follows or time.monotonic() + pause_s >= deadline:
                     raise
                 if pause_s == RETRY_S:
                     text = "waiting for the other nodes to change their settings too"

@@ -36,6 +36,8 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
             return known
     elif ask.round not in (None, barrier.round):
         raise _bad_round(barrier, ask.round)
+    else:
+        _reset_if_abandoned(tables, barrier)
     if not barrier.arrivals:  # The first arrival sets the terms and the timeout for all.
         barrier.terms, barrier.began_at = terms, tables.t
         barrier.timeout_s = ask.timeout_ms / 1000
@@ -259,6 +261,14 @@ def _enter(
 
 
 # --- how a round ends ---------------------------------------------------------------------------
+
+
+def _reset_if_abandoned(tables: Tables, barrier: BarrierRounds) -> None:
+    """Empty a count round with no connected client, so that a retry gets its own deadline."""
+    if barrier.arrivals and all(a.session.suspect for a in barrier.arrivals.values()):
+        _withdraw_disconnected(barrier)
+        tables.close_round(barrier)
+        barrier.take()
 
 
 def _withdraw_disconnected(barrier: BarrierRounds) -> None:

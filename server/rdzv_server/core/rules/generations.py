@@ -12,7 +12,7 @@ from functools import lru_cache
 import msgspec
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Address, Ended, Error, Fence, Joined
+from rdzv_proto.messages import Address, Ended, Error, Fence, Join, Joined
 from rdzv_server.core.rules import (
     barriers,
     communicator_ends,
@@ -28,7 +28,7 @@ from rdzv_server.core.rules.views import push_view
 from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Participant, Run, Seat, keys_of_generation
-from rdzv_server.core.state.sessions import Member, Session
+from rdzv_server.core.state.sessions import Member, PendingJoin, Session
 from rdzv_server.core.state.tables import Tables, hash_of
 
 SCALE_UP_MEMORY_S = 600.0
@@ -97,6 +97,8 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
             member.session, join.request_id, joined(tables, run, member.session), keep=True
         )
     roster.seated(run, members)
+    if old is not None and run.successors:
+        _release_restarted_hosts(tables, run, old)
 
 
 def joined(tables: Tables, run: Run, session: Session) -> Joined:
@@ -173,17 +175,38 @@ def _release_successors(tables: Tables, run: Run, generation: Generation, ended:
         if join and (ask := join.deferred) and launches.can_replace(run, generation, ask):
             # Without torchrun, a preempted process can look as if it had finished.
             if not stops and (ask.launch is None or ask.launch.opaque):
-                join.address, join.last, join.launch = ask.address, ask.last, ask.launch
-                join.deferred, member.successor = None, False
-                del run.successors[member.node_id]
-                roster.take_hint(run, member, ask.rank_hint, None)
-                roster.recount(run, member)
-                tables.save("session", member.session.id)
+                _make_newcomer(tables, run, member, join, ask)
         elif ended.kind in ("lost", "drained", "replaced"):  # That node may be started again.
             text = f"run {run.id!r}: the previous job did not finish: {ended.reason}"
             advice = "Start this job again when that one is over, or give it its own run id."
             refuse_join(tables, run, member, Refused(ErrorCode.RUN_FAILED, text, advice).reply())
             turn_away(tables, run, member)
+
+
+def _release_restarted_hosts(tables: Tables, run: Run, old: Generation) -> None:
+    """When a job survives a failure, admit the nodes that were waiting for it to stop.
+
+    A host that finished its part has moved on to the next job, so its node keeps waiting.
+    """
+    hosts = {p.name for p in old.participants}
+    hosts -= {p.name for p in old.participants if p.session_id in old.finished}
+    for member in [m for m in run.successors.values() if m.name in hosts]:
+        join = member.join
+        if join and (ask := join.deferred) and launches.can_replace(run, old, ask):
+            run.arrivals += 1  # It enters this job only now, behind the other newcomers.
+            member.order = run.arrivals
+            tables.save("run", run.id)
+            _make_newcomer(tables, run, member, join, ask)
+
+
+def _make_newcomer(tables: Tables, run: Run, member: Member, join: PendingJoin, ask: Join) -> None:
+    """Apply a successor's deferred request to the current job."""
+    join.address, join.last, join.launch = ask.address, ask.last, ask.launch
+    join.deferred, member.successor = None, False
+    del run.successors[member.node_id]
+    roster.take_hint(run, member, ask.rank_hint, None)
+    roster.recount(run, member)
+    tables.save("session", member.session.id)
 
 
 def turn_away(tables: Tables, run: Run, member: Member) -> None:

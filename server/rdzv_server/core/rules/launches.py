@@ -65,7 +65,8 @@ def dismissal(run: Run, session: Session, launch: Launch | None, last: Fence | N
                 p.name == session.name and p.node_id != session.node_id
                 for p in generation.participants
             )
-            same = same and bool(launch.job) and not shares_host and not mixture(generation)
+            second_agent = shares_host or session.name in run.failed_hosts
+            same = same and bool(launch.job) and not second_agent and not mixture(generation)
     return _Finished(f"run {run.id!r}: {generation.ended.reason}", same_launch=same)
 
 

@@ -97,6 +97,8 @@ def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
     rank = generations.group_rank(run, session)
     if ask.kind == "finished" and rank is not None:
         generations.finish(tables, run, member)
+    if ask.kind == "failed" and len(run.failed_hosts) < limits.MEMBERS_PER_RUN_MAX:
+        run.failed_hosts.add(member.name)
     verb = {"finished": "finished", "failed": "failed", "drained": "was drained"}[ask.kind]
     text = f"{words.node(member, rank)} {verb}"
     if ask.exit_code is not None:
@@ -272,6 +274,7 @@ def _begin_job(tables: Tables, run: Run, session: Session, policy: msg.Policy) -
     run.min_met_at = run.newcomer_at = None
     run.seen.clear()
     run.departed.clear()
+    run.failed_hosts.clear()
     run.expected.clear()
     run.expected_ready = 0
     run.scale_ups.clear()

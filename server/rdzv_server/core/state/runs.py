@@ -335,6 +335,8 @@ class Run:
     """The key spaces of the run and of its generation share this."""
     spares: dict[str, Member] = field(default_factory=dict)
     """Members that have joined as spares, so that counting them does not visit all members."""
+    failed_hosts: set[str] = field(default_factory=set)
+    """The names of the nodes that reported a failure in this job. They are not stored."""
     successors: dict[str, Member] = field(default_factory=dict)
     """Members that wait for the next job, for the same reason."""
     kv: KeySpace = field(init=False)

@@ -643,3 +643,13 @@ def test_a_disconnected_client_does_not_complete_a_count(lab: Lab, resumes: bool
     assert b.ask(ask, 900) is None
     assert (a.resume() if resumes else c).ask(ask, 900) == msg.Released(round=1)
     assert b.replies(900) == [msg.Released(round=1)]
+
+
+def test_a_retry_does_not_inherit_the_deadline_of_a_killed_client(lab: Lab) -> None:
+    ask = msg.Barrier(name="b", of="count", count=2, timeout_ms=10_000)
+    a, b, c = lab.nodes("a", "b", "c")
+    a.ask(msg.Barrier(name="b", of="count", count=2, timeout_ms=500), 900)
+    a.lose()
+    b.ask(ask, 900)
+    lab.advance(2)
+    assert c.ask(ask, 900) == msg.Released(round=1)

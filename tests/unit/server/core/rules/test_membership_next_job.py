@@ -174,3 +174,41 @@ def test_a_job_that_meets_only_disconnected_nodes_is_advised_to_retry(lab: Lab) 
     lab.world("a", "b")
     lab.restart()
     assert "Try again" in str(lab.node("c", rules=policy(1)).join().error)
+
+
+AGENT = Launch(script="train", job="7")
+
+
+def revived(lab: Lab, kind: str, launch: Launch = AGENT) -> tuple[Node, Node, Node]:
+    """Host a leaves and starts again, and d takes its place. Return the nodes of a, b and d."""
+    a, b = (node.join(launch=AGENT) for node in lab.nodes("a", "b"))
+    a.leave(kind)
+    again = lab.node("a", node_id="a2").join(launch=launch)
+    d = lab.node("d").join(launch=AGENT)
+    assert b.join(launch=AGENT).live_fence() == d.live_fence()
+    return again, b, d
+
+
+@pytest.mark.parametrize(
+    ("kind", "launch", "replaces"),
+    [("failed", AGENT, True), ("finished", AGENT, False), ("failed", Launch(script="x"), False)],
+)
+def test_only_a_restarted_host_stands_by_for_a_revived_job(
+    lab: Lab, kind: str, launch: Launch, replaces: bool
+) -> None:
+    again, b, d = revived(lab, kind, launch)
+    d.leave("drained")
+    b.join(launch=AGENT)
+    if replaces:
+        assert again.live_fence() == b.live_fence()
+    else:
+        assert b.answer is None
+
+
+def test_a_host_that_failed_is_never_a_certain_spare(lab: Lab) -> None:
+    again, b, d = revived(lab, "failed")
+    spare = lab.node("e").join(launch=AGENT)
+    b.finish()
+    d.finish()
+    assert again.code is ErrorCode.RUN_FINISHED
+    assert [node.error and node.error.same_launch for node in (again, spare)] == [False, True]
