@@ -14,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / ".matrix"
 SPECS = ("torch==2.6.0", "torch")
-TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "msgpack", "uvloop")
+TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "msgpack", "trustme")
 
 TESTS = (
     "tests/e2e/test_plugin.py", "tests/e2e/test_failures.py", "tests/e2e/test_endings.py",

@@ -27,15 +27,8 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
         yield running
 
 
-@pytest.fixture(autouse=True)
-def agent_shuts_down_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The behaviour since torch 2.8, whichever is installed."""
-    pytest.importorskip("torch")
-    monkeypatch.setattr("rdzv.torch.handler.AGENT_SHUTS_DOWN_FIRST", False)
-
-
 @pytest.fixture
-def agent_shuts_down_first(monkeypatch: pytest.MonkeyPatch, agent_shuts_down_last: None) -> None:
+def agent_shuts_down_first(monkeypatch: pytest.MonkeyPatch, server: FakeServer) -> None:
     """The behaviour up to torch 2.7."""
     monkeypatch.setattr("rdzv.torch.handler.AGENT_SHUTS_DOWN_FIRST", True)
 
