@@ -440,3 +440,15 @@ def test_commits_continue_while_a_snapshot_hangs(
     (data / NAME).unlink()
     repaired(data)
     assert held(data) == RECORDS
+
+
+@pytest.mark.parametrize("offset", [1, 1000])
+def test_a_log_without_a_valid_commit_is_saved(data: Path, tmp_path: Path, offset: int) -> None:
+    store, _ = opened(data)
+    store.commit({b"later": b""})
+    copy = crashed(data, tmp_path / "copy")
+    store.close()
+    flip(copy / f"{NAME}-wal", offset)
+    damaged = (copy / f"{NAME}-wal").read_bytes()
+    repaired(copy)
+    assert (copy / f"{NAME}-wal.damaged-1").read_bytes() == damaged
