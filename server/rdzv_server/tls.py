@@ -20,6 +20,9 @@ HANDSHAKE_RECORD = 22
 CLIENT_HELLO_BYTES_MAX = 8 << 10
 """Two hellos with post-quantum keys take half of this. One of 64 KB can cost OpenSSL 80 ms."""
 
+HANDSHAKE_BYTES_MAX = 16 << 10
+"""A real client's certificate chain takes a few KiB. One of 90 KB can cost OpenSSL 130 ms."""
+
 RECORDS_MAX = 128
 """A client needs about 10 records to authenticate. This many cost about as much as a handshake."""
 
@@ -59,11 +62,13 @@ class TlsConnection(ssl.SSLObject):
 
     _records_left: float = RECORDS_MAX
     _hello_bytes = 0
+    _handshake_bytes_left: float = HANDSHAKE_BYTES_MAX
     _header = b""
     _body_bytes_left = 0
 
     def do_handshake(self) -> None:
         self._drive(super().do_handshake)
+        self._handshake_bytes_left = float("inf")
 
     def unwrap(self) -> None:
         self._drive(super().unwrap)
@@ -96,6 +101,7 @@ class TlsConnection(ssl.SSLObject):
             if len(self._header) < TLS_HEADER_BYTES:
                 return
             self._body_bytes_left = int.from_bytes(self._header[3:], "big")
+            self._handshake_bytes_left -= self._body_bytes_left
             if self._header[0] == HANDSHAKE_RECORD:
                 self._hello_bytes += self._body_bytes_left
             self._header = b""
@@ -104,6 +110,8 @@ class TlsConnection(ssl.SSLObject):
             raise _refusal("TOO_MANY_RECORDS", "too many TLS records with little or no data")
         if self._hello_bytes > CLIENT_HELLO_BYTES_MAX:
             raise _refusal("CLIENT_HELLO_TOO_LARGE", "the ClientHello is too large")
+        if self._handshake_bytes_left < 0:
+            raise _refusal("HANDSHAKE_TOO_LARGE", "the handshake is too large")
         self._body_bytes_left -= self.admitted.write(self.received.read(self._body_bytes_left))
 
 

@@ -289,3 +289,12 @@ def test_an_oversized_client_hello_is_refused(files: Files) -> None:
     client.set_alpn_protocols(["x" * 200] * 50)
     with pytest.raises(ssl.SSLError, match="ClientHello is too large"):
         shake(server, client)
+
+
+def test_an_oversized_certificate_chain_is_refused(files: Files) -> None:
+    cert = files.write("s.pem", files.ca.issue_cert("server"))
+    server = ServerTls(cert, None, files.ca_path).context
+    names = [f"{'n' * 45}{number}" for number in range(400)]
+    shake(server, client_context(files, files.ca.issue_cert(*names[:200])))
+    with pytest.raises(ssl.SSLError, match="handshake is too large"):
+        shake(server, client_context(files, files.ca.issue_cert(*names)))
