@@ -20,8 +20,8 @@ from rdzv_server.config import OFF, Config
 
 EXIT_USAGE = 2
 
-GARBAGE_THRESHOLDS = (10_000, 0, 120)
-"""All runs wait while the garbage collector scans. With these numbers it scans at most 20,000 new
+GARBAGE_THRESHOLDS = (2_500, 0, 480)
+"""All runs wait while the garbage collector scans. With these numbers it scans at most 5,000 new
 objects at a time, in a few milliseconds. It scans everything only after 2.4 million, which is more
 than the largest world creates. The server makes little cyclic garbage.
 """

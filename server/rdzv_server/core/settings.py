@@ -43,8 +43,8 @@ class Settings:
     """The size limit for the workers' stores of one run. A gloo group of N workers sets 8 N² bytes,
     so the default fits one group of 5,700 workers or three of 3,300.
     """
-    answers_per_step: int = 256
-    """A step answers this many joins of a new generation, in about 5 ms. Other runs are served
+    answers_per_step: int = 128
+    """A step answers this many joins of a new generation, in about 3 ms. Other runs are served
     before the next portion.
     """
     lease_s_min: float = 0.2

@@ -24,8 +24,12 @@ from rdzv_server.tls import TLS_HEADER_BYTES
 PEEK_BYTES = 8192
 """This many bytes count as a complete first message. Every socket buffer can hold them."""
 
-ACCEPTS_PER_TURN = 64
-"""This is about 4 ms of work (53 µs each on uvloop). Then established connections get a turn."""
+ACCEPTS_PER_TURN = 16
+"""This is about 2 ms of work. Then established connections get a turn.
+
+In a flood, each accept evicts the oldest of at least 64 openings. A connection therefore survives
+the four turns of the loop that it takes to read its hello, however long they are.
+"""
 
 TLS_ACCEPTS_PER_TURN = 8
 """The first half of a handshake often follows at once, so this is up to 10 ms of work."""
@@ -46,11 +50,6 @@ BEHIND_S = 2 * RETRY_S
 
 FLOOD_RETRY_S = 0.005
 """This replaces `RETRY_S` during a flood, when openings can be evicted much sooner."""
-
-FLOOD_ACCEPTS_PER_TURN = 16
-"""Each accept evicts the oldest of at least 64 openings. A connection therefore survives the four
-turns of the loop that it takes to read its hello, however long they are.
-"""
 
 TLS_HANDSHAKE = 0x16
 """This is the first byte of a handshake record."""
@@ -365,7 +364,7 @@ class Acceptor:
             self._report(
                 "connection_flood", "warning", {"text": text, "evicted": admission.evicted}
             )
-        for _ in range(min(self._per_turn, FLOOD_ACCEPTS_PER_TURN) if flooded else 1):
+        for _ in range(self._per_turn if flooded else 1):
             if not self._accept(take) or admission.full or admission.victim(now) is None:
                 return
         self._fall_behind()

@@ -12,23 +12,23 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-PER_CONNECTION_S = 0.005
+PER_CONNECTION_S = 0.001
 """One connection may use this much of a turn."""
 
-PER_TURN_S = 0.01
-"""All busy runs together get this much of a turn. Another run's heartbeat waits for a turn or two,
-and must be answered within 50 ms even on a loaded machine.
+PER_TURN_S = 0.002
+"""All busy runs together get this much of a turn. Accepting and writing take as long again each.
+Another run's stored write needs about five turns, and must be answered within 50 ms.
 """
 
 SERVING_S = 0.002
-"""After this much deferred work, the loop polls its sockets before it serves the next run. A stored
-write needs about five turns, so turns must stay short however many runs are busy.
+"""After this much deferred work, the loop polls its sockets before it serves the next run. That
+keeps turns short however many runs are busy.
 """
 
 NO_RUN = ""
 """Connections use the share of this name until their hello is accepted."""
 
-PER_RUN_S_MIN = 0.001
+PER_RUN_S_MIN = 0.0005
 """Every run makes progress, however many are busy."""
 
 ALONE_S = 0.05
@@ -60,8 +60,8 @@ FLUSH_AFTER_S = 0.001
 """Answers are written at the end of a turn, or after this long. Writing each at once would wake its
 reader, which costs the server more than the request itself."""
 
-FLUSHES_PER_TURN = 256
-"""Writing to this many connections takes about 3 ms."""
+FLUSHES_PER_TURN = 128
+"""Writing to this many connections takes about 2 ms."""
 
 FLUSHES_IN_A_ROW = 32
 """Then the next run is served, so that several get a part of each turn."""
@@ -69,7 +69,7 @@ FLUSHES_IN_A_ROW = 32
 FLUSH_BYTES_PER_TURN = 4 << 20
 """The kernel copies this many bytes in about 2 ms."""
 
-LOSSES_S = 0.005
+LOSSES_S = 0.002
 """Reporting closed connections to the core may take this much of a turn."""
 
 SWEEP_S = 1.0

@@ -99,7 +99,7 @@ class Server:
         store = None if stored is None else stored.store
         took = self.commits.latency.observe
         self._group_commit = GroupCommit(
-            store, self._execute, self._trouble, took, self.backlogs.hold_bulk
+            store, self._execute, self._trouble, took, self.backlogs.hold_bulk, self.pace.flush
         )
         self._starvation = Starvation(self.tables.clock, time.monotonic())
         self._memory, self._crowds = Memory(), log.Crowds()
@@ -312,7 +312,7 @@ class Server:
                     pass  # the group commit has handled it
         for event in results:
             self.handle(event)
-        if not self.pace.in_turn:
+        if not (self.pace.in_turn or self._group_commit.releasing):
             self.pace.flush()
 
     def _log(self, now: float, report: events.Report) -> None:

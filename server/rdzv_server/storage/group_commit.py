@@ -51,6 +51,7 @@ class GroupCommit:
         trouble: is called with the reason when storing fails, and with "" when it works again.
         took: is called in the thread with the duration of each commit, in seconds.
         unpacking: is called when a bundle begins and ends. Large writes should wait in between.
+        released: is called after the effects of one commit have been executed.
     """
 
     def __init__(
@@ -60,9 +61,10 @@ class GroupCommit:
         trouble: Callable[[str], None],
         took: Callable[[float], None] = lambda seconds: None,
         unpacking: Callable[[bool], None] = lambda busy: None,
+        released: Callable[[], None] = lambda: None,
     ) -> None:
         self._store = store
-        self._execute = execute
+        self._execute, self._released = execute, released
         self._trouble, self._took, self._unpacking = trouble, took, unpacking
         on_etcd = store is not None and store.name == "etcd"
         self._bundle = Bundle(ETCD_SLICE_RECORDS if on_etcd else SLICE_RECORDS)
@@ -87,6 +89,8 @@ class GroupCommit:
         self._watch: asyncio.TimerHandle | None = None
         self.clean = True
         """All changes are stored, and no effect is waiting."""
+        self.releasing = False
+        """More effects may follow at once, and `released` is called after them."""
         self._idle = asyncio.Event()
         self._idle.set()
 
@@ -213,11 +217,13 @@ class GroupCommit:
         if self._failed or self._hung:
             self._failed = self._hung = False
             self._trouble("")
-        self._busy = False
+        self._busy, self.releasing = False, True
         try:
             while self._waiting and self._waiting[0][0] <= number:
                 self._execute(self._waiting.popleft()[1])
         finally:
+            self.releasing = False
+            self._released()
             self._start_next()
             # This comes last, so that the next commit starts without the work that was held back.
             self._refund(number)

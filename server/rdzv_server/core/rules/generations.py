@@ -59,8 +59,8 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
     elastic = all(member.warm for member in members)
     if not elastic:  # All workers restart, and show again what they are.
         run.elastic_launches = ()
-    for member in members:
-        if run.formed and member.seat is None and not elastic:
+    for member in members if run.formed and not elastic else ():
+        if member.seat is None:
             member.admitted_at = tables.t
     participants = tuple(map(_participant, members))
     master, master_reason = _master(members)
@@ -105,17 +105,19 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
 
 def _seat(tables: Tables, run: Run, generation: Generation, members: Sequence[Member]) -> None:
     """Give out the seats. A participant's own record can wait, since the generation's has them."""
-    others = dict(run.members)
     for rank, member in enumerate(members):
         assert member.join is not None, "a participant without a join"
         generation.unanswered[member.session.id] = member.join
         member.seat, member.join = rank, None
-        del others[member.node_id], run.joins[member.node_id]
-    for member in others.values():
+    others = []
+    if len(members) < len(run.members):
+        others = [m for m in run.members.values() if m.session.id not in generation.rank_of]
+    run.joins = {name: m for name, m in run.joins.items() if m.join} if others else {}
+    for member in others:
         if member.seat is not None:
             member.seat = None
             tables.save("session", member.session.id)
-    roster.seated(run, members, others.values())
+    roster.seated(run, members, others)
 
 
 def answer_joins(tables: Tables, generation: Generation) -> None:
@@ -479,7 +481,9 @@ def _epoch(tables: Tables, old: Generation | None, members: Sequence[Member]) ->
 
 
 def _digest(fence: Fence, participants: Sequence[Participant]) -> bytes:
-    return hashlib.sha256(msgspec.msgpack.encode((fence, participants))).digest()[:16]
+    """Hash which process has which rank."""
+    table = fence, [p.session_id for p in participants], [p.incarnation for p in participants]
+    return hashlib.sha256(msgspec.msgpack.encode(table)).digest()[:16]
 
 
 def _master(members: Sequence[Member]) -> tuple[Address, str]:
