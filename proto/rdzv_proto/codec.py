@@ -9,7 +9,7 @@ module-level functions use the newest version.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -68,6 +68,20 @@ _HEAD_BYTES_MAX = 12
 _Decoders = dict[str, msgspec.msgpack.Decoder[Any]]
 
 
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+class _OnDemand(dict[K, V]):
+    """Computes each entry at its first use. Most processes need only a few messages."""
+
+    def __init__(self, make: Callable[[K], V]) -> None:
+        self._make = make
+
+    def __missing__(self, key: K) -> V:
+        return self.setdefault(key, self._make(key))
+
+
 class Codec:
     """Encodes and decodes the messages of one protocol version."""
 
@@ -87,13 +101,12 @@ class Codec:
             op: msgspec.msgpack.Decoder(version.wire(t))
             for op, t in (*version.replies.items(), *version.pushes.items())
         }
-        answers = (*version.replies.values(), *version.pushes.values())
-        self._bounded = frozenset(filter(bounds.bounded, answers))
+        answers = frozenset((*version.replies.values(), *version.pushes.values()))
+        self._bounded = _OnDemand[Any, bool](lambda kind: kind in answers and bounds.bounded(kind))
         self._wide = frozenset(t for t in answers if len(t.__struct_fields__) > _SHORT_MAP_MAX)
-        self._one_step = {
-            op.encode(): _one_step_decoder(op, version.wire(t))
-            for op, t in version.requests.items()
-        }
+        self._one_step = _OnDemand[bytes, msgspec.msgpack.Decoder[Any]](
+            lambda op: _one_step_decoder(op.decode(), version.wire(version.requests[op.decode()]))
+        )
         """For each operation, a decoder that reads envelope and payload in one step."""
 
     def has(self, kind: type[msg.Message]) -> bool:
@@ -105,7 +118,7 @@ class Codec:
 
     def encode(self, request_id: int, message: msg.Message) -> bytes:
         """Encode a whole frame, including its length prefix. Pushes have request id 0."""
-        if type(message) in self._bounded:
+        if self._bounded[type(message)]:
             if type(message) in self._wide:
                 return self.frame(request_id, self.encode_tail(message))
             message = _fitted(message)
@@ -129,7 +142,7 @@ class Codec:
 
     def encode_tail(self, message: msg.Message) -> bytes:
         """Encode the part after the request id, so that many requests can share one reply."""
-        if type(message) in self._bounded:
+        if self._bounded[type(message)]:
             message = _fitted(message)
         payload = _encode(self._to_wire_form(message))
         if type(message) in self._wide:
