@@ -1,4 +1,4 @@
-"""Runs log handlers and listeners away from the engine's thread, so they cannot stop heartbeats."""
+"""Runs work that may block away from the engine's thread, so that it cannot stop heartbeats."""
 
 import contextlib
 import logging
@@ -7,10 +7,38 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from rdzv.engine.latch import Latch
+
 log = logging.getLogger("rdzv")
 
 LINES_MAX = 1_000
 """The backlog of a blocked log. At one line every few seconds, this covers an hour."""
+
+
+class LazyThread:
+    """A daemon thread that any thread may start, any number of times. It runs once."""
+
+    def __init__(self, name: str, work: Callable[[], None]) -> None:
+        self._running: Latch[bool] = Latch()
+        self._thread = threading.Thread(target=self._main, args=(work,), name=name, daemon=True)
+        self._started = threading.Lock()
+
+    def start(self) -> None:
+        if self._started.acquire(blocking=False):
+            try:
+                self._thread.start()
+            except RuntimeError:  # The process has too many threads. The next call tries again.
+                self._started.release()
+
+    def join(self, timeout_s: float) -> None:
+        """Wait for its end, if it was started."""
+        may_wait = self._started.locked() and self._thread is not threading.current_thread()
+        if may_wait and self._running.wait(timeout_s):
+            self._thread.join(timeout_s)
+
+    def _main(self, work: Callable[[], None]) -> None:
+        self._running.set(True)
+        work()
 
 
 class BackgroundLog:
@@ -21,8 +49,7 @@ class BackgroundLog:
 
     def __init__(self) -> None:
         self._lines: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._write, name="rdzv-log", daemon=True)
-        self._started = threading.Lock()
+        self._thread = LazyThread("rdzv-log", self._write)
         self._dropped = 0
 
     def log(self, level: int, text: str, *args: object, **more: Any) -> None:
@@ -31,19 +58,14 @@ class BackgroundLog:
             self._dropped += 1
             return
         self._lines.put(lambda: log.log(level, text, *args, **more))
-        if self._started.acquire(blocking=False):
-            try:
-                self._thread.start()
-            except RuntimeError:  # The process has too many threads. The next line tries again.
-                self._started.release()
+        self._thread.start()
 
     def close(self) -> None:
         """Let the thread exit once it has written the backlog."""
         self._lines.put(None)
 
     def join(self, timeout_s: float) -> None:
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(timeout_s)
+        self._thread.join(timeout_s)
 
     def _write(self) -> None:
         reported = 0

@@ -24,7 +24,7 @@ from rdzv import endpoint
 from rdzv.endpoint import Endpoint
 from rdzv.engine import epochs, forks, tls, transport
 from rdzv.engine.access import ClientAccess
-from rdzv.engine.background import BackgroundLog
+from rdzv.engine.background import BackgroundLog, LazyThread
 from rdzv.engine.latch import Latch
 from rdzv.engine.reports import Reports
 from rdzv.engine.revocations import Key, Listener, Revocations
@@ -99,6 +99,7 @@ class Engine:
         """The addresses of the current or most recent connection."""
         self._access = access
         self._inbox: deque[Call | Callable[[], None]] = deque()
+        self._starts: dict[LazyThread, float] = {}
         self._connection: Transport | None = None
         self._servers = ServerList(self.endpoints)
         self._epochs_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
@@ -234,6 +235,11 @@ class Engine:
         if self.session.connected_now and self.failure is None and not self._on_own_thread():
             written.wait(STOP_S)
 
+    def start_later(self, thread: LazyThread, delay_s: float) -> None:
+        """Start a thread after a delay, unless this client has ended by then."""
+        at = time.monotonic() + delay_s
+        self._post(lambda: self._starts.update({thread: at}))
+
     def begin_join(self, join: AnyRequest, timeout_s: float | None) -> None:
         """Validate a join, and let the progress lines count down to its own timeout."""
         self.session.wire.prepare(join)
@@ -337,7 +343,7 @@ class Engine:
             self.session.disconnected(now, self.session.last_error)
         attempt_at = self.session.reconnect.attempt_at
         self._take_inbox()
-        until = now + IDLE_S
+        until = self._start_threads(now) if self._starts else now + IDLE_S
         for at in (self.session.next_deadline(), self._reports.progress.due_at):
             if at is not None and at < until:
                 until = at
@@ -351,6 +357,13 @@ class Engine:
         else:
             self._wait(until - now)
             self._reports.tick(time.monotonic())
+
+    def _start_threads(self, now: float) -> float:
+        """Start the threads that are due, and return when to look again."""
+        for thread in [thread for thread, at in self._starts.items() if at <= now]:
+            del self._starts[thread]
+            thread.start()
+        return min((now + IDLE_S, *self._starts.values()))
 
     def _take_inbox(self) -> None:
         """Give the session what callers have posted so far, and send what it has."""

@@ -58,7 +58,9 @@ class WorkerExport:
                 self._create_file(_folder())
                 os.close(old)
         text = worker.token_text(generation.fence, generation.worker_token)
-        os.ftruncate(self._file, os.pwrite(self._file, text, 0))
+        size = os.pwrite(self._file, text, 0)
+        if os.fstat(self._file).st_size > size:
+            os.ftruncate(self._file, size)
 
     def _create_file(self, folder: str) -> None:
         self._file, self._path = _locked_file(folder)

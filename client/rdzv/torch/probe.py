@@ -15,7 +15,6 @@ import logging
 import os
 import selectors
 import socket
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,7 +23,9 @@ from typing import Any
 from rdzv.blocking import Generation
 from rdzv.endpoint import Endpoint
 from rdzv.engine import transport
+from rdzv.engine.background import LazyThread
 from rdzv.engine.engine import Engine
+from rdzv.engine.latch import Latch
 from rdzv.torch import workers
 from rdzv_proto.messages import (
     Address,
@@ -123,58 +124,52 @@ class Probe:
         self._generation, self._master = generation, master
         self._engine, self._name = engine, name
         self._find = find or (lambda: workers.find(str(generation.fence)))
-        self._first_at_s = PAUSE_MIN_S if find is None else 0.0
-        """An agent has yet to start its workers. Looking for them at once would only delay that."""
         self._began = time.monotonic()
         self._filter = ReportFilter()
-        self._over = False
+        self._over: Latch[bool] = Latch()
         self._starting: set[int] = set()
         """The process ids of the workers that have not connected yet."""
-        self._wake_out, self._wake_in = socket.socketpair()
-        self._thread = threading.Thread(target=self._main, name="rdzv-probe", daemon=True)
-        self._thread.start()
+        self._thread = LazyThread("rdzv-probe", self._main)
+        # An agent has yet to start its workers. Looking for them at once would only delay that.
+        engine.start_later(self._thread, PAUSE_MIN_S if find is None else 0.0)
         generation.lifetime.over.then(self.cancel)
 
     def cancel(self) -> None:
         """Ask the thread to end. This never blocks, and any thread may call it repeatedly."""
-        self._over = True
-        with contextlib.suppress(OSError):
-            self._wake_in.send(b"\0")
+        self._over.set(True)
 
     def join(self, timeout_s: float = END_S) -> None:
+        self._thread.start()  # Or the engine would start it after this call.
         self._thread.join(timeout_s)
 
     def _main(self) -> None:
         try:
-            with self._wake_in, self._wake_out:
-                self._run()
+            wake_out, wake_in = socket.socketpair()
+            with wake_out, wake_in:
+                self._over.then(lambda: _wake(wake_in))
+                self._run(wake_out)
         except Exception:
             log.exception("rdzv[%s] internal error of the probe", self._generation.run)
 
-    def _run(self) -> None:
+    def _run(self, wake: socket.socket) -> None:
         probing, known = True, False
-        attempt_at_s, pause_s = self._first_at_s, PAUSE_MIN_S
-        while not self._over and self._after_s() < UP_S:
+        attempt_at_s, pause_s = 0.0, PAUSE_MIN_S
+        while not self._over.is_set() and self._after_s() < UP_S:
             if self._after_s() >= attempt_at_s:
                 known = known or self._found_workers()
-                probing = probing and not self._probed() and self._after_s() < PROBE_S
+                probing = probing and not self._probed(wake) and self._after_s() < PROBE_S
                 attempt_at_s = self._after_s() + pause_s
                 pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
             if self._starting:
                 self._watch_workers()
-                self._sleep(max(LOOK_S, LOOK_SHARE * self._after_s()))
+                self._over.wait(max(LOOK_S, LOOK_SHARE * self._after_s()))
             elif probing or not known:
-                self._sleep(attempt_at_s - self._after_s())
+                self._over.wait(attempt_at_s - self._after_s())
             else:
                 return
 
     def _after_s(self) -> float:
         return time.monotonic() - self._began
-
-    def _sleep(self, pause_s: float) -> None:
-        with selectors.PollSelector() as selector:
-            selector.register(self._wake_out, selectors.EVENT_READ)
-            selector.select(pause_s)
 
     def _found_workers(self) -> bool:
         """Look for the workers. Return True once the search is over."""
@@ -203,9 +198,9 @@ class Probe:
         if not self._starting:
             self._submit(WorkersUp(fence=self._generation.fence))
 
-    def _probed(self) -> bool:
+    def _probed(self, wake: socket.socket) -> bool:
         """Try to connect once, and report the result if it has changed. Return True on success."""
-        outcome = attempt(self._master, self._wake_out)
+        outcome = attempt(self._master, wake)
         if outcome is None:
             return False
         reported_before = self._filter.reported
@@ -254,6 +249,11 @@ class Probe:
             self._engine.log.log(
                 logging.DEBUG, "rdzv[%s] %s: %s", self._generation.run, report.op, reply.message
             )
+
+
+def _wake(sock: socket.socket) -> None:
+    with contextlib.suppress(OSError):  # The probe has ended already.
+        sock.send(b"\0")
 
 
 def attempt(master: Endpoint, wake: socket.socket) -> Outcome | None:

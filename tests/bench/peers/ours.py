@@ -12,7 +12,7 @@ from tests.bench.peers.base import MONITOR_S, PATIENCE, Agent, Seat
 
 # A handler that has its rank looks through its process's threads for workers, and a new one looks
 # through its host's token files. With N agents on one host, that work would grow with N². So the
-# probe thread starts but only waits, and each agent gets its own folder.
+# probe's delay outlasts the measurement, and each agent gets its own folder.
 probe.PAUSE_MIN_S = PATIENCE.total_seconds()
 export._folder = tempfile.mkdtemp
 

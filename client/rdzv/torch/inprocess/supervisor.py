@@ -7,7 +7,6 @@ wrong, it hands the workers back to torchrun. Ordinary workers never attach.
 
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
@@ -16,6 +15,7 @@ import msgspec
 
 from rdzv import operations
 from rdzv.blocking import Generation
+from rdzv.engine.background import LazyThread
 from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.channel import Did, Do, Order
 from rdzv.torch.inprocess.joins import BackgroundJoin
@@ -123,13 +123,15 @@ class Supervisor:
         if generation is None:
             self._in_charge.set(True)
         join.on_reply = self._pool.wake
-        self._thread = threading.Thread(target=self._main, name="rdzv-supervisor", daemon=True)
-        self._thread.start()
+        self._thread = LazyThread("rdzv-supervisor", self._main)
+        # The workers start first. The agent then calls `waiting`, but perhaps only much later.
+        node.engine.start_later(self._thread, STARTUP_S)
 
     # --- for the agent's main thread ----------------------------------------------------------
 
     def waiting(self, view: msg.View) -> int:
         """Return the answer to `num_nodes_waiting()`."""
+        self._thread.start()
         if self._restart:
             return 1
         if self._completed and view.ended is None:
@@ -156,6 +158,7 @@ class Supervisor:
     def close(self) -> None:
         self._closed = True
         self._pool.wake()
+        self._thread.start()  # It closes the pool.
         self._thread.join(2 * LEAVE_S)
 
     # --- the thread ---------------------------------------------------------------------------

@@ -5,6 +5,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
@@ -169,20 +170,17 @@ def start(client: Client) -> Iterator[Start]:
 
 
 def over(one: Probe) -> bool:
-    one.join(0.01)
-    return not one._thread.is_alive()
+    thread = one._thread._thread
+    return one._thread._running.is_set() and not thread.is_alive()
 
 
 def test_the_probe_does_no_work_while_the_agent_starts_its_workers(
     monkeypatch: pytest.MonkeyPatch, start: Start
 ) -> None:
     monkeypatch.setattr(probe, "PAUSE_MIN_S", 600.0)
-    monkeypatch.setattr(Probe, "_sleep", lambda self, _: self.cancel())
-    work: list[object] = []
-    monkeypatch.setattr(Probe, "_found_workers", lambda self: work.append(self))
-    monkeypatch.setattr(Probe, "_probed", lambda self: work.append(self))
-    start(Endpoint("127.0.0.1", 1))[1].join(PATIENCE_S)
-    assert not work
+    generation, _ = start(Endpoint("127.0.0.1", 1))
+    generation.kv.set("a", b"1")  # The engine has had a turn.
+    assert "rdzv-probe" not in {thread.name for thread in threading.enumerate()}
 
 
 @pytest.mark.usefixtures("quick")
@@ -243,7 +241,9 @@ def test_the_probe_ends_with_its_generation_even_in_the_middle_of_an_attempt(
     monkeypatch: pytest.MonkeyPatch, server: FakeServer, start: Start, silent: Endpoint
 ) -> None:
     monkeypatch.setattr(probe, "ATTEMPT_S", 3600.0)
+    monkeypatch.setattr(probe, "attempt", attempt := mock.Mock(wraps=probe.attempt))
     _, one = start(silent)
+    until(lambda: attempt.called, PATIENCE_S, "the attempt begins")
     ended = msg.Ended(kind="lost", reason="b was lost")
     server.push(msg.ViewChanged(view=msg.View(fence=FENCE, waiting=1, ended=ended)))
     until(lambda: over(one), PATIENCE_S, "the probe ends")
