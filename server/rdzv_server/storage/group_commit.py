@@ -223,10 +223,10 @@ class GroupCommit:
                 self._execute(self._waiting.popleft()[1])
         finally:
             self.releasing = False
-            self._released()
             self._start_next()
             # This comes last, so that the next commit starts without the work that was held back.
             self._refund(number)
+        self._released()
 
     def _start_next(self) -> None:
         if self._changes or self._bundle:

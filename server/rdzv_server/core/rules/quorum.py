@@ -127,7 +127,9 @@ def decide(now: float, roster: Roster, policy: Policy) -> Decision:
         why = f"{size} of max {policy.max_nodes} nodes continue while newcomers are held back"
     if size < seats(policy, tally.ready):
         why += left_over(policy, leftovers)
-    chosen = choose(roster.candidates(), size, policy.node_unit, roster.last)
+    chosen = roster.candidates()
+    if size < len(chosen):
+        chosen = choose(chosen, size, policy.node_unit, roster.last)
     return Decision(tuple(arrange(chosen, roster.last)), why)
 
 

@@ -532,3 +532,18 @@ async def test_s30_abandoned_effects_are_never_executed(bench: Bench, disk: Disk
     assert disk.begun == [{b"a": b"1"}], "nothing more is written"
     bench.take("late", c=b"3")
     assert bench.done == []
+
+
+async def test_the_steps_of_one_commit_are_flushed_together(disk: Disk) -> None:
+    calls: list[object] = []
+    commits: GroupCommit = GroupCommit(
+        disk, lambda _: calls.append(commits.releasing), calls.append,
+        released=lambda: calls.append("flush"),
+    )  # fmt: skip
+    for key in (b"a", b"b"):
+        commits.take([Persist({key: b""}), Report("step")])
+    disk.finish_all()
+    await until(lambda: commits.clean)
+    commits.take([Report("later")])
+    await commits.close()
+    assert calls == [True, True, "flush", False]
