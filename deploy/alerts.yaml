@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: No server of {{ $labels.job }} is serving, so no job can start or recover.
           description: If a server is running, its /readyz gives the reason.
+      - alert: RdzvShardNotServing
+        expr: max by (job) (rdzv_shards) - count by (job) (rdzv_state{state="serving"} == 1) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No server is serving {{ $value }} of the shards of {{ $labels.job }}.
+          description: Their jobs cannot start or recover. Run `rdzv status`, and start another server.
       - alert: RdzvServerDown
         expr: up == 0 and on (job) rdzv_state{state="serving"} == 1
         for: 5m
@@ -46,7 +53,7 @@ groups:
           description: Another server is serving. Read the log of this one and start it again.
       - alert: RdzvStateLost
         # A standby reports the epoch 0.
-        expr: changes((max by (job) (rdzv_epoch > 0))[1h:1m]) > 0
+        expr: changes((max by (job, shard) (rdzv_epoch > 0))[1h:1m]) > 0
         labels: {severity: warning}
         annotations:
           summary: A server of {{ $labels.job }} started without its state, so all runs formed again.

@@ -77,6 +77,19 @@ tests:
     promql_expr_test:
       - {eval_time: 10m, expr: *firing}
 
+  - name: a shard loses its leader, and gets another with the same state
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_shards{job="rdzv",instance="a"}', values: 2+0x10}
+      - {series: 'rdzv_state{job="rdzv",instance="a",state="serving"}', values: 1+0x10}
+      - {series: 'rdzv_epoch{job="rdzv",instance="a",shard="0"}', values: 7+0x10}
+      - {series: 'rdzv_state{job="rdzv",instance="b",state="serving"}', values: 1 1 stale _ _ 1+0x5}
+      - {series: 'rdzv_epoch{job="rdzv",instance="b",shard="1"}', values: 9 9 stale _ _ 9+0x5}
+    promql_expr_test:
+      - {eval_time: 2m, expr: *firing}
+      - {eval_time: 4m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvShardNotServing"}', value: 1}]}
+      - {eval_time: 7m, expr: *firing}
+
   - name: a server comes back without its state
     interval: 1m
     input_series:

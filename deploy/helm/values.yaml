@@ -18,6 +18,8 @@ storage:
 etcd:
   url: ""
   servers: 2
+  # This many servers lead a share of the runs each. It is fixed for a URL. Keep `servers` above it.
+  shards: 1
   # A Secret with ca.crt, tls.crt and tls.key for the connection to etcd.
   tlsSecret: ""
 

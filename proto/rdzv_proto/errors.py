@@ -413,7 +413,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.NOT_LEADER,
             True,
             Retry.LATER,
-            "This server is a standby. Another server is the leader, or there is none yet.",
+            "This server does not lead the run. Another server does, or there is no leader yet.",
             "The client library finds the leader automatically. If there is none for a long time, "
             "check etcd and the servers' logs.",
             _CONNECTION,

@@ -147,6 +147,11 @@ communicators are evicted.
 RUNS_MAX = 1_000
 """Runs that one server keeps at a time."""
 
+SHARDS_MAX = 16
+"""Shards of one cluster. A server checks ten leases a second, and must notice a silent leader well
+before its lease ends.
+"""
+
 DURATION_MS_MAX = 10 * 365 * 24 * 3600 * 1000
 """Ten years. Longer than any job, and small enough that sums of durations stay exact."""
 

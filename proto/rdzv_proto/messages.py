@@ -18,6 +18,8 @@ PRINTABLE = r"^[^\x00-\x1f\x7f-\x9f\u2028\u2029]*\Z"
 pattern ends in `\\Z` because `$` also matches before a final line break.
 """
 
+ANY_SHARD = -1
+
 Name = Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX, pattern=PRINTABLE)]
 BarrierName = Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
 """A `Name` without the pattern check, which would be a tenth of the cost of each arrival. The
@@ -41,6 +43,9 @@ Ranks = Annotated[list[Count], Meta(max_length=limits.MEMBERS_PER_RUN_MAX)]
 RankCount = Annotated[int, Meta(ge=0, le=limits.RANKS_MAX)]
 NodeNames = Annotated[list[Name], Meta(min_length=1, max_length=limits.DRAINS_PER_RUN_MAX)]
 ProtocolVersion = Annotated[int, Meta(ge=0, le=limits.PROTOCOL_VERSION_MAX)]
+Shard = Annotated[int, Meta(ge=0, le=limits.SHARDS_MAX - 1)]
+WantedShard = Annotated[int, Meta(ge=ANY_SHARD, le=limits.SHARDS_MAX - 1)]
+Shards = Annotated[int, Meta(ge=1, le=limits.SHARDS_MAX)]
 WorkerStage = Literal["ordinary", "stopped", "starting", "ready"]
 
 
@@ -417,6 +422,12 @@ class HelloAdmin(Request, frozen=True, kw_only=True):
     ticket: Ticket | None = None
     user: OptionalName = ""
     """The person behind the tool, as `USER@HOST`. The server records it, but cannot verify it."""
+    run: OptionalName = ""
+    """In a cluster with shards, the tool wants the leader of this run."""
+    shard: WantedShard | None = None
+    """Without `run`, it wants the leader of this shard, or any leader for -1. A cluster with shards
+    refuses a tool that gives neither, because that would take one shard's runs for all.
+    """
 
 
 class Authenticate(Request, frozen=True, kw_only=True):
@@ -459,6 +470,10 @@ class Welcome(Reply, frozen=True, kw_only=True):
     observed_host: OptionalName = ""
     """The client's own address as the server sees it."""
     view: View | None = None
+    shard: Shard = 0
+    """The shard that this server leads. It knows nothing about the runs of other shards."""
+    shards: Shards = 1
+    """The number of shards in its cluster."""
 
 
 class Heartbeat(Request, frozen=True, kw_only=True):

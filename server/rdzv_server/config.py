@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, TypeVar
 
-from rdzv_proto import PORT_DEFAULT
+from rdzv_proto import PORT_DEFAULT, limits
 from rdzv_proto.addresses import host_port
 from rdzv_server.core.settings import Settings
 from rdzv_server.storage.etcd import place
@@ -95,6 +95,13 @@ class Config:
     leader_lease_s: float = _option(
         5.0, "With etcd: replace a leader that is silent this long. Whole seconds, 2s to 60s."
     )
+    shards: int = _option(
+        1,
+        "With etcd: spread the runs over this many leaders. Start at least one more server, which "
+        "stands by. The number is fixed for a prefix.",
+        min=1,
+        max=limits.SHARDS_MAX,
+    )
     cluster_id: str = _option(
         "rdzv", "With etcd: the cluster's name, which all servers of a prefix must share.", "NAME"
     )
@@ -165,6 +172,13 @@ class Config:
             )
         if not self.tls_cert and (self.tls_key or self.tls_client_ca):
             raise ValueError("--tls-key and --tls-client-ca need --tls-cert")
+        if self.shards > 1 and not self.state.startswith(SCHEME):
+            raise ValueError("--shards needs --state etcd://, where the servers find each other")
+        if self.shards > 1 and self.tcpstore:
+            raise ValueError(
+                "--tcpstore cannot be combined with --shards: TCPStore clients follow no redirect, "
+                "so the nodes of one job could end up in different stores"
+            )
 
     def store_port_range(self) -> tuple[int, int]:
         """Return the inclusive range of ports for worker stores, or (0, 0) for any port."""
@@ -196,7 +210,7 @@ class Config:
         return Path(path)
 
     def etcd_place(self) -> Place | None:
-        return place.parse(self.state) if self.state.startswith(SCHEME) else None
+        return place.parse(self.state, self.shards) if self.state.startswith(SCHEME) else None
 
     def etcd_credentials(self) -> EtcdCredentials:
         ca, cert, key, password = (

@@ -44,6 +44,8 @@ class Health:
         """The leader's address, if this server is a standby."""
         self.cannot_lead = ""
         """The reason why this standby cannot take over, if any."""
+        self.shard: int | None = None
+        """The shard that this server leads in a cluster."""
 
     @property
     def state(self) -> str:

@@ -26,7 +26,7 @@ from rdzv_server.log import Throttle
 from rdzv_server.net.accept import Acceptor, first_connection
 from rdzv_server.net.auth import Gate
 from rdzv_server.net.server import Server
-from rdzv_server.net.standby import Standby
+from rdzv_server.net.standby import Redirector, Standby
 from rdzv_server.net.tcpstore import StorePorts
 from rdzv_server.reload import LogLevel, Reloadable
 from rdzv_server.startup import Resources, ServerAccess, join_cluster, new_identity, salvage
@@ -118,6 +118,7 @@ class Term:
         self._signals: list[signal.Signals] = []
         self._status = self._serving = f"serving on {host_port(self._config.host, resources.port)}"
         self._server: Server | None = None
+        self._redirector: Redirector | None = None
         self._metrics: Metrics | None = None
         self._cluster = join_cluster(self._config, process.access.etcd, process.owed_leases)
         self._reloader = process.access.reloader(*process.level_files)
@@ -164,6 +165,8 @@ class Term:
             tokens=self._process.access.tokens,
             certificate=self._process.access.tls,
         )
+        if cluster.shards > 1:
+            self._redirector = standby.redirector
         election = asyncio.create_task(standby.wait_to_lead(lambda: self._announce(0)))
         await first_of(election, self._stop.wait())
         won = not self.stopped
@@ -185,7 +188,7 @@ class Term:
         identity = server.tables.identity
         if stored is not None and isinstance(stored.store, SqliteStore):
             server.damaged = stored.store.damaged.is_set
-        self._server = server
+        self._server, server.redirector = server, self._redirector
         self._connect_metrics()
         tls = self._process.access.tls
         acceptor = Acceptor(
@@ -197,10 +200,11 @@ class Term:
         self._status = self._serving
         self._announce(identity.epoch)
         if self._cluster is not None:
-            log.event("leading", address=self._cluster.address, epoch=identity.epoch)
+            cluster = self._cluster
+            log.event("leading", address=cluster.address, epoch=identity.epoch, shard=cluster.shard)
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.freeze()  # these objects are permanent, so full collections can skip them
-        await first_of(self._stop.wait(), lead.over.wait())
+        await first_of(self._stop.wait(), self._while_leading(lead))
         if self.stopped:
             self._stopping()
             await acceptor.close()
@@ -210,6 +214,19 @@ class Term:
             log.event("deposed", "error", reason=lead.why, text=text)
             await acceptor.close()
             await server.abandon()
+
+    async def _while_leading(self, lead: Lead) -> None:
+        """Wait until leadership is lost. Meanwhile, keep track of the other shards' leaders."""
+        cluster, redirector = self._cluster, self._redirector
+        if cluster is None or redirector is None:
+            await lead.over.wait()
+            return
+        try:
+            follow = cluster.follow(redirector.set_leaders, redirector.forget_leaders)
+            await first_of(follow, lead.over.wait())
+            lead.end("it failed to follow the other leaders")
+        finally:
+            redirector.forget_leaders()
 
     def _announce(self, epoch: int) -> None:
         """Announce that clients get answers. A standby, which only redirects them, has epoch 0."""

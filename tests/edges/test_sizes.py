@@ -116,7 +116,7 @@ def exchange(state: str, records: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         gateway = Gateway(place, EtcdCredentials(), 60)
         try:
             election = Election(gateway, place, "test:1", 60, set())
-            term, lead = await election.win(lambda leader, alive: None, lambda text: None)
+            term, lead = await election.win(lambda leaders: None, lambda text: None)
             before = await asyncio.to_thread(use, EtcdStore(gateway, place, term, lead, "rdzv"))
             await gateway.call("lease/revoke", {"ID": term.lease}, PATIENCE_S)
         finally:

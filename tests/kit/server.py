@@ -168,16 +168,18 @@ class Server:
         environment: dict[str, Any] = used.environment()
         return execute(*RDZV, "--server", self.endpoint, *arguments, **environment)
 
-    def admin(self) -> contextlib.closing[Admin]:
+    def admin(self, run: str = "") -> contextlib.closing[Admin]:
         endpoint = self.endpoint.replace("[::]", "[::1]").replace("0.0.0.0", "127.0.0.1")
-        return contextlib.closing(Admin(endpoint, timeout_s=20, credentials=self.credentials))
+        return contextlib.closing(
+            Admin(endpoint, timeout_s=20, run=run, credentials=self.credentials)
+        )
 
     def runs(self) -> dict[str, RunStatus]:
         with self.admin() as admin:
             return {run.run: run for run in admin.runs()}
 
     def run(self, run: str) -> RunStatus | None:
-        with contextlib.suppress(UnknownRun), self.admin() as admin:
+        with contextlib.suppress(UnknownRun), self.admin(run) as admin:
             return admin.runs(run)[0]
         return None
 
@@ -194,7 +196,7 @@ class Server:
 
     def members(self, run: str) -> list[MemberStatus]:
         """Return the participants in rank order, followed by the other members."""
-        with contextlib.suppress(UnknownRun), self.admin() as admin:
+        with contextlib.suppress(UnknownRun), self.admin(run) as admin:
             return admin.members(run)
         return []
 
@@ -203,7 +205,7 @@ class Server:
 
     def details(self, run: str) -> GenerationStatus:
         """Return the barriers, keys and communicators of a run."""
-        with self.admin() as admin:
+        with self.admin(run) as admin:
             details = admin.generation(run)
         assert details is not None
         return details

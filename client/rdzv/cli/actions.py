@@ -102,39 +102,49 @@ def _in_each_run(
         options.checked(run, "run id")
     if not yes:
         _need_terminal()
-    with closing(target.admin(run or "", Scope.ADMIN)) as admin:
-        found = {run: ask.nodes} if run else _find(admin, ask.nodes)
-        asks = [replace(ask, run=name, nodes=nodes) for name, nodes in found.items()]
-        try:
-            effects = [admin.act(replace(one, dry_run=True)) for one in asks]
-        except RdzvError:
-            if len(found) > 1:
-                say(f"No run was changed. Use --run to act on one at a time: {', '.join(found)}")
-            raise
+    found = {run: ask.nodes} if run else _find(target, ask.nodes)
+    asks = [replace(ask, run=name, nodes=nodes) for name, nodes in found.items()]
+    try:
+        effects = [_act(target, replace(one, dry_run=True)) for one in asks]
+    except RdzvError:
+        if len(found) > 1:
+            say(f"No run was changed. Use --run to act on one at a time: {', '.join(found)}")
+        raise
     if not yes:  # There is no connection meanwhile, because the server closes an idle one.
         for one, effect in zip(asks, effects, strict=True):
             say(f"If you {one.op} {', '.join(one.nodes)} in run {one.run}, {effect}.")
         click.confirm("Continue?", abort=True)
-    with closing(target.admin(run or "", Scope.ADMIN)) as admin:
-        for one in asks:
-            done = f"drained {', '.join(one.nodes)}; " if isinstance(one, msg.Drain) else ""
-            say(f"run {one.run}: {done}{admin.act(one)}")
+    for one in asks:
+        done = f"drained {', '.join(one.nodes)}; " if isinstance(one, msg.Drain) else ""
+        say(f"run {one.run}: {done}{_act(target, one)}")
 
 
-def _find(admin: Admin, nodes: list[str]) -> dict[str, list[str]]:
+def _act(target: Target, ask: msg.Drain | msg.Undrain) -> str:
+    with closing(target.admin(ask.run, Scope.ADMIN)) as admin:
+        return admin.act(ask)
+
+
+def _find(target: Target, nodes: list[str]) -> dict[str, list[str]]:
     """Return the nodes by run. A run has a node if that is a member or is drained there."""
     found = {}
     hosts: set[str] = set()
-    for row in admin.runs():
-        with suppress(UnknownRun):  # The server has just forgotten it.
-            members = admin.members(row.run)
-            hosts.update(member.name for member in members)
-            names = {name for m in members for name in (m.name, m.node_id)}
-            if (inside := admin.generation(row.run)) is not None:
-                names.update(entry.node for entry in inside.drains)
-            names |= {name.partition(".")[0] for name in names}
-            if here := [node for node in nodes if node in names]:
-                found[row.run] = here
+
+    def search(admin: Admin) -> None:
+        for row in admin.runs():
+            with suppress(UnknownRun):  # The server has just forgotten it.
+                members = admin.members(row.run)
+                hosts.update(member.name for member in members)
+                names = {name for m in members for name in (m.name, m.node_id)}
+                if (inside := admin.generation(row.run)) is not None:
+                    names.update(entry.node for entry in inside.drains)
+                names |= {name.partition(".")[0] for name in names}
+                if here := [node for node in nodes if node in names]:
+                    found[row.run] = here
+
+    for shard, error in enumerate(target.each_shard(search, Scope.ADMIN)):
+        if error is not None:
+            say(f"No run was changed, because shard {shard} cannot be searched. Use --run.")
+            raise error
     for node in nodes:
         if len(fitting := sorted(host for host in hosts if host.startswith(f"{node}."))) > 1:
             raise DrainRefused(

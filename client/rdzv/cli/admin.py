@@ -19,6 +19,8 @@ class Admin:
 
     `scope` and `run` select the token to use. `timeout_s` applies to connecting and to each
     request. The other arguments are the same as for `Client`.
+
+    In a cluster with shards, it sees only the shard of `run`, or else `shard`.
     """
 
     def __init__(
@@ -28,6 +30,7 @@ class Admin:
         *,
         scope: Scope = Scope.READ,
         run: str = "",
+        shard: int = msg.ANY_SHARD,
         **files: Any,
     ) -> None:
         credentials = Credentials.take(files)
@@ -36,8 +39,9 @@ class Admin:
         self.timeout_s = timeout_s = arguments.seconds(timeout_s, "timeout_s")
         self.endpoints = endpoint.find(server)
         user = f"{options.user_name()}@{options.host_name()}" if scope is Scope.ADMIN else ""
+        user = bounds.cut(user, limits.NAME_CHARS_MAX)
         self._engine = Engine(
-            msg.HelloAdmin(client=options.CLIENT, user=bounds.cut(user, limits.NAME_CHARS_MAX)),
+            msg.HelloAdmin(client=options.CLIENT, user=user, run=run, shard=shard),
             self.endpoints,
             ClientAccess(credentials, Grant(scope, run)),
             connect_timeout_s=timeout_s,

@@ -1,6 +1,9 @@
 """What the subcommands share: their server, their way to print, and their exit codes."""
 
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
+from typing import TypeVar
 
 import click
 
@@ -9,6 +12,7 @@ from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
 from rdzv.errors import RdzvError, RequestTimeout, UnknownRun, Unreachable
 from rdzv_proto.auth import Scope
+from rdzv_proto.messages import ANY_SHARD
 from rdzv_proto.text import visible
 
 EXIT_FAILED = 1
@@ -17,6 +21,8 @@ EXIT_NO_RUN = 3
 EXIT_NO_SERVER = 4
 EXIT_TIMEOUT = 124
 """timeout(1) uses the same code."""
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -27,10 +33,32 @@ class Target:
     timeout_s: float
     credentials: Credentials
 
-    def admin(self, run: str = "", scope: Scope = Scope.READ) -> Admin:
+    def admin(self, run: str = "", scope: Scope = Scope.READ, shard: int = ANY_SHARD) -> Admin:
         return Admin(
-            self.server, self.timeout_s, scope=scope, run=run, credentials=self.credentials
+            self.server,
+            self.timeout_s,
+            scope=scope,
+            run=run,
+            shard=shard,
+            credentials=self.credentials,
         )
+
+    def each_shard(
+        self, ask: Callable[[Admin], T], scope: Scope = Scope.READ
+    ) -> list[T | RdzvError]:
+        """Return the answer or the error of each shard. Without shards, an error is raised."""
+        with closing(self.admin(scope=scope)) as admin:
+            if (shards := admin.welcome.shards) == 1:
+                return [ask(admin)]
+
+        answers: list[T | RdzvError] = []
+        for shard in range(shards):
+            try:
+                with closing(self.admin(scope=scope, shard=shard)) as admin:
+                    answers.append(ask(admin))
+            except RdzvError as error:
+                answers.append(error)
+        return answers
 
     def visit(self, run: str, who: str = "") -> "rdzv.Client":
         """Connect to a run without joining it."""

@@ -8,14 +8,17 @@ import msgspec
 from rdzv import endpoint
 from rdzv.cli import history, show, verdict
 from rdzv.cli.admin import Admin
+from rdzv.cli.common import Target
 from rdzv.cli.doctor.network import check_network
 from rdzv.cli.show import label
 from rdzv.cli.verdict import Fact, Verdict
-from rdzv.errors import UnknownRun
+from rdzv.errors import RdzvError, UnknownRun
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 
 _STATES = {"participant": "running", "joining": "waiting", "suspect": "disconnected"}
+_COUNTERS = ("runs", "sessions", "connections", "denied", "stalls", "stalled_ms", "log_lost")
+_TROUBLES = ("read_only", "log_trouble", "starved", "damaged")
 
 
 class RunSnapshot(msgspec.Struct):
@@ -35,6 +38,39 @@ class StatusSnapshot(msgspec.Struct):
     round_trip_s: float
     protocol: int
     runs: list[RunSnapshot]
+    shards: "list[StatusSnapshot | RdzvError]" = msgspec.field(default_factory=list)
+    """The parts, if this is the sum of several shards."""
+
+
+def take_all(target: Target, *, everything: bool, deep: bool = False) -> StatusSnapshot:
+    """Ask about the runs of all shards. `problems` names the shards that are missing."""
+    shards = target.each_shard(lambda admin: take(admin, everything=everything, deep=deep))
+    parts = [one for one in shards if isinstance(one, StatusSnapshot)]
+    if not parts:
+        raise next(one for one in shards if isinstance(one, RdzvError))
+    if len(shards) == 1:
+        return parts[0]
+    servers = [part.server for part in parts]
+    server = msgspec.structs.replace(
+        servers[0],
+        refused=[row for one in servers for row in one.refused],
+        **{name: sum(getattr(one, name) for one in servers) for name in _COUNTERS},
+        **{name: max(getattr(one, name) for one in servers) for name in _TROUBLES},
+    )
+    by_name = {run.status.run: run for part in parts for run in part.runs}
+    order = verdict.by_trouble([by_name[name].status for name in sorted(by_name)])
+    runs = [by_name[status.run] for status, _ in order]
+    return msgspec.structs.replace(parts[0], server=server, runs=runs, shards=shards)
+
+
+def problems(taken: StatusSnapshot) -> list[str]:
+    lines = [] if taken.shards else show.problems(taken.server)
+    for number, one in enumerate(taken.shards):
+        if isinstance(one, RdzvError):
+            lines.append(f"INCOMPLETE: the runs of shard {number} are missing: {one.message}")
+        else:
+            lines += [f"{line} (shard {number}, {one.server.leader})" for line in problems(one)]
+    return lines
 
 
 def take(
@@ -117,16 +153,30 @@ def _facts(run: RunSnapshot) -> list[Fact]:
 
 def document(snapshot: StatusSnapshot) -> dict[str, object]:
     """Return the status for JSON. Programs rely on its keys, so never remove or rename one."""
+    data: dict[str, object] = {
+        "server": _server(snapshot),
+        "runs": [_run(run) for run in snapshot.runs],
+    }
+    if snapshot.shards:
+        data["shards"] = [
+            {"error": one.message, "server": None, "runs": []}
+            if isinstance(one, RdzvError)
+            else {"error": "", "server": _server(one), "runs": [r.status.run for r in one.runs]}
+            for one in snapshot.shards
+        ]
+    return data
+
+
+def _server(snapshot: StatusSnapshot) -> dict[str, object]:
     status = snapshot.server
-    server = show.fields(status) | {
+    return show.fields(status) | {
         "protocol_min": status.protocol_min or status.protocol,
         "protocol_spoken": snapshot.protocol,
         "address": snapshot.where,
         "round_trip_ms": round(snapshot.round_trip_s * 1000, 3),
         "refused": [show.fields(row) for row in status.refused],
-        "problems": show.problems(status),
+        "problems": problems(snapshot),
     }
-    return {"server": server, "runs": [_run(run) for run in snapshot.runs]}
 
 
 def _run(run: RunSnapshot) -> dict[str, object]:

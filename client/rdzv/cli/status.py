@@ -1,6 +1,7 @@
 """`rdzv status`: trouble first, and for one run the verdict in the first line."""
 
 import contextlib
+import sys
 import textwrap
 from collections import Counter
 from collections.abc import Sequence
@@ -9,9 +10,9 @@ import click
 
 from rdzv import options
 from rdzv.cli import history, show, snapshot, verdict
-from rdzv.cli.common import Target, output_option, say
+from rdzv.cli.common import Target, exit_code, output_option, say
 from rdzv.cli.snapshot import RunSnapshot, StatusSnapshot
-from rdzv.errors import UnknownRun
+from rdzv.errors import RdzvError, UnknownRun
 from rdzv_proto.messages import HistoryPage
 from rdzv_proto.text import visible
 
@@ -38,17 +39,29 @@ def status(target: Target, run: str, everything: bool, nodes: bool, output: str)
     """
     if nodes and not run:
         raise click.UsageError("--nodes needs a RUN")
-    with contextlib.closing(target.admin(run and options.checked(run, "run id"))) as admin:
-        taken = snapshot.take(admin, run, everything=everything, deep=output == "json")
+    if not run:
+        _all_runs(target, output, everything=everything)
+        return
+    with contextlib.closing(target.admin(options.checked(run, "run id"))) as admin:
+        taken = snapshot.take(admin, run)
         if output == "json":
             click.echo(show.as_json(snapshot.document(taken)))
-        elif run:
+        else:
             past = HistoryPage()
             with contextlib.suppress(UnknownRun):
                 past = admin.history(run)
             say(one_run(taken, past, nodes=nodes, wide=output == "wide"))
-        else:
-            say(overview(taken, everything=everything, wide=output == "wide"))
+
+
+def _all_runs(target: Target, output: str, *, everything: bool) -> None:
+    taken = snapshot.take_all(target, everything=everything, deep=output == "json")
+    if output == "json":
+        click.echo(show.as_json(snapshot.document(taken)))
+    else:
+        say(overview(taken, everything=everything, wide=output == "wide"))
+    for shard in taken.shards:
+        if isinstance(shard, RdzvError):
+            sys.exit(exit_code(shard))
 
 
 def overview(taken: StatusSnapshot, *, everything: bool = False, wide: bool = False) -> str:
@@ -78,14 +91,20 @@ def _headline(taken: StatusSnapshot) -> str:
     server, active = taken.server, [run.status for run in taken.runs if run.verdict.nodes]
     state = "read-only" if server.read_only else "serving"
     leader = f" · leader {server.leader}" if server.leader else ""
+    if taken.shards:
+        answering = sum(isinstance(shard, StatusSnapshot) for shard in taken.shards)
+        leader = f" · {answering} of {len(taken.shards)} shards"
     nodes = show.count(sum(run.members for run in active), "node")
     first = (
         f"rdzv-server {taken.where} · {state}{leader} · {show.count(len(active), 'run')}, {nodes}"
     )
-    return "\n".join([first, *show.problems(server)])
+    return "\n".join([first, *snapshot.problems(taken)])
 
 
 def _server(taken: StatusSnapshot) -> str:
+    if taken.shards:
+        parts = [(n, one) for n, one in enumerate(taken.shards) if isinstance(one, StatusSnapshot)]
+        return "\n".join([_headline(taken), *(f"shard {n}: {_server(one)}" for n, one in parts)])
     return show.server_lines(taken.where, taken.server, taken.round_trip_s, taken.protocol)
 
 

@@ -423,7 +423,7 @@ class Engine:
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch
             )
         elif self._epochs_due:
-            self._epochs = found = epochs.fetch(self.endpoints, self._access)
+            self._epochs = found = epochs.fetch(self.endpoints, self._access, self.run)
             self._epochs_due = not found
             if conflict := epochs.conflict(found):
                 self.session.close(conflict, epochs.ACTION)

@@ -1,7 +1,8 @@
 """Checks that the listed servers share their state before a node opens a session.
 
 Servers that share state have the same epoch. With unrelated servers, each node would use the first
-one it reaches, and the job would split into several worlds.
+one it reaches, and the job would split into several worlds. Each shard has an epoch of its own, so
+the question names the run.
 """
 
 import contextlib
@@ -26,9 +27,9 @@ ACTION = (
 )
 
 
-def fetch(endpoints: Sequence[Endpoint], access: ClientAccess) -> dict[Endpoint, int]:
-    """Return the epoch of each server that answers. A standby has its leader's epoch."""
-    greet = functools.cache(lambda to: _greet(to, access))
+def fetch(endpoints: Sequence[Endpoint], access: ClientAccess, run: str) -> dict[Endpoint, int]:
+    """Return the epoch of each server that answers. Those that redirect have their leader's."""
+    greet = functools.cache(lambda to: _greet(to, access, run))
     found = {}
     for one in endpoints:
         session = greet(one)
@@ -48,10 +49,10 @@ def conflict(found: dict[Endpoint, int]) -> str:
     return f"the servers {servers} share no state, so the job could split into two worlds"
 
 
-def _greet(to: Endpoint, access: ClientAccess) -> ClientSession:
+def _greet(to: Endpoint, access: ClientAccess, run: str) -> ClientSession:
     began = time.monotonic()
     rng = random.Random(0)  # nosec B311 (no retries)
-    session = ClientSession(HelloAdmin(client=options.CLIENT), rng, began)
+    session = ClientSession(HelloAdmin(client=options.CLIENT, run=run), rng, began)
     # The real attempt meets the same errors, and reports them.
     with (
         contextlib.suppress(OSError, ValueError),

@@ -4,6 +4,9 @@ kind: {{ if $etcd.url }}Deployment{{ else }}StatefulSet{{ end }}
 {{ include "rdzv.metadata" . }}
 spec:
   {{- if $etcd.url }}
+  {{- if lt (int $etcd.servers) (int $etcd.shards) }}
+  {{- fail "etcd.servers is below etcd.shards, but each shard needs a server of its own" }}
+  {{- end }}
   replicas: {{ $etcd.servers }}
   # DNS caches addresses for 30 s, so a new server must be known before an old one stops.
   minReadySeconds: 40
@@ -62,6 +65,7 @@ spec:
             {{- end }}
             {{- if $etcd.url }}
             - {name: RDZV_STATE, value: {{ quote $etcd.url }}}
+            - {name: RDZV_SHARDS, value: {{ quote $etcd.shards }}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: RDZV_ADVERTISE, value: "[$(POD_IP)]:29500"}
             {{- else }}

@@ -113,9 +113,12 @@ class Metrics:
         version = identity.version.removeprefix("rdzv ")
         info.add_metric((version, identity.instance, tables.settings.state), 1)
         yield info
-        yield _gauge(
-            "rdzv_epoch", "The state's epoch; it changes if state is lost.", identity.epoch
-        )
+        text, shard = "The state's epoch; it changes if state is lost.", self.health.shard
+        if self.config.shards == 1 or shard is None:
+            yield _gauge("rdzv_epoch", text, identity.epoch)
+        else:
+            yield _gauges("rdzv_epoch", text, "shard", {str(shard): identity.epoch})
+        yield _gauge("rdzv_shards", "The number of servers that should lead.", self.config.shards)
         running_s = 0.0 if tables.started_at is None else tables.t - tables.started_at
         yield _gauge("rdzv_uptime_seconds", "Time since the start.", running_s + clock.stalled_s)
         yield _gauge("rdzv_insecure", "1 with --insecure-no-auth.", self.config.insecure_no_auth)

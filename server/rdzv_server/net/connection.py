@@ -7,7 +7,7 @@ typed messages, and only hellos of authenticated clients.
 import asyncio
 import socket
 from collections import deque
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
 
@@ -33,6 +33,9 @@ from rdzv_server.net.backlog import (
 )
 from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Pace, TokenBucket
 from rdzv_server.net.stream import FrameStream, Stream
+
+if TYPE_CHECKING:
+    from rdzv_server.net.standby import Redirector
 
 _NO_HTTP = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
@@ -72,6 +75,7 @@ class Host(Protocol):
     backlogs: Backlogs
     admission: Admission
     gate: Gate | None
+    redirector: "Redirector | None"
     delays: Delays
     report: Reporter
     core: Coordinator
@@ -212,6 +216,8 @@ class Connection(FrameStream):
             message = self._with_proof(message)
         if isinstance(message, msg.Welcome):
             self._welcome(message)
+            if (redirector := self._host.redirector) is not None:
+                message = replace(message, shard=redirector.own, shards=redirector.shards)
         elif isinstance(message, msg.Error) and message.code in _DENIED:
             self._deny(request_id, message)
             return
@@ -263,6 +269,9 @@ class Connection(FrameStream):
             return
         self.send(self.codec.encode(0, goodbye))
         self.finish()
+
+    def redirect(self, goodbye: msg.Goodbye) -> None:
+        self.goodbye(replace(goodbye, proof=self._proof))
 
     def _postponed(self, backlog: Backlog) -> "Postponed":
         if self.postponed is None:
@@ -409,6 +418,8 @@ class Connection(FrameStream):
             message = passed.hello
         if isinstance(message, Hello):
             tls.mark_authenticated(ssl_object)
+            if self._for_other_shard(message):
+                return
         if isinstance(message, msg.HelloNode | msg.HelloWorker):
             self.resuming = message.resume is not None
             if not self.resuming and (why := self._host.core.tables.read_only):
@@ -419,6 +430,17 @@ class Connection(FrameStream):
             self._accepted = True
             self.share = self._pace.share(payer)
             self.backlog = self._host.backlogs.of(self._host.core.run_of(self.conn), self.share)
+
+    def _for_other_shard(self, hello: Hello) -> bool:
+        """Give such a client to the redirector, so that the core never sees its run."""
+        redirector = self._host.redirector
+        if redirector is None or redirector.serves(hello):
+            return False
+        self._ignoring_input = True
+        self._host.admission.greeted(self)
+        self._host.lost(self, "its run is in another shard")
+        redirector.greeted(self, hello)
+        return True
 
     def _agree(self, hello: Hello, body: bytes) -> bool:
         """Agree on a protocol version. Returns False if there is none in common."""

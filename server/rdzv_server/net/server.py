@@ -12,6 +12,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec
@@ -35,6 +36,9 @@ from rdzv_server.net.tcpstore import NoPortError, StoreConnection, StoreListener
 from rdzv_server.net.timer import Timer
 from rdzv_server.storage.base import Lead, Stored
 from rdzv_server.storage.group_commit import GroupCommit
+
+if TYPE_CHECKING:
+    from rdzv_server.net.standby import Redirector
 
 SHUTDOWN_S = 2.0
 """Clients get this long to read that the server is going away."""
@@ -72,6 +76,8 @@ class Server:
     ) -> None:
         self._tcpstore = tcpstore
         self.gate = gate
+        self.redirector: Redirector | None = None
+        """With shards, this takes the clients of the other leaders."""
         self.delays = Delays(random.Random(secrets.token_bytes(8)))  # nosec B311 (jitter only)
         self.admission = admission or Admission(UNLIMITED, UNLIMITED)
         self.report: Reporter = (throttle or Throttle()).report

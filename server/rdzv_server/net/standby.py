@@ -3,16 +3,22 @@
 While the leader renews its lease, clients are redirected at once. Otherwise they have probably just
 lost it, so they wait here until a new leader is known. That way thousands of clients neither hammer
 the servers nor arrive late. A standby that cannot reach etcd sends clients away at once.
+
+With shards, a leader does the same for the clients of all other shards.
 """
 
 import asyncio
+import hashlib
 import random
 import secrets
 import socket
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, cast
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol, cast
 
-from rdzv_proto import codec, limits
+from msgspec.structs import replace
+
+from rdzv_proto import __version__, codec, limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import (
     MAGIC,
@@ -22,7 +28,7 @@ from rdzv_proto.framing import (
     Opening,
     sniff,
 )
-from rdzv_proto.messages import Authenticate, Error, Goodbye
+from rdzv_proto.messages import ANY_SHARD, Authenticate, Error, Goodbye, HelloAdmin
 from rdzv_server import log, tls
 from rdzv_server.health import Health
 from rdzv_server.log import log_migration
@@ -35,6 +41,7 @@ from rdzv_server.storage.base import Lead, Stored
 
 if TYPE_CHECKING:
     from rdzv_server.storage.etcd.cluster import Cluster
+    from rdzv_server.storage.etcd.election import Leaders
 
 HELLO_S = 5.0
 """A hello may take as long here as at the leader."""
@@ -52,6 +59,35 @@ NOBODY = "nobody"
 """Logs and probes show this name if there is no leader."""
 
 
+def shard_of(run: str, shards: int) -> int:
+    """Return the shard of a run. Stored state depends on this, so it must never change."""
+    return int.from_bytes(hashlib.sha256(run.encode()).digest()[:8], "big") % shards
+
+
+class Visitor(Protocol):
+    """A connection whose hello is meant for another server."""
+
+    def redirect(self, goodbye: Goodbye) -> None:
+        """Send the goodbye with the server's proof, and close."""
+
+
+@dataclass
+class _Shard:
+    """What this server knows about one shard."""
+
+    leader: str = ""
+    """The leader's HOST:PORT, or empty if there is none."""
+    hold: bool = False
+    """Clients wait here, because a new leader is due. They do not at the start: a leader that has
+    lost etcd becomes a standby, all its clients come here, and its first query takes long to fail.
+    """
+    trouble: str = ""
+    """The reason why this server cannot take over."""
+    leaderless: bool = False
+    """See `Goodbye.leaderless`."""
+    waiting: set[Visitor] = field(default_factory=set)
+
+
 class Redirector:
     """Holds the connections of a standby and decides when and where to redirect them.
 
@@ -65,6 +101,7 @@ class Redirector:
         admission: Admission,
         gate: Gate | None = None,
         report: Reporter = lambda *line: None,
+        shards: int = 1,
     ) -> None:
         self.gate, self._report = gate, report
         self._address, self.admission = address, admission
@@ -72,43 +109,36 @@ class Redirector:
         self._delays = Delays(self._rng)
         self._loop = asyncio.get_running_loop()
         self._connections: set[StandbyConnection] = set()
-        self._waiting: set[StandbyConnection] = set()
-        self.leader = ""
-        """The leader's HOST:PORT, or empty if there is none."""
-        self._alive = False
-        """The leader has renewed its lease recently."""
-        self.trouble = ""
-        """The reason why this server cannot take over."""
-        self.leaderless = False
-        """See `Goodbye.leaderless`."""
-        self._leader_unknown = True
-        """The leader is unknown. This holds from the start: a leader that has lost etcd becomes a
-        standby, all its clients come here first, and its first query takes long to fail.
-        """
+        self.shards = shards
+        self._shards = [_Shard() for _ in range(shards)]
+        self.own: int | None = None
+        """The shard that this server leads."""
 
     def protocol(self) -> "StandbyConnection":
         return StandbyConnection(self)
 
-    def forget_leader(self, trouble: str = "", *, leaderless: bool = False) -> None:
-        """Forget the leader and send clients away, since another server may know more."""
-        self.trouble, self.leaderless = trouble, leaderless
-        self._leader_unknown = True
-        self.leader, self._alive = "", False
-        self._redirect_all("")
+    def forget_leaders(self, trouble: str = "") -> None:
+        """Forget the leaders and send clients away, since another server may know more."""
+        for number in range(self.shards):
+            self._update(number, _Shard(trouble=trouble))
 
-    def set_leader(self, leader: str, alive: bool) -> None:
-        """Note the leader. Our own address means an earlier process whose lease is still valid."""
-        self._leader_unknown = self.leaderless = False
-        self.trouble = ""
-        self.leader = "" if leader == self._address else leader
-        self._alive = alive and bool(self.leader)
-        if self._alive:
-            self._redirect_all(self.leader)
+    def set_leaders(self, leaders: "Leaders", trouble: str = "") -> None:
+        """Note the leaders. `trouble` is the reason why this server has failed to take over."""
+        for number, (leader, alive) in enumerate(leaders):
+            if leader == self._address:  # an earlier process whose lease is still valid
+                shard = _Shard(hold=True)
+            elif leader:
+                shard = _Shard(leader, hold=not alive)
+            elif trouble:
+                shard = _Shard(trouble=trouble, leaderless=True)
+            else:
+                shard = _Shard(hold=True, leaderless=self.own is not None)
+            self._update(number, shard)
 
-    def lead(self) -> None:
-        """Redirect waiting clients to this server, which is about to serve."""
-        self.leader, self._alive = self._address, True  # for clients whose proof is on its way
-        self._redirect_all(self._address)
+    def lead(self, shard: int) -> None:
+        """Redirect a shard's clients to this server, which is about to serve them."""
+        self._update(shard, _Shard(self._address))
+        self.own = shard
 
     def close(self) -> None:
         for connection in list(self._connections):
@@ -122,31 +152,84 @@ class Redirector:
     def gone(self, connection: "StandbyConnection") -> None:
         self.admission.closed(connection)
         self._connections.discard(connection)
-        self._waiting.discard(connection)
+        for shard in self._shards:
+            shard.waiting.discard(connection)
 
     def denied(self, address: object, why: Error) -> float:
         """Log a wrong proof, and return the delay of its answer in seconds."""
         self._report("auth_failed", "warning", {"peer": shown(address), "reason": why.message})
         return self._delays.next_s(host_of(address), self._loop.time())
 
-    def greeted(self, connection: "StandbyConnection") -> None:
+    def serves(self, hello: Hello) -> bool:
+        """Return whether a hello is for the shard that this server leads."""
+        return self._wanted(hello) == self.own
+
+    def greeted(self, visitor: Visitor, hello: Hello) -> None:
         """Redirect a client that has completed its hello, or hold it until there is a leader."""
-        self.admission.greeted(connection)
-        if self._alive or self._leader_unknown:
-            connection.redirect(self.leader)
+        number = self._wanted(hello)
+        if number is None:
+            text = (
+                f"this cluster (rdzv {__version__}) has {self.shards} shards, which the client "
+                f"({hello.client or 'unnamed'}) does not know about"
+            )
+            visitor.redirect(Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
+        elif self._shards[number].hold and self._may_hold(hello):
+            self._shards[number].waiting.add(visitor)
+            self._loop.call_later(self._rng.uniform(*HOLD_S), self._release, number, visitor)
+        else:
+            visitor.redirect(self._goodbye(number))
+
+    def send_on(self, visitor: Visitor) -> None:
+        """Redirect a client without a readable hello. Any leader can tell it what is wrong."""
+        visitor.redirect(self._goodbye(self._any(), trusted=self.gate is None))
+
+    def _wanted(self, hello: Hello) -> int | None:
+        if hello.run or self.shards == 1 or not isinstance(hello, HelloAdmin):
+            return shard_of(hello.run, self.shards)
+        if hello.shard == ANY_SHARD:
+            return self._any()
+        return hello.shard if hello.shard in range(self.shards) else None
+
+    def _any(self) -> int:
+        """A standby picks by chance, so that a retry gets past a leader that has just died."""
+        led = [n for n, shard in enumerate(self._shards) if shard.leader and not shard.hold]
+        return self._rng.choice(led or range(self.shards)) if self.own is None else self.own
+
+    def _may_hold(self, hello: Hello) -> bool:
+        """A tool must learn which shard is down. A leader keeps room for its own clients."""
+        if self.shards > 1 and isinstance(hello, HelloAdmin):
+            return False
+        return self.own is None or self.admission.connections < self.admission.connections_max / 2
+
+    def _update(self, number: int, shard: _Shard) -> None:
+        if number == self.own:
             return
-        self._waiting.add(connection)
-        self._loop.call_later(self._rng.uniform(*HOLD_S), self._hold_expired, connection)
+        shard.waiting = self._shards[number].waiting
+        self._shards[number] = shard
+        if not shard.hold:
+            for visitor in list(shard.waiting):
+                self._release(number, visitor)
 
-    def _hold_expired(self, connection: "StandbyConnection") -> None:
-        if connection in self._waiting:
-            self._waiting.discard(connection)
-            connection.redirect(self.leader)
+    def _release(self, number: int, visitor: Visitor) -> None:
+        if visitor in (waiting := self._shards[number].waiting):
+            waiting.remove(visitor)
+            visitor.redirect(self._goodbye(number))
 
-    def _redirect_all(self, leader: str) -> None:
-        waiting, self._waiting = self._waiting, set()
-        for connection in waiting:
-            connection.redirect(leader)
+    def _goodbye(self, number: int, *, trusted: bool = True) -> Goodbye:
+        shard = self._shards[number]
+        text = f"{shard.leader} leads" if shard.leader else "there is no leader at the moment"
+        if shard.trouble and trusted:
+            text = f"it knows no leader and cannot take over: {shard.trouble}"
+        elif shard.leaderless and self.own is not None:
+            text = "no server does; start another one, or read the log of one that stands by"
+        role = "stands by" if self.shards == 1 else f"does not lead shard {number}"
+        return Goodbye(
+            code=ErrorCode.NOT_LEADER,
+            message=f"this server {role}: {text}",
+            retry_after_ms=0 if shard.leader else RETRY_AFTER_MS,
+            leader=shard.leader,
+            leaderless=shard.leaderless,
+        )
 
 
 class StandbyConnection(Abortable):
@@ -183,7 +266,7 @@ class StandbyConnection(Abortable):
                 self.abort()
                 return
             if not codec.SUPPORTED.may_agree(self._opening[len(MAGIC)]):
-                self.redirect(self._redirector.leader)  # the leader will explain the mismatch
+                self._redirector.send_on(self)
                 return
             self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_HELLO)
             data = self._opening[PREAMBLE_BYTES:]
@@ -198,11 +281,14 @@ class StandbyConnection(Abortable):
         request_id, message = self._codec.decode_request(body)
         gate, transport = self._redirector.gate, self._transport
         if gate is None or transport is None:
-            self._greeted()
+            if isinstance(message, Hello):
+                self._greeted(message)
+            else:
+                self._redirector.send_on(self)
         elif isinstance(message, Hello) and self._challenge is None:
             agreed = codec.SUPPORTED.agree(*codec.announced(message, body))
             if agreed is None:
-                self.redirect(self._redirector.leader)
+                self._redirector.send_on(self)
                 return
             self._codec, self._challenge = agreed, gate.challenge(message, body)
             self._redirector.admission.advanced(self, gate.stage(message))
@@ -211,7 +297,7 @@ class StandbyConnection(Abortable):
             certificate = tls.own_digest(transport.get_extra_info("ssl_object"))
             if (passed := gate.check(self._challenge, message, certificate)) is not None:
                 self._proof = passed.proof
-                self._greeted()
+                self._greeted(passed.hello)
                 return
             self._ignoring_input, why = True, wrong_proof(message)
             self._cancel_timer()
@@ -220,33 +306,20 @@ class StandbyConnection(Abortable):
         else:
             self.abort()
 
-    def _greeted(self) -> None:
+    def _greeted(self, hello: Hello) -> None:
         self._ignoring_input = True
         self._cancel_timer()
-        self._redirector.greeted(self)
+        self._redirector.admission.greeted(self)
+        self._redirector.greeted(self, hello)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._cancel_timer()
         self._redirector.gone(self)
 
-    def redirect(self, leader: str) -> None:
-        """Name the leader in a goodbye, and close."""
+    def redirect(self, goodbye: Goodbye) -> None:
         self._ignoring_input = True
-        text = f"{leader} leads" if leader else "there is no leader at the moment"
-        redirector = self._redirector
-        trusted = redirector.gate is None or self._proof is not None
-        if trusted and redirector.trouble and not leader:
-            text = f"it knows no leader and cannot take over: {redirector.trouble}"
-        goodbye = Goodbye(
-            code=ErrorCode.NOT_LEADER,
-            message=f"this server stands by: {text}",
-            retry_after_ms=0 if leader else RETRY_AFTER_MS,
-            leader=leader,
-            proof=self._proof,
-            leaderless=redirector.leaderless and not leader,
-        )
-        self._finish(0, goodbye)
+        self._finish(0, replace(goodbye, proof=self._proof))
 
     def _finish(self, request_id: int, last: Error | Goodbye) -> None:
         if self._transport is not None and not self._transport.is_closing():
@@ -285,10 +358,10 @@ class Standby:
     ) -> None:
         self._cluster, self._health, self._status = cluster, health, status
         gate = None if tokens is None else Gate(tokens)
-        self._redirector = Redirector(cluster.address, admission, gate, report)
+        self.redirector = Redirector(cluster.address, admission, gate, report, cluster.shards)
         # The acceptor closes its sockets, but the server needs them afterwards.
         self._acceptor = Acceptor(
-            [sock.dup() for sock in sockets], self._redirector.protocol, admission, report,
+            [sock.dup() for sock in sockets], self.redirector.protocol, admission, report,
             tls=None if certificate is None else lambda: certificate.context,
         )  # fmt: skip
         self._leader: str | None = None
@@ -299,29 +372,30 @@ class Standby:
         self._acceptor.start()
         announced = False
 
-        def on_leader(leader: str, alive: bool) -> None:
+        def on_leader(leaders: "Leaders") -> None:
             nonlocal announced
-            if self._trouble:
-                self._redirector.forget_leader(self._trouble, leaderless=self._cluster.leaderless)
+            if self._trouble and not self._cluster.leaderless:
+                self.redirector.forget_leaders(self._trouble)
             else:
-                self._redirector.set_leader(leader, alive)
-            self._show_leader(leader)
-            if (leader or self._trouble) and not announced:
+                self.redirector.set_leaders(leaders, self._trouble)
+            addresses = [leader for leader, _ in leaders]
+            self._show_leader(" or ".join(filter(None, addresses)))
+            if (all(addresses) or self._trouble) and not announced:
                 announced = True
                 ready()
 
         store, records, lead = await self._cluster.win(on_leader, self._on_trouble)
-        self._health.standby = ""
+        self._health.standby, self._health.shard = "", self._cluster.shard
         log_migration(store.migrated, len(records))
         return Stored(store, records, self._cluster.where), lead
 
     async def close(self, *, leads: bool) -> None:
         """Stop accepting. Waiting clients are redirected here if this server leads, or dropped."""
         if leads:
-            self._redirector.lead()
+            self.redirector.lead(self._cluster.shard)
         await self._acceptor.close()
         if not leads:
-            self._redirector.close()
+            self.redirector.close()
 
     def _show_leader(self, leader: str) -> None:
         if leader == self._leader:

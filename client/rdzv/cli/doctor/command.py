@@ -4,7 +4,7 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import replace
 
 import click
@@ -18,6 +18,7 @@ from rdzv.credentials import shown
 from rdzv.engine import epochs, tls
 from rdzv.errors import GenerationEnded, RdzvError
 from rdzv_proto.auth import Grant, Scope
+from rdzv_proto.messages import ANY_SHARD
 
 
 class _Checklist:
@@ -68,14 +69,16 @@ def _examine(checklist: _Checklist, target: Target, run: str) -> int:
     if not checklist.add("Settings", _check_settings(target, run)):
         return EXIT_FAILED
     with ExitStack() as stack:
-        admins, code = {}, EXIT_NO_SERVER
+        admins, code, shard = {}, EXIT_NO_SERVER, ANY_SHARD
         for to in endpoint.find(target.server):
             group = f"Server {to}"
             if not checklist.add(group, server.check_path(to, target)):
                 code = EXIT_FAILED if checklist.rows[-1]["check"] == "TLS" else code
                 continue
             try:
-                admin = stack.enter_context(closing(replace(target, server=str(to)).admin(run)))
+                admin = replace(target, server=str(to)).admin(run, shard=shard)
+                stack.callback(admin.close)
+                shard = admin.welcome.shard  # Only the epochs of one shard can be compared.
                 checklist.add(group, server.check_server(admin, target))
                 admins[to] = admin
             except RdzvError as error:
@@ -86,6 +89,9 @@ def _examine(checklist: _Checklist, target: Target, run: str) -> int:
         if text := epochs.conflict({to: one.welcome.epoch for to, one in admins.items()}):
             checklist.add("All servers", [Finding("state", "failed", text, epochs.ACTION)])
         admin = next(iter(admins.values()))
+        if admin.welcome.shards > 1 and not run:
+            reachable = replace(target, server=endpoint.show(list(admins)))
+            checklist.add("Shards", server.check_shards(reachable))
         here = node.check_node(admin.local_host, admin.welcome.observed_host, target.timeout_s)
         checklist.add(f"This node, {options.host_name()}", here)
         try:

@@ -109,6 +109,24 @@ def check_server(admin: Admin, target: Target) -> Iterator[Finding]:
         yield Finding("clock", "warning", text, fix)
     elif status.now_ms:
         yield Finding("clock", "ok", f"within {SKEW_S:g} s of the server's")
+    yield from _check_health(status)
+
+
+def check_shards(target: Target) -> Iterator[Finding]:
+    fix = "Each shard needs a running server, whose --advertise address this node can reach."
+    try:
+        answers = target.each_shard(lambda admin: admin.status()[0])
+    except RdzvError as error:
+        yield refusal(error)
+        return
+    for shard, answer in enumerate(answers):
+        if isinstance(answer, RdzvError):
+            yield refusal(answer)._replace(check=f"shard {shard}", fix=fix)
+        else:
+            yield from (one._replace(check=f"shard {shard}") for one in _check_health(answer))
+
+
+def _check_health(status: ServerStatus) -> Iterator[Finding]:
     yield _check_state(status)
     if status.starved:
         yield Finding("CPU", "warning", status.starved)

@@ -96,12 +96,14 @@ class Site:
     def _ask(self, run: str, everything: bool) -> Answer:
         """Connect anew each time, so that outages and new tokens need no handling."""
         try:
-            with contextlib.closing(
-                self._target.admin(run and options.checked(run, "run id"))
-            ) as admin:
-                taken = snapshot.take(admin, run, everything=everything)
-                data = snapshot.document(taken)
-                if run:
+            if not run:
+                data = snapshot.document(snapshot.take_all(self._target, everything=everything))
+            else:
+                with contextlib.closing(
+                    self._target.admin(options.checked(run, "run id"))
+                ) as admin:
+                    taken = snapshot.take(admin, run)
+                    data = snapshot.document(taken)
                     data["history"] = history.document(run, admin.history(run))
                     data["details"] = snapshot.inner_life(taken.runs[0]).splitlines()
         except UnknownRun as error:

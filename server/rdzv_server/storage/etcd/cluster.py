@@ -8,8 +8,9 @@ from collections.abc import Callable
 from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.election import POLL_S, Claim, Election, LeaderCallback
 from rdzv_server.storage.etcd.gateway import Gateway, pause
+from rdzv_server.storage.etcd.owner import register
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
-from rdzv_server.storage.etcd.store import EtcdStore, check_cluster
+from rdzv_server.storage.etcd.store import EtcdStore
 
 
 class Cluster:
@@ -28,22 +29,23 @@ class Cluster:
         self.address, self._place, self._name = address, place, name
         self._gateway = Gateway(place, credentials, lease_s)
         self._election = Election(self._gateway, place, address, math.ceil(lease_s), owed)
+        self.shards = place.shards
+        self.shard = 0
+        """The shard that `win` has won."""
         self._claim: Claim | None = None
         self._renewal: asyncio.Task[None] | None = None
 
     @property
     def where(self) -> str:
-        return self._place.name
+        return self._place.of_shard(self.shard).name
 
     @property
     def leaderless(self) -> bool:
         return self._election.leaderless
 
-    async def check(self) -> str:
-        """Raise `StorageError` unless etcd answers and the prefix is ours. Return the leader."""
-        await check_cluster(self._gateway, self._place, self._name)
-        leader, _ = await self._election.leader()
-        return leader
+    async def check(self) -> None:
+        """Raise `StorageError` unless etcd answers and the prefix is ours."""
+        await register(self._gateway, self._place, self._name)
 
     async def win(
         self, on_leader: LeaderCallback, on_trouble: Callable[[str], None]
@@ -51,10 +53,11 @@ class Cluster:
         """Wait to become the leader, then load the records. See `Election.win`."""
         while True:
             claim, lead = await self._election.win(on_leader, on_trouble)
-            self._claim = claim
+            self._claim, self.shard = claim, claim.shard
             self._renewal = asyncio.create_task(self._election.keep(claim, lead))
             store = EtcdStore(self._gateway, self._place, claim, lead, self._name)
             try:
+                await self.check()  # etcd may have been emptied since the start
                 records = await asyncio.to_thread(store.load)
             except StorageError as error:
                 await self.resign()
@@ -67,6 +70,15 @@ class Cluster:
                 self._election.leaderless = False
                 on_trouble("")
                 return store, records, lead
+
+    async def follow(self, on_leader: LeaderCallback, on_trouble: Callable[[str], None]) -> None:
+        """Report the leaders of all shards until this task is cancelled."""
+        while True:
+            try:
+                on_leader(await self._election.leaders())
+            except StorageError as error:
+                on_trouble(str(error))
+            await pause(POLL_S)
 
     async def resign(self) -> None:
         """Let another server lead at once."""

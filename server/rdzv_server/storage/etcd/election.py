@@ -2,10 +2,14 @@
 
 The leader times its lease on its own clock, from the moment it sent the request and with a margin.
 When that time is up it stops leading, whatever etcd answers later.
+
+Each shard has a key of its own. A server takes any vacant one, and never a second.
 """
 
 import asyncio
 import contextlib
+import itertools
+import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,7 +17,15 @@ from typing import Any
 
 from rdzv_server.first_of import first_of
 from rdzv_server.storage.base import Lead, StorageError
-from rdzv_server.storage.etcd.gateway import Gateway, encoded, first, pause, value_of
+from rdzv_server.storage.etcd.gateway import (
+    Gateway,
+    absent,
+    decoded,
+    encoded,
+    first,
+    pause,
+    value_of,
+)
 from rdzv_server.storage.etcd.place import Place
 
 POLL_S = 0.1
@@ -24,7 +36,10 @@ etcd needs half of that to notice the expiry, and the new leader must still load
 MARGIN = 0.1
 """This share of the lease covers clock drift and the time between a check and a send."""
 
-LeaderCallback = Callable[[str, bool], None]
+Leaders = list[tuple[str, bool]]
+"""For each shard: its leader's address, if any, and whether that is renewing its lease."""
+
+LeaderCallback = Callable[[Leaders], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +49,7 @@ class Claim:
     fence: int
     """The create_revision of the leader key, which is unique."""
     lease: str
+    shard: int = 0
 
 
 class Election:
@@ -50,55 +66,64 @@ class Election:
         self, gateway: Gateway, place: Place, address: str, lease_s: int, owed: set[str]
     ) -> None:
         self._gateway, self.address, self._owed = gateway, address, owed
-        self._key = encoded(place.key(b"leader"))
+        self._keys = place.leader_keys
+        self._turns = itertools.cycle(self._keys)
+        self._silent: dict[bytes, str] = {}
+        """The leases that were overdue at their last check, by leader key."""
         self._lease_s = float(lease_s)
         self.leaderless = False
         """There is no leader, and the last attempt to take over failed, as on a full etcd."""
 
-    async def leader(self) -> tuple[str, bool]:
-        """Return the leader's address, if any, and whether it is renewing its lease.
+    async def leaders(self) -> Leaders:
+        """Read all leaders. Their leases are checked in turn, so more shards cost no more requests.
 
         A healthy leader renews after a third of the lease, so it always has more than half left.
         """
-        answer = await self._gateway.call("kv/range", {"key": self._key}, self._lease_s)
-        found = first(answer)
-        if found is None:
-            return "", False
-        ask = {"ID": str(found.get("lease", "0"))}
-        left = await self._gateway.call("lease/timetolive", ask, self._lease_s)
-        alive = float(left.get("TTL", -1)) >= float(left.get("grantedTTL", 0)) / 2
-        return value_of(found).decode(errors="replace"), alive
+        ask = {"key": encoded(min(self._keys)), "range_end": encoded(max(self._keys) + b"\0")}
+        answer = await self._gateway.call("kv/range", ask, self._lease_s)
+        rows = {decoded(row["key"]): row for row in answer.get("kvs") or []}
+        leases = {key: str(row.get("lease", "0")) for key, row in rows.items()}
+        if (due := next(self._turns)) in rows:
+            left = await self._gateway.call("lease/timetolive", {"ID": leases[due]}, self._lease_s)
+            alive = float(left.get("TTL", -1)) >= float(left.get("grantedTTL", 0)) / 2
+            self._silent[due] = "" if alive else leases[due]
+        found = {
+            key: (value_of(row).decode(errors="replace"), self._silent.get(key) != leases[key])
+            for key, row in rows.items()
+        }
+        return [found.get(key, ("", False)) for key in self._keys]
 
     async def win(
         self, on_leader: LeaderCallback, on_trouble: Callable[[str], None]
     ) -> tuple[Claim, Lead]:
-        """Wait until this server is the leader.
+        """Wait until this server leads a shard.
 
         Args:
-            on_leader: receives the result of `leader` after every poll.
+            on_leader: receives the result of `leaders` after every poll.
             on_trouble: receives the reason why etcd is unusable, or an empty text when it works. A
                 failed takeover is cleared only when another server leads.
         """
         while True:
-            vacant = False
+            vacant: list[int] = []
             try:
                 for lease in list(self._owed):
                     await self._revoke(lease)
-                leader, alive = await self.leader()
-                vacant = not leader
-                self.leaderless &= vacant
+                leaders = await self.leaders()
+                vacant = [shard for shard, (leader, _) in enumerate(leaders) if not leader]
+                self.leaderless &= bool(vacant)
                 if not self.leaderless:
                     on_trouble("")
-                on_leader(leader, alive)
-                if vacant and (won := await self._campaign()) is not None:
+                on_leader(leaders)
+                # By chance, so that a shard that cannot be loaded does not use up every candidate.
+                if vacant and (won := await self._campaign(secrets.choice(vacant))) is not None:
                     return won
             except StorageError as error:
-                self.leaderless = vacant
+                self.leaderless = bool(vacant)
                 on_trouble(str(error))
-                on_leader("", False)
+                on_leader(leaders if vacant else [("", False)] * len(self._keys))
             await pause(POLL_S)
 
-    async def _campaign(self) -> tuple[Claim, Lead] | None:
+    async def _campaign(self, shard: int) -> tuple[Claim, Lead] | None:
         """Try to take the vacant leader key."""
         asked_at = time.monotonic()
         grant = await self._gateway.call(
@@ -106,16 +131,12 @@ class Election:
         )
         lease = str(grant["ID"])
         self._lease_s = float(grant.get("TTL", self._lease_s))
-        put = {"key": self._key, "value": encoded(self.address.encode()), "lease": lease}
+        key = encoded(self._keys[shard])
+        put = {"key": key, "value": encoded(self.address.encode()), "lease": lease}
         body = {
-            "compare": [
-                {"key": self._key, "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
-            ],
-            "success": [
-                {"request_put": put},
-                {"request_range": {"key": self._key}},
-            ],
-            "failure": [{"request_range": {"key": self._key}}],
+            "compare": [absent(self._keys[shard])],
+            "success": [{"request_put": put}, {"request_range": {"key": key}}],
+            "failure": [{"request_range": {"key": key}}],
         }
         answer = await self._gateway.call("kv/txn", body, self._lease_s)
         found = first(answer["responses"][-1].get("response_range", {}))
@@ -124,7 +145,7 @@ class Election:
             await self._revoke(lease)
             return None
         lead = Lead(asked_at + self._safe_s)
-        return Claim(int(found["create_revision"]), lease), lead
+        return Claim(int(found["create_revision"]), lease, shard), lead
 
     async def keep(self, claim: Claim, lead: Lead) -> None:
         """Keep renewing the lease, and end the leadership if that fails.

@@ -56,6 +56,16 @@ def first(answer: Body) -> dict[str, Any] | None:
     return rows[0] if rows else None
 
 
+def absent(key: bytes) -> Body:
+    """Return a transaction's condition that a key does not exist."""
+    return {"key": encoded(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
+
+
+def range_end(prefix: bytes) -> str:
+    """Return the end of the range for a prefix that ends with a slash."""
+    return encoded(prefix[:-1] + b"0")
+
+
 def value_of(row: Body) -> bytes:
     return decoded(row.get("value", ""))
 
@@ -99,17 +109,16 @@ class Gateway:
             if tried and tried % len(self._urls) == 0:
                 await pause(PAUSE_S)
             tried += 1
+            member = self._member  # Calls that fail together must move on by one member only.
             try:
-                return await self._ask(
-                    self._urls[self._member], path, body, min(left_s, self._attempt_s)
-                )
+                return await self._ask(self._urls[member], path, body, min(left_s, self._attempt_s))
             except RefusedError as error:
                 if not _is_transient(error):
                     raise _translate(self._place, error) from None
                 failure = str(error)
             except (aiohttp.ClientError, asyncio.TimeoutError, OSError) as error:
                 failure = self._describe(error)
-            self._member = (self._member + 1) % len(self._urls)
+            self._member = (member + 1) % len(self._urls)
         failure = visible(failure, TEXT_CHARS_MAX)
         raise StorageError(
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",

@@ -1,7 +1,7 @@
 """The etcd URL and the credentials of a cluster."""
 
 import ssl
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rdzv_proto import files
@@ -22,6 +22,7 @@ class Place:
 
     endpoints: tuple[str, ...]
     prefix: str
+    shards: int = 1
 
     @property
     def name(self) -> str:
@@ -30,8 +31,19 @@ class Place:
     def key(self, *parts: bytes) -> bytes:
         return b"/".join((b"/" + self.prefix.encode(), *parts))
 
+    def of_shard(self, shard: int) -> "Place":
+        """Return the place of a shard's records."""
+        return self if self.shards == 1 else replace(self, prefix=f"{self.prefix}/shard/{shard}")
 
-def parse(text: str) -> Place:
+    @property
+    def leader_keys(self) -> list[bytes]:
+        """The leader key of each shard. They are neighbours, so one request reads them all."""
+        if self.shards == 1:
+            return [self.key(b"leader")]
+        return [self.key(b"leader", b"%d" % shard) for shard in range(self.shards)]
+
+
+def parse(text: str, shards: int = 1) -> Place:
     """Parse `--state etcd://…`, or raise `ValueError` with the expected form."""
     form = "must be etcd://HOST:PORT[,HOST:PORT…]/PREFIX"
     hosts, slash, prefix = text.removeprefix(SCHEME).partition("/")
@@ -46,7 +58,7 @@ def parse(text: str) -> Place:
         )
     if not prefix.isprintable():
         raise ValueError(f"--state {text!r}: the prefix must be printable")
-    return Place(endpoints, prefix)
+    return Place(endpoints, prefix, shards)
 
 
 def _endpoint(host: str, text: str, form: str) -> str:

@@ -20,7 +20,8 @@ import msgspec
 
 from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim
-from rdzv_server.storage.etcd.gateway import Gateway, decoded, encoded, first, value_of
+from rdzv_server.storage.etcd.gateway import Gateway, decoded, encoded, first, range_end, value_of
+from rdzv_server.storage.etcd.owner import TIMEOUT_S, check_cluster, signature
 from rdzv_server.storage.etcd.place import Place
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 
@@ -47,9 +48,6 @@ CHUNK = b"\xc1chunk"
 records, so that an older server refuses to start instead of overlooking a record.
 """
 
-TIMEOUT_S = 10.0
-"""The longest wait for one read or write."""
-
 _Operation = dict[str, Any]
 T = TypeVar("T")
 
@@ -71,8 +69,9 @@ class EtcdStore:
         cluster: str,
         layout: Schema = CURRENT,
     ) -> None:
-        self._gateway, self._place, self._claim, self._lead = gateway, place, claim, lead
-        self._key = place.key
+        self._gateway, self._claim, self._lead = gateway, claim, lead
+        self._place, self._leader_key = place.of_shard(claim.shard), place.leader_keys[claim.shard]
+        self._key = self._place.key
         self._cluster, self._layout = cluster, layout
         self.migrated: tuple[int, int] | None = None
         """The old and the new schema version, if `load` migrated the records."""
@@ -93,7 +92,8 @@ class EtcdStore:
         self._head = "" if head is None else head.decode()
         if self._get(b"cluster") is None:
             version = self._put(self._key(b"records", SCHEMA), b"%d" % self._layout.version)
-            self._write([self._put(self._key(b"cluster"), self._cluster.encode()), version])
+            owner = self._put(self._key(b"cluster"), signature(self._place, self._cluster))
+            self._write([owner, version])
         records = self._records()
         for key, value in self._finish().items():
             if value is None:
@@ -207,9 +207,7 @@ class EtcdStore:
 
     def _drop_parts(self) -> None:
         low = self._key(b"parts", b"")
-        self._write(
-            [{"request_delete_range": {"key": encoded(low), "range_end": encoded(_end(low))}}]
-        )
+        self._write([{"request_delete_range": {"key": encoded(low), "range_end": range_end(low)}}])
 
     def _part(self, number: int) -> bytes:
         return self._key(b"parts", b"%06d" % number)
@@ -241,7 +239,7 @@ class EtcdStore:
         self._unsure.clear()
 
     def _transact(self, name: str, operations: list[_Operation]) -> dict[str, Any]:
-        leader, head = encoded(self._key(b"leader")), encoded(self._key(b"head"))
+        leader, head = encoded(self._leader_key), encoded(self._key(b"head"))
         same_head: dict[str, Any] = {"key": head, "result": "EQUAL"}
         if self._head:
             same_head |= {"target": "VALUE", "value": encoded(self._head.encode())}
@@ -284,7 +282,7 @@ class EtcdStore:
         low, revision, limit = base, "0", PAGE
         while True:
             request = {
-                "key": encoded(low), "range_end": encoded(_end(base)), "limit": str(limit),
+                "key": encoded(low), "range_end": range_end(base), "limit": str(limit),
                 "revision": revision,
             }  # fmt: skip
             try:
@@ -326,37 +324,6 @@ class EtcdStore:
         return {"request_delete_range": {"key": encoded(key)}}
 
 
-async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> None:
-    """Raise `StorageError` if another cluster or program uses the prefix."""
-    request: dict[str, Any] = {"key": encoded(place.key(b"cluster"))}
-    found = first(await gateway.call("kv/range", request, TIMEOUT_S))
-    if found is not None:
-        there = value_of(found).decode(errors="replace")
-        if there != cluster:
-            raise StorageError(
-                f"{place.name}: this prefix belongs to cluster {there!r}, but this server is in "
-                f"cluster {cluster!r}: give it a prefix of its own, or the right --cluster-id",
-                "owned",
-            )
-        return
-    base = place.key(b"")
-    request = {
-        "key": encoded(base),
-        "range_end": encoded(_end(base)),
-        "limit": "2",
-        "keys_only": True,
-    }
-    answer = await gateway.call("kv/range", request, TIMEOUT_S)
-    keys = [decoded(row["key"]) for row in answer.get("kvs") or []]
-    for key in keys:
-        if key != place.key(b"leader"):
-            raise StorageError(
-                f"{place.name}: there are keys of another program under this prefix ({key!r}): "
-                "give this cluster a prefix of its own",
-                "owned",
-            )
-
-
 def _batches(changes: Changes) -> Iterator[dict[bytes, bytes | None]]:
     """Yield at least one batch. Each fits into a transaction."""
     batch: dict[bytes, bytes | None] = {}
@@ -377,8 +344,3 @@ def _split(data: bytes, size: int) -> list[bytes]:
 
 def _chunk(key: bytes, number: int) -> bytes:
     return b"%b%06d%b" % (CHUNK, number, key)
-
-
-def _end(prefix: bytes) -> bytes:
-    """Return the end of the range for a prefix that ends with a slash."""
-    return prefix[:-1] + b"0"

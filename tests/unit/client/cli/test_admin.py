@@ -23,7 +23,7 @@ def admin(server: FakeServer) -> Iterator[Admin]:
 
 
 def test_the_admin_hello_names_no_run(server: FakeServer, admin: Admin) -> None:
-    assert server.all(msg.HelloAdmin) == [msg.HelloAdmin(client=CLIENT)]
+    assert server.all(msg.HelloAdmin) == [msg.HelloAdmin(client=CLIENT, shard=msg.ANY_SHARD)]
     assert admin.welcome.instance == "fake"
 
 

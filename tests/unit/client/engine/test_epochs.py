@@ -22,5 +22,5 @@ def test_a_silent_server_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(epochs, "TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         assert not epochs.fetch(
-            [Endpoint(*silent.getsockname())], ClientAccess(Credentials(), EVERYTHING)
+            [Endpoint(*silent.getsockname())], ClientAccess(Credentials(), EVERYTHING), "job"
         )

@@ -46,7 +46,7 @@ async def goodbye(client: Peer) -> Goodbye:
 async def test_while_the_leader_lives_clients_are_sent_to_it_at_once(
     redirector: Redirector, port: Dialer
 ) -> None:
-    redirector.set_leader(LEADER, True)
+    redirector.set_leaders([(LEADER, True)])
     bye = await goodbye(await port.connect(HELLO))
     assert bye.leader == LEADER
     assert bye.retry_after_ms == 0
@@ -57,13 +57,13 @@ async def test_while_the_leader_lives_clients_are_sent_to_it_at_once(
 async def test_a_client_waits_for_a_new_leader_and_hears_of_it_at_once(
     redirector: Redirector, port: Dialer
 ) -> None:
-    redirector.set_leader("old:1", False)
+    redirector.set_leaders([("old:1", False)])
     client = await port.connect(HELLO)
-    await until(lambda: redirector._waiting)
-    redirector.set_leader("", False)
+    await until(lambda: redirector._shards[0].waiting)
+    redirector.set_leaders([("", False)])
     await pause(0.05)
-    assert redirector._waiting
-    redirector.set_leader("new:1", True)
+    assert redirector._shards[0].waiting
+    redirector.set_leaders([("new:1", True)])
     assert (await goodbye(client)).leader == "new:1"
 
 
@@ -72,31 +72,31 @@ async def test_no_client_is_held_before_etcd_has_answered(
 ) -> None:
     """A leader that has lost etcd is in this state, and its clients must move on quickly."""
     assert (await goodbye(await port.connect(HELLO))).leader == ""
-    redirector.set_leader("", False)
+    redirector.set_leaders([("", False)])
     await port.connect(HELLO)
-    await until(lambda: redirector._waiting)
+    await until(lambda: redirector._shards[0].waiting)
 
 
 async def test_without_etcd_all_clients_are_sent_away(redirector: Redirector, port: Dialer) -> None:
-    redirector.set_leader("", False)
+    redirector.set_leaders([("", False)])
     client = await port.connect(HELLO)
-    await until(lambda: redirector._waiting)
-    redirector.forget_leader()
+    await until(lambda: redirector._shards[0].waiting)
+    redirector.forget_leaders()
     for each in (client, await port.connect(HELLO)):
         bye = await goodbye(each)
         assert bye.leader == ""
         assert bye.retry_after_ms == standby.RETRY_AFTER_MS
-    redirector.set_leader(LEADER, True)
+    redirector.set_leaders([(LEADER, True)])
     assert (await goodbye(await port.connect(HELLO))).leader == LEADER
 
 
 async def test_a_new_leader_redirects_waiting_clients_to_itself(
     redirector: Redirector, port: Dialer
 ) -> None:
-    redirector.set_leader("", False)
+    redirector.set_leaders([("", False)])
     client = await port.connect(HELLO)
-    await until(lambda: redirector._waiting)
-    redirector.lead()
+    await until(lambda: redirector._shards[0].waiting)
+    redirector.lead(0)
     assert (await goodbye(client)).leader == "me:1"
 
 
@@ -104,21 +104,21 @@ async def test_clients_are_held_for_a_limited_time(
     redirector: Redirector, port: Dialer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(standby, "HOLD_S", (0.05, 0.05))
-    redirector.set_leader("", False)
+    redirector.set_leaders([("", False)])
     bye = await goodbye(await port.connect(HELLO))
     assert bye.leader == ""
     assert bye.retry_after_ms == standby.RETRY_AFTER_MS
-    redirector.set_leader("silent:1", False)
+    redirector.set_leaders([("silent:1", False)])
     assert (await goodbye(await port.connect(HELLO))).leader == "silent:1"
 
 
 async def test_the_lease_of_an_earlier_process_at_this_address_is_ignored(
     redirector: Redirector, port: Dialer
 ) -> None:
-    redirector.set_leader("me:1", True)
+    redirector.set_leaders([("me:1", True)])
     await port.connect(HELLO)
-    await until(lambda: redirector._waiting)
-    assert redirector.leader == ""
+    await until(lambda: redirector._shards[0].waiting)
+    assert redirector._shards[0].leader == ""
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ async def test_the_lease_of_an_earlier_process_at_this_address_is_ignored(
 async def test_invalid_input_is_dropped_silently(
     redirector: Redirector, port: Dialer, data: bytes
 ) -> None:
-    redirector.set_leader(LEADER, True)
+    redirector.set_leaders([(LEADER, True)])
     await (await port.connect(data)).dropped()
 
 
@@ -149,6 +149,6 @@ async def test_an_incomplete_hello_times_out(
 async def test_another_version_is_sent_to_the_leader_too(
     redirector: Redirector, port: Dialer
 ) -> None:
-    redirector.set_leader(LEADER, True)
+    redirector.set_leaders([(LEADER, True)])
     other = PREAMBLE[:4] + b"\x63" + PREAMBLE[5:]
     assert (await goodbye(await port.connect(other))).leader == LEADER

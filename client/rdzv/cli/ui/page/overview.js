@@ -2,11 +2,11 @@
 
 import { duration, h, number, percent, pill, tone } from "./dom.js";
 
-export function overview({ server, runs }, view) {
+export function overview({ server, runs, shards = [] }, view) {
   const matches = ({ run, verdict }) => `${run} ${verdict.state} ${verdict.cause}`.toLowerCase().includes(view.filter);
   const group = (name) => runs.filter((run) => run.verdict.group === name && matches(run));
   return [
-    summary(runs),
+    summary(runs, shards.some((shard) => shard.error)),
     section("trouble", "Needs a look", "div.rows", group("trouble").map(row)),
     !view.filter && section("refused", "Refused nodes", "div.rows", server.refused.map(refusal)),
     section("running", "Running", "div.tiles", group("running").map(tile)),
@@ -16,12 +16,12 @@ export function overview({ server, runs }, view) {
   ];
 }
 
-function summary(runs) {
+function summary(runs, incomplete) {
   const active = runs.filter((run) => run.verdict.nodes);
   const troubles = runs.filter((run) => run.verdict.group === "trouble").length;
   const nodes = (some) => some.reduce((sum, run) => sum + run.member_count, 0);
   const working = nodes(active.filter((run) => run.verdict.state === "running"));
-  const calm = active.length ? "All runs are fine" : "Nothing is running";
+  const calm = incomplete ? "A shard does not answer" : active.length ? "All runs are fine" : "Nothing is running";
   const figure = (value, label) => h("div", h("dt", label), h("dd", number(value)));
   return h(
     "div.summary",

@@ -21,7 +21,7 @@ def candidate(etcd: FakeGateway, address: str) -> Election:
 
 async def win(election: Election, seen: list[tuple[str, bool]] | None = None) -> tuple[Claim, Lead]:
     seen = [] if seen is None else seen
-    won = election.win(lambda *told: seen.append(told), lambda text: None)
+    won = election.win(seen.extend, lambda text: None)
     return await asyncio.wait_for(won, PATIENCE_S)
 
 

@@ -38,7 +38,7 @@ class Cluster:
             self.etcd.expire(self.term.lease)
         # These tests do not renew the lease, so it must outlast them on a slow machine.
         election = Election(gateway, PLACE, "me:1", 3600, set())
-        self.term, self.lead = await election.win(lambda leader, alive: None, lambda text: None)
+        self.term, self.lead = await election.win(lambda leaders: None, lambda text: None)
         return EtcdStore(gateway, PLACE, self.term, self.lead, cluster, layout)
 
     async def loaded(self, layout: Schema = CURRENT) -> tuple[EtcdStore, dict[bytes, bytes]]:
