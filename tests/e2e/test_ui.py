@@ -9,6 +9,8 @@ import pytest
 from selenium.webdriver import Keys as Key
 
 from rdzv.credentials import Credentials
+from tests.e2e.test_shards import RUNS, start
+from tests.kit import etcd
 from tests.kit.browser import Browser, chromium, start_ui
 from tests.kit.cluster import Cluster
 from tests.kit.fleet import Fleet
@@ -138,3 +140,16 @@ def test_hostile_names_stay_text(cluster: Cluster, browser: Browser) -> None:
     assert browser.driver.find_elements("css selector", "main img, main script") == []
     assert "\u202e" not in browser.driver.page_source
     assert fits(browser)
+
+
+@pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
+def test_it_shows_all_shards_and_names_a_missing_one(cluster: Cluster, browser: Browser) -> None:
+    zero, one = start(cluster, 2)
+    for run in RUNS:
+        cluster.client(zero, run).join()
+    browser.open(start_ui(cluster, zero.endpoint)[1])
+    browser.sees("#run-a")
+    browser.sees("#run-d")
+    one.stop()
+    browser.sees("#alerts", "the runs of shard 1 are missing")
+    assert browser.texts("h1") == ["A shard does not answer"]

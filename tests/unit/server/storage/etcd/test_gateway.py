@@ -193,3 +193,14 @@ async def test_a_new_etcd_leader_is_noticed_in_any_reply() -> None:
         made.answer[0] = in_term(6, inside="result")
         await gateway.call("lease/keepalive", {}, 5.0)
         assert gateway.elected.is_set()
+
+
+async def test_calls_that_fail_together_all_move_to_the_next_member(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "ATTEMPT_S", 5.0)
+    monkeypatch.setattr(module, "ATTEMPTS_IN_LEASE", 1)
+    async with members(3) as (made, gateway):
+        made.answer[0] = error(14, "etcdserver: no leader", 503)
+        await asyncio.gather(*(gateway.call("kv/range", {}, 5.0) for _ in range(3)))
+        assert sorted(number for number, _ in made.asked) == [0, 0, 0, 1, 1, 1]
