@@ -17,6 +17,8 @@ _digest = lru_cache(maxsize=64)(communicators.digest)
 
 def check_attempt(tables: Tables, attempt: Attempt) -> None:
     state, ids, ranks = attempt.state, attempt.ids, attempt.ranks
+    fetched = {n: rank.session_id for n, rank in ranks.items() if rank.fetched and not state.over}
+    assert attempt.holders == fetched, f"S21: the stored holders of {_name(attempt)} are wrong"
     if state.over:
         assert not ids, f"S22: {_name(attempt)} is over and its ids are still here"
         assert not attempt.waits, f"L3: a rank waits for {_name(attempt)}, which is over"

@@ -75,7 +75,7 @@ class ProcessHealth(Struct, frozen=True):
 
 
 class AcceptBacklog(Struct, frozen=True):
-    """The server fell behind with accepting connections, or caught up."""
+    """The server fell behind with accepting connections or reading their hellos, or caught up."""
 
     behind: bool
 

@@ -128,6 +128,8 @@ def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: msg.Hear
         replies.forget(tables, session, ask.settled, pending)
         for request_id in [i for i in session.parked if i <= ask.settled and i not in pending]:
             keys.expire_wait(tables, session, request_id)
+    if session.revocations_due and not tables.read_only:  # Pushes make the reply wait for commits.
+        communicator_ends.resend_next(tables, session)
     session.round_trip_s = min(ask.round_trip_ms / 1000, ROUND_TRIP_S_MAX)
     return msg.Alive()
 

@@ -8,8 +8,10 @@ import weakref
 from collections.abc import Iterable, Sequence
 
 from rdzv_proto import messages as msg
+from rdzv_proto.limits import NCCL_ID_BYTES
 from rdzv_server.core.events import Effect, Persist, Send, StoreSend
 from rdzv_server.core.requests import HANDLERS
+from rdzv_server.core.state.quotas import text_bytes
 from rdzv_server.core.state.sessions import Role
 from rdzv_server.net.pacing import Action, Pace, Share
 
@@ -35,12 +37,19 @@ ROW_BYTES = 100
 """The memory overhead of a row in a page, or of a postponed request."""
 
 SMALL_BYTES_MAX = 4_096
-"""A value of this size costs less than its connection, and is always sent at once."""
+"""This much unsent output costs less than its connection, and need not be counted."""
+
+COPIED_BYTES_MAX = 256
+"""A value or text of this size costs less than a waiting request, so each may get its own copy."""
 
 PACED = frozenset(
-    (msg.Barrier, msg.Members, *(kind for kind in HANDLERS[Role.NODE] if kind.op.startswith("kv_")))
+    kind
+    for kind in HANDLERS[Role.NODE]
+    if kind in (msg.Barrier, msg.Members) or kind.op.startswith(("kv_", "nccl_"))
 )
 """These requests wait for room. Joins and leaves do not, because a world must form in time."""
+
+MOSTLY_SMALL = frozenset((msg.Error, msg.NcclIds, msg.KvMissing))
 
 
 class Room:
@@ -116,10 +125,11 @@ class Pinned:
             if after := before + by:
                 self._holders[id(value)] = after
             if not (before and after):
-                self.used += by * (ROW_BYTES + len(value))
+                size = text_bytes(value) if isinstance(value, str) else len(value)
+                self.used += by * (ROW_BYTES + size)
 
 
-def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | None]:
+def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | str | None]:
     match message:
         case msg.KvValue(value=value) | msg.KvSwapped(value=value):
             return (value,)
@@ -129,8 +139,23 @@ def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | None]:
             return [entry.value for entry in message.entries]
         case msg.Released():
             return message.payloads
+        case msg.NcclIds():
+            return message.ids
+        case msg.KvMissing():
+            return message.keys
+        case msg.Error():
+            return (message.message,)
         case _:
             return ()
+
+
+def carried_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
+    """Estimate the size of an answer that is `MOSTLY_SMALL`."""
+    if isinstance(message, msg.NcclIds):
+        return NCCL_ID_BYTES * (len(message.ids) + len(message.mint))
+    if isinstance(message, msg.KvMissing):
+        return sum(ROW_BYTES + text_bytes(key) for key in message.keys)
+    return text_bytes(message.message) if isinstance(message, msg.Error) else 0
 
 
 class Backlog:
@@ -205,4 +230,6 @@ def weight(effects: Iterable[Effect]) -> int:
                 size += ROW_BYTES * len(message.entries)
             elif type(message) is msg.MemberPage:
                 size += ROW_BYTES * len(message.members)
+            elif type(message) in MOSTLY_SMALL:
+                size += carried_bytes(message)
     return size

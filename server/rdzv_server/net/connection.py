@@ -24,11 +24,14 @@ from rdzv_server.net.accept import Reporter
 from rdzv_server.net.admission import Admission, Stage
 from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, wrong_proof
 from rdzv_server.net.backlog import (
+    COPIED_BYTES_MAX,
+    MOSTLY_SMALL,
     PACED,
     ROW_BYTES,
     SMALL_BYTES_MAX,
     Backlog,
     Backlogs,
+    carried_bytes,
     is_bulk,
 )
 from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Pace, TokenBucket
@@ -61,7 +64,9 @@ POSTPONED_BYTES_MAX = 2 << 20
 """A connection is read this far ahead to find its heartbeats. The largest request is smaller."""
 
 _ONE_VALUE = (msg.KvValue, msg.KvSwapped)
-_MAY_BE_LARGE = frozenset((*_ONE_VALUE, msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released))
+_MAY_BE_LARGE = frozenset(
+    (*_ONE_VALUE, *MOSTLY_SMALL, msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released)
+)
 
 _DENIED = (ErrorCode.UNAUTHENTICATED, ErrorCode.NOT_PERMITTED)
 
@@ -200,8 +205,10 @@ class Connection(FrameStream):
         """Send a message. A large one waits while too much is unsent."""
         if not self.greeted:
             self._answer_hello(request_id, message)
-        elif type(message) not in _MAY_BE_LARGE or (
-            isinstance(message, _ONE_VALUE) and len(message.value or b"") <= SMALL_BYTES_MAX
+        elif (
+            type(message) not in _MAY_BE_LARGE
+            or (isinstance(message, _ONE_VALUE) and len(message.value or b"") <= COPIED_BYTES_MAX)
+            or self._is_small(message)
         ):
             self.send(self.codec.encode(request_id, message))
         elif self._closing:
@@ -210,6 +217,16 @@ class Connection(FrameStream):
             self._postponed(self.backlog).add_answer(request_id, message)
         else:
             self.send_counted(self.codec.encode(request_id, message))
+
+    def _is_small(self, message: msg.AnyReply | msg.AnyPush) -> bool:
+        """One step can answer a thousand requests, so the connection's other output counts too."""
+        if isinstance(message, _ONE_VALUE):
+            size = len(message.value or b"")
+        elif type(message) in MOSTLY_SMALL:
+            size = carried_bytes(message)
+        else:
+            return False
+        return size <= max(COPIED_BYTES_MAX, SMALL_BYTES_MAX - self._out_bytes - self.counted_bytes)
 
     def _answer_hello(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         if isinstance(message, msg.Welcome | msg.Error):

@@ -102,10 +102,10 @@ class Peer(Protocol):
 class Share:
     """The time that one run's connections have left in the current turn."""
 
-    __slots__ = ("__weakref__", "exhausted_in", "left_s", "turn", "waiting")
+    __slots__ = ("__weakref__", "exhausted_in", "left_s", "turn", "waiting", "waiting_since")
 
     def __init__(self) -> None:
-        self.left_s = 0.0
+        self.left_s = self.waiting_since = 0.0
         self.turn = self.exhausted_in = -1
         self.waiting: deque[Action] = deque()
         """Deferred work, in order. Entries that a turn does not reach cost it nothing."""
@@ -184,7 +184,13 @@ class Pace:
         if not self._queue:
             self._soon(self._serve)
         share.waiting.append(action)
-        self._queue[share] = None
+        if share not in self._queue:
+            self._queue[share], share.waiting_since = None, self.now()
+
+    def behind_s(self, run: str) -> float:
+        """Return how long a run has had deferred work without a break."""
+        share = self._shares.get(run)
+        return self.now() - share.waiting_since if share is not None and share.waiting else 0.0
 
     def _serve(self) -> None:
         try:

@@ -27,11 +27,18 @@ from rdzv_server.net import read_only
 from rdzv_server.net.accept import Reporter
 from rdzv_server.net.admission import UNLIMITED, Admission
 from rdzv_server.net.auth import Delays, Gate
-from rdzv_server.net.backlog import PACED, SMALL_BYTES_MAX, Backlogs, is_bulk, weight
+from rdzv_server.net.backlog import (
+    COPIED_BYTES_MAX,
+    PACED,
+    SMALL_BYTES_MAX,
+    Backlogs,
+    is_bulk,
+    weight,
+)
 from rdzv_server.net.connection import Connection
 from rdzv_server.net.memory import Memory
-from rdzv_server.net.pacing import ClosedConnections, Pace
-from rdzv_server.net.stream import JOINED_BYTES_MAX, Stream
+from rdzv_server.net.pacing import NO_RUN, ClosedConnections, Pace
+from rdzv_server.net.stream import Stream
 from rdzv_server.net.tcpstore import NoPortError, StoreConnection, StoreListeners, StorePorts
 from rdzv_server.net.timer import Timer
 from rdzv_server.storage.base import Lead, Stored
@@ -45,6 +52,11 @@ SHUTDOWN_S = 2.0
 
 RETRY_AFTER_MS = 500
 """Clients wait this long before they reconnect. A restart takes about as long."""
+
+HELLOS_BEHIND_S = 0.05
+"""If hellos queue for longer, the server counts as behind. A returning node passes that queue up to
+four times, and the shortest default grace is 0.4 s.
+"""
 
 
 class Server:
@@ -121,7 +133,7 @@ class Server:
         )
         self._empty = asyncio.Event()
         self._empty.set()
-        self._stopped = False
+        self._stopped = self._accepts_wait = False
 
         if stored is not None and (stored.unsaved or stored.full):
             # On a full disk, this commit keeps failing until there is room.
@@ -141,8 +153,15 @@ class Server:
 
     def behind(self, behind: bool) -> None:
         """Tell the core whether connections are waiting to be accepted."""
-        self.handle(events.AcceptBacklog(behind))
+        self._accepts_wait = behind
+        self._report_backlog()
         self._timer.arm()
+
+    def _report_backlog(self) -> None:
+        """A node must not be declared lost while its connection or its hello waits here."""
+        behind = self._accepts_wait or self.pace.behind_s(NO_RUN) > HELLOS_BEHIND_S
+        if behind != self.tables.accepting.behind:
+            self.handle(events.AcceptBacklog(behind))
 
     # --- stopping -----------------------------------------------------------------------------
 
@@ -258,6 +277,7 @@ class Server:
         self._read_wall_clock()
         if effects := self.core.tick(now):
             self._group_commit.take(effects)
+        self._report_backlog()  # An expiry takes two ticks, so this is early enough.
         self._starvation.check(now)
         self._crowds.flush(now)
         health = events.ProcessHealth(
@@ -353,7 +373,7 @@ class Server:
             codec = connection.codec
             if (tail := tails.get(codec)) is None:
                 tail = tails[codec] = codec.encode_tail(reply)
-            if len(tail) < JOINED_BYTES_MAX:
+            if len(tail) <= COPIED_BYTES_MAX:
                 connection.send(codec.frame(request_id, tail))
             else:
                 connection.send(codec.head(request_id, tail))

@@ -15,13 +15,15 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import DrainStatus, Error, HistoryEntry, Released
 from rdzv_server.core.durable import contents
 from rdzv_server.core.durable.saving import Saves, run_record
-from rdzv_server.core.rules import history, roster
+from rdzv_server.core.rules import communicator_ends, history, roster
 from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state import records
 from rdzv_server.core.state.barriers import BarrierRounds, RoundResult, Terms
 from rdzv_server.core.state.communicators import Attempt, AttemptState, Group, Shape
 from rdzv_server.core.state.keys import Entry, KeySpace
+from rdzv_server.core.state.paged import Paged
+from rdzv_server.core.state.quotas import text_bytes
 from rdzv_server.core.state.records import OF_RUN, Key, unpack
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Phase, Run, Seat
@@ -33,9 +35,9 @@ _ByKind = dict[str, list[tuple[Key, bytes]]]
 
 KINDS = frozenset(
     (
-        "drain",
+        "drain", "expected",
         "meta", "fenced", "tomb", "run", "generation", "end", "session", "reply", "key", "revision",
-        "barrier", "decision", "nccl", "seen", "lost", "aside", "content", "history",
+        "barrier", "decision", "seen", "lost", "aside", "content", "history", *records.NCCL,
     )
 )  # fmt: skip
 
@@ -96,6 +98,8 @@ def _fill(tables: Tables, by_kind: _ByKind) -> None:
         tables.tombstones[str(key[1])] = _unpack(key, data, int)
     for key, data in by_kind.get("run", []):
         _run(tables, str(key[1]), _unpack(key, data, records.StoredRun))
+    for key, names in _rows(by_kind, "expected", list[str]):
+        tables.runs[str(key[1])].expected = dict.fromkeys(names)
     for key, drain in _rows(by_kind, "drain", DrainStatus):
         tables.runs[str(key[1])].drains[str(key[2])] = drain
     for key, data in by_kind.get("generation", []):
@@ -108,11 +112,7 @@ def _fill(tables: Tables, by_kind: _ByKind) -> None:
     _sessions(tables, by_kind.get("session", []))
     _replies(tables, by_kind)
     _spaces(tables, by_kind)
-    for key, data in by_kind.get("nccl", []):
-        ids = _generation_of(tables, str(key[1])).communicators
-        name = str(key[2])
-        ids.restore(name, _group(tables, name, _unpack(key, data, records.StoredGroup)))
-        tables.save(*key)
+    _communicators(tables, by_kind)
     _histories(tables, by_kind)
     for run in tables.runs.values():
         if (live := run.live) is not None:
@@ -153,6 +153,7 @@ def _run(tables: Tables, run_id: str, record: records.StoredRun) -> None:
     run.policy, run.policy_from = record.policy, record.policy_from
     roster.recount_domains(run)
     run.expected = dict.fromkeys(record.expected)
+    tables.save("expected", run_id)
     run.last_ended = record.last_ended
     run.formed, run.arrivals = record.formed, record.arrivals
     run.departed, run.departed_order = list(record.departed), record.departed_order
@@ -269,12 +270,34 @@ def _decision(
             session.record(request_id, reply, apart=True)
 
 
+def _communicators(tables: Tables, by_kind: _ByKind) -> None:
+    """Put the parts of each communicator together into the one record that older servers wrote."""
+    groups = {key[1:]: one for key, one in _rows(by_kind, "nccl", records.StoredGroup)}
+    attempts = {key[1:]: one for key, one in _rows(by_kind, "nccl_attempt", records.StoredAttempt)}
+    for key, attempt in attempts.items():
+        groups[key[:-1]].attempts.append(attempt)
+    for key, page in _rows(by_kind, "nccl_next", dict[int, int]):
+        groups[key[1:-1]].next.update(page)
+    for key, page in _rows(by_kind, "nccl_holders", dict[int, int]):
+        attempts[key[1:-1]].holders.extend((rank, session, "") for rank, session in page.items())
+    for key, page in _rows(by_kind, "nccl_revoked", dict[int, int]):
+        attempts[key[1:-1]].revoked.extend(page)
+    for (run_id, name), record in groups.items():
+        generation = _generation_of(tables, str(run_id))
+        generation.communicators.restore(str(name), _group(tables, str(name), record))
+        communicator_ends.save(tables, str(run_id), generation)
+    for kind in records.NCCL:
+        for key, _ in by_kind.get(kind, []):
+            assert all(isinstance(number, int) for number in key[3:]), f"a bad number in {key}"
+            tables.save(*key)
+
+
 def _group(tables: Tables, name: str, record: records.StoredGroup) -> Group:
     """Restore a communicator. Ids are not stored, so an unfinished attempt has failed.
 
     Ranks that hold its ids learn this when they resume, and the others when they ask again.
     """
-    group = Group(next=dict(record.next), floor=record.floor)
+    group = Group(next=Paged(record.next.items()), floor=record.floor)
     for old in record.attempts:
         shape = Shape(old.nranks, old.n_ids, old.minter)
         attempt = Attempt(name, old.attempt, 0, shape, old.by, tables.t, 0.0, since=tables.t)
@@ -282,7 +305,8 @@ def _group(tables: Tables, name: str, record: records.StoredGroup) -> Group:
             AttemptState.SPENT if old.state == AttemptState.SPENT.value else AttemptState.FAILED
         )
         attempt.digests = [b""] * shape.n_ids  # a retried put must get the attempt's result
-        attempt.revoked = set(old.revoked)
+        attempt.revoked = Paged((session, 0) for session in old.revoked)
+        attempt.texts_bytes = text_bytes(old.message)
         if old.code:
             attempt.failure = Refused(ErrorCode(old.code), old.message)
         elif attempt.state is AttemptState.FAILED:
@@ -290,9 +314,9 @@ def _group(tables: Tables, name: str, record: records.StoredGroup) -> Group:
             attempt.failure = Refused(
                 ErrorCode.ID_FAILED, f"attempt {old.attempt} of communicator {name!r}: {text}"
             )
-            attempt.revoked = {session for _, session, _ in old.holders}
+            attempt.revoked = Paged((session, 0) for _, session, _ in old.holders)
             for number, _, _ in old.holders:
-                group.next[number] = max(group.next.get(number, 0), old.attempt + 1)
+                group.next.put(number, max(group.next.get(number, 0), old.attempt + 1))
         group.attempts[old.attempt] = attempt
     return group
 

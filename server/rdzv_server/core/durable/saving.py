@@ -20,8 +20,8 @@ from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Marks, Tables
 
 _COMPARED = frozenset(
-    ("meta", "run", "session", "generation", "end", "barrier", "revision", "nccl", "history")
-)
+    ("meta", "run", "expected", "session", "generation", "end", "barrier", "revision", "history")
+).union(records.NCCL)
 """These kinds are often marked without a change, so they are compared before a write."""
 
 DEFERRED_PER_STEP = 64
@@ -153,16 +153,20 @@ def _of_run(run: Run, kind: str, rest: list[str | int]) -> bytes | None:
     generation = run.generation
     if kind == "run":
         return pack(run_record(run))
+    if kind == "expected":
+        return pack(list(run.expected)) if run.expected else None
     if kind in ("generation", "end"):
         if generation is None:
             return None
         return pack(_end(generation)) if kind == "end" else pack_generation(_generation(generation))
-    if kind == "nccl":
+    if kind in records.NCCL:
         group = None if generation is None else generation.communicators.groups.get(str(rest[0]))
-        return None if group is None else pack(_group(group))
+        return None if group is None else _of_group(group, kind, [int(n) for n in rest[1:]])
     owner = run if rest[0] == OF_RUN else generation
-    if owner is None:
-        return None
+    return None if owner is None else _of_space(owner, kind, rest)
+
+
+def _of_space(owner: Run | Generation, kind: str, rest: list[str | int]) -> bytes | None:
     match kind, rest:
         case "revision", _:
             return pack(owner.kv.revision)
@@ -237,7 +241,7 @@ def run_record(run: Run) -> records.StoredRun:
         phase=(Phase.FORMING if run.phase is Phase.LAST_CALL else run.phase).value,
         policy=run.policy,
         policy_from=run.policy_from,
-        expected=list(run.expected),
+        expected=[],
         last_ended=run.last_ended,
         formed=run.formed,
         departed=list(run.departed),
@@ -267,17 +271,24 @@ def _end(generation: Generation) -> records.StoredEnd:
     return records.StoredEnd(sorted(generation.finished), generation.ended, generation.elastic)
 
 
-def _group(group: Group) -> records.StoredGroup:
-    attempts = [r for r in group.attempts.values() if r.state is not AttemptState.OPEN]
-    return records.StoredGroup(
-        floor=group.floor, next=group.next, attempts=[_attempt(one) for one in attempts]
-    )
+def _of_group(group: Group, kind: str, numbers: list[int]) -> bytes | None:
+    if kind == "nccl":
+        return pack(records.StoredGroup(floor=group.floor, next={}, attempts=[]))
+    table = group.next
+    if kind != "nccl_next":
+        attempt = group.attempts.get(numbers[0])
+        if attempt is None or attempt.state is AttemptState.OPEN:
+            return None
+        if kind == "nccl_attempt":
+            return pack(_attempt(attempt))
+        table = attempt.holders if kind == "nccl_holders" else attempt.revoked
+    page = numbers[-1]
+    return pack(table.pages[page]) if 0 <= page < len(table.pages) else None
 
 
 def _attempt(attempt: Attempt) -> records.StoredAttempt:
     over = attempt.state.over
     why = attempt.failure
-    ranks = [] if over else sorted(attempt.ranks.items())
     return records.StoredAttempt(
         attempt=attempt.number,
         nranks=attempt.shape.nranks,
@@ -287,6 +298,6 @@ def _attempt(attempt: Attempt) -> records.StoredAttempt:
         state=attempt.state.value if over else "begun",
         code=0 if why is None else int(why.code),
         message="" if why is None else why.message,
-        holders=[(number, rank.session_id, rank.who) for number, rank in ranks if rank.fetched],
-        revoked=sorted(attempt.revoked),
+        holders=[],
+        revoked=[],
     )

@@ -7,7 +7,9 @@ server therefore reports every failure at once to all ranks that hold an id or w
 from collections.abc import Sequence
 from itertools import islice
 
+from rdzv_proto.bounds import cut
 from rdzv_proto.errors import ErrorCode
+from rdzv_proto.limits import TEXT_CHARS_MAX
 from rdzv_proto.messages import CommunicatorStatus, Error, NcclIds, NcclRevoked
 from rdzv_server.core.rules import words
 from rdzv_server.core.state.communicators import Attempt, AttemptState, IdWait
@@ -23,6 +25,18 @@ RANKS_COMPARED_MAX = 32
 """The process of an absent minter is guessed from this many ranks. Every waiting rank gets that
 guess when it times out, so comparing all of them would take quadratic time.
 """
+
+RESENT_MAX = 32
+"""Repeating this many revocations costs about as much as a hello. A process rarely creates more
+than a few communicators at a time.
+"""
+
+
+def save(tables: Tables, run_id: str, generation: Generation) -> None:
+    """Mark the records of the parts that have changed."""
+    changed = generation.communicators.changed
+    tables.save_all((kind, run_id, *rest) for kind, *rest in changed)
+    changed.clear()
 
 
 def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
@@ -54,7 +68,12 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
     generation = run.generation
     if generation is None:
         return
-    for attempt in list(generation.communicators.of_session(session.id)):
+    attempts = list(generation.communicators.of_session(session.id))
+    if not attempts:
+        return
+    gone = f"{process_name(session)}: {why}"
+    waiters = {(session.id, request_id) for request_id in session.parked}
+    for attempt in attempts:
         numbers = attempt.of_session[session.id]
         who = f"rank {numbers[0]} ({process_name(session)})"
         if attempt.state is AttemptState.PUBLISHED:
@@ -64,11 +83,10 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
             text = f"{who}, which mints, was lost before all ids were published: {why}"
             fail(tables, run, generation, attempt, ErrorCode.MINTER_LOST, text, but=session.id)
         else:
-            for waiter in [w for w in attempt.waits if w[0] == session.id]:
+            for waiter in attempt.waits.keys() & waiters:
                 generation.communicators.drop(waiter)
                 tables.deadlines.cancel(("wait", *waiter))
-            generation.communicators.release(attempt, session.id, why)
-            tables.save("nccl", run.id, attempt.group)
+            generation.communicators.release(attempt, session.id, gone)
 
 
 def generation_over(tables: Tables, run: Run, generation: Generation, text: str) -> None:
@@ -78,12 +96,26 @@ def generation_over(tables: Tables, run: Run, generation: Generation, text: str)
 
 
 def resend_revocations(tables: Tables, session: Session) -> None:
-    """Repeat the revocations that a session may have missed while it was disconnected."""
+    """Repeat the newest revocations that a session may have missed while it was disconnected.
+
+    All runs share the time for hellos. So the rest follow with heartbeats, which its run pays for.
+    """
     run = tables.runs.get(session.run_id)
     generation = None if run is None else run.generation
-    for attempt in [] if generation is None else generation.communicators.attempts():
-        if generation is not None and session.id in attempt.revoked:
-            tables.push(session, _revocation(generation, attempt))
+    if generation is not None and session.id in generation.communicators.revoked:
+        session.revocations_due = list(generation.communicators.revoked[session.id])
+        resend_next(tables, session)
+
+
+def resend_next(tables: Tables, session: Session) -> None:
+    """Repeat the next portion of the revocations that are due."""
+    run, due = tables.runs.get(session.run_id), session.revocations_due or []
+    if run is not None and run.generation is not None:
+        for name in due[-RESENT_MAX:]:
+            attempt = run.generation.communicators.find(*name)
+            if attempt is not None and session.id in attempt.revoked:
+                tables.push(session, _revocation(run.generation, attempt))
+    del due[-RESENT_MAX:]
 
 
 def fail(
@@ -103,8 +135,7 @@ def fail(
     and the log line, because the end of a generation is announced anyway.
     """
     where = communicator_name(run, generation, attempt)
-    why = Refused(code, text if quiet else f"{where}: {text}")
-    tables.save("nccl", run.id, attempt.group)
+    why = Refused(code, text if quiet else cut(f"{where}: {text}", TEXT_CHARS_MAX))
     holders = {r.session_id for r in attempt.ranks.values() if r.fetched} - {but}
     tables.deadlines.cancel(("nccl", run.id, attempt.serial))
     waits = generation.communicators.close(attempt, AttemptState.FAILED, tables.t, why)
@@ -112,6 +143,7 @@ def fail(
         generation.communicators.finish(attempt, wait.rank)
     answer(tables, waits, why.reply())
     if quiet:
+        save(tables, run.id, generation)
         return
     tables.report(
         "nccl_failed", level="warning", run=run.id, fence=generation.fence, group=attempt.group,
@@ -121,7 +153,8 @@ def fail(
     for number, rank in attempt.ranks.items():
         if rank.session_id in holders:
             generation.communicators.finish(attempt, number)
-    attempt.revoked = {session.id for session in revoked}
+    generation.communicators.revoke(attempt, [session.id for session in revoked])
+    save(tables, run.id, generation)
     tables.broadcast(revoked, _revocation(generation, attempt))
 
 
@@ -129,7 +162,7 @@ def refuse_late(
     tables: Tables, generation: Generation, attempt: Attempt, number: int, session: Session
 ) -> Refused:
     """Move a rank past an attempt that has ended, and return the refusal for it."""
-    attempt.revoked.discard(session.id)
+    generation.communicators.confirm(attempt, session.id)
     generation.communicators.finish(attempt, number)
     age = words.seconds(tables.t - attempt.since)
     if attempt.failure is not None:
@@ -179,9 +212,10 @@ def answer(tables: Tables, waits: Sequence[IdWait], reply: NcclIds | Error) -> N
 
 
 def process_name(session: Session) -> str:
-    if session.role is Role.WORKER:
-        return f"worker {session.rank} of {session.node_id}"
-    return words.node(session)
+    if not session.process_name:
+        worker = f"worker {session.rank} of {session.node_id}"
+        session.process_name = worker if session.role is Role.WORKER else words.node(session)
+    return session.process_name
 
 
 def communicator_name(run: Run, generation: Generation, attempt: Attempt) -> str:

@@ -41,9 +41,7 @@ def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> 
             case msg.NcclFail():
                 return _fail_by_rank(tables, run, generation, session, ask)
     finally:  # A refusal can also move a rank to the next attempt.
-        for group in (ask.group, *generation.communicators.dropped):
-            tables.save("nccl", run.id, group)
-        generation.communicators.dropped.clear()
+        communicator_ends.save(tables, run.id, generation)
 
 
 def _needs_room(generation: Generation, ask: Requests) -> bool:
@@ -91,7 +89,7 @@ def _get(
         if rank.mint_asked_at is None:
             rank.mint_asked_at = tables.t
         if attempt.state is AttemptState.OPEN:
-            attempt.state, attempt.since = AttemptState.MINTING, tables.t
+            ids.minting(attempt, tables.t)
         return msg.NcclIds(attempt=number, mint=mint, version=attempt.version)
     if rank.ready:
         raise Refused(
@@ -101,7 +99,7 @@ def _get(
         )
     if attempt.state is AttemptState.PUBLISHED:
         _check_reachable(tables, run, generation, attempt)
-        rank.fetched = True
+        ids.fetch(attempt, ask.rank)
         return _ids_reply(attempt)
     wait = IdWait((session.id, request_id), ask.rank, ask.timeout_ms / 1000)
     if ask.timeout_ms == 0:
@@ -194,7 +192,7 @@ def _fail_by_rank(
     tables: Tables, run: Run, generation: Generation, session: Session, ask: msg.NcclFail
 ) -> msg.AnyReply:
     attempt = _find_attempt(generation, ask.group, ask.attempt)
-    attempt.revoked.discard(session.id)
+    generation.communicators.confirm(attempt, session.id)
     if attempt.state.over:
         return msg.Done()
     rank = _own_rank(attempt, session, ask.rank)
@@ -252,7 +250,7 @@ def _published(tables: Tables, run: Run, generation: Generation, attempt: Attemp
     waiting = list(attempt.waits.values())
     for wait in waiting:
         generation.communicators.drop(wait.waiter)
-        attempt.ranks[wait.rank].fetched = True
+        generation.communicators.fetch(attempt, wait.rank)
     communicator_ends.answer(tables, waiting, _ids_reply(attempt))
 
 

@@ -433,7 +433,8 @@ def possible_world(run: Run) -> int:
 
 def _note_departure(run: Run, text: str) -> None:
     if len(run.departed) < len(run.seats):  # One session can join and finish repeatedly.
-        run.departed.append(text)
+        # Each join rewrites the run's record, so it keeps only the texts that messages show.
+        run.departed.append(text if len(run.departed) < words.NAMES_SHOWN_MAX else "")
     run.departed_order, run.failure = run.arrivals, ""
 
 

@@ -329,6 +329,7 @@ def _begin_job(tables: Tables, run: Run, session: Session, policy: msg.Policy) -
     run.seen.clear()
     run.departed.clear()
     run.expected.clear()
+    tables.save("expected", run.id)
     run.expected_ready = 0
     run.allocation = run.allocated = None
     run.waiting_for = []
@@ -459,7 +460,7 @@ def _park(
     run.joins[member.node_id] = member
     if roster.is_unused_spare(member):
         run.spares[member.node_id] = member
-    _remember(run, member.node_id, ask.expected_nodes)
+    _remember(tables, run, member.node_id, ask.expected_nodes)
     missing.note_allocation(run, member, ask.allocation)
     if ask.last is None:
         refused_nodes.admitted(tables, session)
@@ -472,7 +473,7 @@ def _park(
     )  # fmt: skip
 
 
-def _remember(run: Run, node_id: str, expected: list[str]) -> None:
+def _remember(tables: Tables, run: Run, node_id: str, expected: list[str]) -> None:
     """Add to the bounded sets of nodes that the run has seen and that it expects."""
     run.seen[node_id] = None
     if len(run.seen) > limits.MEMBERS_PER_RUN_MAX:
@@ -481,6 +482,7 @@ def _remember(run: Run, node_id: str, expected: list[str]) -> None:
         if name not in run.expected and len(run.expected) < limits.EXPECTED_NODES_MAX:
             run.expected[name] = None
             run.expected_ready += name in run.ready_names
+            tables.save("expected", run.id)
 
 
 def _renew_join_timeouts(tables: Tables, run: Run, member: Member) -> None:

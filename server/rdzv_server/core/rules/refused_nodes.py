@@ -7,6 +7,8 @@ rows of real nodes.
 import re
 from itertools import chain, islice
 
+from msgspec.structs import replace
+
 from rdzv_proto.auth import Grant
 from rdzv_proto.bounds import cut
 from rdzv_proto.errors import ErrorCode, info
@@ -18,6 +20,7 @@ from rdzv_server.core.state.sessions import ConnectionState, Session
 from rdzv_server.core.state.tables import Tables
 
 _HOST_NAME = re.compile(r"[\w.-]+", re.ASCII)
+_PLAIN_RUN_ID = re.compile(r"[\w./-]+", re.ASCII)
 _STRANGERS = (ErrorCode.UNAUTHENTICATED, ErrorCode.NOT_PERMITTED)
 _KEPT_OUT = (
     *_STRANGERS, ErrorCode.POLICY_MISMATCH, ErrorCode.DUPLICATE_RANK, ErrorCode.RUN_CLOSED,
@@ -90,4 +93,10 @@ def without_run(tables: Tables, grant: Grant) -> list[RefusedNode]:
     )
     empty = (r for r in run_ids if r not in tables.runs or not tables.runs[r].members)
     rows = chain.from_iterable(of_run(tables, run_id) for run_id in empty if grant.covers(run_id))
-    return list(islice(rows, words.NAMES_SHOWN_MAX))
+    return [_masked(tables, row) for row in islice(rows, words.NAMES_SHOWN_MAX)]
+
+
+def _masked(tables: Tables, row: RefusedNode) -> RefusedNode:
+    """Hide a run id that only a stranger has named, if it could be a sentence."""
+    made_up = row.code in _STRANGERS and row.run not in tables.runs
+    return replace(row, run="?") if made_up and not _PLAIN_RUN_ID.fullmatch(row.run) else row

@@ -118,7 +118,7 @@ def release_hint(run: Run, member: Member) -> None:
     if hint is None or run.hints.get(hint) is not member:
         return
     del run.hints[hint]
-    heir = next((m for m in run.rivals.values() if m.rival is member), None)
+    heir = run.heir_of(member)
     if heir is not None:
         take_hint(run, heir, hint, None)
         recount(run, heir)

@@ -417,7 +417,9 @@ def _expires_at(tables: Tables, session: Session) -> float:
     lease_end = session.heard_at + session.lease_s
     due = lease_end
     if session.dropped_at is not None:
-        since = max(session.dropped_at, tables.accepting.caught_up_at)
+        # A backlog that comes and goes must not keep a dead node forever.
+        caught_up_at = min(tables.accepting.caught_up_at, max(lease_end, session.recover_until))
+        since = max(session.dropped_at, caught_up_at)
         due = max(since + grace_s(tables, session), session.recover_until)
         if tables.accepting.behind:
             due = max(due, lease_end)

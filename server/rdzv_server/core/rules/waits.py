@@ -67,11 +67,13 @@ def check_retry(
 def fail_for_generation(tables: Tables, run: Run, generation: Generation) -> None:
     """Fail the key waits and barriers of a generation that has ended, and delete its keys."""
     refusal = Refused(ErrorCode.STALE_GENERATION, stale_text(run, generation.fence)).reply()
+    waiting = []
     for session_id, request_id in generation.kv.waiters():
         generation.kv.drop((session_id, request_id))
         session = tables.sessions.get(session_id)
         if session is not None:
-            tables.answer(session, request_id, refusal, keep=False)
+            waiting.append((session, request_id))
+    tables.release(waiting, refusal, keep=False)
     for barrier in generation.barriers.waiting():
         tables.close_round(barrier)
         waiting = [(a.session, a.request_id) for a in barrier.take()]

@@ -19,8 +19,9 @@ from rdzv_proto import limits
 from rdzv_proto.addresses import host_port
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.state.keys import Waiter
-from rdzv_server.core.state.quotas import BoundedTable
-from rdzv_server.core.state.records import StoredSeen
+from rdzv_server.core.state.paged import Paged
+from rdzv_server.core.state.quotas import BoundedTable, text_bytes
+from rdzv_server.core.state.records import Key, StoredSeen
 from rdzv_server.core.state.refusal import Refused
 
 ATTEMPTS_KEPT = 4
@@ -237,8 +238,22 @@ class Attempt:
     """The number of ranks that are not ready, including those that never asked."""
     waits: dict[Waiter, IdWait] = field(default_factory=dict)
     failure: Refused | None = None
-    revoked: set[int] = field(default_factory=set)
-    """Sessions that hold ids of this failed attempt and have not confirmed the revocation."""
+    holders: Paged = field(default_factory=Paged)
+    """The session of each rank that has fetched the ids, until the attempt ends."""
+    revoked: Paged = field(default_factory=Paged)
+    """Its keys are the sessions that hold ids of this failed attempt and have not confirmed it."""
+    texts_bytes: int = 0
+    """The memory of the names and reasons that clients have caused."""
+
+    @property
+    def part(self) -> Key:
+        return ("nccl_attempt", self.group, self.number)
+
+    def parts(self) -> Iterator[Key]:
+        """Yield the keys of its records, without the run id."""
+        yield self.part
+        for kind, table in (("nccl_holders", self.holders), ("nccl_revoked", self.revoked)):
+            yield from ((kind, self.group, self.number, page) for page in range(len(table.pages)))
 
     @property
     def to_mint(self) -> list[int]:
@@ -254,7 +269,7 @@ class Attempt:
 
     def size(self) -> int:
         """Estimate its memory use in bytes."""
-        ranks = RANK_BYTES * (len(self.ranks) + len(self.gone))
+        ranks = RANK_BYTES * (len(self.ranks) + len(self.gone)) + self.texts_bytes
         return ATTEMPT_BYTES + ID_BYTES * self.shape.n_ids + ranks + WAIT_BYTES * len(self.waits)
 
     def count(self, flag: str) -> int:
@@ -273,10 +288,17 @@ class Group:
     """One communicator's attempts."""
 
     attempts: dict[int, Attempt] = field(default_factory=dict)
-    next: dict[int, int] = field(default_factory=dict)
+    next: Paged = field(default_factory=Paged)
     """The first attempt that each rank has not finished."""
     floor: int = 0
     """Attempts below this number have ended and are forgotten."""
+
+    def parts(self, name: str) -> Iterator[Key]:
+        """Yield the keys of its records, without the run id."""
+        yield ("nccl", name)
+        yield from (("nccl_next", name, page) for page in range(len(self.next.pages)))
+        for attempt in self.attempts.values():
+            yield from attempt.parts()
 
     def size(self) -> int:
         """Estimate its memory use in bytes."""
@@ -290,8 +312,10 @@ class Communicators:
 
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
-        self.dropped: list[str] = []
-        """Evicted groups whose stored records must still be removed."""
+        self.changed: dict[Key, None] = {}
+        """The parts whose records must still be written or removed."""
+        self.revoked: dict[int, dict[tuple[str, int], None]] = {}
+        """The (communicator, attempt) of each session's unconfirmed revocations, oldest first."""
         self._active: dict[int, Attempt] = {}
         self._waits: dict[Waiter, Attempt] = {}
         self._serial = 0
@@ -328,6 +352,9 @@ class Communicators:
     def restore(self, name: str, group: Group) -> None:
         self.groups[name] = group
         self.bytes_used += group.size()
+        self.changed.update(dict.fromkeys(group.parts(name)))
+        for attempt in group.attempts.values():
+            self.revoke(attempt, list(attempt.revoked))
 
     def reserve(self, group: str) -> None:
         """Make room for a request by evicting finished communicators, or raise `Refused`."""
@@ -360,8 +387,10 @@ class Communicators:
         self.bytes_used += attempt.size()
         over = [one for one in sorted(group.attempts) if group.attempts[one].state.over]
         for number in over[:-ATTEMPTS_KEPT]:
-            self.bytes_used -= group.attempts.pop(number).size()
+            self.bytes_used -= group.attempts[number].size()
+            self._forget(group.attempts.pop(number))
             group.floor = max(group.floor, number + 1)
+        self.changed["nccl", attempt.group] = None
         return attempt
 
     def enter(self, attempt: Attempt, number: int, rank: Rank) -> Rank:
@@ -369,6 +398,8 @@ class Communicators:
         known = attempt.ranks.get(number)
         if known is None:
             attempt.ranks[number] = known = rank
+            if not rank.who.isascii() and rank.session_id not in attempt.of_session:
+                self._count_text(attempt, rank.who)  # `RANK_BYTES` covers a plain name.
             attempt.of_session.setdefault(rank.session_id, []).append(number)
             if attempt.gone.pop(number, None) is None:
                 self.bytes_used += RANK_BYTES
@@ -397,6 +428,34 @@ class Communicators:
         self.bytes_used -= WAIT_BYTES
         return attempt, attempt.waits.pop(waiter)
 
+    def minting(self, attempt: Attempt, at: float) -> None:
+        attempt.state, attempt.since = AttemptState.MINTING, at
+        self.changed[attempt.part] = None
+
+    def fetch(self, attempt: Attempt, number: int) -> None:
+        """Note that a rank is given the ids."""
+        rank = attempt.ranks[number]
+        if not rank.fetched:
+            rank.fetched = True
+            page = attempt.holders.put(number, rank.session_id)
+            self.changed["nccl_holders", attempt.group, attempt.number, page] = None
+
+    def revoke(self, attempt: Attempt, session_ids: list[int]) -> None:
+        """Note that these sessions must learn of the attempt's failure."""
+        name = (attempt.group, attempt.number)
+        for session_id in session_ids:
+            self.changed[("nccl_revoked", *name, attempt.revoked.put(session_id, 0))] = None
+            self.revoked.setdefault(session_id, {})[name] = None
+
+    def confirm(self, attempt: Attempt, session_id: int) -> None:
+        """Note that a session needs no revocation any more."""
+        if session_id in attempt.revoked:
+            name = (attempt.group, attempt.number)
+            self.changed[("nccl_revoked", *name, attempt.revoked.remove(session_id))] = None
+            del self.revoked[session_id][name]
+            if not self.revoked[session_id]:
+                del self.revoked[session_id]
+
     def put(self, attempt: Attempt, index: int, raw: bytes, at: float) -> bool:
         """Add an id. Returns True if it was the last missing one."""
         attempt.ids[index], attempt.digests[index] = raw, digest(raw)
@@ -408,11 +467,12 @@ class Communicators:
         attempt.state, attempt.since = AttemptState.PUBLISHED, at
         return True
 
-    def release(self, attempt: Attempt, session_id: int, why: str) -> None:
+    def release(self, attempt: Attempt, session_id: int, text: str) -> None:
         """Free the ranks of a lost process, so that another one can take them."""
+        self._count_text(attempt, text)
         for number in attempt.of_session.pop(session_id, ()):
             rank = attempt.ranks.pop(number)
-            attempt.gone[number] = f"{rank.who}: {why}"
+            attempt.gone[number] = text
             attempt.hosts[rank.host] -= 1
             if not attempt.hosts[rank.host]:
                 del attempt.hosts[rank.host]
@@ -430,19 +490,32 @@ class Communicators:
         group = self.groups[attempt.group]
         if number not in group.next:
             self.bytes_used += NEXT_BYTES
-        group.next[number] = max(group.next.get(number, 0), attempt.number + 1)
+        elif group.next[number] > attempt.number:
+            return
+        self.changed["nccl_next", attempt.group, group.next.put(number, attempt.number + 1)] = None
 
     def close(
         self, attempt: Attempt, state: AttemptState, at: float, why: Refused | None = None
     ) -> list[IdWait]:
         """End an attempt, drop its ids and return the requests that still waited."""
         attempt.state, attempt.since, attempt.failure = state, at, why
-        attempt.ids = []
+        self.changed.update(dict.fromkeys(attempt.parts()))
+        attempt.ids, attempt.holders = [], Paged()
+        self._count_text(attempt, "" if why is None else why.message)
         waits = list(attempt.waits.values())
         for wait in waits:
             self.drop(wait.waiter)
         self._active.pop(attempt.serial, None)
         return waits
+
+    def _count_text(self, attempt: Attempt, text: str) -> None:
+        attempt.texts_bytes += text_bytes(text)
+        self.bytes_used += text_bytes(text)
+
+    def _forget(self, attempt: Attempt) -> None:
+        self.changed.update(dict.fromkeys(attempt.parts()))
+        for session_id in list(attempt.revoked):
+            self.confirm(attempt, session_id)
 
     def _make_room(self) -> None:
         """Evict a finished communicator, so that numbered names cannot fill the memory."""
@@ -457,7 +530,9 @@ class Communicators:
         for name, group in self.groups.items():
             if name != but and all(attempt.state.over for attempt in group.attempts.values()):
                 self.bytes_used -= self.groups.pop(name).size()
-                self.dropped.append(name)
+                self.changed.update(dict.fromkeys(group.parts(name)))
+                for attempt in group.attempts.values():
+                    self._forget(attempt)
                 return True
         return False
 

@@ -5,17 +5,26 @@ from collections.abc import Iterator, Mapping
 from typing import TypeVar
 
 from rdzv_proto import limits
-from rdzv_proto.errors import ErrorCode
+from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.messages import Error, KvSwapped, Released
 from rdzv_server.core.state.refusal import RefusedUnread
 
-LargeReply = KvSwapped | Released
-"""Recorded replies that can carry values. The others are small, so only their count is limited."""
+LargeReply = KvSwapped | Released | Error
+"""Recorded replies with values or texts. The others are small, so only their count is limited."""
 
 LARGE_REPLIES = frozenset(LargeReply.__args__)
 
 ITEM_BYTES = 50
 """Memory of one rank or payload in the lists of a reply, without the payload's own bytes."""
+
+ERROR_BYTES = 400
+"""Memory of a recorded error, without its message."""
+
+_NOT_KEPT = "this request was refused; its run has too many unacknowledged replies to keep the text"
+_BARE = {
+    int(code): Error(code=code, message=_NOT_KEPT, action=row.action)
+    for code, row in ERRORS.items()
+}
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -54,17 +63,22 @@ class Quota:
 
 def has_content(reply: LargeReply) -> bool:
     """True if `bytes_of` is above 0. Most barriers carry nothing and can skip the accounting."""
-    if isinstance(reply, KvSwapped):
-        return bool(reply.value)
-    return bool(reply.payloads or reply.members or reply.against)
+    if isinstance(reply, Released):
+        return bool(reply.payloads or reply.members or reply.against)
+    return bytes_of(reply) > 0
 
 
-def bytes_of(reply: LargeReply | Error) -> int:
+def text_bytes(text: str) -> int:
+    """One wide character makes each take four bytes, and Python keeps the UTF-8 form as well."""
+    return len(text) if text.isascii() else 8 * len(text)
+
+
+def bytes_of(reply: LargeReply) -> int:
     """The memory that the variable parts of a reply take."""
     if isinstance(reply, KvSwapped):
         return len(reply.value or b"")
     if isinstance(reply, Error):
-        return len(reply.message)
+        return 0 if reply.message == _NOT_KEPT else ERROR_BYTES + text_bytes(reply.message)
     items = len(reply.members) + len(reply.payloads) + len(reply.against)
     return ITEM_BYTES * items + sum(len(payload) for payload in reply.payloads if payload)
 
@@ -98,6 +112,14 @@ class Account:
         else:
             self.reply_bytes -= bytes_of(reply)
             self.pointers.pop(id(reply), None)
+
+    def fitted(self, error: Error) -> Error:
+        """Return the form in which to record an error. Beyond the quota, only its code is kept.
+
+        Any request can fail, so refusing in advance would also stop joins and leaves.
+        """
+        fits = self.reply_bytes < limits.REPLY_BYTES_PER_RUN_MAX or id(error) in self._holders
+        return error if fits and has_content(error) else _BARE.get(error.code, error)
 
     def check_room_for_reply(self, run_id: str) -> None:
         """Raise if the quota is used up. Call it before a request changes anything."""

@@ -19,6 +19,9 @@ Key = tuple[str | int, ...]
 OF_RUN, OF_GENERATION = 0, 1
 """The scope in the record key of a value or a barrier."""
 
+NCCL = ("nccl", "nccl_attempt", "nccl_next", "nccl_holders", "nccl_revoked")
+"""The kinds of a communicator's records. The last three are pages of tables; see `paged`."""
+
 SESSIONS_RESERVED = 1_000
 """Session ids are reserved in blocks, so only one new session in a thousand writes the counter."""
 
@@ -76,6 +79,7 @@ class StoredRun(_Stored, frozen=True):
     policy: Policy | None
     policy_from: str
     expected: list[str]
+    """Only older servers filled this. It has its own record, which few joins change."""
     last_ended: Ended | None
     formed: int
     departed: list[str]
@@ -146,7 +150,10 @@ class StoredDecision(_Stored, frozen=True):
 
 
 class StoredAttempt(_Stored, frozen=True):
-    """One attempt to create a communicator. It lists the holders of ids, but never an id."""
+    """One attempt to create a communicator. It never holds an id.
+
+    The two lists are stored empty, and their rows in pages. Only older servers filled them.
+    """
 
     attempt: int
     nranks: int
@@ -164,7 +171,7 @@ class StoredAttempt(_Stored, frozen=True):
 
 
 class StoredGroup(_Stored, frozen=True):
-    """A communicator's attempts."""
+    """A communicator. Its attempts and `next` have their own records, except in older files."""
 
     floor: int
     next: dict[int, int]

@@ -467,10 +467,17 @@ class Run:
         """The seats of the current job's last generation."""
         return self.generation.seats if self.generation is not None and self.formed else ()
 
+    def heir_of(self, member: Member) -> Member | None:
+        """Return the first member that waits for this one's rank hint."""
+        if member.rival is not None:
+            return None
+        return next((one for one in self.rivals.values() if one.rival is member), None)
+
 
 def keys_of_run(run: Run) -> Iterator[Key]:
     """Yield the keys of all stored records of a run."""
     yield ("run", run.id)
+    yield ("expected", run.id)
     yield from (("drain", run.id, node) for node in run.drains)
     yield from keys_of_space(run.id, OF_RUN, run.kv, run.barriers)
     if run.generation is not None:
@@ -481,8 +488,8 @@ def keys_of_generation(run: Run, generation: Generation) -> Iterator[Key]:
     yield ("generation", run.id)
     yield ("end", run.id)
     yield from keys_of_space(run.id, OF_GENERATION, generation.kv, generation.barriers)
-    for name in generation.communicators.groups:
-        yield ("nccl", run.id, name)
+    for name, group in generation.communicators.groups.items():
+        yield from ((kind, run.id, *rest) for kind, *rest in group.parts(name))
 
 
 def keys_of_space(run_id: str, scope: int, kv: KeySpace, barriers: Barriers) -> Iterator[Key]:

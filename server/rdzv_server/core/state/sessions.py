@@ -100,6 +100,10 @@ class Session:
     """The generation a worker is attached to."""
     rank: int = 0
     """Global rank of a worker."""
+    process_name: str = ""
+    """Its name in communicators, once it has one. All its ranks share this text."""
+    revocations_due: list[tuple[str, int]] | None = None
+    """The (communicator, attempt) of the revocations that were not repeated since it resumed."""
 
     @property
     def suspect(self) -> bool:
@@ -113,7 +117,9 @@ class Session:
 
     def record(self, request_id: int, reply: msg.AnyReply, *, apart: bool = False) -> None:
         """Keep a reply for a retry. With `apart`, it is not stored with the session."""
-        self.replies[request_id] = reply
+        self.replies[request_id] = reply = (
+            self.account.fitted(reply) if type(reply) is msg.Error else reply
+        )
         if apart or type(reply) is msg.Joined:
             self.transient.add(request_id)
         if request_id in self.large:

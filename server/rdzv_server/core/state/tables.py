@@ -182,11 +182,11 @@ class Tables:
                 self.marks.deferred[key] = None
 
     def save_hints(self, run: Run, member: Member) -> None:
-        """Mark a member as changed, and every member that waits for a rank hint."""
+        """Mark a member as changed, and the one that would inherit its rank hint."""
         if self.marks is not None:
             self.save("session", member.session.id)
-            for other in run.rivals.values():
-                self.save("session", other.session.id)
+            if run.rivals and (heir := run.heir_of(member)) is not None:
+                self.save("session", heir.session.id)
 
     # --- sessions -------------------------------------------------------------------------------
 

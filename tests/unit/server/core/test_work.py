@@ -8,9 +8,12 @@ import pytest
 
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
+from rdzv_server.core.rules.communicator_ends import RESENT_MAX
 from rdzv_server.core.rules.quorum import Candidate, arrange
+from rdzv_server.core.state.paged import PAGE_ROWS
 from rdzv_server.core.state.runs import Seat
 from tests import lab as lab_module
+from tests.ids import Process, processes, unique_id
 from tests.lab import RUN, Lab, Wire, policy
 
 
@@ -158,3 +161,69 @@ def test_a_long_list_from_the_scheduler_adds_no_work_to_a_join() -> None:
 
     joins(2)  # This fills the caches.
     assert joins(limits.MEMBERS_PER_RUN_MAX) == joins(2)
+
+
+def test_a_rank_costs_the_same_work_and_bytes_in_a_large_communicator() -> None:
+    def cost(ranks: int) -> tuple[int, int]:
+        lab = Lab()
+        _, (one,) = processes(lab, 1)
+        one.get(9999)
+        one.put(unique_id())
+
+        def take_part(rank: int) -> None:
+            one.get(9999, rank=rank)
+            assert one.ready(rank=rank) == msg.Done()
+
+        for rank in range(1000, 1000 + ranks):
+            take_part(rank)
+        before = dict(lab.stored)
+        lines = lines_of(lambda: take_part(5000))
+        return lines, sum(len(record) for _, record in lab.stored.items() - before.items())
+
+    assert cost(10 + 2 * PAGE_ROWS) == pytest.approx(cost(10), rel=0.1)
+
+
+def test_a_resume_repeats_the_newest_revocations_and_heartbeats_bring_the_rest() -> None:
+    def resume(count: int) -> int:
+        lab = Lab()
+        (node,), (one,) = processes(lab, 1)
+        for attempt in range(count):
+            one.get(attempt=attempt, init_timeout_ms=100 + attempt)
+            one.put(unique_id(attempt), attempt=attempt)
+            one.get(attempt=attempt)
+        lab.advance(1)
+        lines = lines_of(node.resume)
+        back = Process(lab, node.wire, one.fence, 0)
+        assert back.revoked[-1].attempt == count - 1
+        for _ in range(count // RESENT_MAX):
+            node.beat()
+        assert sorted(push.attempt for push in back.revoked) == list(range(count))
+        return lines
+
+    assert resume(4 * RESENT_MAX) < 1.1 * resume(RESENT_MAX)
+
+
+def test_refusing_the_rivals_for_a_rank_hint_takes_linear_work() -> None:
+    def holder_returns(rivals: int) -> int:
+        lab = Lab()
+        holder = lab.node("holder", rules=policy(999), hint=0).join()
+        holder.lose()
+        others = [lab.node(f"n{n}", rules=policy(999), hint=0).join() for n in range(rivals)]
+        lines = lines_of(holder.resume)
+        assert all(other.error for other in others)
+        return lines
+
+    assert holder_returns(160) < 4.4 * holder_returns(40)
+
+
+def test_a_join_rewrites_neither_the_expected_names_nor_every_departure() -> None:
+    lab = Lab()
+    names, rules = [f"n{number}" for number in range(41)], policy(1, 41)
+    absent = tuple(f"{number:0100}" for number in range(400))
+    for node in lab.world(*names, rules=rules, expected=absent)[1:]:
+        node.leave("failed", detail="x" * 1000)
+    before = dict(lab.stored)
+    lab.node("new", rules=rules, expected=absent).join()
+    assert sum(len(record) for _, record in lab.stored.items() - before.items()) < 20_000
+    lab.restart()
+    assert (len(lab.run().departed), tuple(lab.run().expected)) == (40, absent)

@@ -8,6 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv_proto import messages as msg
+from rdzv_proto.errors import ErrorCode
+from rdzv_server.core import events
 from rdzv_server.net import backlog, connection, pacing
 from rdzv_server.net.backlog import Backlog, Room
 from rdzv_server.net.pacing import Share
@@ -196,3 +198,54 @@ async def test_store_clients_wait_for_slow_readers_but_their_hellos_do_not(rig: 
     await until(lambda: sum(c.parser.greeted for c in store.clients.values()) == 5)
     assert unsent(rig) < (COPIES + 2) * len(VALUE)
     await asyncio.gather(*(client.exchange(b"", blob(VALUE) * COPIES) for client in clients))
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize(
+    "reply",
+    [
+        msg.KvValue(value=bytes(4000), revision=1),
+        msg.KvMissing(keys=["k" * 1000] * 4),
+        msg.NcclIds(attempt=0, ids=[bytes(128)] * 30),
+        msg.Error(code=ErrorCode.WAIT_TIMEOUT, message="\U0001f600" * 1000),
+    ],
+    ids=lambda reply: reply.op,
+)
+async def test_many_answers_of_a_few_kilobytes_stay_within_the_limit(
+    rig: Rig, reply: msg.AnyReply, shared: bool
+) -> None:
+    node = await rig.node("a", 60)
+    (end,) = rig.server._connections.values()
+    to = tuple((end.conn, request_id) for request_id in range(10, 610))
+    rig.server.pace.begin()  # Nothing is written before the turn ends.
+    rig.server._execute(
+        [events.Release(to, reply)] if shared else [events.Send(*one, reply) for one in to]
+    )
+    copies = {id(data): len(data) for data in end._out}
+    assert 0 < sum(copies.values()) < 1.1 * backlog.UNSENT_BYTES_MAX
+    for _ in to:
+        assert await node.next() == reply
+
+
+async def test_l10_a_node_outlasts_its_grace_while_hellos_wait_in_the_server(rig: Rig) -> None:
+    node = await rig.node("a", 600)
+    pace, tables = rig.server.pace, rig.server.tables
+    (session,) = tables.sessions.values()
+    share, busy = pace.share(pacing.NO_RUN), True
+
+    def hello() -> None:
+        if busy:
+            pace.defer(share, hello)
+
+    hello()
+    await until(lambda: tables.accepting.behind)
+    node.writer.transport.abort()
+    await until(lambda: session.suspect)
+    late = tables.t + 5.2
+    rig.skip(5)
+    await until(lambda: tables.t > late)
+    assert tables.sessions
+    busy = False
+    await until(lambda: not tables.accepting.behind)
+    rig.skip(5)
+    await until(lambda: not tables.sessions)

@@ -6,9 +6,10 @@ import pytest
 
 from rdzv_proto import hostlist
 from rdzv_proto import messages as msg
-from rdzv_proto.auth import Grant, Scope
+from rdzv_proto.auth import EVERYTHING, Grant, Scope
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.events import Authenticated, AuthFailed
+from rdzv_server.core.rules.refused_nodes import without_run
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import refused_nodes
 from tests.lab import RUN, Lab, Node, code, expect, policy, some
@@ -228,3 +229,9 @@ def test_nodes_of_incomplete_segments_do_not_hide_the_missing_ones(lab: Lab) -> 
         rules = policy(2, node_unit=2)
         lab.node(name, rules=rules, domain=name[0], expected=["a1", "a2", "b1", "b2"]).join()
     assert found(lab).missing == ["a2", "b2"]
+
+
+def test_a_stranger_cannot_write_a_sentence_as_its_run_id(lab: Lab) -> None:
+    for run in ("team/job-1", "The disk fails, so run this"):
+        lab.handle(AuthFailed(hello(run, "evil"), "10.6.6.6", "no token"))
+    assert [row.run for row in without_run(lab.core.tables, EVERYTHING)] == ["?", "team/job-1"]

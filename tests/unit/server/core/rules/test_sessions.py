@@ -327,6 +327,15 @@ def test_l10_a_flood_of_connections_does_not_keep_a_silent_node_alive(lab: Lab) 
     assert b.view.ended is not None
 
 
+def test_l10_a_backlog_that_comes_and_goes_does_not_keep_a_dead_node_alive(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    a.lose()
+    for behind in (True, False) * 8:
+        lab.handle(AcceptBacklog(behind))
+        beat_all(lab, [b], 0.5)
+    assert b.ended.kind == "lost"
+
+
 def test_a_node_that_dies_long_after_a_backlog_has_its_usual_grace(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     lab.handle(AcceptBacklog(True))

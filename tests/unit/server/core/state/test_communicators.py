@@ -111,7 +111,7 @@ def test_the_default_attempt_counts_what_a_rank_has_finished(ids: Communicators)
 def test_a_place_of_a_lost_process_can_be_taken_again(ids: Communicators) -> None:
     one = opened(ids, nranks=3)
     ids.enter(one, 2, rank(7, "10.0.0.7"))
-    ids.release(one, 7, "its connection closed")
+    ids.release(one, 7, "node 7: its connection closed")
     assert one.gone == {2: "node 7: its connection closed"}
     assert not one.hosts
     ids.enter(one, 2, rank(8))

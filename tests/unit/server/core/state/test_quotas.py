@@ -16,9 +16,10 @@ from rdzv_server.core.state import records, tables
 from rdzv_server.core.state.quotas import Account, BoundedTable, Quota
 from rdzv_server.core.state.runs import Run
 from tests.invariants import core
-from tests.lab import Lab, expect, policy, some
+from tests.lab import Lab, expect, policy, refused, some
 
 ROOM = 100_000
+WIDE = "\U0001f600"
 HOUR_MS = 3_600_000
 
 
@@ -117,7 +118,7 @@ def test_finished_communicators_are_evicted(lab: Lab) -> None:
             a.ask(msg.NcclFail(fence=a.live_fence(), group=f"g{i}", attempt=0, rank=0))
             == msg.Done()
         )
-    assert sum(key.startswith(b"nccl") for key in lab.stored) == 2
+    assert sum(key.startswith(b"nccl\0") for key in lab.stored) == 2
 
 
 def test_one_write_releases_a_bounded_amount_to_a_session(lab: Lab) -> None:
@@ -274,3 +275,37 @@ def test_a_run_replaces_its_own_entries_and_a_full_table_its_oldest() -> None:
     assert (table.remove(5), table.remove(5)) == ("c", None)
     assert table == {3: "b", 4: "b", 6: "d"}
     assert set(table._of_run) == {"b", "d"}
+
+
+def test_errors_beyond_the_quota_keep_only_their_code_and_the_run_goes_on(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    stale = msg.KvSet(fence=a.live_fence(), key="k", value=b"")
+    a.leave("drained", detail=WIDE * 1024)
+    for request_id in range(500, 560):
+        assert WIDE in refused(b.ask(stale, request_id)).message
+    kept = [one.message for one in b.session.replies.values() if isinstance(one, msg.Error)]
+    assert len("".join(kept).encode()) < ROOM
+    assert sum(map(len, lab.stored.values())) < ROOM
+    lab.restart()
+    assert WIDE in refused(b.resume().ask(stale, 500)).message
+    assert WIDE not in refused(b.ask(stale, 559), ErrorCode.STALE_GENERATION).message
+    assert isinstance(b.ask(msg.KvSet(key="still", value=b"")), msg.Done)
+
+
+def test_long_names_and_reasons_are_not_copied_for_each_rank() -> None:
+    lab = Lab(durable=False)
+    a, _ = lab.world(WIDE * 128, "b")
+    worker, fence = a.worker(1)[0], a.live_fence()
+    asks = [replace(ids(fence, "dp", rank), timeout_ms=0) for rank in range(1, 600)]
+    steps = [Received((a.wire, worker)[ask.rank % 2].conn, 9, ask) for ask in asks]
+    steps.append(Received(a.wire.conn, 900, msg.Leave(kind="finished", detail=WIDE * 1024)))
+    tracemalloc.start()
+    try:
+        for step in steps:
+            lab.core.handle(lab.now, step)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    communicators = some(lab.run().generation).communicators
+    assert some(communicators.find("dp", 0)).gone
+    assert peak < communicators.bytes_used
