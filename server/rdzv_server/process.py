@@ -104,6 +104,7 @@ class Process:
     access: ServerAccess
     level_files: list[Reloadable]
     announced: bool = False
+    last_shard: int | None = None
     owed_leases: set[str] = field(default_factory=set)
 
 
@@ -167,6 +168,7 @@ class Term:
         )
         if cluster.shards > 1:
             self._redirector = standby.redirector
+        cluster.prefer(self._process.last_shard)
         election = asyncio.create_task(standby.wait_to_lead(lambda: self._announce(0)))
         await first_of(election, self._stop.wait())
         won = not self.stopped
@@ -200,7 +202,7 @@ class Term:
         self._status = self._serving
         self._announce(identity.epoch)
         if self._cluster is not None:
-            cluster = self._cluster
+            cluster, self._process.last_shard = self._cluster, self._cluster.shard
             log.event("leading", address=cluster.address, epoch=identity.epoch, shard=cluster.shard)
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.freeze()  # these objects are permanent, so full collections can skip them

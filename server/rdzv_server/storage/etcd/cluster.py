@@ -12,6 +12,11 @@ from rdzv_server.storage.etcd.owner import register
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from rdzv_server.storage.etcd.store import EtcdStore
 
+UNLOADABLE_S = 1.0
+"""A shard that this server cannot read is tried again after this long. The server must not exit,
+because the other shards need it.
+"""
+
 
 class Cluster:
     """This server's membership during one claim. See `Election` for the arguments."""
@@ -43,6 +48,9 @@ class Cluster:
     def leaderless(self) -> bool:
         return self._election.leaderless
 
+    def prefer(self, shard: int | None) -> None:
+        self._election.preferred = shard
+
     async def check(self) -> None:
         """Raise `StorageError` unless etcd answers and the prefix is ours."""
         await register(self._gateway, self._place, self._name)
@@ -61,11 +69,12 @@ class Cluster:
                 records = await asyncio.to_thread(store.load)
             except StorageError as error:
                 await self.resign()
-                if error.cause in ("owned", "corrupt", "newer", "older"):
+                unloadable = error.cause in ("corrupt", "newer", "older")
+                if error.cause == "owned" or (unloadable and self.shards == 1):
                     raise
                 self._election.leaderless = True
                 on_trouble(str(error))
-                await pause(POLL_S)
+                await pause(UNLOADABLE_S if unloadable else POLL_S)
             else:
                 self._election.leaderless = False
                 on_trouble("")

@@ -73,6 +73,8 @@ class Election:
         self._lease_s = float(lease_s)
         self.leaderless = False
         """There is no leader, and the last attempt to take over failed, as on a full etcd."""
+        self.preferred: int | None = None
+        """The shard that this process has just lost. If servers are too few, its runs continue."""
 
     async def leaders(self) -> Leaders:
         """Read all leaders. Their leases are checked in turn, so more shards cost no more requests.
@@ -115,7 +117,9 @@ class Election:
                     on_trouble("")
                 on_leader(leaders)
                 # By chance, so that a shard that cannot be loaded does not use up every candidate.
-                if vacant and (won := await self._campaign(secrets.choice(vacant))) is not None:
+                choices = [shard for shard in vacant if shard == self.preferred] or vacant
+                if choices and (won := await self._campaign(secrets.choice(choices))) is not None:
+                    self.preferred = None
                     return won
             except StorageError as error:
                 self.leaderless = bool(vacant)

@@ -7,10 +7,11 @@ from typing import Any, cast
 import pytest
 
 from rdzv_server.storage.base import StorageError
+from rdzv_server.storage.etcd import cluster
 from rdzv_server.storage.etcd.election import Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.owner import register
-from rdzv_server.storage.etcd.place import Place
+from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from rdzv_server.storage.etcd.store import EtcdStore
 from tests.unit.server.net.waiting import until
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
@@ -117,3 +118,29 @@ async def test_foreign_keys_are_noticed_behind_the_leader_keys() -> None:
     etcd.rows = {key: Row(b"", 1) for key in (*place(16).leader_keys, b"/p/other")}
     with pytest.raises(StorageError, match="another program"):
         await start(etcd, 16)
+
+
+@pytest.mark.parametrize("shard", [0, 7, 15])
+async def test_a_deposed_server_takes_its_own_shard_again(shard: int) -> None:
+    election = candidate(FakeGateway(), 16)
+    election.preferred = shard
+    assert (await win(election))[0].shard == shard
+
+
+async def test_a_server_that_cannot_read_one_shard_leads_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    etcd, troubles = FakeGateway(), list[str]()
+    claim = (await start(etcd, 2))._claim
+    etcd.expire(claim.lease)
+    etcd.rows[b"/p/shard/%d/schema" % claim.shard].value = b"99"
+    monkeypatch.setattr(cluster, "Gateway", lambda *_: etcd)
+    monkeypatch.setattr(cluster, "UNLOADABLE_S", 0)
+    server = cluster.Cluster(
+        place(2), EtcdCredentials(), address="a:1", lease_s=3600, name="rdzv", owed=set()
+    )
+    server.prefer(claim.shard)
+    await server.win(lambda _: None, troubles.append)
+    await server.resign()
+    assert server.shard != claim.shard
+    assert "99" in "".join(troubles)
