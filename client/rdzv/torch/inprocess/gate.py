@@ -27,6 +27,12 @@ log = logging.getLogger("rdzv")
 SAMPLE_VALUES = 256
 """A swap changes nearly all weights, so a few of them show it."""
 
+FORWARD_BUFFERS = {
+    *("running_mean", "running_var", "num_batches_tracked"),
+    *("_u", "_v", "weight_u", "weight_v"),
+}
+"""torch's batch and spectral norms update these in the forward pass, which is repeated."""
+
 SELF_TEST_CYCLES = 50_000_000
 """This keeps a GPU busy for about 25 ms, while the host queues a read and then changes the flag."""
 
@@ -86,10 +92,19 @@ class Buffers:
         self._good, self._next = self._next, self._good
 
     @torch.no_grad()
-    def roll_back(self) -> None:
+    def roll_back(self) -> set[str]:
+        """Return the names of the buffers that lost a change which the script may not repeat."""
+        undone = set()
         for one, copy in self._good.items():
             if one.shape == copy.shape and not torch.equal(one, copy):
                 one.copy_(copy)
+                undone.add(one)
+        return {
+            f"{type(owner).__name__}.{name}"
+            for owner in self._owners
+            for name, one in owner._buffers.items()
+            if one in undone and name not in FORWARD_BUFFERS
+        }
 
 
 class Modes:
@@ -124,6 +139,7 @@ class StepGate:
         self._link, self._device = link, device
         self._flag = DeviceFlag(device) if device.type == "cuda" else None
         self._hooks = contextlib.ExitStack()
+        self._reported: set[str] = set()
         self._reset(Parts(()))
         link.on_shut = lambda: self._set_flag(True)
 
@@ -171,7 +187,14 @@ class StepGate:
         with torch.no_grad():
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
-        self._buffers.roll_back()
+        if undone := self._buffers.roll_back() - self._reported:
+            self._reported |= undone
+            log.warning(
+                "rdzv: these buffers return to their values at the last optimizer.step(): %s. That "
+                "is right if the forward pass updates them. An update after the step is lost at "
+                "each change of the world, so move it before the step, or keep the value in a dict",
+                ", ".join(sorted(undone)),
+            )
         if not self._modes.roll_back():
             log.warning(
                 "rdzv: this rank's state is lost. The world ended while the model had other "

@@ -39,6 +39,10 @@ def is_sharded(tensor: torch.Tensor) -> bool:
     return hasattr(tensor, "device_mesh")
 
 
+def is_array(value: object) -> bool:
+    return isinstance(value, getattr(sys.modules.get("numpy"), "ndarray", ()))
+
+
 def layout_of(tensor: Any) -> str:
     """Describe how a DTensor is split, in terms that do not depend on the number of replicas."""
     return f"{tensor.device_mesh.mesh_dim_names} {tensor.placements}"
@@ -86,7 +90,7 @@ def _encode_leaf(value: Any, where: str) -> object:
     if isinstance(value, Path | torch.dtype):
         return ["path" if isinstance(value, Path) else "dtype", str(value)]
     if kind.__module__ == "numpy" and hasattr(value, "dtype") and value.dtype.kind in "biufcSU":
-        return ["numpy", value.tobytes(), value.dtype.str, value.shape]
+        return ["numpy", value.tobytes(), value.dtype.str, value.shape, is_array(value)]
     raise TypeError(
         f"elastic() cannot send {where}, which is a {kind.__qualname__}. State consists of "
         "tensors, arrays, numbers, strings and containers of them. Pass an object that has "
@@ -114,10 +118,11 @@ def unpack(packed: Packed, examples: Mapping[str, Any], *, to_gpu: bool) -> Any:
                 return defaultdict(_FACTORIES[factory], decode(items))
             case ["namedtuple", items, module, name]:
                 return tuple.__new__(_named_tuple(module, name), decode(items))
-            case ["numpy", data, dtype, shape]:
+            case ["numpy", data, dtype, shape, was_array]:
                 import numpy
 
-                return numpy.frombuffer(data, dtype).reshape(shape).copy()[()]
+                array = numpy.frombuffer(data, dtype).reshape(shape).copy()
+                return array if was_array else array[()]
             case [name, str() as text]:
                 return _FROM_TEXT[name](text)
             case [name, items]:
@@ -207,13 +212,16 @@ def _allocate(contents: list[_Contents], cpu: str, gpu: str | torch.device) -> l
     return [Packed(one.tree, [empty(*spec) for spec in one.tensors]) for one in contents]
 
 
+def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
 def _chunks(values: list[Packed]) -> Iterator[list[torch.Tensor]]:
     """Cut the bytes of all tensors into pieces, and group these into broadcasts."""
     pieces: list[torch.Tensor] = []
     size = 0
     for tensor in (tensor for one in values for tensor in one.tensors if tensor.numel()):
-        flat = tensor.contiguous().as_strided((tensor.numel(),), (1,))
-        for piece in flat.view(torch.uint8).split(CHUNK_BYTES):
+        for piece in bytes_of(tensor).split(CHUNK_BYTES):
             if size + len(piece) > CHUNK_BYTES:
                 yield pieces
                 pieces, size = [], 0

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.torch.inprocess.dicts import Filler, address, containers, references
+from rdzv.torch.inprocess.dicts import Dicts
 from rdzv.torch.inprocess.packing import Packed, is_sharded, layout_of, pack, unpack
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
@@ -34,7 +34,7 @@ class Parts:
         self.modules: list[torch.nn.Module] = []
         self.optimizers: list[torch.optim.Optimizer] = []
         self._objects: list[Any] = []
-        self._dicts: list[MutableMapping[Any, Any]] = []
+        dicts: list[MutableMapping[Any, Any]] = []
         self._shard = shard
         for one in objects:
             if isinstance(one, torch.nn.Module):
@@ -44,18 +44,21 @@ class Parts:
             elif hasattr(one, "load_state_dict"):
                 self._objects.append(one)
             elif isinstance(one, MutableMapping):
-                self._dicts.append(one)
+                dicts.append(one)
             else:
                 raise TypeError(
                     f"elastic() takes dicts and objects with state_dict() and load_state_dict(), "
                     f"but got a {type(one).__qualname__}. Put plain values into a dict"
                 )
+        self._dicts = Dicts(dicts)
         self.scalers = [one for one in self._objects if isinstance(one, torch.amp.GradScaler)]
         inner = [one for module in self.modules for one in module.modules()]
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
         self.examples = {layout_of(one): one for one in self.parameters if is_sharded(one)}
         self._check({type(one).__name__ for one in (*inner, *self.optimizers)})
+        if not (self._objects or dicts) and self._loose():
+            raise ValueError("elastic() needs the modules whose parameters the optimizer updates")
 
     def _check(self, kinds: set[str]) -> None:
         if hidden := kinds & HIDDEN_SHARDS:
@@ -65,16 +68,21 @@ class Parts:
             )
         if self.modules and not self.optimizers:
             raise ValueError("elastic() needs the optimizer too, to know which rank is furthest")
-        if not (self._objects or self._dicts) and not self._optimized() <= set(self.parameters):
-            raise ValueError("elastic() needs the modules whose parameters the optimizer updates")
 
-    def _optimized(self) -> set[torch.Tensor]:
-        groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
-        return {parameter for group in groups for parameter in group["params"]}
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    def _optimized(self) -> list[torch.Tensor]:
+        return [parameter for group in self._groups() for parameter in group["params"]]
+
+    def _loose(self) -> list[torch.Tensor]:
+        """Return the trained tensors outside the modules, wherever the script keeps them."""
+        inside = set(self.parameters)
+        return [one for one in self._optimized() if one not in inside]
 
     def trained_modules(self) -> list[torch.nn.Module]:
         """Leave out an average of the model, for example, which changes after the step."""
-        optimized = self._optimized()
+        optimized = set(self._optimized())
         return [one for one in self.modules if not optimized.isdisjoint(one.parameters())]
 
     def bare_weights(self) -> list[torch.Tensor]:
@@ -104,50 +112,40 @@ class Parts:
     def capture(self) -> Capture:
         settings = [
             {key: value for key, value in group.items() if key != "params"}
-            for optimizer in self.optimizers
-            for group in optimizer.param_groups
+            for group in self._groups()
         ]
         weights = [_read(one) for one in (*self.modules, *self.optimizers)]
-        dicts = list(map(dict, self._dicts))
-        objects, owned = self._read_objects()
-        paths = list(references(dicts, owned))
-        rest = [
-            pack(settings, "param_groups"),
-            pack(paths, "dicts"),
-            pack(dicts, "dicts"),
-            *objects,
-        ]
-        return Capture(self.shard, weights, rest)
+        weights.append(pack(self._loose(), "parameters"))
+        rest = [pack(settings, "param_groups"), self._dicts.capture(self._others)]
+        return Capture(self.shard, weights, [*rest, *map(_read, self._objects)])
 
     def load_weights(self, values: list[Packed]) -> None:
+        *states, loose = values
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
-        for one, packed in _pairs([*self.modules, *self.optimizers], values):
+        for one, packed in _pairs([*self.modules, *self.optimizers], states):
             copies = isinstance(one, torch.nn.Module)
             one.load_state_dict(unpack(packed, self.examples, to_gpu=not copies))
+        for one, value in _pairs(self._loose(), unpack(loose, self.examples, to_gpu=False)):
+            one.detach().copy_(value)
 
     def load_rest(self, values: list[Packed]) -> None:
-        settings, paths, dicts, *states = (unpack(packed, {}, to_gpu=True) for packed in values)
-        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
-        for group, setting in _pairs(groups, settings):
+        settings, dicts, *states = values
+        for group, setting in _pairs(self._groups(), unpack(settings, {}, to_gpu=True)):
             group.update(setting)
         for one, state in _pairs(self._objects, states):
-            one.load_state_dict(state)
-        # Reading an object again may be costly, and matters only if the dicts have tensors.
-        owned = self._read_objects()[1] if values[2].tensors else set()
-        loose = {address(one) for one in self._optimized() - set(self.parameters)}
-        filler = Filler(owned, loose, set(paths))
-        for number, (one, state) in enumerate(_pairs(self._dicts, dicts)):
-            filler.fill(one, state, (number,))
+            one.load_state_dict(unpack(state, {}, to_gpu=True))
+        self._dicts.load(dicts, self._others)
 
-    def _read_objects(self) -> tuple[list[Packed], set[int]]:
-        """Return their states, and the addresses of everything that does not belong to a dict."""
-        states = [one.state_dict() for one in self._objects]
-        objects = [pack(state, type(one).__name__) for one, state in _pairs(self._objects, states)]
-        buffers = (one for module in self.modules for one in module.buffers())
-        inside = (tensor for one in objects for tensor in one.tensors)
-        owned = (*self.parameters, *self._optimized(), *buffers, *inside, *containers(states))
-        return objects, set(map(address, owned))
+    def _others(self) -> dict[str, object]:
+        """Return everything outside the dicts to which a value in them may refer."""
+        return {
+            "parameters": self.parameters,
+            "buffers": [dict(one.named_buffers()) for one in self.modules],
+            "param_groups": [one.param_groups for one in self.optimizers],
+            "optimizers": [one.state_dict() for one in self.optimizers],
+            "objects": [one.state_dict() for one in self._objects],
+        }
 
     def forget_iteration(self) -> None:
         """Drop what an interrupted iteration has left, so that the next does not add to it."""

@@ -118,3 +118,19 @@ def test_a_step_inside_the_backward_pass_is_refused(one: Guarded) -> None:
     one.model[0].weight.register_post_accumulate_grad_hook(lambda _: one.optimizers[0].step())
     with pytest.raises(ValueError, match="inside backward"):
         one.step()
+
+
+def test_a_buffer_that_loses_its_update_after_the_step_is_named_once(
+    one: Guarded, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    named: list[str] = []
+    monkeypatch.setattr("rdzv.torch.inprocess.gate.log.warning", lambda _, text: named.append(text))
+    one.model.register_buffer("tokens", torch.zeros(()))
+    one.model.register_buffer("mask", torch.ones(2))
+    for _ in range(2):
+        one.begin()
+        one.step()
+        one.model.tokens += 1
+        one.model(torch.eye(2))
+        one.gate.roll_back()
+    assert named == ["Sequential.tokens"]

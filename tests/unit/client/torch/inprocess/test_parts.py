@@ -74,11 +74,11 @@ def test_s39_a_newcomer_refers_to_its_weights_only_where_the_sender_does(
 
 @pytest.mark.parametrize("kind", [list, Counter, torch.tensor, numpy.array])
 @pytest.mark.parametrize("last", [1, 5])
-def test_one_object_under_two_keys_is_split_if_their_values_differ(kind: Any, last: int) -> None:
+def test_one_object_under_two_keys_is_split_if_the_sender_has_two(kind: Any, last: int) -> None:
     mine, theirs = dict.fromkeys("ab", kind([9])), {"a": kind([1]), "b": kind([last])}
     Parts([mine]).load_rest(Parts([theirs]).capture().rest)
     assert repr(mine) == repr(theirs)
-    assert (mine["a"] is mine["b"]) == (last == 1)
+    assert mine["a"] is not mine["b"]
 
 
 def test_s39_a_snapshot_does_not_overwrite_an_object_that_hands_out_its_own_dict() -> None:
@@ -86,8 +86,7 @@ def test_s39_a_snapshot_does_not_overwrite_an_object_that_hands_out_its_own_dict
         def state_dict(self) -> dict[str, torch.Tensor]:
             return vars(self)
 
-    average = Open()
-    running = Parts([Open(), {"best": Average().state_dict()}])
-    new = Parts([average, {"best": average.state_dict()}])
-    new.load_rest(running.capture().rest)
-    assert repr(new.capture()) == repr(running.capture())
+    average, running = Open(), Open()
+    mine, theirs = {"best": average.state_dict()}, {"best": Average().state_dict()}
+    Parts([average, mine]).load_rest(Parts([running, theirs]).capture().rest)
+    assert repr((mine, average.weight)) == repr((theirs, running.weight))
