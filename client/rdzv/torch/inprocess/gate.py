@@ -168,6 +168,7 @@ class StepGate:
         if self._link.stay.over:
             self._set_flag(True)
         for optimizer in parts.optimizers:
+            self._hooks.enter_context(optimizer.register_step_pre_hook(self._call_closure))
             self._hooks.enter_context(optimizer.register_step_pre_hook(self._before))
             hook = self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
             optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
@@ -184,6 +185,11 @@ class StepGate:
         """Undo the unfinished iteration. Return the number of steps, or None if one was torn."""
         self.remove()
         steps = None if self._depth else self.steps
+        if steps is None:
+            log.warning(
+                "rdzv: this rank's state is lost. The world ended inside optimizer.step(), which "
+                "cannot be undone. If possible, run all collectives before the step"
+            )
         with torch.no_grad():
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
@@ -229,6 +235,21 @@ class StepGate:
             update(*args, **kwargs)
 
         return checked
+
+    @torch.compiler.disable
+    def _call_closure(
+        self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        """Move a closure's collectives in front of the gate.
+
+        torch's own optimizers call it first anyway. Others may change the weights before they do.
+        """
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None or not type(optimizer).step.__module__.startswith("torch.optim."):
+            return None
+        with torch.enable_grad():
+            first = [closure()]
+        return args[:1], kwargs | {"closure": lambda: first.pop() if first else closure()}
 
     @torch.compiler.disable
     def _before(self, optimizer: torch.optim.Optimizer, *_: object) -> None:

@@ -109,8 +109,9 @@ def test_optimizers_that_share_a_backward_pass_step_together(one: Guarded) -> No
 
 
 def test_s39_an_error_inside_a_step_marks_the_state_as_torn(one: Guarded) -> None:
+    one.optimizers[0].register_step_pre_hook(lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
-        one.optimizers[0].step(lambda: 1 / 0)
+        one.step()
     assert one.gate.roll_back() is None
 
 
@@ -134,3 +135,15 @@ def test_a_buffer_that_loses_its_update_after_the_step_is_named_once(
         one.model(torch.eye(2))
         one.gate.roll_back()
     assert named == ["Sequential.tokens"]
+
+
+def test_s38_a_world_that_ends_in_a_closure_costs_only_that_step(one: Guarded) -> None:
+    def closure() -> None:
+        one.model(torch.eye(2)).exp().sum().backward()
+        one.shut()
+
+    assert one.optimizers[0].step(closure=[7.0].pop) == 7.0
+    before = one.state()
+    with pytest.raises(WorldEnded):
+        one.optimizers[0].step(closure)
+    assert (one.gate.roll_back(), one.state()) == (3, before)
