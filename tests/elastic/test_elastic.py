@@ -258,6 +258,22 @@ def test_the_state_survives_a_server_that_has_lost_its_own(cluster: Cluster) -> 
 
 
 @slow
+def test_a_spare_that_reaches_an_empty_server_first_does_not_take_the_job(cluster: Cluster) -> None:
+    job = Job(cluster, "1")
+    (holder,) = job.start(1)
+    spare = job.add()
+    job.stands_by(spare)
+    spare.logs("standby")
+    fence = job.trains([holder])
+    holder.signal(signal.SIGSTOP)
+    job.server.restart()
+    spare.logs("last call for 1 that had a rank")
+    holder.signal(signal.SIGCONT)
+    job.trains([holder], after=fence)
+    assert (sources(holder), sources(spare)) == (["checkpoint", "memory"], [])
+
+
+@slow
 def test_an_ordinary_script_makes_the_job_restart_as_ever(cluster: Cluster) -> None:
     job = Job(cluster, "1:2")
     (first,) = job.start(1)

@@ -81,6 +81,8 @@ class ClientSession:
         self._resume: msg.Resume | None = None
         self._beats = Heartbeats()
         self._pause_s = 0.0
+        self._stands_by = self._stood_by = 0
+        """The size of the world that runs without this node, now and when the server forgot it."""
         self._stall: tuple[float, str] | None = None
         """The time and description of the last stall that delayed heartbeats."""
 
@@ -281,7 +283,10 @@ class ClientSession:
                 self._goodbye(now, message)
             case msg.ViewChanged(view=view):
                 self._note(self.cache.take(view))
-            case msg.Progress() | msg.Notice() | msg.NcclRevoked():
+            case msg.Progress():
+                self._stands_by = message.joined if message.standby else 0
+                self._events.append(message)
+            case msg.Notice() | msg.NcclRevoked():
                 self._events.append(message)
             case _ if request_id == self._hello_id:
                 self._hello_answered(now, message)
@@ -327,6 +332,7 @@ class ClientSession:
 
     def _answered(self, now: float, request_id: int, reply: msg.AnyReply) -> None:
         if isinstance(reply, msg.Joined):
+            self._stands_by = self._stood_by = 0
             self._note(self.cache.joined(reply.fence))
         self._events.append(Answered(request_id, reply))
         if self._in_flight.acknowledgement_due and self._resume is not None:
@@ -403,6 +409,8 @@ class ClientSession:
         self._send_queued()
 
     def _send(self, request_id: int, message: msg.AnyRequest, payload: bytes = b"") -> None:
+        if self._stood_by and isinstance(message, msg.Join):
+            message, payload = replace(message, stood_by=self._stood_by), b""
         if (unsupported := self.wire.unsupported(message, self.where)) is None:
             self._in_flight.sent(request_id)
             self._out.append(self.wire.frame(request_id, message, payload))
@@ -419,6 +427,7 @@ class ClientSession:
         if stall is not None and why.code == ErrorCode.SESSION_LOST:
             why = replace(why, message=f"{why.message}; {stall[1]}")
         if why.code == ErrorCode.UNKNOWN_EPOCH:
+            self._stood_by = self._stands_by or self._stood_by
             self._note(self.cache.end("server_restarted", why.message))
         elif not isinstance(self._hello, msg.HelloWorker):
             self._note(self.cache.end("session_lost", why.message))

@@ -458,7 +458,8 @@ def _park(
     if run.live is not None:
         run.newcomer_last_at = tables.t
     run.joins[member.node_id] = member
-    if roster.is_unused_spare(member):
+    if ask.stood_by or roster.is_unused_spare(member):
+        member.join.stood_by = ask.stood_by
         run.spares[member.node_id] = member
     _remember(tables, run, member.node_id, ask.expected_nodes)
     missing.note_allocation(run, member, ask.allocation)

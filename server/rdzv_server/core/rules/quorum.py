@@ -79,6 +79,8 @@ class Roster(Struct, frozen=True):
     """The spares continue an unfinished job, so they need no other node."""
     leaving: int = 0
     """Drained nodes that are still stopping their workers, which may be writing a checkpoint."""
+    returning: int = 0
+    """Nodes that had ranks before the server lost its state. They may hold the training state."""
     leftovers: Leftovers = Leftovers()
     skip_awaited: bool = False
     """The run is elastic and waits only for nodes whose connection has closed. If one of them is
@@ -113,11 +115,11 @@ def decide(now: float, roster: Roster, policy: Policy) -> Decision:
     size = seats(policy, tally.ready - leftovers)
     if size == 0:
         return Decision(None, _too_few(tally, policy) + left_over(policy, leftovers))
-    why = None if roster.leaving else _complete(tally, roster, policy, size)
+    why = None if roster.leaving or roster.returning else _complete(tally, roster, policy, size)
     if why is None:
         began = now if roster.min_met_at is None else roster.min_met_at
         wait_s = policy.last_call_timeout_ms / 1000
-        if (tally.awaited_prior or roster.leaving) and not roster.first:
+        if roster.returning or ((tally.awaited_prior or roster.leaving) and not roster.first):
             wait_s = max(wait_s, REJOIN_S)
         ends = min(began + wait_s, roster.joins_end_at)
         if now < ends:
@@ -175,6 +177,8 @@ def _too_few(tally: Tally, policy: Policy) -> str:
 
 
 def _last_call(tally: Tally, roster: Roster, policy: Policy) -> str:
+    if roster.returning:
+        return f"the server lost its state: last call for {roster.returning} that had a rank before"
     if roster.first:
         missing = roster.expected_missing
         who = f"{missing} expected nodes" if missing else f"up to {policy.max_nodes}"

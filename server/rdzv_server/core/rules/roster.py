@@ -145,6 +145,17 @@ def early_spares(run: Run) -> int:
     return sum(m.ready and is_unused_spare(m) for m in run.spares.values())
 
 
+def _gives_way(member: Member) -> bool:
+    """Return True if the first world takes this member only for lack of others."""
+    return is_unused_spare(member) or bool(member.join and member.join.stood_by)
+
+
+def _returning(run: Run) -> int:
+    """Count the participants that are not back yet, of a world that only its standbys remember."""
+    sizes = [m.join.stood_by for m in run.spares.values() if m.join and m.ready and _gives_way(m)]
+    return max(0, max(sizes, default=0) - (run.counts.ready - len(sizes)))
+
+
 def spares_resume(run: Run) -> bool:
     """Return True if the last job lost all nodes unfinished, and a spare has its script."""
     last = run.generation
@@ -172,7 +183,7 @@ def _awaited_are_gone(run: Run, now: float) -> bool:
 
 
 def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
-    tally, spares = run.counts, early_spares(run)
+    tally, spares, has_spares = run.counts, early_spares(run), bool(run.spares) and not run.formed
     enough = run.policy is not None and tally.ready >= run.policy.min_nodes
     missing = len(run.expected) - run.expected_ready
     return Roster(
@@ -184,7 +195,7 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
                 m.order,
                 m.seat,
                 m.hint,
-                spares > 0 and is_unused_spare(m),
+                has_spares and _gives_way(m),
                 m.session.domain,
                 m.sort_key,
             )
@@ -200,6 +211,7 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         spares=spares,
         spares_resume=spares_resume(run),
         leaving=run.leaving,
+        returning=_returning(run) if has_spares else 0,
         leftovers=run.domains.leftovers,
         skip_awaited=run.elastic and _awaited_are_gone(run, now),
     )

@@ -376,7 +376,7 @@ class Run:
     )
     """The key spaces of the run and of its generation share this."""
     spares: dict[str, Member] = field(default_factory=dict)
-    """Members that have joined as spares, so that counting them does not visit all members."""
+    """Spares and former standbys, so that counting them does not visit all members."""
     successors: dict[str, Member] = field(default_factory=dict)
     """Members that wait for the next job, for the same reason."""
     list_holder: Member | None = None

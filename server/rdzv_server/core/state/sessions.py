@@ -175,6 +175,8 @@ class PendingJoin:
     workers: msg.WorkerStage = "ordinary"
     warmed_up: bool = False
     """It has replaced a join whose workers were starting."""
+    stood_by: int = 0
+    """The size of the world that ran without this node when the server lost its state."""
 
 
 @dataclass(slots=True, eq=False)

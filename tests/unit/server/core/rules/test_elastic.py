@@ -6,6 +6,7 @@ import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from rdzv_server.core.rules.quorum import REJOIN_S
 from tests.lab import Lab, Node, beat_all, policy, some
 
 TRAIN = msg.Launch(script="train.py")
@@ -121,3 +122,18 @@ def test_a_runs_grace_is_limited_by_the_lease(lab: Lab) -> None:
     b.lose()
     beat_all(lab, [a], a.session.lease_s + 1)
     assert a.ended_kind == "lost"
+
+
+def test_after_a_loss_of_state_a_standby_leaves_the_places_to_those_who_trained(lab: Lab) -> None:
+    standby, b = lab.node("a").join(stood_by=2), lab.node("b").join()
+    beat_all(lab, [standby, b], 10)
+    assert "last call for 1 that had a rank" in lab.status().reason
+    assert (lab.node("c").join().rank, b.rank, standby.answer) == (1, 0, None)
+
+
+def test_former_standbys_go_on_alone_if_nobody_returns(lab: Lab) -> None:
+    standby = lab.node("a", rules=policy(1, join_timeout_s=60)).join(stood_by=1)
+    beat_all(lab, [standby], REJOIN_S - 1)
+    assert standby.answer is None
+    beat_all(lab, [standby], 2)
+    assert standby.rank == 0
