@@ -8,7 +8,7 @@ assert a.ended.kind == "lost"
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
@@ -19,16 +19,13 @@ from rdzv_proto import tcpstore
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core import events
 from rdzv_server.core.coordinator import DUE_PER_STEP, Coordinator
-from rdzv_server.core.durable import contents
-from rdzv_server.core.durable.saving import image, record_of
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.clock import TICK_S
-from rdzv_server.core.state.records import Key, StoredSession, key_bytes, pack, unpack
 from rdzv_server.core.state.runs import Run
 from rdzv_server.core.state.sessions import Session
-from rdzv_server.core.state.tables import Tables
 from tests.invariants import core
 from tests.invariants.core import Monitor, check_effects
+from tests.invariants.stored import check_restored, check_stored, save
 
 M = TypeVar("M")
 EPOCH = 1_000
@@ -134,72 +131,8 @@ class StoreWire:
         self.lab.handle(events.StoreLost(self.conn))
 
 
-def save(stored: dict[bytes, bytes], changes: Mapping[bytes, bytes | None]) -> None:
-    for key, record in changes.items():
-        if record is None:
-            stored.pop(key, None)
-        else:
-            stored[key] = record
-
-
-def check_stored(tables: Tables, stored: Mapping[bytes, bytes]) -> None:
-    """Check that the stored and deferred changes add up to an image of the whole state."""
-    assert tables.marks is not None
-    assert not tables.marks.pending, "a marked record was not written"
-    _check_equal(_with_changes(tables, stored, tables.marks.deferred), image(tables))
-
-
-def _with_changes(
-    tables: Tables, stored: Mapping[bytes, bytes], keys: Iterable[Key]
-) -> dict[bytes, bytes]:
-    now = _with_new_seats(tables, stored)
-    for key in keys:
-        record = record_of(tables, key)
-        save(now, {key_bytes(key): record})
-        old = stored.get(key_bytes(key), b"")
-        if old.startswith(contents.POINTER) and old not in now.values():
-            now.pop(key_bytes(contents.target(old)), None)
-    return now
-
-
-def _with_new_seats(tables: Tables, stored: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    """Until a participant is answered, only the generation's record has its seat."""
-    found = dict(stored)
-    for live in filter(None, (run.live for run in tables.runs.values())):
-        for session_id in live.unanswered:
-            key = key_bytes(("session", session_id))
-            record = unpack(found[key], StoredSession)
-            member = structs.replace(some(record.member), seat=live.rank_of[session_id])
-            found[key] = pack(structs.replace(record, member=member))
-    return found
-
-
-def _check_equal(found: Mapping[bytes, bytes], wanted: Mapping[bytes, bytes]) -> None:
-    if found != wanted:
-        keys = sorted(k for k in {*found, *wanted} if found.get(k) != wanted.get(k))
-        wrong = [(key, found.get(key), wanted.get(key)) for key in keys[:4]]
-        raise AssertionError(f"the records differ from the state: {wrong}")
-
-
 RESTORE_EVERY = 16
 """The lab tries a restore once in this many steps."""
-
-
-def check_restored(tables: Tables, stored: Mapping[bytes, bytes], settings: Settings) -> None:
-    """Check that a server restored from these records would store the same records."""
-    again = Coordinator(settings, tables.identity, durable=True)
-    again.resume(1.0, stored)
-    core.check(again.tables)
-    if not any(run.rivals for run in tables.runs.values()):  # Waiting for a hint is not stored.
-        orphans = (key for key in some(tables.marks).deferred if key[1] not in tables.sessions)
-        found, wanted = image(again.tables), _with_changes(tables, stored, orphans)
-        meta = key_bytes(("meta",))
-        assert found.pop(meta)[:3] == wanted.pop(meta)[:3]
-        # A restart fails every communicator attempt that was in progress.
-        found, wanted = (
-            {k: v for k, v in d.items() if not k.startswith(b"nccl")} for d in (found, wanted)
-        )
-        _check_equal(found, wanted)
 
 
 class Lab:

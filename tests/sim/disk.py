@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from rdzv_server.core.events import Effect, Persist
 from rdzv_server.storage.group_commit import HANG_S, RETRY_S
-from tests.lab import save
+from tests.invariants.stored import save
 from tests.sim.net import Clock
 
 HANG_POLL_S = 0.1

@@ -39,7 +39,7 @@ from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.clock import TICK_S
 from rdzv_server.net.auth import Hello
 from tests.invariants.core import Monitor, check_effects, check_times
-from tests.lab import check_stored
+from tests.invariants.stored import check_stored
 from tests.sim.disk import Disk, SimGroupCommit
 from tests.sim.gate import SimGate
 from tests.sim.lives import Lives

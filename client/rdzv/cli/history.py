@@ -12,6 +12,7 @@ from rdzv import options
 from rdzv.cli import show
 from rdzv.cli.common import Target, output_option, say
 from rdzv_proto.messages import HistoryEntry, HistoryPage
+from rdzv_proto.names import GENERATED_SUFFIX
 from rdzv_proto.reasons import Reason
 from rdzv_proto.text import visible
 
@@ -27,7 +28,9 @@ WHY_CHARS_MAX = 52
 SLOW_MS = 2_000
 """A node is slow if it comes this long after the median. Some node is always the last."""
 
-_FOR_PROGRAMS = re.compile(r" \(group rank \d+\)|-\d+-[0-9a-f]{6}\b|; 0 of min \d+ are left")
+_FOR_PROGRAMS = re.compile(
+    rf" \(group rank \d+\)|{GENERATED_SUFFIX.pattern}\b|; 0 of min \d+ are left"
+)
 """Ranks, the suffix of a generated node id, and a count that says nothing."""
 
 _HEADLINES = {

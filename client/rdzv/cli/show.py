@@ -129,11 +129,6 @@ def count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def label(member: msg.MemberStatus) -> str:
-    """Name a node as the server does in its lists."""
-    return member.name if member.node_id.startswith(member.name) else member.node_id
-
-
 def address(member: msg.MemberStatus) -> str:
     address = member.address
     if not address.host:

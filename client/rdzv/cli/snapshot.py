@@ -10,11 +10,11 @@ from rdzv.cli import history, show, verdict
 from rdzv.cli.admin import Admin
 from rdzv.cli.common import Target
 from rdzv.cli.doctor.network import check_network
-from rdzv.cli.show import label
 from rdzv.cli.verdict import Fact, Verdict
 from rdzv.errors import RdzvError, UnknownRun
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
+from rdzv_proto.names import label
 
 _STATES = {"participant": "running", "joining": "waiting", "suspect": "disconnected"}
 _COUNTERS = ("runs", "sessions", "connections", "denied", "stalls", "stalled_ms", "log_lost")

@@ -14,6 +14,7 @@ from rdzv.cli.common import Target, exit_code, output_option, say
 from rdzv.cli.snapshot import RunSnapshot, StatusSnapshot
 from rdzv.errors import RdzvError, UnknownRun
 from rdzv_proto.messages import HistoryPage
+from rdzv_proto.names import label
 from rdzv_proto.text import visible
 
 TROUBLES_MAX, NAMED_MAX, NODES_MAX, CHANGES_MAX = 20, 4, 8, 5
@@ -160,7 +161,7 @@ def _nodes(run: RunSnapshot, wide: bool) -> str:
     rows = [
         {
             "RANK": show.NONE if member.group_rank is None else str(member.group_rank),
-            "NODE": show.label(member),
+            "NODE": label(member),
             "STATE": activity
             + (" workers" if activity in ("stopping", "starting") else "")
             + (" (drained)" if member.drained else ""),

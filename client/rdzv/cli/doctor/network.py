@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from rdzv.cli.doctor.finding import Finding
-from rdzv.cli.show import label
 from rdzv.endpoint import Endpoint
 from rdzv.interfaces import VARIABLES
 from rdzv_proto import limits
 from rdzv_proto.messages import GenerationStatus, Interface, MemberStatus
+from rdzv_proto.names import label
 
 NAMED_MAX = 4
 """If more nodes have one problem, they share a cause. A few examples are enough to find it."""

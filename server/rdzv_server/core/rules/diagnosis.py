@@ -7,8 +7,9 @@ from msgspec.structs import replace
 from rdzv_proto import limits
 from rdzv_proto.auth import Grant
 from rdzv_proto.messages import Diagnosis
+from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
-from rdzv_server.core.rules import generations, launches, missing, refused_nodes, roster, words
+from rdzv_server.core.rules import generations, launches, missing, refused_nodes, roster
 from rdzv_server.core.rules.quorum import ONLY_SPARES, natural_key, seats
 from rdzv_server.core.state.runs import Generation, Phase, Run
 from rdzv_server.core.state.sessions import STOPPING, Kind
@@ -67,7 +68,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
 
 def _while_forming(run: Run) -> tuple[Reason, list[str]]:
     awaited = [m for m in run.members.values() if m.kind in STOPPING]
-    stopping = [words.short(member) for member in awaited if not member.session.suspect]
+    stopping = [label(member) for member in awaited if not member.session.suspect]
     if not run.joins and run.outcome is not None and run.outcome[0] is Reason.JOIN_TIMEOUT:
         return Reason.JOIN_TIMEOUT, []
     if run.reason == ONLY_SPARES:
@@ -76,10 +77,10 @@ def _while_forming(run: Run) -> tuple[Reason, list[str]]:
         return Reason.TOO_FEW_NODES, stopping
     if stopping:
         return Reason.STOPPING_WORKERS, stopping
-    if away := [words.short(m) for m in run.members.values() if m.session.suspect]:
+    if away := [label(m) for m in run.members.values() if m.session.suspect]:
         return Reason.NODE_DISCONNECTED, away
     if run.phase is Phase.FORMING:
-        warming = [words.short(m) for m in run.joins.values() if m.kind is Kind.WARMING]
+        warming = [label(m) for m in run.joins.values() if m.kind is Kind.WARMING]
         return Reason.WARMING_UP if warming else Reason.TOO_FEW_NODES, warming
     if run.store is not None and not run.store.port:
         return Reason.NO_STORE_PORT, []
@@ -90,12 +91,12 @@ def _while_live(
     tables: Tables, run: Run, live: Generation, recent_restarts: int
 ) -> tuple[Reason, list[str]]:
     working = [m for m in run.members.values() if m.seat is not None and not m.finished]
-    if away := [words.short(member) for member in working if member.session.suspect]:
+    if away := [label(member) for member in working if member.session.suspect]:
         return Reason.NODE_DISCONNECTED, away
     if run.asked_to_rejoin and not live.elastic:
-        return Reason.STOPPING_WORKERS, [words.short(member) for member in working]
+        return Reason.STOPPING_WORKERS, [label(member) for member in working]
     cut_off = {one for one, probe in live.probes.items() if probe.error and not probe.refused}
-    if names := [words.short(member) for member in working if member.session.id in cut_off]:
+    if names := [label(member) for member in working if member.session.id in cut_off]:
         return Reason.MASTER_UNREACHABLE, names
     if launches.mixture(live):
         return Reason.MIXED_LAUNCHES, []
@@ -103,7 +104,7 @@ def _while_live(
         return Reason.RESTARTS_OFTEN, []
     if not live.finished and not live.elastic and tables.t - live.formed_at < STARTING_S:
         watched = live.starting & live.worker_pids.keys()
-        if names := [words.short(member) for member in working if member.session.id in watched]:
+        if names := [label(member) for member in working if member.session.id in watched]:
             return Reason.WORKERS_STARTING, names
     return Reason.NEWCOMERS_HELD if run.flaps.holds(tables.t) else Reason.RUNNING, []
 
@@ -125,7 +126,7 @@ def _missing(run: Run) -> tuple[list[str], str]:
             return absent, source
         if not run.formed:
             return absent, f"{source}, but the run takes only {policy.max_nodes} of its nodes"
-    gone = [name for name in map(words.short, run.seats) if name not in here]
+    gone = [name for name in map(label, run.seats) if name not in here]
     return sorted(gone, key=natural_key), "the last nodes that ran"
 
 

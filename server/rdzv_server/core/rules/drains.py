@@ -14,7 +14,8 @@ from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import node_id_suffix
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.rules import history, rights, roster, words
+from rdzv_proto.names import GENERATED_SUFFIX, label
+from rdzv_server.core.rules import history, roster, words
 from rdzv_server.core.rules.quorum import seats
 from rdzv_server.core.rules.views import push_view
 from rdzv_server.core.state.refusal import Refused
@@ -188,7 +189,7 @@ def _lasting_names(run: Run, nodes: list[str]) -> list[str]:
         seat.node_id: seat.name
         for seat in gone
         if not sharing[seat.name]
-        and rights.GENERATED_SUFFIX.fullmatch(seat.node_id.removeprefix(seat.name))
+        and GENERATED_SUFFIX.fullmatch(seat.node_id.removeprefix(seat.name))
     }
     names |= {
         m.node_id: m.name
@@ -204,7 +205,7 @@ def _check_known(run: Run, nodes: list[str], action: str) -> None:
     known.update(name for seat in run.seats for name in (seat.node_id, seat.name))
     if unknown := [node for node in nodes if node not in known]:
         text = f"run {run.id!r} does not know {words.names(unknown)}"
-        if present := sorted({words.short(m) for m in run.members.values()}):
+        if present := sorted({label(m) for m in run.members.values()}):
             text += f"; it has {words.names(present)}"
         raise Refused(ErrorCode.DRAIN_REFUSED, text, action)
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from rdzv_proto import limits
 from rdzv_proto.auth import Grant
 from rdzv_proto.messages import Ended, HistoryEntry, HistoryPage, ShowHistory
+from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
 from rdzv_server.core.rules import rights, words
 from rdzv_server.core.state.runs import Generation, Participant, Run
@@ -41,7 +42,7 @@ _DEPARTED = frozenset(reason.code for reason in (*_DEPARTURES.values(), Reason.N
 def started(tables: Tables, run: Run, session: Session) -> None:
     run.outcome = run.broke_meanwhile = None
     entry = _new(tables, run.id, "start", Reason.STARTED, f"{words.node(session)} joined first")
-    _write(tables, run.id, replace(entry, node=words.short(session)))
+    _write(tables, run.id, replace(entry, node=label(session)))
 
 
 def interrupted(tables: Tables, run: Run, generation: Generation, ended: Ended) -> None:
@@ -61,7 +62,7 @@ def interrupted(tables: Tables, run: Run, generation: Generation, ended: Ended) 
         nodes = (one for one in generation.participants if one.node_id == ended.node_id)
     if run.asked_to_rejoin and not generation.elastic:
         entry = replace(entry, at_ms=tables.clock.wall_ms(run.announced_at))
-    node = next(map(words.short, nodes), "")
+    node = next(map(label, nodes), "")
     _write(tables, run.id, replace(entry, node=node, pause=generation.elastic))
 
 
@@ -70,7 +71,7 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     entry = _gathering(tables, run)
     if entry is None or member.finished or member.successor:
         return
-    session, node = member.session, words.short(member)
+    session, node = member.session, label(member)
     run.last_gone = (node, tables.t)
     if run.outcome is None:
         text = ended.reason if run.formed else f"the nodes left while it waited: {run.reason}"
@@ -115,7 +116,7 @@ def workers_failed(tables: Tables, run: Run, member: Member, reason: str) -> Non
     if entry is not None and entry.code == Reason.REGROUPED.code and member.seat is not None:
         text = f"{words.node(member)} restarts its workers: {reason}".removesuffix(": ")
         code = Reason.WORKERS_RESTARTED.code
-        _write(tables, run.id, replace(entry, code=code, reason=text, node=words.short(member)))
+        _write(tables, run.id, replace(entry, code=code, reason=text, node=label(member)))
 
 
 def timed_out(run: Run, text: str) -> None:
@@ -164,13 +165,13 @@ def _held_by(tables: Tables, run: Run, last: Member, last_at: float) -> tuple[st
         if gone_at > last_at:
             return "leaving", gone
         is_new = last.seat is None or (last.join is not None and last.join.warmed_up)
-        return "arriving" if is_new else "stopping", words.short(last)
+        return "arriving" if is_new else "stopping", label(last)
     absent = next((m for m in run.members.values() if m.kind in STOPPING), None)
-    return ("last_call", "") if absent is None else ("stopping", words.short(absent))
+    return ("last_call", "") if absent is None else ("stopping", label(absent))
 
 
 def _only_in(one: Generation, other: Generation) -> list[str]:
-    nodes = (words.short(p) for p in one.participants if p.session_id not in other.rank_of)
+    nodes = (label(p) for p in one.participants if p.session_id not in other.rank_of)
     return list(islice(nodes, words.NAMES_SHOWN_MAX))
 
 
@@ -183,7 +184,7 @@ def workers_up(tables: Tables, run: Run, session: Session) -> None:
     if generation.starting or entry is None or entry.gathered_ms is None:
         return
     up_ms = _since(tables, entry.at_ms + entry.gathered_ms)
-    _write(tables, run.id, replace(entry, workers_up_ms=up_ms, last_up=words.short(session)))
+    _write(tables, run.id, replace(entry, workers_up_ms=up_ms, last_up=label(session)))
     if entry.event == "restart":
         _observe(tables, workers_up=up_ms)
         if generation.launches or entry.pause:

@@ -11,6 +11,7 @@ from rdzv_proto import limits
 from rdzv_proto.addresses import host_port
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Address, Done, MasterProbe, ProbeStatus, WorkersStarted, WorkersUp
+from rdzv_proto.names import label
 from rdzv_server.core.events import Level
 from rdzv_server.core.rules import elastic, history, waits, words
 from rdzv_server.core.state.refusal import Refused
@@ -33,7 +34,7 @@ def show(generation: Generation) -> list[ProbeStatus]:
     rows.sort(key=lambda row: row[:2])
     return [
         ProbeStatus(
-            node=words.short(generation.seats[rank]),
+            node=label(generation.seats[rank]),
             error=probe.error,
             after_ms=probe.after_ms,
             refused=probe.refused,

@@ -14,6 +14,7 @@ from rdzv_proto.bounds import cut
 from rdzv_proto.errors import ErrorCode, info
 from rdzv_proto.limits import TEXT_CHARS_MAX
 from rdzv_proto.messages import AnyRequest, Error, HelloNode, Join, Policy, RefusedNode
+from rdzv_proto.names import label
 from rdzv_server.core.events import AuthFailed
 from rdzv_server.core.rules import words
 from rdzv_server.core.state.sessions import ConnectionState, Session
@@ -60,7 +61,7 @@ def note(tables: Tables, node: HelloNode | Session, peer: str, error: Error) -> 
     text = cut(error.message.removeprefix(f"run {run_id!r}: "), TEXT_CHARS_MAX)
     if error.code == ErrorCode.NOT_PERMITTED:  # The message may name another run.
         text = "its token does not permit this"
-    table, name = tables.refused, words.short(node)
+    table, name = tables.refused, label(node)
     if error.code in _STRANGERS:  # It must not write sentences into the status.
         table, name = tables.strangers, name if _HOST_NAME.fullmatch(name) else peer
     row = RefusedNode(run=run_id, node=name, peer=peer, code=error.code, reason=text)
@@ -70,7 +71,7 @@ def note(tables: Tables, node: HelloNode | Session, peer: str, error: Error) -> 
 def admitted(tables: Tables, session: Session) -> None:
     for table in (tables.refused, tables.strangers):
         if table.of_run:
-            table.remove(session.run_id, words.short(session))
+            table.remove(session.run_id, label(session))
 
 
 def of_run(tables: Tables, run_id: str) -> list[RefusedNode]:

@@ -4,18 +4,15 @@ A run that a client may not see gets exactly the same refusal as a run that does
 """
 
 import hmac
-import re
 
 from rdzv_proto.auth import Grant, Scope, node_id_suffix
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import HelloNode, HelloWorker, Request
+from rdzv_proto.names import GENERATED_SUFFIX
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Run
 from rdzv_server.core.state.sessions import ConnectionState, Session
 from rdzv_server.core.state.tables import Tables, hash_of
-
-GENERATED_SUFFIX = re.compile(r"-\d+-[0-9a-f]{6}")
-"""A generated node id is the host name, followed by the process id and random digits."""
 
 
 def check_hello(connection: ConnectionState, hello: HelloNode | HelloWorker) -> None:

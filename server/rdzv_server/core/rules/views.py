@@ -1,6 +1,7 @@
 """Builds the pushes that members get: their view of the generation, and progress while forming."""
 
 from rdzv_proto.messages import Progress, View, ViewChanged
+from rdzv_proto.names import label
 from rdzv_server.core.rules import missing, words
 from rdzv_server.core.rules.quorum import seats
 from rdzv_server.core.rules.roster import expected_missing
@@ -84,13 +85,13 @@ def missing_names(run: Run) -> list[str]:
     awaited = (Kind.AWAITED_PRIOR, Kind.AWAITED_NEW, Kind.WARMING, *LEAVING)
     for member in run.members.values():
         if member.kind in awaited:
-            found[words.short(member)] = None
+            found[label(member)] = None
     ready_places = {m.seat for m in run.members.values() if m.ready}
     policy = run.policy
     if policy is not None and seats(policy, run.counts.ready - run.domains.leftovers.ready) == 0:
         for place, seat in enumerate(run.seats):
             if place not in ready_places and seat.node_id not in run.members:
-                found[words.short(seat)] = None
+                found[label(seat)] = None
     if run.formed == 0:
         found.update(dict.fromkeys(expected_missing(run)))
         if not run.expected and missing.all_needed(run):

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from rdzv_proto.messages import Fence, HelloNode
+from rdzv_proto.messages import Fence
 from rdzv_server.core.state.runs import Participant, Seat
 from rdzv_server.core.state.sessions import Member, Session
 
@@ -14,11 +14,6 @@ def node(of: Session | Member | Participant | Seat, rank: int | None = None) -> 
     """Return `node-7-312-a8`, or `trainer-3 on node-7` if the id does not show the name."""
     text = of.node_id if of.node_id.startswith(of.name) else f"{of.node_id} on {of.name}"
     return text if rank is None else f"{text} (group rank {rank})"
-
-
-def short(of: HelloNode | Session | Member | Participant | Seat) -> str:
-    """Return the name if the node id was generated from it, or else the id."""
-    return of.name if of.node_id.startswith(of.name) else of.node_id
 
 
 def seconds(duration_s: float) -> str:
