@@ -1,6 +1,8 @@
 """How the server and the commands read the names of nodes and hosts."""
 
 import re
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 GENERATED_SUFFIX = re.compile(r"-\d+-[0-9a-f]{6}")
@@ -20,3 +22,22 @@ class Named(Protocol):
 def label(node: Named) -> str:
     """Return the name if the node id was generated from it, or else the id."""
     return node.name if node.node_id.startswith(node.name) else node.node_id
+
+
+def _short_forms(host: str) -> list[str]:
+    """Schedulers leave out a DNS domain. An IP address has none."""
+    if host.rpartition(".")[2].isdigit():
+        return [host]
+    return [host[:at] for at, letter in enumerate(f"{host}.") if letter == "."]
+
+
+def same_host(host: str, known: Sequence[str]) -> list[str]:
+    """Return the names of a sorted list that differ from `host` at most by a DNS domain."""
+    shorter = [s for s in _short_forms(host) if bisect_left(known, s) < bisect_right(known, s)]
+    longer = known[bisect_left(known, f"{host}.") : bisect_left(known, f"{host}/")]
+    return shorter + [name for name in longer if host in _short_forms(name)]
+
+
+def one_host(names: Collection[str]) -> bool:
+    """Return True if all these names can belong to the same host."""
+    return set(names) <= set(_short_forms(max(names, key=len, default="")))

@@ -71,6 +71,7 @@ def _check_drains(run: Run) -> None:
         assert right, f"S36: {member.node_id} has the wrong drain"
         assert not (drains and member.ready), f"S36: {member.node_id} is drained and counts"
         assert not drains or member.hint is None, "a drained node holds a rank hint"
+        assert drains or member.drained_hint is None, "an undrained node lacks its rank hint"
         if live is not None and not live.finished and member.session.id in live.rank_of:
             urgent += any(drain.now for drain in drains)
     assert run.drains_announced == urgent, f"S36: {urgent} must leave, which is not announced"

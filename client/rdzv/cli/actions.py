@@ -1,7 +1,8 @@
 """The commands that change a run: `close`, `drain` and `undrain`. Each asks for confirmation."""
 
 import sys
-from contextlib import closing, suppress
+from collections.abc import Iterator, Sized
+from contextlib import closing, contextmanager, suppress
 
 import click
 from msgspec.structs import replace
@@ -9,9 +10,10 @@ from msgspec.structs import replace
 from rdzv import options
 from rdzv.cli.admin import Admin
 from rdzv.cli.common import Target, say
-from rdzv.errors import DrainRefused, RdzvError, UnknownRun
+from rdzv.errors import DrainRefused, LimitExceeded, UnknownRun
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Scope
+from rdzv_proto.names import one_host, same_host
 
 _nodes = click.argument("nodes", nargs=-1, required=True)
 _run = click.option("--run", help="The run. The default is every run that has one of the nodes.")
@@ -95,7 +97,7 @@ def _need_terminal() -> None:
 def _in_each_run(
     target: Target, run: str | None, ask: msg.Drain | msg.Undrain, *, yes: bool
 ) -> None:
-    """Try the action in all its runs before any of them is changed."""
+    """Show the effect in each run, and then act. A run that refuses holds up no other."""
     for node in ask.nodes:
         options.checked(node, "a node")
     if run is not None:  # An empty shell variable must not select every run.
@@ -104,19 +106,36 @@ def _in_each_run(
         _need_terminal()
     found = {run: ask.nodes} if run else _find(target, ask.nodes)
     asks = [replace(ask, run=name, nodes=nodes) for name, nodes in found.items()]
-    try:
-        effects = [_act(target, replace(one, dry_run=True)) for one in asks]
-    except RdzvError:
-        if len(found) > 1:
-            say(f"No run was changed. Use --run to act on one at a time: {', '.join(found)}")
-        raise
-    if not yes:  # There is no connection meanwhile, because the server closes an idle one.
-        for one, effect in zip(asks, effects, strict=True):
-            say(f"If you {one.op} {', '.join(one.nodes)} in run {one.run}, {effect}.")
-        click.confirm("Continue?", abort=True)
+    effects = {}
     for one in asks:
-        done = f"drained {', '.join(one.nodes)}; " if isinstance(one, msg.Drain) else ""
-        say(f"run {one.run}: {done}{_act(target, one)}")
+        with _refusal_shown(one, found):
+            effects[one.run] = _act(target, replace(one, dry_run=True))
+    asks = [one for one in asks if one.run in effects]
+    if asks and not yes:  # There is no connection meanwhile, because the server closes an idle one.
+        for one in asks:
+            say(f"If you {one.op} {', '.join(one.nodes)} in run {one.run}, {effects[one.run]}.")
+        click.confirm("Continue?", abort=True)
+    unchanged = list(found)
+    for one in asks:
+        with _refusal_shown(one, found):
+            done = f"drained {', '.join(one.nodes)}; " if isinstance(one, msg.Drain) else ""
+            say(f"run {one.run}: {done}{_act(target, one)}")
+            unchanged.remove(one.run)
+    if unchanged:
+        raise DrainRefused(
+            f"{len(unchanged)} of {len(found)} runs refused the {ask.op}: {', '.join(unchanged)}",
+            "Their reasons are above. Use --run to act on one of them.",
+        )
+
+
+@contextmanager
+def _refusal_shown(ask: msg.Drain | msg.Undrain, runs: Sized) -> Iterator[None]:
+    try:
+        yield
+    except (DrainRefused, LimitExceeded, UnknownRun) as error:
+        if len(runs) == 1:
+            raise
+        say(f"run {ask.run} refuses: {error.message}. {error.action}", err=True)
 
 
 def _act(target: Target, ask: msg.Drain | msg.Undrain) -> str:
@@ -134,11 +153,11 @@ def _find(target: Target, nodes: list[str]) -> dict[str, list[str]]:
             with suppress(UnknownRun):  # The server has just forgotten it.
                 members = admin.members(row.run)
                 hosts.update(member.name for member in members)
-                names = {name for m in members for name in (m.name, m.node_id)}
+                ids, names = {m.node_id for m in members}, [m.name for m in members]
                 if (inside := admin.generation(row.run)) is not None:
-                    names.update(entry.node for entry in inside.drains)
-                names |= {name.partition(".")[0] for name in names}
-                if here := [node for node in nodes if node in names]:
+                    names += [entry.node for entry in inside.drains]
+                names.sort()
+                if here := [node for node in nodes if node in ids or same_host(node, names)]:
                     found[row.run] = here
 
     for shard, error in enumerate(target.each_shard(search, Scope.ADMIN)):
@@ -146,7 +165,7 @@ def _find(target: Target, nodes: list[str]) -> dict[str, list[str]]:
             say(f"No run was changed, because shard {shard} cannot be searched. Use --run.")
             raise error
     for node in nodes:
-        if len(fitting := sorted(host for host in hosts if host.startswith(f"{node}."))) > 1:
+        if not one_host(fitting := same_host(node, sorted(hosts))):
             raise DrainRefused(
                 f"{node} could be {' or '.join(fitting)}", "Give the full name, or --run."
             )

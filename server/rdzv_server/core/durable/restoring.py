@@ -217,7 +217,8 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         member.deferred = part.deferred
         roster.enter(run, member)
         # A member that waited for another's hint asks for it again.
-        roster.take_hint(run, member, None if part.hint in run.hints else part.hint, None)
+        taken = member.drain is None and part.hint in run.hints
+        roster.take_hint(run, member, None if taken else part.hint, None)
         roster.recount(run, member)
         run.seen[member.node_id] = None
 

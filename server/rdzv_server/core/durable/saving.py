@@ -223,7 +223,7 @@ def _session(session: Session) -> records.StoredSession:
         else records.StoredMember(
             member.order,
             member.seat,
-            member.hint if member.rival is None else None,  # the rival still holds the hint
+            member.drained_hint if member.drain or member.rival else member.hint,
             member.finished,
             member.successor,
             member.first_on_host,

@@ -14,7 +14,7 @@ from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import node_id_suffix
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.names import GENERATED_SUFFIX, label
+from rdzv_proto.names import GENERATED_SUFFIX, label, one_host, same_host
 from rdzv_server.core.rules import history, roster, words
 from rdzv_server.core.rules.quorum import seats
 from rdzv_server.core.rules.views import push_view
@@ -25,7 +25,7 @@ from rdzv_server.core.state.tables import Tables
 
 
 def drain(tables: Tables, run: Run, ask: msg.Drain, by: str) -> tuple[str, str]:
-    nodes = _lasting_names(run, ask.nodes)
+    nodes = _lasting_names(run, ask)
     if ask.now or not ask.force:
         _check_known(run, nodes, "`--force` without `--now` drains a node before it joins.")
     if len(run.drains.keys() | nodes) > limits.DRAINS_PER_RUN_MAX:
@@ -43,7 +43,7 @@ def drain(tables: Tables, run: Run, ask: msg.Drain, by: str) -> tuple[str, str]:
 
 
 def undrain(tables: Tables, run: Run, ask: msg.Undrain, by: str) -> tuple[str, str]:
-    named = _lasting_names(run, ask.nodes)
+    named = _lasting_names(run, ask)
     _check_known(run, named, advice(run) if run.drains else "It has no drained nodes.")
     aliases = (name for m in _covered(run, named) for name in (m.node_id, m.name))
     nodes = sorted(run.drains.keys() & {*ask.nodes, *named, *aliases})
@@ -109,9 +109,9 @@ def _apply(tables: Tables, run: Run, nodes: Collection[str]) -> None:
         tables.save_hints(run, member)
         if member.drain is not None:
             member.admitted_at = None  # If its host is shut down now, that is no crash loop.
-            roster.release_hint(run, member)
-        elif member.join is not None and member.join.hint not in run.hints:
-            roster.take_hint(run, member, member.join.hint, None)
+        hint = member.drained_hint if member.hint is None else member.hint
+        taken = member.drain is None and hint in run.hints
+        roster.take_hint(run, member, None if taken else hint, None)
         roster.recount(run, member)
         notify(tables, run, member)
 
@@ -124,22 +124,28 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     if live is not None and live.finished:
         return "the job is already finishing, and is not interrupted"
     counted = _counted(run)
-    connected = {m for m in counted if not m.session.suspect}
-    size = _next_size(tables, run, policy, connected - set(members))
-    ranked = live is not None and any(m.seat is not None for m in members)
+    staying = counted - set(members)
+    seated = any(m.seat is not None for m in members)
+    ranked = seated and live is not None
+    away = {m for m in staying if m.session.suspect and seated}
+    size = _next_size(tables, run, policy, staying - away)
     timeout = words.seconds(policy.join_timeout_ms / 1000)
     if not size and not ask.force and (ranked or _next_size(tables, run, policy, counted)):
+        why, action = "", "Start a spare first."
+        if _next_size(tables, run, policy, staying):
+            why = f", because it has no connection to {words.names(sorted(map(label, away)))}"
+            action = "Try again in a few seconds, or start a spare."
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
             f"without {words.names(ask.nodes)}, run {run.id!r} would be below its minimum of "
-            f"{words.nodes(policy.min_nodes)}",
-            f"Start a spare first. With `--force`, the job waits {timeout} for one and then fails.",
+            f"{words.nodes(policy.min_nodes)}{why}",
+            f"{action} With `--force`, the job waits {timeout} for one and then fails.",
         )
     if not size:
         when = "at its next change " if live is not None and not (ranked and ask.now) else ""
         return f"{when}the run waits up to {timeout} for more nodes, and fails without them"
-    if run.elastic and not ask.force and any(m.seat is not None for m in members):
-        _check_state_is_kept(run, connected - set(members))
+    if run.elastic and not ask.force and seated:
+        _check_state_is_kept(run, staying - away)
     if not ranked:
         return "no workers are interrupted"
     if ask.now:
@@ -172,31 +178,40 @@ def _leaving_now(run: Run) -> list[Member]:
     return [m for m in run.members.values() if m.kind is Kind.LEAVES_NOW]
 
 
-def _lasting_names(run: Run, nodes: list[str]) -> list[str]:
-    """Replace a generated id, which ends with its process, by a name that only this node has.
+def _lasting_names(run: Run, ask: msg.Drain | msg.Undrain) -> list[str]:
+    """Return every name that the run has for these nodes. Refuse one that fits several hosts."""
+    hosts = sorted({*(m.name for m in run.members.values()), *(s.name for s in run.seats)})
+    drained, ids = sorted(run.drains), _hosts_of_ids(run, ask.nodes)
+    found: list[str] = []
+    for node in dict.fromkeys(ask.nodes):
+        names = same_host(node, hosts)
+        names += same_host(max([node, *names], key=len), drained)
+        if node in ids:
+            found.append(ids[node])
+        elif one_host(names):
+            found += [*names, node] if node in run.members or not names else names
+        elif isinstance(ask, msg.Undrain) and node in run.drains:
+            found.append(node)
+        else:
+            text = f"{node} fits several hosts of run {run.id!r}: {words.names(sorted(set(names)))}"
+            raise Refused(ErrorCode.DRAIN_REFUSED, text, "Give the full name, or a node id.")
+    return list(dict.fromkeys(found))
 
-    Schedulers leave out a host's domain, so such a name is completed if only one host fits.
-    """
-    gone = [seat for seat in run.seats if seat.node_id not in run.members]
+
+def _hosts_of_ids(run: Run, nodes: list[str]) -> dict[str, str]:
+    """A generated id ends with its process, so it stands for a name that only this node has."""
     sharing = Counter(m.name for m in run.members.values())
-    hosts = {*sharing, *(seat.name for seat in gone)}
-    present = {name.partition(".")[0] for name in hosts}
-    hosts |= {name for name in run.drains if name.partition(".")[0] not in present}
-    stems = Counter(name.partition(".")[0] for name in hosts)
-    names = {stem: name for name in hosts if stems[stem := name.partition(".")[0]] == 1}
-    names |= {node: node for node in nodes if node in run.members}
-    names |= {
+    gone = {
         seat.node_id: seat.name
-        for seat in gone
+        for seat in run.seats
         if not sharing[seat.name]
         and GENERATED_SUFFIX.fullmatch(seat.node_id.removeprefix(seat.name))
     }
-    names |= {
+    return gone | {
         m.node_id: m.name
         for m in _covered(run, nodes)
         if sharing[m.name] == 1 and m.node_id.endswith(node_id_suffix(m.session.incarnation))
     }
-    return list(dict.fromkeys(names.get(node, node) for node in nodes))
 
 
 def _check_known(run: Run, nodes: list[str], action: str) -> None:
@@ -205,9 +220,13 @@ def _check_known(run: Run, nodes: list[str], action: str) -> None:
     known.update(name for seat in run.seats for name in (seat.node_id, seat.name))
     if unknown := [node for node in nodes if node not in known]:
         text = f"run {run.id!r} does not know {words.names(unknown)}"
-        if present := sorted({label(m) for m in run.members.values()}):
+        if present := sorted({_both_names(m) for m in run.members.values()}):
             text += f"; it has {words.names(present)}"
         raise Refused(ErrorCode.DRAIN_REFUSED, text, action)
+
+
+def _both_names(member: Member) -> str:
+    return member.name if label(member) == member.name else words.node(member)
 
 
 def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
@@ -222,7 +241,7 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
 def _check_ranks_free(run: Run, members: list[Member]) -> None:
     """A node whose rank hint is taken would be refused at its next join, and exit."""
     for member in members:
-        hint = None if member.join is None else member.join.hint
+        hint = member.drained_hint
         if hint is not None and (holder := run.hints.get(hint)) is not None:
             raise Refused(
                 ErrorCode.DRAIN_REFUSED,

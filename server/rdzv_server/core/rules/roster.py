@@ -99,9 +99,8 @@ def leave(run: Run, member: Member) -> None:
 def take_hint(run: Run, member: Member, hint: int | None, rival: Member | None) -> None:
     """Record a join's rank hint. If a rival holds it, it takes effect once the rival is gone."""
     release_hint(run, member)
-    if member.join is not None:
-        member.join.hint = hint
     if member.drain is not None:  # Its replacement may ask for the same hint.
+        member.drained_hint = hint
         return
     member.hint, member.rival = hint, rival
     if rival is not None:
@@ -113,7 +112,7 @@ def take_hint(run: Run, member: Member, hint: int | None, rival: Member | None) 
 def release_hint(run: Run, member: Member) -> None:
     """Give up a member's rank hint, and pass it to the first member that waits for it."""
     run.rivals.pop(member.node_id, None)
-    member.rival = None
+    member.rival = member.drained_hint = None
     hint, member.hint = member.hint, None
     if hint is None or run.hints.get(hint) is not member:
         return

@@ -170,8 +170,6 @@ class PendingJoin:
     """The caller's own timeout, which replaces the run's."""
     hurried: bool = False
     """That timeout has ended the last call."""
-    hint: int | None = None
-    """The rank hint that it asked for. A drained member does not hold it."""
     workers: msg.WorkerStage = "ordinary"
     warmed_up: bool = False
     """It has replaced a join whose workers were starting."""
@@ -191,6 +189,8 @@ class Member:
     """Group rank in the run's last generation."""
     hint: int | None = None
     """The position among the nodes that it asked for."""
+    drained_hint: int | None = None
+    """A drained member does not hold its hint, but gets it back when it is undrained."""
     rival: "Member | None" = None
     """A suspect that holds the same hint; the join waits until that is settled."""
     finished: bool = False

@@ -47,12 +47,13 @@ def test_a_drained_host_is_found_while_it_is_down(server: FakeServer) -> None:
     assert "run bert: all is well" in rdzv(server, "undrain down --yes").output
 
 
-def test_nothing_is_drained_if_one_run_refuses(server: FakeServer) -> None:
+def test_a_run_that_refuses_is_named_and_holds_up_no_other(server: FakeServer) -> None:
     refusal = msg.Error(code=ErrorCode.DRAIN_REFUSED, message="too few")
-    server.on(msg.Drain, lambda ask: refusal if ask.run == "llama" else FINE)
+    server.on(msg.Drain, lambda ask: refusal if ask.run == "bert" else FINE)
     result = rdzv(server, "drain b --yes")
-    assert (result.exit_code, drained(server)) == (1, {})
-    assert "--run to act on one at a time: bert, llama" in result.output
+    assert (result.exit_code, drained(server)) == (1, {"llama": ["b"]})
+    assert "run bert refuses: too few" in result.output
+    assert "1 of 2 runs refused the drain: bert" in result.output
 
 
 @pytest.mark.parametrize(
@@ -83,12 +84,13 @@ def test_a_terminal_shows_the_effect_and_asks(
     )
 
 
-def test_a_short_name_also_finds_the_runs_that_use_the_full_one(
-    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("name", ["b", "b.cluster", "b.cluster.org"])
+def test_a_host_is_found_with_and_without_its_domain(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setitem(HOSTS, "llama", ["b.cluster"])
-    rdzv(server, "drain b --yes")
-    assert drained(server) == {"bert": ["b"], "llama": ["b"]}
+    rdzv(server, f"drain {name} --yes")
+    assert drained(server) == {"bert": [name], "llama": [name]}
 
 
 def test_a_short_name_of_two_hosts_drains_neither(

@@ -221,14 +221,15 @@ def test_the_minimum_does_not_rely_on_a_node_that_may_be_dead(lab: Lab) -> None:
     lab.restart()
     a.resume()
     b.resume()
-    assert "below its minimum" in refused(drain(lab, "b", now=True)).message
+    why = "below its minimum of 2 nodes, because it has no connection to c"
+    assert why in refused(drain(lab, "b", now=True)).message
     c.resume()
     assert "with 2 nodes" in effect(drain(lab, "b", now=True))
 
 
 def test_a_short_host_name_works_only_if_one_host_has_it(lab: Lab) -> None:
     lab.world("a.east", "a.west", "b.east", rules=RULES)
-    assert "does not know a;" in refused(drain(lab, "a", now=True, force=True)).message
+    assert "a.east and a.west" in refused(drain(lab, "a", now=True, force=True)).message
     drain(lab, "b")
     assert list(lab.run().drains) == ["b.east"]
     undrain(lab, "b")
@@ -287,3 +288,42 @@ def test_a_change_of_size_waits_until_the_drained_node_has_stopped(lab: Lab) -> 
     assert rejoin(a, b, a) == [None] * 3
     c.join()
     assert rejoin(a, b) == [0, 1]
+
+
+@pytest.mark.parametrize("back", ["h1", "h1.dc"])
+@pytest.mark.parametrize("name", ["h1", "h1.dc", "h1.dc.org"])
+def test_a_drain_covers_all_names_of_a_host(lab: Lab, name: str, back: str) -> None:
+    *_, spare = (generated(lab, host, 1) for host in ("h10", "h1-b.dc", "h1.dc", "h1"))
+    assert "now, with 2 nodes" in effect(drain(lab, name, now=True))
+    assert set(lab.run().drains) == {"h1", "h1.dc"}
+    spare.leave("drained")
+    undrain(lab, back)
+    assert not lab.run().drains
+
+
+def test_an_address_has_no_short_form_and_the_refusal_shows_both_names(lab: Lab) -> None:
+    lab.node("10.0.0.1", node_id="trainer").join()
+    assert "does not know 10; it has trainer on 10.0.0.1" in refused(drain(lab, "10")).message
+
+
+def test_a_spare_can_be_drained_while_the_participants_reconnect(lab: Lab) -> None:
+    lab.world("a", "b")
+    spare = lab.node("spare").join()
+    lab.restart()
+    spare.resume().join()
+    assert effect(drain(lab, "spare")) == "no workers are interrupted"
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_node_that_still_trains_gets_its_rank_hint_back(lab: Lab, restart: bool) -> None:
+    _, b = (lab.node(name, hint=hint).join() for name, hint in (("a", 1), ("b", 0)))
+    drain(lab, "b", force=True)
+    c = lab.node("c", hint=0).join()
+    if restart:
+        lab.restart()
+        b.resume()
+        c.resume()
+    assert "which c has taken" in refused(undrain(lab, "b")).message
+    c.leave("drained")
+    undrain(lab, "b")
+    lab.node("d", hint=0).join().refusal(ErrorCode.DUPLICATE_RANK)
