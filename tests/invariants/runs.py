@@ -148,7 +148,8 @@ def check_last_call(tables: Tables, run: Run) -> None:
     if run.phase is not Phase.LAST_CALL or policy is None or run.store is not None:
         return
     patience_s = policy.last_call_timeout_ms / 1000
-    if run.formed and (run.counts.awaited_prior or run.leaving):
+    stood_by = any(m.join and m.join.stood_by for m in run.joins.values())
+    if (run.counts.awaited_prior or run.leaving) if run.formed else stood_by:
         patience_s = max(patience_s, REJOIN_S)
     lasts_s = tables.t - run.phase_at
     assert lasts_s <= patience_s + TICK_S, f"L1: the last call lasts {lasts_s:.1f} s"

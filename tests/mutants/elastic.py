@@ -71,3 +71,9 @@ def returning_node_is_skipped(patch: Patch) -> None:
 def one_grace_for_all_runs(patch: Patch) -> None:
     """A run's own grace is ignored."""
     patch(sessions, "grace_s", lambda tables, session: tables.settings.reconnect_grace_s)
+
+
+@mutant("L1", scenario="standby_after_lost_state")
+def standby_takes_a_forgotten_place(patch: Patch) -> None:
+    """After a loss of state, the fastest nodes get the ranks."""
+    patch(roster, "_returning", lambda run: 0)

@@ -154,6 +154,7 @@ def _joins(stage: Stage, names: str, options: str) -> None:
             stage.hello(actor)
         rank = None if hint is None else int(hint)
         ask = msg.Join(policy=policy, last=actor.fence, rank_hint=rank)
+        ask = replace(ask, stood_by=int(more.get("stood_by", 0)))
         if "workers" in more:
             launch = msg.Launch(script=more.get("script", "train.py"))
             ask = replace(ask, workers=more["workers"], launch=launch)

@@ -1,6 +1,7 @@
 """How a session ends: it is lost, refused or closed, or it times out."""
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv.session.events import Answered, ServerUnreachable, SessionState, StateChanged
 from rdzv_proto import messages as msg
@@ -19,6 +20,20 @@ def error(code: int, message: str = "because") -> msg.Error:
 
 
 # --- the server lost the session --------------------------------------------------------------
+
+
+@pytest.mark.parametrize("standby", [False, True])
+def test_a_standby_tells_an_empty_server_how_many_nodes_had_ranks(
+    online: Driver, standby: bool
+) -> None:
+    join_id = online.ask()
+    online.receive(0, msg.Progress(joined=3, min_nodes=3, max_nodes=4, standby=standby))
+    online.drop()
+    online.receive(online.connect()[0][0], error(ErrorCode.UNKNOWN_EPOCH))
+    sent = online.greet(online.sent()[0][0], epoch=8)
+    assert sent == [(join_id, replace(JOIN, stood_by=3 * standby))]
+    online.receive(join_id, joined())
+    assert [(online.ask(), JOIN)] == online.sent()
 
 
 @pytest.mark.parametrize(("code", "kind"), GONE)
