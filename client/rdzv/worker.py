@@ -45,7 +45,8 @@ class WorkerEnvironment:
             if not value:
                 raise ValueError(
                     f"{name} is not set: Client.from_env() works in training processes that "
-                    "torchrun started with --rdzv-backend=rdzv"
+                    "torchrun started with --rdzv-backend=rdzv. With elastic(), call it inside "
+                    "the loop, because a client belongs to one world"
                 )
             return value
 

@@ -274,6 +274,16 @@ def test_a_spare_that_reaches_an_empty_server_first_does_not_take_the_job(cluste
 
 
 @slow
+def test_a_loss_during_a_barrier_of_the_library_ends_only_the_world(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2")
+    survivor, other = job.start(2)
+    command(survivor, "barrier")
+    other.kill()
+    job.trains([survivor])
+    assert (survivor.starts, sources(survivor)) == (1, ["checkpoint", "memory"])
+
+
+@slow
 def test_an_ordinary_script_makes_the_job_restart_as_ever(cluster: Cluster) -> None:
     job = Job(cluster, "1:2")
     (first,) = job.start(1)

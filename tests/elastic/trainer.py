@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from rdzv import Client
 from rdzv.torch import World, elastic, reconfigure_needed, reconfigure_store, rendezvous_reconfigure
 from tests.kit.roles import EVENTS, report
 
@@ -119,6 +120,12 @@ def _die_while_connecting(_: object, store: dist.Store, rank: int, size: int) ->
     dist.init_process_group("gloo", store=Fatal(), rank=rank, world_size=size)
 
 
+def _wait_at_a_barrier() -> None:
+    with Client.from_env() as client:
+        assert client.generation is not None
+        client.generation.barrier("alone")
+
+
 def _obey(world: World) -> None:
     """Carry out the test's command for this node."""
     from rdzv.torch.inprocess import groups, packing
@@ -139,6 +146,7 @@ def _obey(world: World) -> None:
         raise dist.DistNetworkError("a link went down")
     actions: dict[str, Callable[[], object]] = {
         "exit": sys.exit,
+        "barrier": _wait_at_a_barrier,
         "handle-sigterm": lambda: signal.signal(signal.SIGTERM, lambda *_: report("handled")),
         "hang": threading.Event().wait,
         "leave": lambda: world.leave("a preemption notice"),

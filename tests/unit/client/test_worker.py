@@ -71,7 +71,9 @@ def test_a_missing_variable_is_named_with_how_to_get_it_set(
     environ.pop(name)
     if empty:
         environ[name] = ""
-    with pytest.raises(ValueError, match=rf"\b{name} is not set.*--rdzv-backend=rdzv"):
+    with pytest.raises(
+        ValueError, match=rf"\b{name} is not set.*--rdzv-backend=rdzv.*inside the loop"
+    ):
         WorkerEnvironment.read(environ)
 
 

@@ -172,8 +172,7 @@ class StepGate:
             self._hooks.enter_context(optimizer.register_step_pre_hook(self._before))
             hook = self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
             optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
-        if not parts.optimizers:  # The body may create its own, and write checkpoints.
-            self._hooks.enter_context(register_optimizer_step_pre_hook(lambda *_: self.check()))
+        self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
         if self._flag is not None:
             # DDP's constructor broadcasts the weights in place.
             self._weights = {one: one.detach().to("cpu", copy=True) for one in parts.bare_weights()}
@@ -235,6 +234,23 @@ class StepGate:
             update(*args, **kwargs)
 
         return checked
+
+    @torch.compiler.disable
+    def _before_any(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        parts, name = self._parts, type(optimizer).__name__
+        if not parts.optimizers:  # The body may create its own, and write checkpoints.
+            self.check()
+        elif not (self._depth or optimizer in parts.optimizers or name in self._reported):
+            trained = {one for group in optimizer.param_groups for one in group["params"]}
+            inner = getattr(optimizer, "optimizer", None)
+            if inner not in parts.optimizers and not trained.isdisjoint(parts.parameters):
+                self._reported.add(name)
+                log.warning(
+                    "rdzv: this %s updates the model, but was not passed to elastic(). Its state "
+                    "does not reach other nodes, and the job cannot pause at its steps to let them "
+                    "in. Pass it too, even if another optimizer wraps it",
+                    name,
+                )
 
     @torch.compiler.disable
     def _call_closure(

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 
@@ -54,14 +55,16 @@ last collective's tensors. 2.13 is the oldest version that we know to be safe.
 
 ELASTIC_RANKS = "rdzv/elastic_ranks"
 
+_PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
+
 
 def is_collective_error(error: BaseException | None) -> bool:
-    """Return True if an exception, or its cause, comes from torch's communication."""
+    """Return True if an exception, or its cause, comes from the communication between ranks."""
     if error is None:
         return False
     # gloo raises plain RuntimeErrors. All but one name its source file.
     from_gloo = isinstance(error, RuntimeError) and re.search("/gloo/|pair closure", str(error))
-    if from_gloo or isinstance(error, dist.DistError | WorldEnded):
+    if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
         return True
     return is_collective_error(error.__context__)
 

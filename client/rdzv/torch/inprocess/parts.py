@@ -33,6 +33,8 @@ class Parts:
     def __init__(self, objects: Sequence[Any], shard: int | str = "") -> None:
         self.modules: list[torch.nn.Module] = []
         self.optimizers: list[torch.optim.Optimizer] = []
+        self._outer: list[torch.optim.Optimizer] = []
+        """Optimizers that wrap another and have state of their own, such as Lookahead."""
         self._objects: list[Any] = []
         dicts: list[MutableMapping[Any, Any]] = []
         self._shard = shard
@@ -40,7 +42,11 @@ class Parts:
             if isinstance(one, torch.nn.Module):
                 self.modules.append(one)
             elif isinstance(one, torch.optim.Optimizer):
-                self.optimizers.append(getattr(one, "optimizer", one))  # Accelerate wraps it.
+                self.optimizers.append(getattr(one, "optimizer", one))
+                inherits = type(one).state_dict is torch.optim.Optimizer.state_dict
+                only_wraps = inherits or type(one).__name__ == "AcceleratedOptimizer"
+                if hasattr(one, "optimizer") and not only_wraps:
+                    self._outer.append(one)
             elif hasattr(one, "load_state_dict"):
                 self._objects.append(one)
             elif isinstance(one, MutableMapping):
@@ -114,7 +120,7 @@ class Parts:
             {key: value for key, value in group.items() if key != "params"}
             for group in self._groups()
         ]
-        weights = [_read(one) for one in (*self.modules, *self.optimizers)]
+        weights = [_read(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         weights.append(pack(self._loose(), "parameters"))
         rest = [pack(settings, "param_groups"), self._dicts.capture(self._others)]
         return Capture(self.shard, weights, [*rest, *map(_read, self._objects)])
@@ -123,7 +129,7 @@ class Parts:
         *states, loose = values
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
-        for one, packed in _pairs([*self.modules, *self.optimizers], states):
+        for one, packed in _pairs([*self.modules, *self.optimizers, *self._outer], states):
             copies = isinstance(one, torch.nn.Module)
             one.load_state_dict(unpack(packed, self.examples, to_gpu=not copies))
         for one, value in _pairs(self._loose(), unpack(loose, self.examples, to_gpu=False)):

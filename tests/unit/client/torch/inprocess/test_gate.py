@@ -121,11 +121,22 @@ def test_a_step_inside_the_backward_pass_is_refused(one: Guarded) -> None:
         one.step()
 
 
-def test_a_buffer_that_loses_its_update_after_the_step_is_named_once(
-    one: Guarded, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    named: list[str] = []
-    monkeypatch.setattr("rdzv.torch.inprocess.gate.log.warning", lambda _, text: named.append(text))
+@pytest.fixture
+def named(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    found: list[str] = []
+    monkeypatch.setattr("rdzv.torch.inprocess.gate.log.warning", lambda _, text: found.append(text))
+    return found
+
+
+def test_a_forgotten_optimizer_of_the_model_is_named_once(one: Guarded, named: list[str]) -> None:
+    for _ in range(2):
+        one.step()
+        torch.optim.Adam([torch.ones(1)]).step()
+        torch.optim.SGD(one.model.parameters()).step()
+    assert named == ["SGD"]
+
+
+def test_a_buffer_that_loses_an_update_is_named_once(one: Guarded, named: list[str]) -> None:
     one.model.register_buffer("tokens", torch.zeros(()))
     one.model.register_buffer("mask", torch.ones(2))
     for _ in range(2):

@@ -90,3 +90,12 @@ def test_s39_a_snapshot_does_not_overwrite_an_object_that_hands_out_its_own_dict
     mine, theirs = {"best": average.state_dict()}, {"best": Average().state_dict()}
     Parts([average, mine]).load_rest(Parts([running, theirs]).capture().rest)
     assert repr((mine, average.weight)) == repr((theirs, running.weight))
+
+
+def test_an_optimizer_that_wraps_another_keeps_its_own_state() -> None:
+    class Lookahead(Average, torch.optim.Optimizer):
+        optimizer = torch.optim.SGD([torch.ones(1)])
+
+    running, new = Lookahead(), Lookahead()
+    Parts([new, {}]).load_weights(Parts([running, {}]).capture().weights)
+    assert torch.equal(new.weight, running.weight)
