@@ -95,6 +95,7 @@ class Engine:
             reconnect_timeout_s=reconnect_timeout_s,
             where=endpoint.show(self.endpoints),
         )
+        self.session.reconnect.servers = len(self.endpoints)
         self.local_host = self.remote_host = ""
         """The addresses of the current or most recent connection."""
         self._access = access

@@ -1,5 +1,6 @@
 """Chooses the server for the next connection attempt."""
 
+import math
 from collections.abc import Iterable, Sequence
 
 from rdzv import endpoint
@@ -16,6 +17,8 @@ class ServerList:
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._endpoints = list(endpoints)
         self._turn = 0
+        self.share_s = math.inf
+        """`Reconnect.share_s` of this attempt."""
         self._at = self._endpoints[0]
         self._tried: Endpoint | None = None
         """The endpoint that failed last. It is skipped if there is another one."""
@@ -79,7 +82,7 @@ class ServerList:
 
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""
-        self._route = set()
+        self._route, self.share_s = set(), plan.share_s
         if plan.leader:
             self._redirected(plan.leader)
             if self._first is not None:

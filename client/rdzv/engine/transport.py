@@ -53,6 +53,7 @@ def connect(
             hurry = servers is None or servers.reached(_host(address[0]))
             if tls is not None:
                 limit_s = handshake_s if hurry and handshake_s else reconnect.HANDSHAKE_S
+                limit_s = limit_s if servers is None else min(limit_s, servers.share_s)
                 sock = _encrypted(sock, endpoint.host, tls, limit_s)
             sock.setblocking(False)
         except OSError as error:

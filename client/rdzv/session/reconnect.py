@@ -78,6 +78,8 @@ class Reconnect:
         self._excused_s = 0.0
         """The part of this absence that does not count, because no server could lead."""
         self._redirected_at = -REDIRECT_S + now
+        self.servers = 1
+        """The number of endpoints that the attempts go through."""
         self.round_trip = RoundTrip()
         self.leader = ""
         """The leader's HOST:PORT, if the last server was a standby that named one."""
@@ -105,10 +107,17 @@ class Reconnect:
         return self.away_since + self.timeout_s
 
     @property
+    def share_s(self) -> float:
+        """A silent server must leave time for those behind it that have not been tried yet."""
+        if self._had_contact or self._failures >= self.servers - 1 or not self.timeout_s:
+            return math.inf
+        return self.timeout_s / (self.servers + 1)
+
+    @property
     def attempt_s(self) -> float:
         usual_s = QUICK_CONNECT_S if self._quick else CONNECT_S
         # Twice, since the IPv4 and the IPv6 address of a name share this time.
-        return usual_s + min(2 * self.round_trip.slow_s, CONNECT_S)
+        return min(usual_s + min(2 * self.round_trip.slow_s, CONNECT_S), self.share_s)
 
     @property
     def _quick(self) -> bool:

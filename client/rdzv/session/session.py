@@ -164,7 +164,7 @@ class ClientSession:
         """Send the hello on a new connection. `ServerList` explains the two flags."""
         self._same_cluster = same_cluster
         self._prover = prover or Prover()
-        self._hello_s = hello_s(self.lease_s, suspect=suspect)
+        self._hello_s = min(hello_s(self.lease_s, suspect=suspect), self.reconnect.share_s)
         self._out = [self.wire.opened()]
         if not self._hello_failed:  # Otherwise the previous error is more useful.
             self.last_error = (

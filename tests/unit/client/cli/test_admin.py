@@ -1,5 +1,6 @@
 """The connection behind `rdzv status` and `rdzv close`."""
 
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -121,3 +122,9 @@ def test_the_token_is_chosen_by_the_rights_needed(tmp_path: Path) -> None:
 def test_an_unknown_argument_is_named(server: FakeServer) -> None:
     with pytest.raises(TypeError, match="min_nodes"):
         Admin(server.address, min_nodes=2)
+
+
+def test_a_frozen_first_server_leaves_time_for_the_second(server: FakeServer) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        Admin(f"127.0.0.1:{frozen.getsockname()[1]},{server.address}", timeout_s=4.9).close()
+    assert server.all(msg.HelloAdmin)
