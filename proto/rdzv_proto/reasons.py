@@ -63,7 +63,7 @@ class Reason(enum.Enum):
     STARTED = ("The first node of a job joined.",)
     NODE_LOST = (
         "A node's connection closed and did not come back.",
-        "Its process was probably killed. Read the logs of the scheduler and of its kernel.",
+        "Unless it was refused, it was probably killed. Read the scheduler's and its kernel's log.",
     )
     NODE_SILENT = (
         "A node sent no heartbeat for its whole lease.",

@@ -29,7 +29,7 @@ BYTES_MAX = 64
 
 _KEPT = "the previous value stays in force"
 
-_Stamps = tuple[tuple[int, int, int] | None, ...]
+_Stamps = tuple[tuple[int, ...] | None, ...]
 
 
 @dataclass
@@ -144,12 +144,12 @@ def _stamps(paths: Sequence[Path]) -> _Stamps:
     return tuple(_stamp(path) for path in paths)
 
 
-def _stamp(path: Path) -> tuple[int, int, int] | None:
+def _stamp(path: Path) -> tuple[int, ...] | None:
     try:
         found = os.stat(path)
     except OSError:
         return None
-    return found.st_mtime_ns, found.st_ino, found.st_size
+    return found.st_mtime_ns, found.st_ino, found.st_size, found.st_mode, found.st_uid, found.st_gid
 
 
 class LevelError(Exception):

@@ -1,5 +1,6 @@
 """TLS 1.3 for the main port, with certificates that can be replaced while the server runs."""
 
+import contextlib
 import os
 import ssl
 from collections.abc import Callable
@@ -28,6 +29,8 @@ RECORDS_MAX = 128
 
 BYTES_PER_EMPTY_RECORD = 64 << 10
 """This much data earns one more record without data. Honest peers update keys after gigabytes."""
+
+X509_V_ERR_CERT_HAS_EXPIRED = 10
 
 
 def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
@@ -117,6 +120,7 @@ class TlsContext(ssl.SSLContext):
 
     sslobject_class: type[ssl.SSLObject] = TlsConnection
 
+    certificate: bytes
     digest: bytes
     """SHA-256 of the certificate (DER), for `auth.Transcript`."""
 
@@ -144,7 +148,10 @@ class ServerTls:
 
     def reload(self) -> None:
         """Use the current files for new connections. On failure the old certificate stays."""
-        self.context = self._load()
+        context = self._load()
+        if _has_expired(context):
+            raise ValueError(f"TLS certificate {self.cert}: it has expired")
+        self.context = context
 
     def _load(self) -> TlsContext:
         context = TlsContext(ssl.PROTOCOL_TLS_SERVER)
@@ -154,7 +161,8 @@ class ServerTls:
         context.options |= ssl.OP_NO_RENEGOTIATION
         what, path = "certificate", self.cert
         try:
-            context.digest = certificate_digest(_first_certificate(self.cert))
+            context.certificate = _first_certificate(self.cert)
+            context.digest = certificate_digest(context.certificate)
             if self.key is not None:  # the loader's error does not say which file it means
                 what, path = "key", self.key
             load_chain(context, self.cert, self.key)
@@ -168,6 +176,23 @@ class ServerTls:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ValueError(f"TLS {what} {path}: {reason}") from None
         return context
+
+
+def _has_expired(context: TlsContext) -> bool:
+    """`ssl` cannot parse a certificate, so a client in memory checks it."""
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    try:
+        client.load_verify_locations(cadata=context.certificate)
+        near, far = client.wrap_bio(down, up), context.wrap_bio(up, down, server_side=True)
+        for end in (near, far, near):
+            with contextlib.suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except ssl.SSLError as error:
+        return getattr(error, "verify_code", None) == X509_V_ERR_CERT_HAS_EXPIRED
+    return False
 
 
 def mark_authenticated(ssl_object: Any) -> None:

@@ -250,3 +250,9 @@ def test_debug_events_are_written_only_at_level_debug(capsys: pytest.CaptureFixt
     log.set_level("debug")
     log.debug("seen", peer="p")
     assert "event=seen" in capsys.readouterr().err
+
+
+def test_a_file_is_read_again_after_a_chmod(thing: Thing, reloader: Reloader, lines: Lines) -> None:
+    thing.path.chmod(0o400)
+    reloader.reload_changed()
+    assert thing.loads == 2

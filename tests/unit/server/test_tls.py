@@ -208,6 +208,17 @@ def test_a_failed_reload_keeps_the_old_certificate(files: Files) -> None:
     assert server.context is before
 
 
+@pytest.mark.parametrize("chain", [False, True])
+def test_an_expired_certificate_does_not_replace_a_good_one(files: Files, chain: bool) -> None:
+    ca = files.ca.create_child_ca() if chain else files.ca
+    server = ServerTls(files.write("s.pem", ca.issue_cert("server")), None, None)
+    past = datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
+    files.write("s.pem", ca.issue_cert("server", not_after=past))
+    with pytest.raises(ValueError, match="it has expired"):
+        server.reload()
+    shake(server.context, client_context(files))
+
+
 class RawPeer:
     """A client that makes its own records, because `ssl` cannot send a key update (RFC 8446)."""
 

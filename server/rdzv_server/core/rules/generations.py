@@ -382,6 +382,8 @@ def session_expired(tables: Tables, session: Session) -> None:
 
 
 def _why_lost(tables: Tables, session: Session) -> str:
+    if refused_nodes.locked_out(tables, session):
+        return "its connection closed, and a new one in its name was refused for its credentials"
     if session.suspect:
         away_s = tables.t - (session.dropped_at or 0.0)
         return f"its connection closed {words.seconds(away_s)} ago and did not come back"

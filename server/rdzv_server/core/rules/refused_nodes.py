@@ -74,6 +74,12 @@ def admitted(tables: Tables, session: Session) -> None:
             table.remove(session.run_id, label(session))
 
 
+def locked_out(tables: Tables, session: Session) -> bool:
+    """Return True if a node of this name failed to authenticate since it lost its connection."""
+    at, _ = tables.strangers.of_run.get(session.run_id, {}).get(label(session), (None, None))
+    return at is not None and session.dropped_at is not None and at >= session.dropped_at
+
+
 def of_run(tables: Tables, run_id: str) -> list[RefusedNode]:
     return tables.refused.show(tables.t, run_id) + tables.strangers.show(tables.t, run_id)
 

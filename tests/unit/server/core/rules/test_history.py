@@ -7,7 +7,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.events import Authenticated
+from rdzv_server.core.events import Authenticated, AuthFailed
 from rdzv_server.core.rules import history
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import history as limits_of
@@ -261,3 +261,12 @@ def test_a_failure_during_a_planned_change_is_named_and_is_the_cause_of_the_end(
     assert story(lab)[-2:] == [("restart", "NodeDrained"), ("end", "NodeFailed")]
     assert "; meanwhile b" in entries(lab)[1].reason
     assert lab.status().reason.startswith("b ")
+
+
+def test_a_node_whose_token_was_revoked_does_not_look_dead(lab: Lab) -> None:
+    _, b = lab.world("a", "b")
+    b.lose()
+    hello = msg.HelloNode(run=RUN, node_id="b", name="b", incarnation=b.incarnation)
+    lab.handle(AuthFailed(hello=hello, peer_host=b.peer, reason="wrong token"))
+    lab.advance(2)
+    assert "refused for its credentials" in entries(lab)[0].reason
