@@ -24,6 +24,9 @@ ATTEMPT_S = 1.5
 ATTEMPTS_IN_LEASE = 4
 """This many silent members can be tried before the lease runs out."""
 
+SIGN_IN_S = 5.0
+"""The longest wait for a sign-in. etcd checks passwords with bcrypt, which is slow under load."""
+
 PAUSE_S = 0.1
 """The delay before another round after all members have failed."""
 
@@ -92,6 +95,8 @@ class Gateway:
         self.elected = asyncio.Event()
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
+        self._sign_in_s = self._attempt_s
+        """It starts short, in case the member is silent, and grows with each timeout."""
         self._session = aiohttp.ClientSession(trust_env=False)
 
     async def close(self) -> None:
@@ -111,7 +116,7 @@ class Gateway:
             tried += 1
             member = self._member  # Calls that fail together must move on by one member only.
             try:
-                return await self._ask(self._urls[member], path, body, min(left_s, self._attempt_s))
+                return await self._ask(self._urls[member], path, body, left_s)
             except RefusedError as error:
                 if not _is_transient(error):
                     raise _translate(self._place, error) from None
@@ -125,21 +130,29 @@ class Gateway:
             "io",
         )
 
-    async def _ask(self, url: str, path: str, body: Body, timeout_s: float) -> dict[str, Any]:
+    async def _ask(self, url: str, path: str, body: Body, left_s: float) -> dict[str, Any]:
+        timeout_s = min(left_s, self._attempt_s)
         if self._credentials.user and not self._token:
-            await self._sign_in(url, timeout_s)
+            await self._sign_in(url, left_s)
         try:
             return await self._post(url, path, body, timeout_s)
         except RefusedError as error:
             if error.code != _UNAUTHENTICATED or not self._credentials.user:
                 raise
         self._token = ""  # it has expired, or etcd's roles have changed
-        await self._sign_in(url, timeout_s)
+        await self._sign_in(url, left_s)
         return await self._post(url, path, body, timeout_s)
 
-    async def _sign_in(self, url: str, timeout_s: float) -> None:
+    async def _sign_in(self, url: str, left_s: float) -> None:
         body = {"name": self._credentials.user, "password": self._credentials.password()}
-        answer = await self._post(url, "auth/authenticate", body, timeout_s)
+        loop = asyncio.get_running_loop()
+        began, timeout_s = loop.time(), min(left_s, self._sign_in_s)
+        try:
+            answer = await self._post(url, "auth/authenticate", body, timeout_s)
+        except asyncio.TimeoutError:
+            self._sign_in_s = min(2 * self._sign_in_s, SIGN_IN_S)
+            raise RefusedError(4, f"no answer to the sign-in within {timeout_s:.1f} s") from None
+        self._sign_in_s = self._attempt_s + loop.time() - began
         self._token = str(answer.get("token", ""))
 
     async def _post(self, url: str, path: str, body: Body, timeout_s: float) -> dict[str, Any]:

@@ -204,3 +204,19 @@ async def test_calls_that_fail_together_all_move_to_the_next_member(
         made.answer[0] = error(14, "etcdserver: no leader", 503)
         await asyncio.gather(*(gateway.call("kv/range", {}, 5.0) for _ in range(3)))
         assert sorted(number for number, _ in made.asked) == [0, 0, 0, 1, 1, 1]
+
+
+async def test_a_slow_sign_in_gets_more_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def post(url: str, path: str, body: object, timeout_s: float) -> dict[str, str]:
+        if path == "auth/authenticate" and timeout_s < 3:
+            raise asyncio.TimeoutError
+        return {"token": "t"}
+
+    password = tmp_path / "password"
+    password.write_text("secret")
+    password.chmod(0o600)
+    async with members(1, EtcdCredentials(user="me", password_file=password)) as (_, gateway):
+        monkeypatch.setattr(gateway, "_post", post)
+        assert await gateway.call("kv/range", {}, 20.0)
