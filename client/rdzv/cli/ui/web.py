@@ -121,9 +121,10 @@ def _error(code: int, text: str) -> Answer:
 
 async def serve(target: Target, host: str, port: int, password: str, *, in_link: bool) -> None:
     """Serve until SIGINT or SIGTERM."""
-    stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    stop, loop = asyncio.Event(), asyncio.get_running_loop()
+    signals = (signal.SIGINT, signal.SIGTERM)
+    for number in signals:
+        loop.add_signal_handler(number, stop.set)
     logging.getLogger("aiohttp.server").addFilter(_is_our_fault)
     runner = web.AppRunner(
         Site(target, password).application(), access_log=None, shutdown_timeout=SHUTDOWN_S
@@ -139,6 +140,8 @@ async def serve(target: Target, host: str, port: int, password: str, *, in_link:
         await stop.wait()
     finally:
         await runner.cleanup()
+        for number in signals:  # The loop would first close the socket that they write to.
+            loop.remove_signal_handler(number)
 
 
 def _is_our_fault(record: logging.LogRecord) -> bool:

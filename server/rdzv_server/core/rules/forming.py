@@ -35,6 +35,9 @@ NAMED_IN_TIMEOUT_MAX = 256
 
 _OTHERS = " Other runs are waiting for nodes on this server: "
 
+REQUEUE_S = 1.0
+"""A join with its own timeout outlasts the run's many times. It wakes the run only this often."""
+
 HURRY_S = 0.2
 """When a timeout cuts the last call short, this leaves time to open the store's port."""
 
@@ -171,7 +174,8 @@ def _joins_end_at(run: Run) -> float:
     first = next(iter(run.joins.values()), None)
     if policy is None or first is None or first.join is None:
         return float("inf")
-    return max(first.join.since, run.renewed_at) + policy.join_timeout_ms / 1000
+    least_s = 0.0 if first.join.timeout_s is None else REQUEUE_S
+    return max(first.join.since, run.renewed_at) + max(policy.join_timeout_ms / 1000, least_s)
 
 
 def _refuse_late(tables: Tables, run: Run, policy: Policy, obstacle: str) -> None:

@@ -1,10 +1,13 @@
 """The web server of `rdzv ui`, and its options."""
 
 import asyncio
+import contextlib
+import signal
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import quote
 
 import pytest
@@ -71,3 +74,13 @@ def test_a_mistake_at_the_start_is_one_line_with_its_exit_code(
             (line,) = done.stderr.splitlines()
             assert done.returncode == code
             assert text in line
+
+
+def test_a_second_signal_finds_no_closed_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def serve() -> int:
+        await web.serve(Mock(), "127.0.0.1", 0, PASSWORD, in_link=False)
+        return signal.set_wakeup_fd(-1)
+
+    monkeypatch.setattr(web, "_announce", lambda *_: signal.raise_signal(signal.SIGTERM))
+    with contextlib.closing(asyncio.SelectorEventLoop()) as loop:
+        assert loop.run_until_complete(serve()) == -1

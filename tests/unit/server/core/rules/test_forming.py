@@ -571,3 +571,12 @@ def test_a_newcomer_with_a_short_timeout_does_not_displace_a_survivor(lab: Lab) 
     lab.advance(1)
     assert c.code is ErrorCode.JOIN_TIMEOUT
     assert b.join().rank == 1
+
+
+def test_a_patient_join_does_not_wake_a_run_with_a_tiny_timeout_all_the_time(lab: Lab) -> None:
+    lab.node("a", rules=policy(2, join_timeout_s=0.001)).join(timeout_ms=60_000)
+    wakes = set()
+    for _ in range(20):
+        lab.advance(0.1)
+        wakes.add(lab.run().ends_at)
+    assert len(wakes) <= 3
