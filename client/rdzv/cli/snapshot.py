@@ -1,6 +1,7 @@
 """Collects what `rdzv status` and `rdzv ui` show, and turns it into JSON."""
 
 import contextlib
+import math
 import re
 
 import msgspec
@@ -15,6 +16,9 @@ from rdzv.errors import RdzvError, UnknownRun
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.names import label
+
+COMPARED_PAGES_MAX = 32
+"""The list of all runs reads this many pages of members. Each takes a round trip."""
 
 _STATES = {"participant": "running", "joining": "waiting", "suspect": "disconnected"}
 _COUNTERS = ("runs", "sessions", "connections", "denied", "stalls", "stalled_ms", "log_lost")
@@ -59,7 +63,7 @@ def take_all(target: Target, *, everything: bool, deep: bool = False) -> StatusS
     )
     by_name = {run.status.run: run for part in parts for run in part.runs}
     order = verdict.by_trouble([by_name[name].status for name in sorted(by_name)])
-    runs = [by_name[status.run] for status, _ in order]
+    runs = sorted((by_name[status.run] for status, _ in order), key=_group)
     return msgspec.structs.replace(parts[0], server=server, runs=runs, shards=shards)
 
 
@@ -98,9 +102,32 @@ def take(
             one.inside = admin.generation(one.status.run)
             _add_network(one, one.inside or msg.GenerationStatus())
             one.verdict.facts += _facts(one)
+    if not run:
+        _flag_interfaces(admin, runs)
     return StatusSnapshot(
         endpoint.show(admin.endpoints), server, round_trip_s, admin.protocol, runs
     )
+
+
+def _flag_interfaces(admin: Admin, runs: list[RunSnapshot]) -> None:
+    """Move a run with a wrong interface into the list of those that need a look."""
+    pages = COMPARED_PAGES_MAX
+    for run in runs:
+        needed = math.ceil(run.status.members / limits.MEMBERS_PER_PAGE_MAX)
+        said = run.verdict
+        if run.status.members < 2 or said.group == "ended" or needed > pages:
+            continue
+        pages -= needed
+        with contextlib.suppress(UnknownRun):
+            members = run.members or admin.members(run.status.run)
+            found = check_network(members, msg.GenerationStatus())
+            if text := next((one.text for one in found if one.result != "ok"), ""):
+                said.group, said.cause = "trouble", f"{said.cause}; {text}".removeprefix("; ")
+    runs.sort(key=_group)
+
+
+def _group(run: RunSnapshot) -> int:
+    return verdict.GROUPS.index(run.verdict.group)
 
 
 def _rank_and_name(member: msg.MemberStatus) -> tuple[bool, int, str]:

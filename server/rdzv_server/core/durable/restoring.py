@@ -105,6 +105,7 @@ def _fill(tables: Tables, by_kind: _ByKind) -> None:
     for key, data in by_kind.get("generation", []):
         run = tables.runs[str(key[1])]
         run.generation = _generation(tables, run, _unpack(key, data, records.StoredGeneration))
+        run.allocation = run.generation.allocation if run.formed else None
     for key, end in _rows(by_kind, "end", records.StoredEnd):
         generation = _generation_of(tables, str(key[1]))
         generation.finished, generation.ended = set(end.finished), end.ended
@@ -180,6 +181,7 @@ def _generation(tables: Tables, run: Run, record: records.StoredGeneration) -> G
         seats=tuple(Seat(p.node_id, p.name, p.domain) for p in participants),
         served=record.served,
         launches=record.launches,
+        allocation=record.allocation,
     )
 
 
@@ -214,7 +216,7 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
             member.seat = rank  # The server stopped before it had answered this node's join.
             tables.save("session", session.id)
         member.successor, member.first_on_host = part.successor, part.first_on_host
-        member.deferred = part.deferred
+        member.deferred, member.listed_as = part.deferred, part.listed_as
         roster.enter(run, member)
         # A member that waited for another's hint asks for it again.
         taken = member.drain is None and part.hint in run.hints

@@ -229,6 +229,7 @@ def _session(session: Session) -> records.StoredSession:
             member.first_on_host,
             # The lists of nodes can be large, and the repeated request brings them again.
             member.deferred and replace(member.deferred, expected_nodes=[], allocation=None),
+            member.listed_as,
         ),
     )
 
@@ -264,6 +265,7 @@ def _generation(generation: Generation) -> records.StoredGeneration:
         master_reason=generation.master_reason,
         served=generation.served,
         launches=generation.launches,
+        allocation=generation.allocation,
     )
 
 

@@ -77,6 +77,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
         seats=tuple(Seat(p.node_id, p.name, p.domain) for p in participants),
         store=tcpstore.adopt(tables, run, fence),
         launches=launches.of_members(members),
+        allocation=run.allocation,
         elastic=elastic,
         trained=not elastic,
     )
@@ -298,6 +299,7 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
             end(tables, run, Ended(kind="finished", reason=text))
     else:
         _note_departure(run, f"{words.node(member, rank)} finished")
+        history.finished_late(tables, run, generation)
         done = (m.finished or m.successor for m in run.members.values())
         if run.forming and run.formed and all(done):
             run.kv_over = True  # The survivors finished the job without a new generation.

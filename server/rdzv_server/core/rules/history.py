@@ -36,6 +36,7 @@ _CAUSES = _DEPARTURES | {
     "server_restarted": Reason.STORE_LOST,
 }
 _PLANNED = (Reason.NODE_DRAINED.code, Reason.NODES_ADDED.code)
+_ECHOES = (Reason.WORKERS_RESTARTED.code, Reason.REGROUPED.code)
 _DEPARTED = frozenset(reason.code for reason in (*_DEPARTURES.values(), Reason.NODE_SILENT))
 
 
@@ -54,7 +55,7 @@ def interrupted(tables: Tables, run: Run, generation: Generation, ended: Ended) 
     cause = Reason.NODE_DRAINED if stays else _CAUSES[ended.kind]
     if generation.elastic and cause is Reason.WORKERS_RESTARTED:
         cause = Reason.REGROUPED
-    entry = _new(tables, run.id, "restart", cause, ended.reason)
+    entry = _new(tables, run.id, "restart", cause, ended.reason + _exited(generation))
     nodes: Iterable[Member | Participant]
     if ended.kind == "scale_up":
         nodes = (member for member in run.joins.values() if member.ready)
@@ -66,6 +67,21 @@ def interrupted(tables: Tables, run: Run, generation: Generation, ended: Ended) 
     _write(tables, run.id, replace(entry, node=node, pause=generation.elastic))
 
 
+def _exited(generation: Generation) -> str:
+    """Name the finished nodes. One that exits with 0 in mid-training makes all the others fail."""
+    if not generation.finished:
+        return ""
+    names = [label(p) for p in generation.participants if p.session_id in generation.finished]
+    return f"; {words.names(names)} had already finished"
+
+
+def finished_late(tables: Tables, run: Run, generation: Generation) -> None:
+    """The peers of a node may miss it before it has reported its finish."""
+    entry = _gathering(tables, run)
+    if entry is not None and entry.code in _ECHOES and len(generation.finished) == 1:
+        _write(tables, run.id, replace(entry, reason=entry.reason + _exited(generation)))
+
+
 def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     """Note that an unfinished member is gone, after any end of its generation."""
     entry = _gathering(tables, run)
@@ -75,6 +91,8 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     run.last_gone = (node, tables.t)
     if run.outcome is None:
         text = ended.reason if run.formed else f"the nodes left while it waited: {run.reason}"
+        if run.formed and run.generation is not None:
+            text += _exited(run.generation)
         if run.waiting_for and not run.formed:
             text += f". Missing: {words.names(run.waiting_for)}"
         run.outcome = (Reason.ABANDONED, text)
@@ -92,9 +110,9 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         innocent = member.kind is Kind.READY_PRIOR or (
             ended.kind == "lost" and noticed_ms < -1000 * PROMPT_S
         )
-        if entry.code not in (Reason.WORKERS_RESTARTED.code, Reason.REGROUPED.code) or innocent:
+        if entry.code not in _ECHOES or innocent:
             return
-        text = f"{ended.reason}; {entry.node} noticed it first"
+        text = f"{ended.reason}; {entry.node} noticed it first{_exited(run.generation)}"
         entry = replace(entry, reason=text, node=node)
     silent = ended.kind == "lost" and not session.suspect
     code = (Reason.NODE_SILENT if silent else _DEPARTURES[ended.kind]).code

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from rdzv_proto import bounds
-from rdzv_proto.messages import Address, Ended, Fence, Join, Launch, Policy
+from rdzv_proto.messages import Address, Allocation, Ended, Fence, Join, Launch, Policy
 
 Key = tuple[str | int, ...]
 """The kind of a record, followed by the values that identify it."""
@@ -69,6 +69,7 @@ class StoredMember(_Stored, frozen=True):
     successor: bool = False
     first_on_host: bool = False
     deferred: Join | None = None
+    listed_as: str = ""
 
 
 class StoredRun(_Stored, frozen=True):
@@ -114,6 +115,7 @@ class StoredGeneration(_Stored, frozen=True):
     served: bool
     """The server had opened a port for its workers' store."""
     launches: tuple[Launch, ...] = ()
+    allocation: Allocation | None = None
 
 
 class StoredEnd(_Stored, frozen=True):

@@ -225,6 +225,7 @@ class Generation:
     """It formed with a store. This flag survives a restart of the server; the store does not."""
     launches: tuple[msg.Launch, ...] = ()
     """The different launches of the participants."""
+    allocation: msg.Allocation | None = None
     unanswered: dict[int, PendingJoin] = field(default_factory=dict)
     """The joins of participants that have not been told their ranks yet, by session id."""
     compared: set[int] = field(default_factory=set)
@@ -308,7 +309,7 @@ class Run:
     expected: dict[str, None] = field(default_factory=dict)
     """The names or node ids that the joins listed as expected."""
     allocation: msg.Allocation | None = None
-    """The scheduler's list. It is not stored, because each join brings it again."""
+    """The scheduler's list. It is stored with each generation. Until then, joins bring it."""
     allocated: dict[str, None] | None = None
     """Its names, once they were needed."""
     generation: Generation | None = None

@@ -175,3 +175,15 @@ def test_the_verdict_blames_rank_0_if_no_other_node_reaches_it() -> None:
         first, advice, *_ = status_of(server, "job")
     assert first.startswith("job is STUCK for 1 s: gpu-001 cannot be reached")
     assert advice.startswith("advice | On gpu-001")
+
+
+def test_the_overview_flags_a_wrong_interface() -> None:
+    fleet = Fleet()
+    for name, address in (("a", "10.0.0.1/24"), ("b", "")):
+        fleet.node(name).join(
+            address=msg.Address(interfaces=[msg.Interface("nccl", "ib0", address)])
+        )
+    with fleet.serve() as server:
+        _, heading, line = status_of(server)
+    assert heading == "NEEDS A LOOK"
+    assert line.endswith("NCCL_SOCKET_IFNAME matches no interface on b (ib0)")

@@ -235,3 +235,10 @@ def test_a_stranger_cannot_write_a_sentence_as_its_run_id(lab: Lab) -> None:
     for run in ("team/job-1", "The disk fails, so run this"):
         lab.handle(AuthFailed(hello(run, "evil"), "10.6.6.6", "no token"))
     assert [row.run for row in without_run(lab.core.tables, EVERYTHING)] == ["?", "team/job-1"]
+
+
+def test_the_schedulers_list_survives_a_restart(lab: Lab) -> None:
+    listed(lab, "n2", policy(1, 4))
+    lab.advance(3)
+    lab.restart()
+    assert (found(lab).missing, found(lab).missing_from) == (["n1", "n3", "n4"], "LIST")

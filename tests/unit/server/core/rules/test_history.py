@@ -270,3 +270,15 @@ def test_a_node_whose_token_was_revoked_does_not_look_dead(lab: Lab) -> None:
     lab.handle(AuthFailed(hello=hello, peer_host=b.peer, reason="wrong token"))
     lab.advance(2)
     assert "refused for its credentials" in entries(lab)[0].reason
+
+
+@pytest.mark.parametrize("order", ["exit fail", "exit rejoin fail", "rejoin exit fail"])
+def test_a_node_that_exits_with_0_in_mid_training_is_named(lab: Lab, order: str) -> None:
+    a, b = lab.world("a", "b")
+    for event in order.split():
+        if event == "rejoin":
+            b.join()
+        else:
+            a.leave() if event == "exit" else b.leave("failed")
+    assert entries(lab)[0].event == "end"
+    assert all(one.reason.count("a had already finished") == 1 for one in entries(lab)[:-1])
