@@ -55,6 +55,7 @@ last collective's tensors. 2.13 is the oldest version that we know to be safe.
 
 ELASTIC_RANKS = "rdzv/elastic_ranks"
 
+_GLOO = re.compile("/gloo/|pair closure|failed to pass monitoredBarrier")
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 
@@ -62,8 +63,8 @@ def is_collective_error(error: BaseException | None) -> bool:
     """Return True if an exception, or its cause, comes from the communication between ranks."""
     if error is None:
         return False
-    # gloo raises plain RuntimeErrors. All but one name its source file.
-    from_gloo = isinstance(error, RuntimeError) and re.search("/gloo/|pair closure", str(error))
+    # gloo raises plain RuntimeErrors. Most name its source file.
+    from_gloo = isinstance(error, RuntimeError) and _GLOO.search(str(error))
     if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
         return True
     return is_collective_error(error.__context__)

@@ -121,18 +121,23 @@ class Parts:
             for group in self._groups()
         ]
         weights = [_read(one) for one in (*self.modules, *self.optimizers, *self._outer)]
-        weights.append(pack(self._loose(), "parameters"))
+        loose = self._loose()
+        trains = [one.requires_grad for one in (*self.parameters, *loose)]
+        weights.append(pack((loose, trains), "parameters"))
         rest = [pack(settings, "param_groups"), self._dicts.capture(self._others)]
         return Capture(self.shard, weights, [*rest, *map(_read, self._objects)])
 
     def load_weights(self, values: list[Packed]) -> None:
-        *states, loose = values
+        *states, parameters = values
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
         for one, packed in _pairs([*self.modules, *self.optimizers, *self._outer], states):
             copies = isinstance(one, torch.nn.Module)
             one.load_state_dict(unpack(packed, self.examples, to_gpu=not copies))
-        for one, value in _pairs(self._loose(), unpack(loose, self.examples, to_gpu=False)):
+        loose, trains = unpack(parameters, self.examples, to_gpu=False)
+        for one, flag in _pairs([*self.parameters, *self._loose()], trains):
+            one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
+        for one, value in _pairs(self._loose(), loose):
             one.detach().copy_(value)
 
     def load_rest(self, values: list[Packed]) -> None:

@@ -34,6 +34,11 @@ PAUSE_KEY = "rdzv/elastic/pause"
 LEAVING_S = 20.0
 """A node waits this long for a step to end. Slurm and Kubernetes kill it 30 s after SIGTERM."""
 
+FOLLOW_S = 1.0
+"""Workers in step pause together. One that has counted fewer steps, as with DDP's `join()`, goes on
+into a collective that only the next world can end.
+"""
+
 COMPLETE_S = 300.0
 """Workers that have completed the loop wait this long for the rest, as in torch's exit barrier."""
 
@@ -294,7 +299,8 @@ class Supervisor:
         if until(meeting.is_set, self._timeout_s) and isinstance(meeting.value, msg.Released):
             last = max(_decode(meeting.value, int))
             pool.order(Do.STOP_AFTER, reason, last)
-            until(lambda: not pool.silent(Did.PAUSE), self._node.client.options.join_timeout_s)
+            if until(lambda: pool.first(Did.PAUSE), self._node.client.options.join_timeout_s):
+                until(lambda: not pool.silent(Did.PAUSE), FOLLOW_S)
 
     def _report_up(self, generation: Generation) -> None:
         if self._up is not generation and not self._pool.silent(Did.RESTORE):

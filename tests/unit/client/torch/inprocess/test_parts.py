@@ -99,3 +99,11 @@ def test_an_optimizer_that_wraps_another_keeps_its_own_state() -> None:
     running, new = Lookahead(), Lookahead()
     Parts([new, {}]).load_weights(Parts([running, {}]).capture().weights)
     assert torch.equal(new.weight, running.weight)
+
+
+def test_a_newcomer_freezes_the_layers_that_the_sender_has_frozen() -> None:
+    theirs, mine = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    running, new = (Parts([one, torch.optim.SGD(one.parameters())]) for one in (theirs, mine))
+    theirs.weight.requires_grad = mine.bias.requires_grad = False
+    new.load_weights(running.capture().weights)
+    assert (mine.weight.requires_grad, mine.bias.requires_grad) == (False, True)

@@ -1,12 +1,13 @@
 """Real supervisors and a real server. The tests play the workers."""
 
+import copy
 import select
 
 import pytest
 
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.supervisor import NodeShape, Supervisor, ranks_of
+from rdzv.torch.inprocess.supervisor import PAUSE_KEY, NodeShape, Supervisor, ranks_of
 from rdzv.torch.node import Node
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, until
@@ -15,9 +16,11 @@ pytestmark = pytest.mark.torch
 
 
 class Host:
-    """A node with one worker."""
+    """A node, and one of its workers."""
 
-    def __init__(self, cluster: Cluster, name: str, timeout_s: float = TIMEOUT_S) -> None:
+    def __init__(
+        self, cluster: Cluster, name: str, timeout_s: float = TIMEOUT_S, workers: int = 1
+    ) -> None:
         client = cluster.client(cluster.servers[0], "job", node_id=name, min_nodes=1, max_nodes=2)
         client.connect()
         self.node = Node(client, "")
@@ -25,11 +28,14 @@ class Host:
         join = BackgroundJoin(self.node)
         self.supervisor = Supervisor(self.node, join, None, lambda *_: {}, timeout_s)
         cluster.callback(self.supervisor.close)
+        self.attach(cluster, 0, workers)
+
+    def attach(self, cluster: Cluster, rank: int, workers: int) -> None:
         self.sock = cluster.enter_context(new_socket())
         self.sock.settimeout(TIMEOUT_S)
         self.sock.connect(f"\0{self.supervisor.address}")
         self._channel, self.world = Channel(self.sock, Order), 0
-        self._channel.send(Update(Did.ATTACH, 0, attachment=Attachment(0, 1, "default")))
+        self._channel.send(Update(Did.ATTACH, 0, attachment=Attachment(rank, workers, "default")))
 
     def say(self, what: Did, text: str = "", steps: int | None = None) -> None:
         self._channel.send(Update(what, self.world, text, steps))
@@ -164,3 +170,19 @@ def test_a_spare_stays_outdated_when_the_server_loses_its_state(cluster: Cluster
         host.supervisor.close()
     cluster.servers[0].restart()
     assert all(spare.enters().outdated for spare in spares)
+
+
+def test_a_worker_that_has_counted_fewer_steps_does_not_hold_up_a_pause(cluster: Cluster) -> None:
+    cluster.server()
+    ahead, other = Host(cluster, "a", workers=2), Host(cluster, "b")
+    behind = copy.copy(ahead)
+    behind.attach(cluster, 1, 2)
+    for host in (ahead, behind, other):
+        host.enters()
+    other.node.client.generation.kv.set(PAUSE_KEY, "a test")  # type: ignore[union-attr]
+    for host, steps in ((ahead, 42), (behind, 40), (other, 40)):
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD, steps=steps)
+    ahead.gets(Do.STOP_AFTER)
+    ahead.say(Did.PAUSE)
+    ahead.shuts()
