@@ -68,10 +68,15 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                     except UnknownRun:
                         status = None
                     now = Sighting(admin.welcome.epoch, status)
-                    if (code := verdict(goal, before, now)) is not None:
-                        return code, _describe(run, status)
+                    code, text = verdict(goal, before, now), _describe(run, status)
+                    if code is not None:
+                        if not (why := admin.status()[0].read_only):
+                            return code, text
+                        # The nodes have not been told, and a restart would undo it.
+                        now = before or Sighting(now.epoch, None)
+                        text += f", but the server cannot store its state: {why}"
                     if (left_s := deadline - time.monotonic()) <= 0:
-                        return EXIT_TIMEOUT, f"after {timeout_s:g} s, {_describe(run, status)}"
+                        return EXIT_TIMEOUT, f"after {timeout_s:g} s, {text}"
                     time.sleep(min(pause_s, left_s))
                     before, pause_s = now, min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
         except (Unreachable, RequestTimeout) as error:

@@ -2,6 +2,7 @@
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from rdzv.cli import commands
 from rdzv.cli.wait import Sighting, verdict
@@ -73,3 +74,12 @@ def test_a_wrong_server_or_timeout_fails_at_once(timeout: str, code: int, text: 
     result = CliRunner().invoke(commands.command, arguments)
     assert result.exit_code == code
     assert text in result.output
+
+
+def test_an_end_that_the_server_cannot_store_does_not_count(server: FakeServer) -> None:
+    server.runs = {"r": msg.RunStatus(run="r", phase="closed")}
+    server.status = replace(server.status, read_only="the disk is full")
+    line = f"--server {server.address} wait r --for ended --timeout 0"
+    result = CliRunner().invoke(commands.command, line)
+    assert result.exit_code == 124
+    assert "the disk is full" in result.output
