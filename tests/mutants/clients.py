@@ -103,10 +103,10 @@ def new_epoch_only_when_refused(patch: Patch) -> None:
     """A session that was lost before the server restarted does not notice the new epoch."""
     new_epoch = ViewCache.new_epoch
 
-    def noticed(watch: ViewCache) -> None:
+    def noticed(watch: ViewCache, remembered: Any) -> None:
         ended = watch.view.ended
         if ended is not None and ended.kind == "server_restarted":
-            new_epoch(watch)
+            new_epoch(watch, remembered)
 
     patch(ViewCache, "new_epoch", noticed)
 

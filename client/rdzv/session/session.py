@@ -388,7 +388,7 @@ class ClientSession:
     def _welcomed(self, now: float, welcome: msg.Welcome) -> None:
         before, self.welcome, self._hello_until = self.welcome, welcome, None
         if before is not None and before.epoch != welcome.epoch:
-            self.cache.new_epoch()
+            self.cache.new_epoch(None if welcome.view is None else welcome.view.fence)
         if welcome.session:
             self._resume = msg.Resume(welcome.epoch, welcome.session, welcome.token)
             self._beats.start(now, self.lease_s, self._rng)

@@ -19,6 +19,10 @@ class ViewCache:
         """After an epoch change, accept the next generation even if its epoch is lower. Epochs come
         from a wall clock, which may have been set back or belong to another machine.
         """
+        self._from_copy: Fence | None = None
+        """A generation that a server with an old copy of its state takes for this node's latest. If
+        the next join named it, the server would issue the following fence a second time.
+        """
 
     def take(self, view: View) -> bool:
         mine = self.view
@@ -33,6 +37,7 @@ class ViewCache:
 
     def joined(self, fence: Fence) -> bool:
         """Apply a join reply, unless its generation is known. A replay may follow a newer push."""
+        self._from_copy = None
         mine = self.view.fence
         if mine is not None and (mine == fence or self._older(fence, mine)):
             return False
@@ -45,11 +50,12 @@ class ViewCache:
             return self.take(view)
         return self.end("superseded", f"generation {mine} ended while this node was away")
 
-    def new_epoch(self) -> None:
-        self._epoch_changed = self.view.fence is not None
+    def new_epoch(self, remembered: Fence | None = None) -> None:
+        """`remembered` is the generation that the first welcome of the new epoch names."""
+        self._epoch_changed, self._from_copy = self.view.fence is not None, remembered
 
     def _older(self, fence: Fence, mine: Fence) -> bool:
-        if self._epoch_changed and fence.epoch != mine.epoch:
+        if self._epoch_changed and fence.epoch != mine.epoch and fence != self._from_copy:
             return False
         return fence < mine
 

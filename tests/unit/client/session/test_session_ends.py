@@ -497,3 +497,12 @@ def test_only_a_running_job_outwaits_a_leaderless_cluster(
     assert driver.session.over != (leaderless and running)
     driver.session.tick(driver.now + timeout_s)
     assert "etcd is full" in driver.failure().message
+
+
+def test_a_node_does_not_go_back_to_the_generation_of_an_old_copy(member: Driver) -> None:
+    old = msg.Fence(FENCE.epoch - 1, 1)
+    member.drop()
+    member.receive(member.connect()[0][0], error(ErrorCode.UNKNOWN_EPOCH))
+    member.greet(member.sent()[0][0], epoch=old.epoch, view=msg.View(fence=old))
+    member.receive(0, msg.ViewChanged(view=msg.View(fence=old, waiting=1)))
+    assert member.session.cache.view.fence == FENCE
