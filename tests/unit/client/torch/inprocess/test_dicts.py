@@ -95,8 +95,10 @@ class Script:
                 one.detach().add_(number)
             elif isinstance(one, numpy.ndarray):
                 one[...] += number
-            elif isinstance(one, list | deque | set):
-                (one.add if isinstance(one, set) else one.append)(number)
+            elif isinstance(one, list | deque):
+                one.append(number)
+            elif isinstance(one, set):
+                one.add(number % 8)  # Without collisions, equal sets have the same order.
 
     def state(self) -> object:
         """Return all values, and which variable refers to each."""
