@@ -37,6 +37,11 @@ class ServerList:
         """The address of the last welcome, until it is tried again or stops answering."""
         self._used: list[Address] = []
         """Addresses that accepted a connection since the last welcome, the latest last."""
+        self._home: tuple[Endpoint, str] | None = None
+        """The server of the last welcome, and its numeric host."""
+        self._stays = False
+        self._misses = 0
+        """The listed servers that were tried since one of them was of use."""
 
     @property
     def same_cluster(self) -> bool:
@@ -65,6 +70,8 @@ class ServerList:
         """
         # One IPv4 and one IPv6 address are usually one server.
         self._several |= len(set(hosts)) > len({":" in host for host in hosts})
+        if self._stays and self._home is not None and self._home[1] in hosts:
+            return [self._home[1]]
         ranks = {address: rank for rank, address in enumerate(self._used, 1)}
         if self._good is not None:
             ranks[self._good] = -1
@@ -83,7 +90,9 @@ class ServerList:
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""
         self._route, self.share_s = set(), plan.share_s
+        self._stays = plan.stays and not plan.leader
         if plan.leader:
+            self._misses = 0
             self._redirected(plan.leader)
             if self._first is not None:
                 self._route.add(self._at[:2])
@@ -93,8 +102,9 @@ class ServerList:
         elif plan.silent:
             self._silent()
         plan.leader, plan.silent = "", False
-        to, self._first = self._first, None
+        to, self._first = self._first or self._home_again(), None
         if to is None:
+            self._misses += 1
             self._skip(self._tried)
             to = self._endpoints[self._turn % len(self._endpoints)]
             self._turn += 1
@@ -107,6 +117,18 @@ class ServerList:
         self._first, self._tried, self._fell_silent = self._at, None, None
         self._known |= self._route
         self._good, self._used = self._reached, [self._reached]
+        self._home, self._misses = (self._at, self._reached[0]), 0
+
+    def _home_again(self) -> Endpoint | None:
+        """Return the last leader if it is due. An unlisted one may outlive all listed servers."""
+        if self._home is None:
+            return None
+        home = self._home[0]
+        listed = any(home[:2] == one[:2] for one in self._endpoints)
+        if not self._stays and (listed or self._misses < len(self._endpoints)):
+            return None
+        self._misses = 0
+        return home
 
     def _silent(self) -> None:
         """Try the other servers before the one that stopped answering."""

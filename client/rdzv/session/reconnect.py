@@ -87,6 +87,8 @@ class Reconnect:
         """Added to the last error until the next welcome, so that later errors do not hide it."""
         self.silent = False
         """The last connection ended because the server did not answer."""
+        self._only_broke = False
+        """The server has neither sent us away nor fallen silent since the connection broke."""
         self.away_since = now
         self.attempt_at: float | None = now
         """The time of the next attempt, or None if none is planned."""
@@ -120,6 +122,11 @@ class Reconnect:
         return min(usual_s + min(2 * self.round_trip.slow_s, CONNECT_S), self.share_s)
 
     @property
+    def stays(self) -> bool:
+        """The quick attempts all go to the same server. A slow other one would use up the grace."""
+        return self._quick and self._only_broke
+
+    @property
     def _quick(self) -> bool:
         return self._had_contact and self._failures < len(QUICK_S)
 
@@ -134,7 +141,7 @@ class Reconnect:
 
     def redirected(self, now: float, goodbye: Goodbye, *, has_session: bool) -> None:
         """Handle a standby's reply. Without a leader no lease expires, so the timeout restarts."""
-        self.leader = goodbye.leader
+        self.leader, self._only_broke = goodbye.leader, False
         if goodbye.leaderless:
             self.remark = goodbye.message
             if has_session:
@@ -165,6 +172,7 @@ class Reconnect:
     def broke(self, now: float) -> None:
         """Plan the first attempt after an established connection broke."""
         self.away_since, self._failures = now, 0
+        self._only_broke = not self.silent
         self.warn_at = now + WARN_S
         self._plan(now)
 
@@ -174,6 +182,7 @@ class Reconnect:
         Redirects are rate limited, because two standbys may point at each other. If a hello went
         `unanswered`, the server may still read it and start its grace period, so retry soon.
         """
+        self._only_broke &= not self.silent and now < self.away_since + QUICK_S[-1]
         if self.leader and now - self._redirected_at >= REDIRECT_S:
             self._redirected_at = self.attempt_at = now
             self._failures = min(self._failures, 1)
@@ -183,6 +192,7 @@ class Reconnect:
 
     def hold_off(self, now: float, pause_s: float) -> None:
         """Pause as the server requested, plus up to 50 % jitter."""
+        self._only_broke &= not pause_s
         if self.attempt_at is not None:
             self.attempt_at = max(self.attempt_at, now + pause_s * self._rng.uniform(1.0, 1.5))
 

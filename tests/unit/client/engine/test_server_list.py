@@ -137,3 +137,30 @@ def test_our_cluster_is_the_server_that_admitted_us_and_its_redirects() -> None:
         again.leader = leader
         seen.append((servers.next(again).host, servers.same_cluster))
     assert seen == [("a", True), ("b", False), ("c", False), ("a", True), ("b", True)]
+
+
+def attempts_after_a_break(servers: ServerList, pause_s: float = 0.0, takes_s: float = 0.0) -> str:
+    plan, hosts = ended(), ""
+    servers.welcomed()
+    plan.welcomed()
+    plan.broke(0.0)
+    plan.hold_off(0.0, pause_s)
+    for _ in range(8):
+        hosts += servers.next(plan).host
+        plan.failed((plan.attempt_at or 0.0) + takes_s)
+    return hosts
+
+
+def test_the_grace_is_spent_on_the_server_whose_connection_broke() -> None:
+    assert attempts_after_a_break(ServerList(parse("a,b"))) == "aaaababa"
+
+
+def test_a_server_that_says_goodbye_or_hangs_gets_only_one_attempt() -> None:
+    assert attempts_after_a_break(ServerList(parse("a,b")), pause_s=0.01) == "abababab"
+    assert attempts_after_a_break(ServerList(parse("a,b")), takes_s=5) == "abababab"
+
+
+def test_an_unlisted_leader_is_tried_again_if_no_listed_server_helps() -> None:
+    servers = ServerList(parse("a,b"))
+    servers.next(ended(leader="c"))
+    assert attempts_after_a_break(servers) == "ccccabca"

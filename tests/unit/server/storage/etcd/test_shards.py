@@ -12,7 +12,7 @@ from rdzv_server.storage.etcd.election import Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.owner import register
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
-from rdzv_server.storage.etcd.store import EtcdStore
+from rdzv_server.storage.etcd.store import SCHEMA, EtcdStore
 from tests.unit.server.net.waiting import until
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
 from tests.unit.server.storage.etcd.test_election import win
@@ -133,7 +133,7 @@ async def test_a_server_that_cannot_read_one_shard_leads_another(
     etcd, troubles = FakeGateway(), list[str]()
     claim = (await start(etcd, 2))._claim
     etcd.expire(claim.lease)
-    etcd.rows[b"/p/shard/%d/schema" % claim.shard].value = b"99"
+    etcd.rows[b"/p/shard/%d/records/" % claim.shard + SCHEMA] = Row(b"99", 1)
     monkeypatch.setattr(cluster, "Gateway", lambda *_: etcd)
     monkeypatch.setattr(cluster, "UNLOADABLE_S", 0)
     server = cluster.Cluster(
