@@ -60,6 +60,7 @@ class Parts:
         self.scalers = [one for one in self._objects if isinstance(one, torch.amp.GradScaler)]
         inner = [one for module in self.modules for one in module.modules()]
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
+        self._reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.parameters = [one for module in self.modules for one in module.parameters()]
         self.examples = {layout_of(one): one for one in self.parameters if is_sharded(one)}
         self._check({type(one).__name__ for one in (*inner, *self.optimizers)})
@@ -131,9 +132,19 @@ class Parts:
         *states, parameters = values
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
+        groups = [
+            (one, one.param_groups)
+            for one in (*self.optimizers, *self._outer)
+            if hasattr(one, "param_groups")
+        ]
         for one, packed in _pairs([*self.modules, *self.optimizers, *self._outer], states):
             copies = isinstance(one, torch.nn.Module)
             one.load_state_dict(unpack(packed, self.examples, to_gpu=not copies))
+        for one, kept in groups:  # torch replaces them, but the script may hold on to them.
+            if one.param_groups is not kept:
+                for group, loaded in _pairs(kept, one.param_groups):
+                    group.update(loaded)
+                one.param_groups = kept
         loose, trains = unpack(parameters, self.examples, to_gpu=False)
         for one, flag in _pairs([*self.parameters, *self._loose()], trains):
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
@@ -189,6 +200,9 @@ class Parts:
         The old one would not do, even with a reconfigured group. It has reordered its buckets and a
         newcomer's has not, so they would add up the gradients of different parameters.
         """
+        frozen = [one for one in self._reduced if not one.requires_grad]
+        for one in frozen:  # The script may thaw them again, and then expects them to be reduced.
+            one.requires_grad_(True)
         for wrapper in self.wrappers:
             hooks, wrapper._comm_hooks = wrapper._comm_hooks, []
             wrapper.__setstate__({
@@ -199,6 +213,18 @@ class Parts:
             })  # fmt: skip
             for hook, state in hooks:
                 wrapper.register_comm_hook(None if state is None else dist.group.WORLD, hook)
+        for one in frozen:
+            one.requires_grad_(False)
+
+
+def _reduced(wrapper: DistributedDataParallel) -> list[torch.Tensor]:
+    """Return the parameters that were trainable when a model was wrapped."""
+    parameters = list(wrapper.parameters())
+    reducer = vars(wrapper).get("reducer")
+    if all(one.requires_grad for one in parameters) or not isinstance(reducer, dist.Reducer):
+        return [one for one in parameters if one.requires_grad]
+    # This briefly takes as much memory as the gradients.
+    return [one for bucket in reducer._get_zeros_like_grad_buckets() for one in bucket.parameters()]
 
 
 def _read(one: Any) -> Packed:

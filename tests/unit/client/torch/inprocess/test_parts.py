@@ -8,9 +8,10 @@ import numpy
 import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
+import torch.distributed as dist
 
 from rdzv.torch import elastic
-from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.parts import Parts, release_old_world
 
 pytestmark = pytest.mark.torch
 
@@ -107,3 +108,31 @@ def test_a_newcomer_freezes_the_layers_that_the_sender_has_frozen() -> None:
     theirs.weight.requires_grad = mine.bias.requires_grad = False
     new.load_weights(running.capture().weights)
     assert (mine.weight.requires_grad, mine.bias.requires_grad) == (False, True)
+
+
+def test_the_script_can_keep_a_parameter_group() -> None:
+    models = [torch.nn.Linear(1, 1) for _ in range(2)]
+    mine, theirs = (torch.optim.SGD(one.parameters(), lr) for lr, one in enumerate(models, 1))
+    groups, group = mine.param_groups, mine.param_groups[0]
+    Parts([models[0], mine]).load_weights(Parts([models[1], theirs]).capture().weights)
+    assert mine.param_groups is groups
+    assert groups[0] is group
+    assert group["lr"] == 2
+
+
+@pytest.mark.parametrize("early", [True, False])
+def test_a_layer_that_was_frozen_after_wrapping_stays_in_the_reducer(early: bool) -> None:
+    model = torch.nn.Sequential(*(torch.nn.Linear(1, 1, bias=False) for _ in range(3)))
+    model[0].requires_grad_(False)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        ddp = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+        model[1].requires_grad_(not early)
+        parts = Parts([ddp, torch.optim.SGD(model.parameters())])
+        model[1].requires_grad_(False)
+        parts.rewrap()
+        assert len(ddp.reducer._get_local_used_map()) == 2
+        assert [one.requires_grad for one in model.parameters()] == [False, False, True]
+        release_old_world(parts)
+    finally:
+        dist.destroy_process_group()
