@@ -64,7 +64,7 @@ class ServerList:
         self._known.update(server[:2] for server in servers)
 
     def order(self, hosts: Sequence[str]) -> list[str]:
-        """Sort the numeric addresses of this attempt's host name.
+        """Choose and sort the numeric addresses of this attempt's host name.
 
         They take turns, because a frozen server and one without etcd still accept connections.
         """
@@ -78,14 +78,16 @@ class ServerList:
         return sorted(hosts, key=lambda host: ranks.get((host, self._at.port), 0))
 
     def reached(self, host: str) -> bool:
-        """Record a connection, and return `suspect`.
+        """Record a connection, and return True if its TLS handshake should get little time.
 
+        That holds for a suspect, and for the first try of one of several possible successors.
         `host` is numeric, because a redirect may use a different name than the user did.
         """
         self._reached = host, self._at.port
+        guessed = self._home is not None and self._misses > 0 and self._reached not in self._used
         self._used = [*(one for one in self._used if one != self._reached), self._reached]
         self._good = None
-        return self.suspect
+        return self.suspect or (guessed and len(self._endpoints) > 2)
 
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""

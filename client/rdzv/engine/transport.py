@@ -38,7 +38,7 @@ def connect(
     found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
     if servers is not None:
         order = servers.order([_host(row[4][0]) for row in found])
-        found = sorted(found, key=lambda row: order.index(_host(row[4][0])))
+        found = [row for host in dict.fromkeys(order) for row in found if _host(row[4][0]) == host]
     for tried, (family, kind, proto, _, address) in enumerate(found):
         left_s = until - time.monotonic()
         if left_s <= 0:

@@ -113,7 +113,7 @@ class Reconnect:
         """A silent server must leave time for those behind it that have not been tried yet."""
         if self._had_contact or self._failures >= self.servers - 1 or not self.timeout_s:
             return math.inf
-        return self.timeout_s / (self.servers + 1)
+        return self.timeout_s / 3  # Less would be too little for a healthy server far away.
 
     @property
     def attempt_s(self) -> float:

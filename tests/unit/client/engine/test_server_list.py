@@ -1,8 +1,12 @@
 """Which server is tried next."""
 
 import random
+import socket
+
+import pytest
 
 from rdzv.endpoint import parse
+from rdzv.engine import transport
 from rdzv.engine.server_list import ServerList
 from rdzv.session.reconnect import Reconnect
 
@@ -164,3 +168,24 @@ def test_an_unlisted_leader_is_tried_again_if_no_listed_server_helps() -> None:
     servers = ServerList(parse("a,b"))
     servers.next(ended(leader="c"))
     assert attempts_after_a_break(servers) == "ccccabca"
+
+
+def test_a_possible_successor_gets_little_time_at_first() -> None:
+    servers = ServerList(parse("a,b,c"))
+    assert reached(servers) == ("a", False)
+    servers.welcomed()
+    assert [reached(servers)[1] for _ in range(6)] == [False, True, True, False, False, False]
+
+
+def test_the_grace_is_spent_on_one_address_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    servers, plan = ServerList(parse("name")), ended()
+    servers.reached("127.0.0.1")
+    servers.welcomed()
+    plan.welcomed()
+    plan.broke(0.0)
+    with socket.create_server(("127.0.0.2", 0)) as other, socket.socket() as own:
+        own.bind(("127.0.0.1", 0))
+        rows = [(one.family, one.type, 0, "", one.getsockname()) for one in (other, own)]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: rows)
+        with pytest.raises(ConnectionRefusedError):
+            transport.connect(servers.next(plan), 30, servers=servers)
