@@ -24,9 +24,13 @@ def label(node: Named) -> str:
     return node.name if node.node_id.startswith(node.name) else node.node_id
 
 
+def _is_address(host: str) -> bool:
+    return host.rpartition(".")[2].isdigit()
+
+
 def _short_forms(host: str) -> list[str]:
     """Schedulers leave out a DNS domain. An IP address has none."""
-    if host.rpartition(".")[2].isdigit():
+    if _is_address(host):
         return [host]
     return [host[:at] for at, letter in enumerate(f"{host}.") if letter == "."]
 
@@ -35,7 +39,7 @@ def same_host(host: str, known: Sequence[str]) -> list[str]:
     """Return the names of a sorted list that differ from `host` at most by a DNS domain."""
     shorter = [s for s in _short_forms(host) if bisect_left(known, s) < bisect_right(known, s)]
     longer = known[bisect_left(known, f"{host}.") : bisect_left(known, f"{host}/")]
-    return shorter + [name for name in longer if host in _short_forms(name)]
+    return shorter + [name for name in longer if not _is_address(name)]
 
 
 def one_host(names: Collection[str]) -> bool:

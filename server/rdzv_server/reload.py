@@ -17,6 +17,7 @@ from rdzv_proto import files
 from rdzv_proto.text import visible
 from rdzv_server import log
 from rdzv_server.config import Config
+from rdzv_server.tls import NotYetValidError
 
 POLL_S = 30.0
 """A revoked token should stop working within a minute."""
@@ -136,6 +137,8 @@ def _try(item: Reloadable) -> str | None:
     try:
         item.reload()
     except ValueError as error:
+        if isinstance(error, NotYetValidError):
+            item.stamps = ((),)  # No file has this stamp, so the next poll tries again.
         return str(error)
     return None
 

@@ -30,7 +30,11 @@ RECORDS_MAX = 128
 BYTES_PER_EMPTY_RECORD = 64 << 10
 """This much data earns one more record without data. Honest peers update keys after gigabytes."""
 
-X509_V_ERR_CERT_HAS_EXPIRED = 10
+X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
+
+
+class NotYetValidError(ValueError):
+    """The same files will work later."""
 
 
 def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
@@ -149,8 +153,8 @@ class ServerTls:
     def reload(self) -> None:
         """Use the current files for new connections. On failure the old certificate stays."""
         context = self._load()
-        if _has_expired(context):
-            raise ValueError(f"TLS certificate {self.cert}: it has expired")
+        if _verify(context) == X509_V_ERR_CERT_NOT_YET_VALID:
+            raise NotYetValidError(f"TLS certificate {self.cert}: it is not valid yet")
         self.context = context
 
     def _load(self) -> TlsContext:
@@ -175,11 +179,13 @@ class ServerTls:
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ValueError(f"TLS {what} {path}: {reason}") from None
+        if _verify(context) == X509_V_ERR_CERT_HAS_EXPIRED:
+            raise ValueError(f"TLS certificate {self.cert}: it has expired; renew it")
         return context
 
 
-def _has_expired(context: TlsContext) -> bool:
-    """`ssl` cannot parse a certificate, so a client in memory checks it."""
+def _verify(context: TlsContext) -> int:
+    """Return OpenSSL's verdict. `ssl` cannot parse a certificate, so a client in memory asks."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -191,8 +197,8 @@ def _has_expired(context: TlsContext) -> bool:
             with contextlib.suppress(ssl.SSLWantReadError):
                 end.do_handshake()
     except ssl.SSLError as error:
-        return getattr(error, "verify_code", None) == X509_V_ERR_CERT_HAS_EXPIRED
-    return False
+        return getattr(error, "verify_code", 0)
+    return 0
 
 
 def mark_authenticated(ssl_object: Any) -> None:

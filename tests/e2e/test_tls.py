@@ -90,7 +90,6 @@ def test_t4_bad_client_certificates_are_refused(
 @pytest.mark.parametrize(
     ("kind", "text"),
     [
-        ("expired", "the server's certificate has expired"),
         ("of another authority", "an authority that is not in"),
         ("for another name", "the server's certificate is not for '127.0.0.1'"),
     ],
@@ -98,7 +97,6 @@ def test_t4_bad_client_certificates_are_refused(
 def test_t4_bad_server_certificates_are_refused(cluster: Cluster, kind: str, text: str) -> None:
     keys = Keys(cluster.folder)
     cert = {
-        "expired": lambda: keys.cert(*SERVER_NAMES, **EXPIRED),
         "of another authority": lambda: keys.cert(*SERVER_NAMES, ca=trustme.CA()),
         "for another name": lambda: keys.cert("elsewhere.example"),
     }[kind]()
@@ -198,3 +196,9 @@ def test_an_authenticated_client_may_send_many_records(encrypted: Encrypted) -> 
     encrypted.server.logged("node_left")
     assert "TLS records" not in encrypted.server.log
     assert "resumed" not in encrypted.server.log
+
+
+def test_the_server_does_not_start_with_an_expired_certificate(cluster: Cluster) -> None:
+    """Nodes wait for a server that is down. One that they cannot reach would declare them lost."""
+    cert = Keys(cluster.folder).cert(*SERVER_NAMES, **EXPIRED)
+    assert "it has expired" in refusal("--state", "memory", "--tls-cert", str(cert))

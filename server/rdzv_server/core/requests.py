@@ -39,7 +39,7 @@ Handler = Callable[[Tables, Session, int, Any], msg.AnyReply | None]
 """A handler returns the reply, returns None if the request waits, or raises `Refused`."""
 
 _HELLOS = (msg.HelloNode, msg.HelloWorker, msg.HelloAdmin)
-_QUERIES: Mapping[type[msg.AnyRequest], Callable[[Tables, Grant, Any], msg.AnyReply]] = {
+QUERIES: Mapping[type[msg.AnyRequest], Callable[[Tables, Grant, Any], msg.AnyReply]] = {
     msg.Status: lambda tables, grant, _: status.server_status(tables, grant),
     msg.ListRuns: status.list_runs,
     msg.Members: status.members,
@@ -49,7 +49,7 @@ _QUERIES: Mapping[type[msg.AnyRequest], Callable[[Tables, Grant, Any], msg.AnyRe
 
 WITHOUT_SESSION: Mapping[Role | None, frozenset[type[msg.AnyRequest]]] = {
     None: frozenset(_HELLOS),
-    Role.ADMIN: frozenset((msg.Heartbeat, *actions.Action.__args__, *_QUERIES)),
+    Role.ADMIN: frozenset((msg.Heartbeat, *actions.Action.__args__, *QUERIES)),
 }
 """The requests allowed before a hello and from tools. Sessions use `HANDLERS` below."""
 
@@ -96,7 +96,7 @@ def without_session(
             rights.check_admin(connection, message)
             return actions.perform(tables, connection, message)
         case _:
-            return _QUERIES[type(message)](tables, connection.grant, message)
+            return QUERIES[type(message)](tables, connection.grant, message)
 
 
 def _not_allowed(role: Role | None, message: msg.AnyRequest) -> Refused:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from rdzv_proto import messages as msg
 from rdzv_proto.limits import NCCL_ID_BYTES
 from rdzv_server.core.events import Effect, Persist, Send, StoreSend
-from rdzv_server.core.requests import HANDLERS
+from rdzv_server.core.requests import HANDLERS, QUERIES
 from rdzv_server.core.state.quotas import text_bytes
 from rdzv_server.core.state.sessions import Role
 from rdzv_server.net.pacing import Action, Pace, Share
@@ -42,10 +42,15 @@ SMALL_BYTES_MAX = 4_096
 COPIED_BYTES_MAX = 256
 """A value or text of this size costs less than a waiting request, so each may get its own copy."""
 
-PACED = frozenset(
+REPORTS = frozenset((msg.ServerStatus, msg.Runs, msg.GenerationStatus, msg.HistoryPage))
+
+REPORT_BYTES = 512 << 10
+"""Each of those answers counts as a page of the longest texts, since measuring would cost more."""
+
+PACED = frozenset(QUERIES) | frozenset(
     kind
     for kind in HANDLERS[Role.NODE]
-    if kind in (msg.Barrier, msg.Members) or kind.op.startswith(("kv_", "nccl_"))
+    if kind is msg.Barrier or kind.op.startswith(("kv_", "nccl_"))
 )
 """These requests wait for room. Joins and leaves do not, because a world must form in time."""
 
@@ -159,7 +164,7 @@ def carried_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
 
 
 class Backlog:
-    """The limits for a run's sessions, or for its stores."""
+    """The limits for a run's sessions, its stores or its tools."""
 
     def __init__(self, pace: Pace, share: Share, bulk: Room) -> None:
         self.unsent = Room(pace, share, UNSENT_BYTES_MAX)
@@ -200,7 +205,7 @@ class Backlogs:
         self._bulk.add((UNSTORED_BYTES_MAX + 1) * (1 if held else -1))
 
     def of(self, run: str, share: Share, *, stores: bool = False) -> Backlog | None:
-        """Return a run's backlog. Tools and the shared store have no run and no backlog."""
+        """Return the backlog of a run or of its tools. The shared store has none."""
         if not run:
             return None
         backlog = self._by_run.get((run, stores))
@@ -230,6 +235,8 @@ def weight(effects: Iterable[Effect]) -> int:
                 size += ROW_BYTES * len(message.entries)
             elif type(message) is msg.MemberPage:
                 size += ROW_BYTES * len(message.members)
+            elif type(message) in REPORTS:
+                size += REPORT_BYTES
             elif type(message) in MOSTLY_SMALL:
                 size += carried_bytes(message)
     return size

@@ -27,6 +27,7 @@ from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
     MOSTLY_SMALL,
     PACED,
+    REPORTS,
     ROW_BYTES,
     SMALL_BYTES_MAX,
     Backlog,
@@ -65,7 +66,7 @@ POSTPONED_BYTES_MAX = 2 << 20
 
 _ONE_VALUE = (msg.KvValue, msg.KvSwapped)
 _MAY_BE_LARGE = frozenset(
-    (*_ONE_VALUE, *MOSTLY_SMALL, msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released)
+    (*_ONE_VALUE, *MOSTLY_SMALL, *REPORTS, msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released)
 )
 
 _DENIED = (ErrorCode.UNAUTHENTICATED, ErrorCode.NOT_PERMITTED)
@@ -127,6 +128,7 @@ class Connection(FrameStream):
         self._open = False
         self._accepted = False
         """The core has accepted its hello. The welcome may still wait for the storage."""
+        self._is_tool = False
         self._opening_frames = 0
         self._challenge: Challenge | None = None
         self.resuming = False
@@ -383,10 +385,7 @@ class Connection(FrameStream):
         if (backlog := self.backlog) is not None and (
             self.postponed is not None
             or (backlog.bulk.full and is_bulk(message))
-            or (
-                (backlog.unstored.full or (self._full and backlog.unsent.full))
-                and type(message) in PACED
-            )
+            or ((backlog.unstored.full or backlog.unsent.full) and self._waits(backlog, message))
         ):
             if not isinstance(message, msg.Heartbeat):
                 self._postponed(backlog).add_request(request_id, body, bulk=is_bulk(message))
@@ -396,6 +395,14 @@ class Connection(FrameStream):
             self._host.received(self, request_id, message)
         else:
             self._before_welcome(request_id, message, body)
+
+    def _waits(self, backlog: Backlog, message: msg.AnyRequest) -> bool:
+        """Return True if a request has to wait, now that one of its run's limits is reached."""
+        if type(message) not in PACED:
+            return False
+        if self._is_tool:  # It must be able to ask why the storage has failed.
+            return backlog.unsent.full or not self._host.core.tables.read_only
+        return backlog.unstored.full or self._full
 
     def _before_welcome(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         """Pass a hello on to the core once its sender has given any proof that is required."""
@@ -446,7 +453,8 @@ class Connection(FrameStream):
         if (payer := self._host.core.payer(self.conn)) is not None:
             self._accepted = True
             self.share = self._pace.share(payer)
-            self.backlog = self._host.backlogs.of(self._host.core.run_of(self.conn), self.share)
+            self.backlog = self._host.backlogs.of(payer, self.share)
+            self._is_tool = isinstance(message, msg.HelloAdmin)
 
     def _for_other_shard(self, hello: Hello) -> bool:
         """Give such a client to the redirector, so that the core never sees its run."""

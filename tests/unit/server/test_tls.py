@@ -14,6 +14,7 @@ import trustme
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from rdzv_server import tls
+from rdzv_server.reload import Reloadable, Reloader
 from rdzv_server.tls import ServerTls
 
 
@@ -217,6 +218,20 @@ def test_an_expired_certificate_does_not_replace_a_good_one(files: Files, chain:
     with pytest.raises(ValueError, match="it has expired"):
         server.reload()
     shake(server.context, client_context(files))
+
+
+def test_a_certificate_from_the_future_takes_over_when_it_is_valid(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
+    before, reloader = server.context, Reloader([Reloadable("tls", server.paths, server.reload)])
+    tomorrow = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(1)
+    files.write("s.pem", files.ca.issue_cert("server", not_before=tomorrow))
+    reloader.reload_all()
+    assert server.context is before
+    monkeypatch.setattr("rdzv_server.tls._verify", lambda _: 0)
+    reloader.reload_changed()
+    assert server.context is not before
 
 
 class RawPeer:

@@ -189,7 +189,9 @@ def _lasting_names(run: Run, ask: msg.Drain | msg.Undrain) -> list[str]:
         if node in ids:
             found.append(ids[node])
         elif one_host(names):
-            found += [*names, node] if node in run.members or not names else names
+            # The host may come back under its full name.
+            fullest = isinstance(ask, msg.Drain) and all(len(name) < len(node) for name in names)
+            found += [*names, node] if fullest or node in run.members or not names else names
         elif isinstance(ask, msg.Undrain) and node in run.drains:
             found.append(node)
         else:
@@ -218,7 +220,8 @@ def _check_known(run: Run, nodes: list[str], action: str) -> None:
     """Refuse a mistyped name, or the operator would shut down a host that is still training."""
     known = {*run.drains, *run.members, *(m.name for m in run.members.values())}
     known.update(name for seat in run.seats for name in (seat.node_id, seat.name))
-    if unknown := [node for node in nodes if node not in known]:
+    given = sorted(known.intersection(nodes))
+    if unknown := [node for node in nodes if node not in known and not same_host(node, given)]:
         text = f"run {run.id!r} does not know {words.names(unknown)}"
         if present := sorted({_both_names(m) for m in run.members.values()}):
             text += f"; it has {words.names(present)}"

@@ -1,6 +1,7 @@
 """A run with too much unstored or unsent data waits, keeps its nodes, and loses nothing."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 from functools import partial
 from unittest.mock import Mock
@@ -9,6 +10,7 @@ import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from rdzv_proto.framing import PREAMBLE
 from rdzv_server.core import events
 from rdzv_server.net import backlog, connection, pacing
 from rdzv_server.net.backlog import Backlog, Room
@@ -249,3 +251,39 @@ async def test_l10_a_node_outlasts_its_grace_while_hellos_wait_in_the_server(rig
     await until(lambda: not tables.accepting.behind)
     rig.skip(5)
     await until(lambda: not tables.sessions)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        msg.Status(),
+        msg.ListRuns(),
+        msg.Members(run="r"),
+        msg.ShowGeneration(run="r"),
+        msg.ShowHistory(run="r"),
+    ],
+    ids=lambda query: query.op,
+)
+async def test_a_tools_queries_do_not_pile_up_behind_a_commit(
+    rig: Rig, disk: Mock, query: msg.AnyRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit, "HANG_S", 600.0)
+    node, stored = await rig.node("a", 60), threading.Event()
+    await node.join_alone()
+    tool, other = await rig.connect(PREAMBLE), await rig.connect(PREAMBLE)
+    for peer in (tool, other):
+        await peer.ask(msg.HelloAdmin(), msg.Welcome)
+    disk.commit.side_effect = lambda _: stored.wait(60)
+    try:
+        node.send(msg.KvAdd(key="n", delta=1))
+        await node.beat()
+        for _ in range(200):
+            tool.send(query)
+        await tool.beat()
+        assert len(rig.server._group_commit.waiting()) < 25
+        rig.server._trouble("it hangs")
+        other.send(msg.Status())
+        assert (await other.expect(msg.ServerStatus)).read_only == "it hangs"
+    finally:
+        stored.set()
+    assert msg.Error not in {type(await tool.next()) for _ in range(200)}

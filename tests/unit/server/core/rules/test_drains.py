@@ -295,7 +295,7 @@ def test_a_change_of_size_waits_until_the_drained_node_has_stopped(lab: Lab) -> 
 def test_a_drain_covers_all_names_of_a_host(lab: Lab, name: str, back: str) -> None:
     *_, spare = (generated(lab, host, 1) for host in ("h10", "h1-b.dc", "h1.dc", "h1"))
     assert "now, with 2 nodes" in effect(drain(lab, name, now=True))
-    assert set(lab.run().drains) == {"h1", "h1.dc"}
+    assert set(lab.run().drains) == {"h1", "h1.dc", name}
     spare.leave("drained")
     undrain(lab, back)
     assert not lab.run().drains
