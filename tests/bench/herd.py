@@ -25,6 +25,7 @@ from tests.bench.herd_clients import RUN
 from tests.kit.cluster import Cluster
 from tests.kit.gauges import cpu_s
 from tests.kit.keys import Keys
+from tests.kit.server import SERVER
 
 KINDS = ("plain", "token", "mtls")
 PROCESSES = 4
@@ -53,7 +54,9 @@ class Sample(NamedTuple):
 class Herd:
     """A server, the processes that hold the nodes, and the other run."""
 
-    def __init__(self, cluster: Cluster, kind: str, size: int) -> None:
+    def __init__(
+        self, cluster: Cluster, kind: str, size: int, command: Sequence[str] = SERVER
+    ) -> None:
         keys, flags = Keys(cluster.folder), ["--http-port", "0"]
         access: dict[str, Any] = {}
         if kind != "plain":
@@ -62,7 +65,9 @@ class Herd:
         if kind == "mtls":
             flags += ["--tls-cert", str(keys.cert("server")), "--tls-client-ca", str(keys.ca_file)]
             access |= keys.node("bench") | {"tls_server_name": "server"}
-        self.server = cluster.durable_server(*flags, credentials=Credentials(**access))
+        self.server = cluster.durable_server(
+            *flags, command=command, credentials=Credentials(**access)
+        )
         self._size = size
         access["port"] = self.server.port
         self._bystander = cluster.start("tests.bench.herd_bystander", **access)

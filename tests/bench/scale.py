@@ -42,7 +42,7 @@ LEASE_S = 15.0
 BEAT_S = LEASE_S / 3
 WORKERS = 8
 TURN_REQUESTS = 512
-"""The requests that share a turn and a commit. That is about the 10 ms of a real turn."""
+"""The requests that share a commit. That is about 10 ms of work, or a few turns of a real loop."""
 IDLE_S = 0.01
 PATIENCE_MS = 300_000
 """Clients give up connecting after this long. A server that needs longer is overloaded."""

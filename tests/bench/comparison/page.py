@@ -56,6 +56,10 @@ VIEWS = {
     "servers": View("servers", "Clients in C", _times("join of 512", "barrier of 512") | {f"{op} 256 x {depth}": RATE for op in ("add", "get") for depth in (1, 16)}, MEMORY),
     "memory": View("memory", "The server's memory", {"for each agent": "B"}, "rdzv"),
     "start": View("start", "Start", _times("from the start of the process")),
+    "server_parts": View("profile", "The server's parts", _times("first world of 9,000", "join of 512", "barrier of 512")),
+    "longest": View("profile", "The longest waits", _times("the longest")),
+    "agent_parts": View("profile", "An agent's parts", _times("one of 64 handlers")),
+    "imports": View("profile", "Imports", _times("imports of the server", "imports of rdzv status")),
     "costs": View("scale", "Costs", _model("cost")),
     "scale": View("scale", "The model, by agents / runs", _model("all have started", "busy with heartbeats", "state is loaded", "all are back")),
     "details": View("scale", "More of the model", _model("one run re-forms", "traffic a second", "stored state", "agents lost")),
@@ -93,8 +97,22 @@ def _targets(results: Results) -> Iterator[list[str]]:
         ("9,000 agents have their first world", "first world", 9000, 2, "s"),
         ("SYNs that they lose to a full accept queue", "lost SYNs", 9000, 0, ""),
         ("Log lines for their return: one for a hundred agents", "log lines", 9000, 90, ""),
-        ("Another run's longest wait for a heartbeat", "other run's heartbeat", 9000, 0.05, "s"),
-        ("Its longest wait for a stored write", "other run's write", 9000, 0.05, "s"),
+        ("Another run's slowest heartbeat while they return", "heartbeat, return", 9000, 0.05, "s"),
+        ("Its slowest stored write while they return", "write, return", 9000, 0.05, "s"),
+        (
+            "Its slowest heartbeat during their first world",
+            "heartbeat, first world",
+            9000,
+            0.05,
+            "s",
+        ),
+        (
+            "Its slowest stored write during their first world",
+            "write, first world",
+            9000,
+            0.05,
+            "s",
+        ),
     ):
         yield target(text, _values(results, "restart", what, f"{size:,} agents"), "≤", limit, unit)
     for what in ("64 agents", "128 agents"):

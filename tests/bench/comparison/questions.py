@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 
-from tests.bench import agents, herd, losses, rendezvous, scale, start, sync, training
+from tests.bench import agents, herd, losses, profiles, rendezvous, scale, start, sync, training
 from tests.bench.figures import Sample
 from tests.bench.peers.stage import Stage
 
@@ -28,7 +28,7 @@ def _training(stage: Stage) -> Iterator[Sample]:
 def _restart(stage: Stage) -> Iterator[Sample]:
     for size in HERDS:
         found = herd.samples(size)
-        (first,), (kill,) = found["first"], found["kill"]
+        (first,), (cut,), (kill,) = found["first"], found["cut"], found["kill"]
         for what, value in {
             "first world": first.seconds,
             "kill → READY": kill.down_s,
@@ -36,8 +36,10 @@ def _restart(stage: Stage) -> Iterator[Sample]:
             "server's CPU time": kill.server_cpu_s,
             "log lines": kill.log_lines,
             "lost SYNs": first.overflows + kill.overflows,
-            "other run's heartbeat": max(row.heartbeat_s for (row,) in found.values()),
-            "other run's write": max(row.write_s for (row,) in found.values()),
+            "heartbeat, return": max(cut.heartbeat_s, kill.heartbeat_s),
+            "write, return": max(cut.write_s, kill.write_s),
+            "heartbeat, first world": first.heartbeat_s,
+            "write, first world": first.write_s,
         }.items():
             yield what, f"{size:,} agents", value
 
@@ -95,5 +97,6 @@ QUESTIONS: dict[str, Callable[[Stage], Iterator[Sample]]] = {
     "servers": _servers,
     "memory": _memory,
     "start": _start,
+    "profile": profiles.samples,
     "scale": _scale,
 }
