@@ -65,7 +65,7 @@ bytes of frames that do not use it.
 _HEAD_BYTES_MAX = 12
 """The longest head of a body: array header, version and request id."""
 
-_Decoders = dict[str, msgspec.msgpack.Decoder[Any]]
+_Types = dict[str, Any]
 
 
 K = TypeVar("K")
@@ -82,6 +82,9 @@ class _OnDemand(dict[K, V]):
         return self.setdefault(key, self._make(key))
 
 
+_decoders = _OnDemand[Any, msgspec.msgpack.Decoder[Any]](msgspec.msgpack.Decoder)
+
+
 class Codec:
     """Encodes and decodes the messages of one protocol version."""
 
@@ -94,12 +97,9 @@ class Codec:
         self._up: dict[str, Callable[[Any], msg.Message]] = {
             kind.op: form.up for kind, form in version.forms.items()
         }
-        self._requests: _Decoders = {
-            op: msgspec.msgpack.Decoder(version.wire(t)) for op, t in version.requests.items()
-        }
-        self._answers: _Decoders = {
-            op: msgspec.msgpack.Decoder(version.wire(t))
-            for op, t in (*version.replies.items(), *version.pushes.items())
+        self._requests: _Types = {op: version.wire(t) for op, t in version.requests.items()}
+        self._answers: _Types = {
+            op: version.wire(t) for op, t in (*version.replies.items(), *version.pushes.items())
         }
         answers = frozenset((*version.replies.values(), *version.pushes.values()))
         self._bounded = _OnDemand[Any, bool](lambda kind: kind in answers and bounds.bounded(kind))
@@ -203,11 +203,11 @@ class Codec:
         return message if down is None else down(message)
 
     def _decode(
-        self, body: bytes, decoders: _Decoders, agreed: bool, *, stored: bool = False
+        self, body: bytes, types: _Types, agreed: bool, *, stored: bool = False
     ) -> tuple[int, Any]:
         envelope = _decode_envelope(body)
         request_id, op = envelope.request_id, envelope.op
-        decoder = decoders.get(op)
+        decoder = _decoders[types[op]] if op in types else None
         if decoder is None:
             raise MalformedError(
                 f"unknown operation {op[:32]!r} (protocol version {self.version})",

@@ -99,6 +99,7 @@ def command(**options: Any) -> None:
     needs_http = config.http_port != OFF or config.etcd_place() is not None
     if needs_http and not (find_spec("aiohttp") and find_spec("prometheus_client")):
         _fail(f"needs the server extra: {_INSTALL}", sep=" ")
+    gc.disable()  # Modules are no garbage, so scanning them would only delay the start.
     # These take a while to load, so they wait until SIGHUP is ignored and the flags are checked.
     from rdzv_server.net.listen import ListenError, is_loopback
     from rdzv_server.process import LoopError, serve
@@ -106,6 +107,7 @@ def command(**options: Any) -> None:
     from rdzv_server.startup import AccessError, repair_state
     from rdzv_server.storage.base import StorageError
 
+    gc.enable()
     try:
         if config.repair:
             click.echo(repair_state(config))

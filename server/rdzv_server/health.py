@@ -1,6 +1,6 @@
 """The server's view of its own health: readiness, latencies and CPU starvation."""
 
-from dataclasses import dataclass, field
+from msgspec import Struct, field
 
 from rdzv_proto.text import visible
 from rdzv_server import log
@@ -71,8 +71,7 @@ class Health:
         return visible(text, REASON_CHARS_MAX)
 
 
-@dataclass
-class CommitStats:
+class CommitStats(Struct):
     """Commit times and failures, for the metrics."""
 
     latency: Histogram = field(default_factory=lambda: Histogram(COMMIT_S))

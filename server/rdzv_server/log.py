@@ -21,10 +21,11 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from datetime import datetime, timezone
 from queue import SimpleQueue
 from typing import Literal
+
+from msgspec import Struct
 
 from rdzv_proto.text import visible
 from rdzv_server.core.events import Report
@@ -301,8 +302,7 @@ class Throttle:
         self.report("internal_error", "error", fields)
 
 
-@dataclass(slots=True)
-class _Crowd:
+class _Crowd(Struct):
     first_at: float
     last_at: float
     last: Report

@@ -8,8 +8,9 @@ import secrets
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct, field
 
 from rdzv_proto import __version__, codec
 from rdzv_proto.addresses import host_port
@@ -96,8 +97,7 @@ def _loop_runner(name: str) -> Callable[[Coroutine[Any, Any, bool]], bool]:
     return asyncio.run
 
 
-@dataclass
-class Process:
+class Process(Struct):
     """The state that outlives a term."""
 
     config: Config

@@ -10,8 +10,9 @@ import os
 import stat
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from rdzv_proto import files
 from rdzv_proto.text import visible
@@ -33,8 +34,7 @@ _KEPT = "the previous value stays in force"
 _Stamps = tuple[tuple[int, ...] | None, ...]
 
 
-@dataclass
-class Reloadable:
+class Reloadable(Struct):
     """A setting that comes from files."""
 
     what: str

@@ -18,7 +18,8 @@ import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rdzv import endpoint
 from rdzv.endpoint import Endpoint
@@ -60,8 +61,7 @@ REPORT = "Please report it, with the traceback that is logged under the name rdz
 Callback = Callable[[AnyReply], None]
 
 
-@dataclass(slots=True)
-class Call:
+class Call(Struct):
     """A request on its way from a caller to the engine's thread."""
 
     message: AnyRequest

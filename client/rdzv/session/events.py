@@ -1,7 +1,8 @@
 """The events that a session reports to its driver."""
 
 import enum
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rdzv_proto.messages import AnyReply, NcclRevoked, Notice, Progress, View
 
@@ -16,16 +17,14 @@ class SessionState(enum.Enum):
     """The session was fenced, refused or closed, or it timed out. This is final."""
 
 
-@dataclass(frozen=True, slots=True)
-class Answered:
+class Answered(Struct, frozen=True):
     """A request has received its reply, which may be an `Error`."""
 
     request_id: int
     reply: AnyReply
 
 
-@dataclass(frozen=True, slots=True)
-class StateChanged:
+class StateChanged(Struct, frozen=True):
     """The session became connected, suspended or over."""
 
     state: SessionState
@@ -34,8 +33,7 @@ class StateChanged:
     """The length of the outage after a reconnect, or 0 on first contact."""
 
 
-@dataclass(frozen=True, slots=True)
-class ServerUnreachable:
+class ServerUnreachable(Struct, frozen=True):
     """There is still no connection. This is emitted at most every five seconds."""
 
     elapsed_s: float

@@ -15,7 +15,8 @@ evicted early. When they hold up the queue, they are set aside and keep their ti
 import enum
 from collections import Counter
 from collections.abc import Callable, Container
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 RESERVE = 64
 """Descriptors kept for logs, listeners, the loop, databases, and for refusing a connection."""
@@ -83,8 +84,7 @@ def capacity(nofile: int) -> int:
     return max(1, (UNLIMITED if nofile < 0 else nofile) - RESERVE)
 
 
-@dataclass
-class _Opening:
+class _Opening(Struct):
     host: str
     since: float
     abort: Callable[[], None]

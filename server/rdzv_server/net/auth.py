@@ -7,9 +7,10 @@ guessing. A correct proof is never delayed, even if it shares that address.
 import random
 import secrets
 from collections import OrderedDict
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from rdzv_proto import auth, files
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
@@ -85,8 +86,7 @@ class Authentication(NamedTuple):
     """This shows the client that the server knows the token too."""
 
 
-@dataclass(frozen=True)
-class Challenge:
+class Challenge(Struct, frozen=True):
     """A hello that waits for its proof. It allows one attempt."""
 
     hello: Hello

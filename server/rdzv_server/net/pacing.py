@@ -9,8 +9,9 @@ import time
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Protocol
+
+from msgspec import Struct
 
 PER_CONNECTION_S = 0.001
 """One connection may use this much of a turn."""
@@ -302,8 +303,7 @@ class ClosedConnections:
             self._soon(self._run_batch)
 
 
-@dataclass
-class _Unread:
+class _Unread(Struct):
     sent_bytes: int
     sweeps: int = 0
 

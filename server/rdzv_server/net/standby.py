@@ -13,9 +13,9 @@ import random
 import secrets
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol, cast
 
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from rdzv_proto import __version__, codec, limits
@@ -71,8 +71,7 @@ class Visitor(Protocol):
         """Send the goodbye with the server's proof, and close."""
 
 
-@dataclass
-class _Shard:
+class _Shard(Struct):
     """What this server knows about one shard."""
 
     leader: str = ""

@@ -7,8 +7,9 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
+
+from msgspec import Struct
 
 from rdzv_proto import limits
 from rdzv_server.core import events
@@ -139,8 +140,7 @@ class StoreConnection(Stream):
         self._pace.flush()
 
 
-@dataclass(frozen=True)
-class StorePorts:
+class StorePorts(Struct, frozen=True):
     """The address and the range of ports on which stores may listen."""
 
     host: str = "127.0.0.1"
@@ -153,8 +153,7 @@ class NoPortError(Exception):
     """No port can be opened. The message is shown to the operator and to waiting nodes."""
 
 
-@dataclass(frozen=True)
-class _Listener:
+class _Listener(Struct, frozen=True):
     sockets: list[socket.socket]
     acceptor: Acceptor
 

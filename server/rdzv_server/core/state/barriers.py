@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 import msgspec
+from msgspec import Struct
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
@@ -25,8 +26,7 @@ MEMBER_BYTES = 100
 """The memory of an arrival and of a decision without payloads, and of one member in a table."""
 
 
-@dataclass(frozen=True, slots=True)
-class Terms:
+class Terms(Struct, frozen=True):
     """The parameters on which all members of a round must agree."""
 
     of: str
@@ -74,8 +74,7 @@ def arrival_bytes(arrival: Arrival) -> int:
     return ARRIVAL_BYTES + len(arrival.payload or b"")
 
 
-@dataclass(slots=True)
-class Usage:
+class Usage(Struct):
     """The memory that the barriers of one generation, or of a run, take together."""
 
     open_bytes: int = 0
@@ -99,8 +98,7 @@ class RoundResult:
         object.__setattr__(self, "size", DECISION_BYTES + members + bytes_of(self.reply))
 
 
-@dataclass(slots=True, eq=False)
-class BarrierRounds:
+class BarrierRounds(Struct, eq=False):
     """All rounds of one name."""
 
     name: str
@@ -110,18 +108,18 @@ class BarrierRounds:
     """The open round, or the next one."""
     terms: Terms | None = None
     """None while no round is open."""
-    arrivals: dict[int, Arrival] = field(default_factory=dict)
+    arrivals: dict[int, Arrival] = msgspec.field(default_factory=dict)
     payload_bytes: int = 0
     began_at: float = 0.0
     timeout_s: float = 0.0
     serial: int = 0
     """Identifies the deadline of the open round."""
-    decisions: deque[RoundResult] = field(
+    decisions: deque[RoundResult] = msgspec.field(
         default_factory=lambda: deque(maxlen=limits.BARRIER_ROUNDS_KEPT)
     )
-    had: dict[int, int] = field(default_factory=dict)
+    had: dict[int, int] = msgspec.field(default_factory=dict)
     """The last round whose decision each member has received. It stays empty with `count`."""
-    usage: Usage = field(default_factory=Usage)
+    usage: Usage = msgspec.field(default_factory=Usage)
     """`Barriers.add` replaces this with the counter that all barriers of its owner share."""
 
     @property

@@ -15,6 +15,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 
+import msgspec
+from msgspec import Struct
+
 from rdzv_proto import limits
 from rdzv_proto.addresses import host_port
 from rdzv_proto.errors import ErrorCode
@@ -47,8 +50,7 @@ _AF_INET, _AF_INET6 = 2, 10
 """These are the Linux values. An id holds a Linux `sockaddr`, whatever the server runs on."""
 
 
-@dataclass(frozen=True, slots=True)
-class Root:
+class Root(Struct, frozen=True):
     """The address in a unique id, to which the ranks of the communicator connect."""
 
     host: str = ""
@@ -137,8 +139,7 @@ class AttemptState(enum.Enum):
         return self is AttemptState.SPENT or self is AttemptState.FAILED
 
 
-@dataclass(frozen=True, slots=True)
-class Shape:
+class Shape(Struct, frozen=True):
     """The parameters on which all ranks of a communicator must agree."""
 
     nranks: int
@@ -180,8 +181,7 @@ class Shape:
         return f"nranks {self.nranks}, n_ids {self.n_ids}{minter}"
 
 
-@dataclass(slots=True)
-class Rank:
+class Rank(Struct):
     """A rank of a communicator that asked for its ids."""
 
     session_id: int
@@ -195,8 +195,7 @@ class Rank:
     ready: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class IdWait:
+class IdWait(Struct, frozen=True):
     """A request that waits for ids."""
 
     waiter: Waiter
@@ -283,12 +282,11 @@ class Attempt:
         return list(islice(lack, SHOWN_MAX)), self.shape.nranks - len(have)
 
 
-@dataclass(slots=True)
-class Group:
+class Group(Struct):
     """One communicator's attempts."""
 
-    attempts: dict[int, Attempt] = field(default_factory=dict)
-    next: Paged = field(default_factory=Paged)
+    attempts: dict[int, Attempt] = msgspec.field(default_factory=dict)
+    next: Paged = msgspec.field(default_factory=Paged)
     """The first attempt that each rank has not finished."""
     floor: int = 0
     """Attempts below this number have ended and are forgotten."""

@@ -1,7 +1,8 @@
 """The history of each run id. It outlives the run, and no decision depends on it."""
 
 from collections.abc import Container, Iterator
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from rdzv_proto.messages import HistoryEntry
 from rdzv_server.core.state.records import Key
@@ -16,8 +17,7 @@ ENTRIES_MAX = 20_000
 """About 6 MB for all runs. A server reads them at each start, and a new leader before it serves."""
 
 
-@dataclass(slots=True)
-class RunHistory:
+class RunHistory(Struct):
     """The entries of one run id."""
 
     entries: dict[int, HistoryEntry] = field(default_factory=dict)

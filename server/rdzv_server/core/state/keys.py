@@ -8,11 +8,11 @@ in the same step. A call that would exceed a limit raises `Refused` and changes 
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from itertools import chain
 from operator import attrgetter
 
 import msgspec
+from msgspec import Struct
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
@@ -44,8 +44,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
     """The value as an integer if `add` wrote it, so that the next `add` need not parse it."""
 
 
-@dataclass(slots=True)
-class KeyWait:
+class KeyWait(Struct):
     """A request that waits."""
 
     waiter: Waiter

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import msgspec
 from msgspec import Struct
 
 from rdzv_proto import limits
@@ -63,8 +64,7 @@ class Trace:
         return "\n".join(f"{t:12.3f}  {line}" for t, line in self._lines)
 
 
-@dataclass(slots=True)
-class Disconnects:
+class Disconnects(Struct):
     """The latest burst of broken connections in a run.
 
     If most connections break together, the network or a proxy failed and the nodes are alive. There
@@ -73,8 +73,8 @@ class Disconnects:
 
     _began: float = float("-inf")
     _last: float = float("-inf")
-    _away: dict[int, None] = field(default_factory=dict)
-    _new: dict[int, None] = field(default_factory=dict)
+    _away: dict[int, None] = msgspec.field(default_factory=dict)
+    _new: dict[int, None] = msgspec.field(default_factory=dict)
     reported: bool = False
     """This burst was logged as a network fault."""
 
@@ -111,8 +111,7 @@ class Disconnects:
         return len(self._away) >= BURST_MIN and 2 * len(self._away) > members
 
 
-@dataclass(slots=True)
-class Flaps:
+class Flaps(Struct):
     """Holds newcomers back to protect a healthy job from nodes that come and go.
 
     A flap is a newcomer that is gone again within the flap window. Flaps are counted for the whole
@@ -126,7 +125,7 @@ class Flaps:
     """Flaps that led to the last hold."""
     _last_node: str = ""
     _last_generation: int = 0
-    _times: list[float] = field(default_factory=list)
+    _times: list[float] = msgspec.field(default_factory=list)
 
     def note(self, now: float, window_s: float, generation: int, node: str) -> bool:
         """Count a flap. Returns True if a hold starts.
@@ -201,8 +200,7 @@ class Seat(Struct, frozen=True, gc=False):
 Participant = StoredParticipant
 
 
-@dataclass(slots=True)
-class Generation:
+class Generation(Struct):
     """One agreed membership."""
 
     fence: msg.Fence
@@ -216,7 +214,7 @@ class Generation:
     master_reason: str
     formed_at: float
     kv: KeySpace
-    barriers: Barriers = field(default_factory=Barriers)
+    barriers: Barriers = msgspec.field(default_factory=Barriers)
     seats: tuple[Seat, ...] = ()
     """The next generation derives its ranks from these."""
     store: Store | None = None
@@ -226,17 +224,17 @@ class Generation:
     launches: tuple[msg.Launch, ...] = ()
     """The different launches of the participants."""
     allocation: msg.Allocation | None = None
-    unanswered: dict[int, PendingJoin] = field(default_factory=dict)
+    unanswered: dict[int, PendingJoin] = msgspec.field(default_factory=dict)
     """The joins of participants that have not been told their ranks yet, by session id."""
-    compared: set[int] = field(default_factory=set)
+    compared: set[int] = msgspec.field(default_factory=set)
     """The standbys, by `order`, whose hosts were compared with those of all participants."""
-    finished: set[int] = field(default_factory=set)
+    finished: set[int] = msgspec.field(default_factory=set)
     """Session ids of participants whose work is done."""
-    interrupted: set[int] = field(default_factory=set)
+    interrupted: set[int] = msgspec.field(default_factory=set)
     """Those of them that were then killed. Not stored, since a next job is the safer guess."""
-    probes: dict[int, msg.MasterProbe] = field(default_factory=dict)
+    probes: dict[int, msg.MasterProbe] = msgspec.field(default_factory=dict)
     """Each node's latest probe of MASTER_ADDR and MASTER_PORT, by session id."""
-    worker_pids: dict[int, dict[int, int]] = field(default_factory=dict)
+    worker_pids: dict[int, dict[int, int]] = msgspec.field(default_factory=dict)
     """By session id: process id to global rank of the node's workers."""
     workers_reported: int = 0
     """Entries of all nodes in `worker_pids`."""
@@ -244,10 +242,10 @@ class Generation:
     """The number of workers on all nodes, or 0 until a node reports it."""
     elastic: bool = False
     """Its workers survive a change of generation, so its end is a pause and not a restart."""
-    starting: set[int] = field(default_factory=set)
+    starting: set[int] = msgspec.field(default_factory=set)
     """Session ids of participants whose workers are not up yet. It is not stored."""
     ended: msg.Ended | None = None
-    communicators: Communicators = field(default_factory=Communicators)
+    communicators: Communicators = msgspec.field(default_factory=Communicators)
     trained: bool = True
     """False for an elastic generation until its workers are up. It has written no checkpoint."""
 

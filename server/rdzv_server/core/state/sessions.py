@@ -7,6 +7,8 @@ becomes a member of its run when it joins. All times are running seconds (see `c
 import enum
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from rdzv_proto import PROTOCOL_VERSION
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant
@@ -23,8 +25,7 @@ class Role(enum.Enum):
     __hash__ = object.__hash__  # `Enum` hashes the name in Python; roles are looked up per request
 
 
-@dataclass(slots=True)
-class ConnectionState:
+class ConnectionState(Struct):
     """A connection that has sent a valid preamble."""
 
     id: int
@@ -156,8 +157,7 @@ LEAVING = (Kind.LEAVES_NEXT, Kind.LEAVES_NOW)
 STOPPING = (Kind.AWAITED_PRIOR, *LEAVING)
 
 
-@dataclass(slots=True)
-class PendingJoin:
+class PendingJoin(Struct):
     """A join that waits for its generation."""
 
     request_id: int

@@ -10,7 +10,8 @@ within their size limits, which includes evicting old entries.
 import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
@@ -64,8 +65,7 @@ connection, 0), ("history", run id, 0) and ("nccl", run id, serial of an attempt
 """
 
 
-@dataclass(slots=True)
-class Marks:
+class Marks(Struct):
     """The keys of the records that may have changed. `durable.saving` turns them into writes."""
 
     pending: dict[records.Key, None] = field(default_factory=dict)
@@ -73,8 +73,7 @@ class Marks:
     """These changes only free space, so they wait until something else must be written."""
 
 
-@dataclass(slots=True)
-class Accepting:
+class Accepting(Struct):
     """The state of the accept backlog, in which disconnected nodes may be waiting."""
 
     behind: bool = False
@@ -85,8 +84,7 @@ class Accepting:
     """The time at which the backlog last became empty."""
 
 
-@dataclass(slots=True)
-class Totals:
+class Totals(Struct):
     """Counters since the start of the server. Only the metrics read them."""
 
     generations_formed: int = 0

@@ -8,8 +8,11 @@ import enum
 import re
 from collections import deque
 from collections.abc import Hashable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Generic, TypeVar
+
+import msgspec
+from msgspec import Struct
 
 from rdzv_proto import limits, tcpstore
 from rdzv_proto.messages import Fence
@@ -361,14 +364,13 @@ class StoreStage(enum.Enum):
     """The generation has ended. New clients are refused, and the others are closed soon."""
 
 
-@dataclass(slots=True, eq=False)
-class StoreClient:
+class StoreClient(Struct, eq=False):
     """One connection to a store."""
 
     conn: int
     peer_host: str
     store: "Store"
-    parser: Parser = field(default_factory=Parser)
+    parser: Parser = msgspec.field(default_factory=Parser)
     held_bytes: int = 0
     """The size of an incomplete request that counts against the quota."""
     pid: int | None = None
@@ -380,8 +382,7 @@ class StoreClient:
         return f"StoreClient({self.conn}, {self.peer_host})"
 
 
-@dataclass(slots=True, eq=False)
-class Store:
+class Store(Struct, eq=False):
     """A listener and its keys. No two generations share one."""
 
     listener: int
@@ -395,7 +396,7 @@ class Store:
     retry_at: float = 0.0
     fence: Fence | None = None
     """None until a generation adopts the store."""
-    clients: dict[int, StoreClient] = field(default_factory=dict)
+    clients: dict[int, StoreClient] = msgspec.field(default_factory=dict)
     accepted: int = 0
     """The number of clients that have ever connected."""
     hosts: frozenset[str] = frozenset()

@@ -10,10 +10,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, cast
+
+from msgspec import Struct, field
 
 from rdzv_server.storage.base import StorageError
 from rdzv_server.storage.sqlite import files, integrity, schema
@@ -32,8 +33,7 @@ _ROW = "SELECT key, number, checksum, value FROM records "
 _DIRECTIONS = ("WHERE key > ? ORDER BY key LIMIT 1", "WHERE key < ? ORDER BY key DESC LIMIT 1")
 
 
-@dataclass
-class RepairReport:
+class RepairReport(Struct):
     """The outcome of a repair. Records are counted by kind, and None means unknown."""
 
     path: str

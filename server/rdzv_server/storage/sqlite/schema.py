@@ -6,9 +6,10 @@ import sqlite3
 from binascii import unhexlify
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
+
+from msgspec import Struct, field
 
 from rdzv_server.storage import bundle
 from rdzv_server.storage.base import Changes, StorageError
@@ -20,8 +21,7 @@ Migration = Callable[[dict[bytes, bytes]], Changes]
 """Takes all records of one version and returns the changes that lead to the next version."""
 
 
-@dataclass(frozen=True)
-class Schema:
+class Schema(Struct, frozen=True):
     """The record version that this server writes, and a migration from each older one."""
 
     version: int
