@@ -429,6 +429,8 @@ class Engine:
             if conflict := epochs.conflict(found):
                 self.session.close(conflict, epochs.ACTION)
                 return
+            if found:
+                self._servers.prefer(next(iter(found)))
         to = self._servers.next(self.session.reconnect)
         timeout_s = self.session.reconnect.attempt_s
         handshake_s = self.session.reconnect.handshake_s(time.monotonic(), self.session.lease_s)

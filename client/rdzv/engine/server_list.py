@@ -31,8 +31,8 @@ class ServerList:
         """The server of this attempt, and the one that redirected us to it."""
         self._known: set[tuple[str, int]] = set()
         """The routes that led to a welcome, and the servers that share their state."""
-        self._several = len(self._endpoints) > 1
-        """There is more than one server, in the list or behind a name."""
+        self._count = len(self._endpoints)
+        """There are at least this many servers, in the list or behind a name."""
         self._good: Address | None = None
         """The address of the last welcome, until it is tried again or stops answering."""
         self._used: list[Address] = []
@@ -57,11 +57,15 @@ class ServerList:
 
         A standby may not have noticed that its leader is frozen, so do not wait long.
         """
-        return self._reached == self._fell_silent and self._several
+        return self._reached == self._fell_silent and self._count > 1
 
     def related(self, servers: Iterable[Endpoint]) -> None:
         """Record servers that share their state with the one that admitted us."""
         self._known.update(server[:2] for server in servers)
+
+    def prefer(self, server: Endpoint) -> None:
+        """Try this server next, because it is known to answer."""
+        self._first = server
 
     def order(self, hosts: Sequence[str]) -> list[str]:
         """Choose and sort the numeric addresses of this attempt's host name.
@@ -69,7 +73,8 @@ class ServerList:
         They take turns, because a frozen server and one without etcd still accept connections.
         """
         # One IPv4 and one IPv6 address are usually one server.
-        self._several |= len(set(hosts)) > len({":" in host for host in hosts})
+        ipv6 = {host for host in hosts if ":" in host}
+        self._count = max(self._count, len(ipv6), len(set(hosts) - ipv6))
         if self._stays and self._home is not None and self._home[1] in hosts:
             return [self._home[1]]
         ranks = {address: rank for rank, address in enumerate(self._used, 1)}
@@ -80,14 +85,15 @@ class ServerList:
     def reached(self, host: str) -> bool:
         """Record a connection, and return True if its TLS handshake should get little time.
 
-        That holds for a suspect, and for the first try of one of several possible successors.
+        That holds for a suspect, and for the first try of one of several possible leaders.
         `host` is numeric, because a redirect may use a different name than the user did.
         """
         self._reached = host, self._at.port
-        guessed = self._home is not None and self._misses > 0 and self._reached not in self._used
+        guessed = self._misses > 0 and self._reached not in self._used
         self._used = [*(one for one in self._used if one != self._reached), self._reached]
         self._good = None
-        return self.suspect or (guessed and len(self._endpoints) > 2)
+        possible_leaders = self._count - (self._home is not None)
+        return self.suspect or (guessed and possible_leaders > 1)
 
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""
@@ -98,7 +104,7 @@ class ServerList:
             self._redirected(plan.leader)
             if self._first is not None:
                 self._route.add(self._at[:2])
-                self._several = True
+                self._count = max(self._count, 2)
                 if self._first[:2] in self._known:
                     self.related([self._at])
         elif plan.silent:

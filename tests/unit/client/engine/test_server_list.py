@@ -77,14 +77,14 @@ def test_a_server_that_just_failed_is_skipped() -> None:
 
 
 def reached(servers: ServerList, again: Reconnect | None = None) -> tuple[str, bool]:
-    """Return the next host and whether it is suspect."""
+    """Return the next host and whether its handshake gets little time."""
     host = servers.next(again or ended()).host
     return host, servers.reached({"a.example": "a"}.get(host, host))
 
 
 def test_a_redirect_to_the_silent_server_is_suspect() -> None:
     servers = ServerList(parse("a,b"))
-    assert reached(servers) == ("a", False)
+    assert reached(servers) == ("a", True)
     servers.welcomed()
     assert reached(servers, ended(silent=True)) == ("b", False)
     assert reached(servers, ended(leader="a.example:29500")) == ("a.example", True)
@@ -120,7 +120,8 @@ def test_the_addresses_of_a_name_take_turns() -> None:
     servers.welcomed()
     assert attempt() == ("b", False)
     servers.welcomed()
-    assert [attempt(silent=True), attempt(), attempt()] == [("a", False), ("c", False), ("b", True)]
+    assert [attempt(silent=True), attempt(), attempt()] == [("a", True), ("c", True), ("b", True)]
+    assert [attempt(), attempt(), attempt()] == [("a", False), ("c", False), ("b", True)]
 
 
 def test_a_standby_that_named_our_leader_is_in_our_cluster() -> None:
@@ -172,9 +173,21 @@ def test_an_unlisted_leader_is_tried_again_if_no_listed_server_helps() -> None:
 
 def test_a_possible_successor_gets_little_time_at_first() -> None:
     servers = ServerList(parse("a,b,c"))
-    assert reached(servers) == ("a", False)
+    assert reached(servers) == ("a", True)
     servers.welcomed()
     assert [reached(servers)[1] for _ in range(6)] == [False, True, True, False, False, False]
+
+
+def test_a_new_client_waits_long_only_for_the_leader_or_on_its_second_try() -> None:
+    servers = ServerList(parse("a,b"))
+    assert [reached(servers)[1] for _ in range(4)] == [True, True, False, False]
+    assert reached(servers, ended(leader="c")) == ("c", False)
+
+
+def test_a_server_that_is_known_to_answer_is_tried_first_and_patiently() -> None:
+    servers = ServerList(parse("a,b"))
+    servers.prefer(parse("b")[0])
+    assert [reached(servers), reached(servers)] == [("b", False), ("a", True)]
 
 
 def test_the_grace_is_spent_on_one_address_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
