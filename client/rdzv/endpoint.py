@@ -67,6 +67,8 @@ def _check_form(text: str) -> None:
         raise ValueError(
             f"endpoint {shown!r}: an endpoint is not a URL; write {url['address'] or 'HOST:PORT'}"
         )
+    if text.isdecimal():  # The resolver would read it as an IPv4 address.
+        raise ValueError(f"endpoint {text!r} names no host; write HOST:{text}")
     if text.count(":") < 2 or text.startswith("["):
         return
     if re.search(r"[\s;]", text):

@@ -85,6 +85,9 @@ class EndedFlag:
     def __bool__(self) -> bool:
         return self._end.is_set()
 
+    def __repr__(self) -> str:
+        return f"<ended, {self.kind}: {self.reason}>" if self else "<not ended>"
+
     def is_set(self) -> bool:
         """Return True if the generation has ended."""
         return self._end.is_set()

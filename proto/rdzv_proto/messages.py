@@ -532,8 +532,8 @@ class Join(Request, frozen=True, kw_only=True):
     reason: Text = ""
     """Why a participant joins again, if it knows more than the server."""
     stood_by: Count = 0
-    """The caller was a standby beside this many participants when the server lost its state. The
-    first generation keeps their places free.
+    """The caller was a standby beside this many participants when the server lost its session.
+    The first generation keeps their places free.
     """
 
 

@@ -285,6 +285,8 @@ class ClientSession:
                 self._note(self.cache.take(view))
             case msg.Progress():
                 self._stands_by = message.joined if message.standby else 0
+                if message.standby:  # The server knows the job again.
+                    self._stood_by = 0
                 self._events.append(message)
             case msg.Notice() | msg.NcclRevoked():
                 self._events.append(message)
@@ -426,8 +428,9 @@ class ClientSession:
         stall, self._stall = self._stall, None
         if stall is not None and why.code == ErrorCode.SESSION_LOST:
             why = replace(why, message=f"{why.message}; {stall[1]}")
+        # A server on an old backup keeps its epoch, but it may not know the job either.
+        self._stood_by = self._stands_by or self._stood_by
         if why.code == ErrorCode.UNKNOWN_EPOCH:
-            self._stood_by = self._stands_by or self._stood_by
             self._note(self.cache.end("server_restarted", why.message))
         elif not isinstance(self._hello, msg.HelloWorker):
             self._note(self.cache.end("session_lost", why.message))

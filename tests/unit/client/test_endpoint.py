@@ -106,6 +106,7 @@ def test_a_wrong_endpoint_in_the_environment_is_an_error(monkeypatch: pytest.Mon
         ("rdzv://me:secret@[::1]:7/job?rank=1", "not a URL; write [::1]:7"),
         ("a:1 b:2", "separated by commas"),
         ("a:1;b:2", "separated by commas"),
+        ("29500", "names no host; write HOST:29500"),
         ("head:29500:29500", "too many colons; write HOST:PORT"),
     ],
 )

@@ -152,3 +152,10 @@ def test_newcomers_end_the_loop_of_a_node_but_not_of_a_worker() -> None:
         assert not g.over
     assert (node.ended.kind, node.ended.reason) == ("scale_up", "c wants in")
     assert not worker.ended
+
+
+def test_a_printed_flag_tells_why_the_generation_ended() -> None:
+    flag = EndedFlag()
+    assert str(flag) == "<not ended>"
+    flag.set(Ended(kind="lost", reason="b is gone"))
+    assert str(flag) == "<ended, lost: b is gone>"

@@ -149,13 +149,13 @@ def _complete(tally: Tally, roster: Roster, policy: Policy, size: int) -> str | 
     full = size == seats(policy, policy.max_nodes)
     if roster.first:
         if full and tally.ready - roster.spares >= size:
-            return f"{tally.ready} of max {policy.max_nodes} nodes joined"
+            return _full(tally, policy)
         if roster.expected_missing == 0:
             return f"all expected nodes joined ({tally.ready} of max {policy.max_nodes})"
         return None
     survivors = tally.ready_prior - roster.leftovers.ready_prior
     if full and (tally.awaited_prior == 0 or survivors >= size):
-        return f"{tally.ready} of max {policy.max_nodes} nodes joined"
+        return _full(tally, policy)
     if tally.awaited == 0:
         return (
             "the only living node joined" if size == 1 else f"all {tally.ready} living nodes joined"
@@ -163,6 +163,12 @@ def _complete(tally: Tally, roster: Roster, policy: Policy, size: int) -> str | 
     if roster.skip_awaited and tally.ready_prior:  # Only a survivor has the state.
         return f"all connected nodes joined ({tally.ready} of max {policy.max_nodes})"
     return None
+
+
+def _full(tally: Tally, policy: Policy) -> str:
+    if tally.ready > policy.max_nodes:
+        return f"{tally.ready} nodes joined, and max {policy.max_nodes} get a place"
+    return f"{tally.ready} of max {policy.max_nodes} nodes joined"
 
 
 def _too_few(tally: Tally, policy: Policy) -> str:
@@ -178,7 +184,9 @@ def _too_few(tally: Tally, policy: Policy) -> str:
 
 def _last_call(tally: Tally, roster: Roster, policy: Policy) -> str:
     if roster.returning:
-        return f"the server lost its state: last call for {roster.returning} that had a rank before"
+        return (
+            f"a standby saw this job run: last call for {roster.returning} that had a rank before"
+        )
     if roster.first:
         missing = roster.expected_missing
         who = f"{missing} expected nodes" if missing else f"up to {policy.max_nodes}"

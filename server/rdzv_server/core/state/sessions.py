@@ -174,7 +174,7 @@ class PendingJoin(Struct):
     warmed_up: bool = False
     """It has replaced a join whose workers were starting."""
     stood_by: int = 0
-    """The size of the world that ran without this node when the server lost its state."""
+    """The size of the world that ran without this node when the server lost its session."""
 
 
 @dataclass(slots=True, eq=False)

@@ -22,18 +22,31 @@ def error(code: int, message: str = "because") -> msg.Error:
 # --- the server lost the session --------------------------------------------------------------
 
 
+@pytest.mark.parametrize("code", [code for code, _ in GONE])
 @pytest.mark.parametrize("standby", [False, True])
 def test_a_standby_tells_an_empty_server_how_many_nodes_had_ranks(
-    online: Driver, standby: bool
+    online: Driver, standby: bool, code: ErrorCode
 ) -> None:
     join_id = online.ask()
     online.receive(0, msg.Progress(joined=3, min_nodes=3, max_nodes=4, standby=standby))
     online.drop()
-    online.receive(online.connect()[0][0], error(ErrorCode.UNKNOWN_EPOCH))
+    online.receive(online.connect()[0][0], error(code))
     sent = online.greet(online.sent()[0][0], epoch=8)
     assert sent == [(join_id, replace(JOIN, stood_by=3 * standby))]
     online.receive(join_id, joined())
     assert [(online.ask(), JOIN)] == online.sent()
+
+
+def test_a_standby_stops_telling_that_once_the_server_knows_the_job(online: Driver) -> None:
+    stands_by = msg.Progress(joined=3, min_nodes=3, max_nodes=3, standby=True)
+    join_id = online.ask()
+    online.receive(0, stands_by)
+    online.drop()
+    online.receive(online.connect()[0][0], error(ErrorCode.UNKNOWN_EPOCH))
+    online.greet(online.sent()[0][0], epoch=8)
+    online.receive(0, stands_by)
+    online.drop()
+    assert online.greet(online.connect()[0][0], epoch=8) == [(join_id, JOIN)]
 
 
 @pytest.mark.parametrize(("code", "kind"), GONE)
