@@ -323,6 +323,8 @@ class StepGate:
             if self._mark.passed():
                 self.check()  # The step itself communicated. If this raises, the step is torn.
         self._modes.note_step()
+        if self._depth == 1:
+            self._parts.freezing.note_step(optimizer)
         self._depth -= 1
         self.steps += self._depth == 0
 

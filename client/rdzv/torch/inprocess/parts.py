@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from rdzv.torch.inprocess.dicts import Dicts
+from rdzv.torch.inprocess.freezing import Freezing
 from rdzv.torch.inprocess.packing import Packed, is_sharded, layout_of, pack, unpack
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
@@ -62,6 +63,7 @@ class Parts:
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self._reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.parameters = [one for module in self.modules for one in module.parameters()]
+        self.freezing = Freezing(self.parameters, self.optimizers)
         self.examples = {layout_of(one): one for one in self.parameters if is_sharded(one)}
         self._check({type(one).__name__ for one in (*inner, *self.optimizers)})
         if not (self._objects or dicts) and self._loose():
@@ -124,7 +126,7 @@ class Parts:
         weights = [_read(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
-        weights.append(pack((loose, trains), "parameters"))
+        weights.append(pack((loose, trains, sorted(self.freezing.brief)), "parameters"))
         rest = [pack(settings, "param_groups"), self._dicts.capture(self._others)]
         return Capture(self.shard, weights, [*rest, *map(_read, self._objects)])
 
@@ -145,7 +147,8 @@ class Parts:
                 for group, loaded in _pairs(kept, one.param_groups):
                     group.update(loaded)
                 one.param_groups = kept
-        loose, trains = unpack(parameters, self.examples, to_gpu=False)
+        loose, trains, brief = unpack(parameters, self.examples, to_gpu=False)
+        self.freezing.brief = set(brief)
         for one, flag in _pairs([*self.parameters, *self._loose()], trains):
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
         for one, value in _pairs(self._loose(), loose):
@@ -173,6 +176,7 @@ class Parts:
         """Drop what an interrupted iteration has left, so that the next does not add to it."""
         for parameter in (*self.parameters, *self._optimized()):
             parameter.grad = None
+        self.freezing.thaw()
         for optimizer in self.optimizers:
             for name in ("found_inf", "grad_scale"):
                 vars(optimizer).pop(name, None)

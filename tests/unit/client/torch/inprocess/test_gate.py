@@ -158,3 +158,46 @@ def test_s38_a_world_that_ends_in_a_closure_costs_only_that_step(one: Guarded) -
     with pytest.raises(WorldEnded):
         one.optimizers[0].step(closure)
     assert (one.gate.roll_back(), one.state()) == (3, before)
+
+
+def train(one: Guarded, turns: str) -> None:
+    """Step a layer's optimizer for each digit. `-` freezes layer 0, and `+` thaws it."""
+    for turn in turns:
+        if turn.isdigit():
+            one.model(torch.eye(2)).exp().sum().backward()
+            one.optimizers[int(turn)].step()
+        else:
+            one.model[0].requires_grad_(turn == "+")
+
+
+@pytest.mark.parametrize(
+    ("turns", "thawed"),
+    [
+        pytest.param("0-1+0-", True, id="critic before the generator's step"),
+        pytest.param("0-1+0-1", True, id="critic after the generator's step"),
+        pytest.param("-11111+0-11", True, id="generator during five steps of the critic"),
+        pytest.param("01-", False, id="frozen once"),
+        pytest.param("-01+01-", False, id="frozen for its own step"),
+        pytest.param("0-1+0-10", False, id="critic frozen for good"),
+        pytest.param("0-1+0-" + 17 * "1", False, id="critic no longer trained"),
+        pytest.param("-" + 17 * "1" + "+0-1", False, id="phases"),
+    ],
+)
+def test_only_a_freeze_within_the_iteration_is_undone(
+    one: Guarded, turns: str, thawed: bool
+) -> None:
+    train(one, turns)
+    one.gate.roll_back()
+    assert one.model[0].weight.requires_grad is thawed
+
+
+def test_a_newcomer_knows_the_brief_freezes_from_its_first_iteration(one: Guarded) -> None:
+    train(one, "0-1+0")
+    new = Guarded(fused=False)
+    try:
+        new.gate._parts.load_weights(one.gate._parts.capture().weights)
+        train(new, "0-")
+        new.gate.roll_back()
+    finally:
+        new.gate.remove()
+    assert new.model[0].weight.requires_grad
