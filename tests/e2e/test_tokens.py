@@ -147,6 +147,7 @@ def test_both_tokens_are_valid_only_during_a_rotation(cluster: Cluster, guarded:
     server.credentials = Credentials(token_file=str(new_file))
     run = server.status("job")
     assert run.participants == 1, "existing members stay"
+    assert "run=job " in server.logged("token_removed")
 
 
 @pytest.mark.slow

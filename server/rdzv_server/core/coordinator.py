@@ -22,6 +22,7 @@ from rdzv_server.core.rules import (
     forming,
     history,
     refused_nodes,
+    rights,
     sessions,
     tcpstore,
     waits,
@@ -83,8 +84,10 @@ class Coordinator:
             reply = self.request(event.conn, event.request_id, event.message)
             if reply is not None:
                 self.tables.effects.append(events.Send(event.conn, event.request_id, reply))
+        elif isinstance(event, events.ProcessEvent):
+            _on_process_event(self.tables, event)
         else:
-            _on_event(self.tables, event)
+            _on_connection_event(self.tables, event)
         return self._finish()
 
     def begin(self, now: float) -> None:
@@ -267,8 +270,19 @@ def _inspects(connection: ConnectionState, message: msg.AnyRequest) -> bool:
     return connection.role is Role.ADMIN and not isinstance(message, actions.Action)
 
 
-def _on_event(tables: Tables, event: events.Notification) -> None:
-    """Apply an event about a connection or the process."""
+def _on_process_event(tables: Tables, event: events.ProcessEvent) -> None:
+    match event:
+        case events.AcceptBacklog(behind):
+            sessions.set_backlog(tables, behind)
+        case events.StorageTrouble(reason):
+            sessions.set_read_only(tables, reason)
+        case events.ProcessHealth():
+            tables.health = event
+        case events.TokensRemoved(keys):
+            rights.report_removed(tables, keys)
+
+
+def _on_connection_event(tables: Tables, event: events.ConnectionEvent) -> None:
     connections = tables.connections
     match event:
         case events.Opened(conn, peer_host, local_host):
@@ -287,12 +301,6 @@ def _on_event(tables: Tables, event: events.Notification) -> None:
                 sessions.heard(tables, session)
         case events.Lost(conn, reason) if conn in connections:
             sessions.connection_lost(tables, connections[conn], reason)
-        case events.AcceptBacklog(behind):
-            sessions.set_backlog(tables, behind)
-        case events.StorageTrouble(reason):
-            sessions.set_read_only(tables, reason)
-        case events.ProcessHealth():
-            tables.health = event
         case events.VersionAgreed() | events.Authenticated() | events.PeerActive() | events.Lost():
             pass  # The core has already closed that connection.
 

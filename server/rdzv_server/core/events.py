@@ -53,6 +53,12 @@ class AuthFailed(Struct, frozen=True):
     reason: str = ""
 
 
+class TokensRemoved(Struct, frozen=True):
+    """A reload has removed the tokens with these key ids."""
+
+    keys: frozenset[str]
+
+
 class PeerActive(Struct, frozen=True):
     """A peer whose input is paused has read some output, which shows that it is alive."""
 
@@ -133,12 +139,10 @@ class StoreLost(Struct, frozen=True):
     conn: int
 
 
-Notification = (
-    Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | Lost
-    | AcceptBacklog | StorageTrouble | ProcessHealth
-)  # fmt: skip
+ConnectionEvent = Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | Lost
+ProcessEvent = AcceptBacklog | StorageTrouble | ProcessHealth | TokensRemoved
 StoreEvent = StoreReceived | StoreOpened | StoreLost | ListenerOpened | ListenerFailed
-Event = Received | Notification | StoreEvent
+Event = Received | ConnectionEvent | ProcessEvent | StoreEvent
 
 
 class Send(Struct, frozen=True):

@@ -122,6 +122,12 @@ class Gate:
 
     def __init__(self, tokens: TokenBook) -> None:
         self._tokens = tokens
+        self._keys = frozenset(tokens.keys)
+
+    def removed(self) -> frozenset[str]:
+        """Return the key ids that reloads have removed since the last call."""
+        before, self._keys = self._keys, frozenset(self._tokens.keys)
+        return before - self._keys
 
     def challenge(self, hello: Hello, body: bytes) -> Challenge:
         return Challenge(hello, body, secrets.token_bytes(auth.NONCE_BYTES))

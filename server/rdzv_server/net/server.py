@@ -285,6 +285,8 @@ class Server:
         )
         if health != self.tables.health:
             self.handle(health)
+        if self.gate is not None and (removed := self.gate.removed()):
+            self.handle(events.TokensRemoved(removed))
         self.pace.flush()
 
     def _trouble(self, why: str) -> None:

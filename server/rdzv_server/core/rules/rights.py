@@ -4,6 +4,7 @@ A run that a client may not see gets exactly the same refusal as a run that does
 """
 
 import hmac
+from collections import Counter
 
 from rdzv_proto.auth import Grant, Scope, node_id_suffix
 from rdzv_proto.errors import ErrorCode
@@ -62,6 +63,16 @@ def check_admin(connection: ConnectionState, message: Request) -> None:
             ErrorCode.NOT_PERMITTED,
             f"{message.op} needs scope {Scope.ADMIN.value!r}, but the token has {scope.value!r}",
         )
+
+
+def report_removed(tables: Tables, keys: frozenset[str]) -> None:
+    """Name the runs that connected with these tokens. They would notice only at a reconnect."""
+    users = (one.session for one in tables.connections.values() if one.key in keys)
+    for run_id, count in Counter(one.run_id for one in users if one is not None).items():
+        tables.report(
+            "token_removed", level="warning", run=run_id, connections=count,
+            text="they stay open; the job survives a reconnect only if its files hold a new token",
+        )  # fmt: skip
 
 
 def visible_run(tables: Tables, grant: Grant, run_id: str) -> Run:
