@@ -347,3 +347,41 @@ def test_an_old_torch_frees_each_group_one_world_later(cluster: Cluster, old_tor
     worker = cluster.start("tests.elastic.trainer:three_worlds", old_torch=old_torch)
     until(lambda: len(worker.events("kept")) == 3, TIMEOUT_S, lambda: worker.describe("is done"))
     assert [row["count"] for row in worker.events("kept")] == [int(old_torch)] * 3
+
+
+@slow
+@pytest.mark.parametrize("role", ["stages", "virtual_ranks"])
+def test_each_stage_of_a_pipeline_keeps_its_own_settings(cluster: Cluster, role: str) -> None:
+    node = Job(cluster, "1", nproc=2).add(role)
+    succeed([node])
+    assert sorted((one["stage"], one["rate"]) for one in node.events("stage")) == [(0, 0), (1, 1)]
+
+
+@slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
+def test_no_signal_runs_the_handlers_of_a_node_that_warms_up(
+    cluster: Cluster, number: signal.Signals
+) -> None:
+    node = Job(cluster, "1").add("saves_on_signal", conf={"elastic": "yes"})
+    node.wait_for("start")
+    node.signal(number)
+    node.error()
+    assert not node.events("saved")
+
+
+@slow
+def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", restarts=0)
+    (first,) = job.start(1)
+    command(first, "keep-an-object")
+    job.trains([first, job.add()])
+    assert "elastic() cannot send dicts[0]['odd']" in first.log
+
+
+@slow
+def test_a_signal_for_a_new_child_is_not_taken_for_the_workers_own(cluster: Cluster) -> None:
+    job = Job(cluster, "1")
+    nodes = job.start(1)
+    fence = job.trains(nodes)
+    command(nodes[0], "start-children")
+    assert [job.trains(nodes) for _ in range(3)] == 3 * [fence]

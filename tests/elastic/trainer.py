@@ -6,6 +6,7 @@ world start from the right weights. Any other can get them only from a peer or a
 
 import contextlib
 import hashlib
+import multiprocessing
 import os
 import signal
 import sys
@@ -15,7 +16,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -126,7 +127,16 @@ def _wait_at_a_barrier() -> None:
         client.generation.barrier("alone")
 
 
-def _obey(world: World) -> None:
+def _start_children() -> None:
+    assert not os.environ["RDZV_AGENT_SOCKET"], "a nested job would take itself for this worker"
+    for _ in range(20):
+        child = multiprocessing.get_context("fork").Process(target=signal.pause)
+        child.start()
+        child.terminate()
+        child.join()
+
+
+def _obey(world: World, training: Training) -> None:
     """Carry out the test's command for this node."""
     from rdzv.torch.inprocess import groups, packing
 
@@ -146,6 +156,8 @@ def _obey(world: World) -> None:
         raise dist.DistNetworkError("a link went down")
     actions: dict[str, Callable[[], object]] = {
         "exit": sys.exit,
+        "keep-an-object": lambda: training.progress.update(odd=cast("int", object())),
+        "start-children": _start_children,
         "barrier": _wait_at_a_barrier,
         "handle-sigterm": lambda: signal.signal(signal.SIGTERM, lambda *_: report("handled")),
         "hang": threading.Event().wait,
@@ -171,7 +183,7 @@ def _train(world: World, training: Training, model: Any, device: str) -> None:
         if model is training.model:  # Its shards were gathered.
             world.check()
         report("step", **place, **facts)
-        _obey(world)
+        _obey(world, training)
         time.sleep(PACE_S)
 
 
@@ -275,3 +287,27 @@ def ordinary(device: str, width: int, fused: bool, style: str) -> None:
     while True:
         training.step(ddp, dist.get_rank(), dist.get_world_size())
         report("step", size=dist.get_world_size(), fence=os.environ["RDZV_FENCE"], step=0)
+
+
+def stages(**_: object) -> None:
+    """Each worker is a stage of a pipeline, with its own settings."""
+    for world in elastic():
+        with world:
+            model = torch.nn.Linear(1, 1)
+            optimizer, own = torch.optim.SGD(model.parameters(), world.rank), {"stage": world.rank}
+            world.restore(model, optimizer, own, load=lambda: None, shard=world.rank)
+            report("stage", rate=optimizer.param_groups[0]["lr"], **own)
+
+
+def virtual_ranks(**options: Any) -> None:
+    """Do what `--virtual-local-rank` does. Older versions of torchrun lack that flag."""
+    os.environ["LOCAL_RANK"] = "0"
+    stages(**options)
+
+
+def saves_on_signal(**_: object) -> None:
+    """Prepare forever, with handlers that would write a checkpoint."""
+    for number in (signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, lambda *_: report("saved"))
+    report("start")
+    threading.Event().wait()

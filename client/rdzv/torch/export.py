@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import multiprocessing
 import os
 import stat
 import tempfile
@@ -9,6 +10,26 @@ import tempfile
 from rdzv import endpoint, worker
 from rdzv.blocking import Client, Generation
 from rdzv.torch.inprocess import channel
+
+
+class _CurrentVariables:
+    """A fork server keeps the environment of its start. This gives its children the current one.
+
+    multiprocessing pickles the parent's `_config` for each child, and unpickles it there.
+    """
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _adopt, (
+            {name: one for name, one in os.environ.items() if name.startswith("RDZV_")},
+        )
+
+
+def _adopt(variables: dict[str, str]) -> None:
+    os.environ.update(variables)
+
+
+def _inherited() -> dict[str, object]:
+    return getattr(multiprocessing.current_process(), "_config", {})
 
 
 class WorkerExport:
@@ -29,6 +50,7 @@ class WorkerExport:
         _sweep(folder)
         self._create_file(folder)
         self._removed = False
+        _inherited()["rdzv"] = _CurrentVariables()
         os.environ.update(
             {
                 endpoint.VARIABLE: endpoint.show(client._engine.endpoints),
@@ -70,6 +92,7 @@ class WorkerExport:
     def remove(self) -> None:
         if not self._removed:
             self._removed = True
+            _inherited().pop("rdzv", None)
             with contextlib.suppress(OSError):
                 os.unlink(self._path)
             with contextlib.suppress(OSError):

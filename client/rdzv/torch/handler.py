@@ -67,10 +67,10 @@ class Terminated(BaseException):
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _may_replace(handler: object) -> bool:
-    """Return True if SIGTERM has this handler, and this thread can change it."""
+def _may_replace(handler: object, number: int = signal.SIGTERM) -> bool:
+    """Return True if a signal has this handler, and this thread can change it."""
     is_main = threading.current_thread() is threading.main_thread()
-    return is_main and signal.getsignal(signal.SIGTERM) is handler
+    return is_main and signal.getsignal(number) is handler
 
 
 @contextlib.contextmanager
@@ -185,9 +185,10 @@ class RdzvHandler(RendezvousHandler):
         if supervisor is None:
             return view.waiting
         self._exit_if_left()
-        is_elastic = supervisor.takes_sigterm or self._warm_up_port is not None
-        if is_elastic and _may_replace(_terminate_process_handler):
-            signal.signal(signal.SIGTERM, self._on_sigterm)
+        if supervisor.takes_sigterm or self._warm_up_port is not None:
+            for number in signal.valid_signals():
+                if _may_replace(_terminate_process_handler, number):
+                    signal.signal(number, self._on_signal)
         waiting = supervisor.waiting(view)
         if waiting:
             self._kill_unplaced_workers()
@@ -329,16 +330,17 @@ class RdzvHandler(RendezvousHandler):
             **{name: os.environ[name] for name in (worker.FENCE, worker.LEASE, worker.TOKEN_FILE)},
         }
 
-    def _on_sigterm(self, number: int, frame: FrameType | None) -> None:
-        """Let the step end first. torch would signal the workers and kill their data loaders."""
-        if self._supervisor is not None and self._supervisor.takes_sigterm:
-            self._supervisor.leave("it got SIGTERM")
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """On SIGTERM, let the step end first. torch would kill the workers' data loaders."""
+        supervisor = self._supervisor
+        if number == signal.SIGTERM and supervisor is not None and supervisor.takes_sigterm:
+            supervisor.leave("it got SIGTERM")
         else:
             self._kill_unplaced_workers()
             _terminate_process_handler(number, frame)
 
     def _kill_unplaced_workers(self) -> None:
-        """On SIGTERM, a provisional rank 0 might save untrained weights over the checkpoint."""
+        """On a signal, a provisional rank 0 might save untrained weights over the checkpoint."""
         for pid in () if os.environ[worker.FENCE] else find("").ranks:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)

@@ -85,7 +85,8 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True):
 class Attachment(msgspec.Struct, frozen=True):
     """A worker's place on its node."""
 
-    local_rank: int
+    first_rank: int
+    """Its rank at the start. With `--virtual-local-rank`, LOCAL_RANK is 0 for all workers."""
     local_size: int
     role: str
 
@@ -97,7 +98,7 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True):
     world: int
     text: str = ""
     steps: int | None = None
-    """With HOLD. It is None if the worker has no optimizer, and so cannot stop at a step."""
+    """With HOLD and BREAK. It is None if the worker has no optimizer, and so cannot stop at one."""
     attachment: Attachment | None = None
 
 

@@ -225,7 +225,7 @@ def _form(value: Any) -> object:
 def _write(old: Any, new: Any) -> Any:
     """Return `old` with the contents of `new`, or `new` if `old` is read-only."""
     if torch.is_tensor(old):
-        if 0 in old.stride() and not old.is_contiguous():
+        if old.is_sparse or new.is_sparse or (0 in old.stride() and not old.is_contiguous()):
             return new
         with torch.inference_mode():
             old.copy_(new)

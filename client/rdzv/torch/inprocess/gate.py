@@ -11,6 +11,7 @@ host waits for the gradients first.
 
 import contextlib
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -111,7 +112,10 @@ class Modes:
     """Undoes an interrupted evaluation, as far as that is possible."""
 
     def __init__(self, parts: Parts) -> None:
-        self._modes = {inner: inner.training for one in parts.modules for inner in one.modules()}
+        self._modules = parts.all_modules
+        self._modes = [one.training for one in self._modules]
+        self._recent: deque[list[bool]] = deque(maxlen=max(1, len(parts.optimizers)))
+        """The modes at the steps of the last iteration."""
         self._trained = parts.trained_modules()
         weights = (w for one in self._trained for w in one.parameters() if w.requires_grad)
         self._witness = max(weights, key=torch.numel, default=torch.empty(0))
@@ -121,13 +125,21 @@ class Modes:
         local = getattr(self._witness, "_local_tensor", self._witness)
         return torch.atleast_1d(local.detach())[:1].flatten()[:SAMPLE_VALUES]
 
+    def note_modes(self) -> None:
+        """Keep a mode that the script trains in, such as that of a frozen batch norm."""
+        self._recent.append([one.training for one in self._modules])
+        if self._recent[-1] != self._modes and len(self._recent) == self._recent.maxlen:
+            for at, seen in enumerate(zip(*self._recent, strict=True)):
+                if len(set(seen)) == 1:
+                    self._modes[at] = seen[0]
+
     def note_step(self) -> None:
         self._sample = self._read().clone()
 
     def roll_back(self) -> bool:
         """Return False if other weights, such as an average, were swapped in for the evaluation."""
         evaluates = not all(one.training for one in self._trained)
-        for module, training in self._modes.items():
+        for module, training in zip(self._modules, self._modes, strict=True):
             module.training = training
         return not evaluates or torch.equal(self._sample, self._read())
 
@@ -273,6 +285,7 @@ class StepGate:
             raise ValueError("elastic() cannot undo an optimizer that steps inside backward()")
         if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
             self._on_device = False
+            self._modes.note_modes()
             if not self._stepped or id(optimizer) in self._stepped:
                 self._begin_iteration(optimizer)
             elif self._flag is not None and self._mark.passed():

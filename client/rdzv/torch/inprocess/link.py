@@ -81,6 +81,18 @@ def _last_words(reason: str) -> None:
         os.write(2, f"rdzv: this worker exits without cleanup, because {reason}\n".encode())
 
 
+_before_fork = threading.local()
+
+
+def _hold_sigterm() -> None:
+    """Until `Link.forked` has run, a child would report its own SIGTERM through our socket."""
+    _before_fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+
+def _release_sigterm() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _before_fork.mask)
+
+
 class Link:
     """Connects to the agent, or raises OSError."""
 
@@ -117,7 +129,7 @@ class Link:
         """Tell the agent that this worker is ready for a world."""
         self._listen_for_signals()
         place = Attachment(
-            int(os.environ["LOCAL_RANK"]),
+            int(os.environ["RANK"]),
             int(os.environ["LOCAL_WORLD_SIZE"]),
             os.environ["ROLE_NAME"],
         )
@@ -135,7 +147,7 @@ class Link:
         with self.changed:
             if not stay.over:
                 self._shut(stay, reason)
-                self.tell(Did.BREAK, reason, stay)
+                self._channel.send(Update(Did.BREAK, stay.number, printable(reason), stay.steps))
 
     def pause(self, *, for_good: bool = False) -> None:
         """Wait until there is a newer world. From then on, the old one may be aborted."""
@@ -226,7 +238,11 @@ class Link:
         self._hears_signals = taken == -1
         if not self._hears_signals:
             signal.set_wakeup_fd(taken)
-        elif signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+            return
+        os.register_at_fork(
+            before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm
+        )
+        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
             signal.signal(signal.SIGTERM, _ignore)
 
     def _stop_listening(self, *, keep_handler: bool) -> None:

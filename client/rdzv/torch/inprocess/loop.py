@@ -155,15 +155,14 @@ def _worlds(
 def connect(backend: str) -> Link | None:
     """Connect to the agent, or return None if this worker must be restarted like any other."""
     global _called
-    address = os.environ.get(channel.VARIABLE)
-    if not address:
-        return None
     if _called:
         raise RuntimeError(
             "a process can have only one elastic loop, because a newcomer could not tell which "
             "one the others are in. Keep the phase of the training in a dict"
         )
-    _called = True
+    if not (address := os.environ.get(channel.VARIABLE)):
+        return None
+    _called, os.environ[channel.VARIABLE] = True, ""  # A job that it starts is not the agent's.
     logs.set_up()
     obstacle = _obstacle(backend)
     if not obstacle:
@@ -302,7 +301,12 @@ class _Trainer(_Ordinary):
 
     def _leave_old_world(self) -> None:
         self._groups.close()
-        self._state.put_aside(self._gate.roll_back())
+        steps = self._gate.roll_back()
+        try:
+            self._state.put_aside(steps)
+        except (TypeError, ValueError) as error:  # The script has added something since its start.
+            self._link.tell(Did.GIVE_UP, str(error))
+            self._link.pause(for_good=True)
         release_old_world(self._parts or Parts(()))
         self._groups.reap()
 

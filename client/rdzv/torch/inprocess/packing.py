@@ -58,12 +58,8 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
     def inner(item: object, key: object) -> object:
         return _encode(item, tensors, f"{where}[{key!r}]")
 
-    if isinstance(value, torch.Tensor) and value.layout is torch.strided:
-        if is_sharded(value):
-            local = _encode(value._local_tensor, tensors, where)
-            return ["shard", local, layout_of(value), list(value.shape), value.stride()]
-        tensors.append(value.detach())
-        return ["tensor", len(tensors) - 1, value.is_cuda]
+    if isinstance(value, torch.Tensor) and value.layout in (torch.strided, torch.sparse_coo):
+        return _encode_tensor(value.detach(), tensors)
     if isinstance(value, deque):
         return ["deque", _encode(list(value), tensors, where), value.maxlen]
     if isinstance(value, defaultdict) and value.default_factory in _FACTORIES.values():
@@ -79,6 +75,22 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
             items = [(inner(key, key), inner(item, key)) for key, item in value.items()]
             return [name, items, inner(getattr(value, "_metadata", None), "_metadata")]
     return _encode_leaf(value, where)
+
+
+def _encode_tensor(value: Any, tensors: list[torch.Tensor]) -> object:
+    if is_sharded(value):
+        local = _encode_tensor(value._local_tensor.detach(), tensors)
+        return ["shard", local, layout_of(value), list(value.shape), value.stride()]
+    if value.is_sparse:
+        parts = [_encode_tensor(one, tensors) for one in (value._indices(), value._values())]
+        return ["sparse", *parts, list(value.shape), value.is_coalesced()]
+    # A fused optimizer walks through a weight and its moments in the order of their memory. So a
+    # format such as channels_last is part of the state.
+    in_order = value.permute(sorted(range(value.dim()), key=value.stride, reverse=True))
+    is_dense = value.dim() > 1 and value.numel() and in_order.is_contiguous()
+    tensors.append(in_order if is_dense else value)
+    node = ["tensor", len(tensors) - 1, value.is_cuda]
+    return ["strided", node, list(value.shape), value.stride()] if is_dense else node
 
 
 def _encode_leaf(value: Any, where: str) -> object:
@@ -101,17 +113,13 @@ def _encode_leaf(value: Any, where: str) -> object:
 def unpack(packed: Packed, examples: Mapping[str, Any], *, to_gpu: bool) -> Any:
     """Rebuild a value. `examples` has a DTensor of this world for each layout."""
 
+    def tensor_at(index: int, on_gpu: bool) -> torch.Tensor:
+        return packed.tensors[index].cuda() if on_gpu and to_gpu else packed.tensors[index]
+
     def decode(node: Any) -> Any:
         match node:
-            case ["tensor", index, on_gpu]:
-                tensor = packed.tensors[index]
-                return tensor.cuda() if on_gpu and to_gpu else tensor
-            case ["shard", local, layout, shape, stride]:
-                like = examples[layout]
-                return type(like).from_local(
-                    decode(local), like.device_mesh, like.placements,
-                    shape=torch.Size(shape), stride=tuple(stride),
-                )  # fmt: skip
+            case ["tensor" | "strided" | "sparse" | "shard", *_]:
+                return _decode_tensor(node, tensor_at, examples)
             case ["deque", items, length]:
                 return deque(decode(items), length)
             case ["defaultdict", items, factory]:
@@ -136,6 +144,30 @@ def unpack(packed: Packed, examples: Mapping[str, Any], *, to_gpu: bool) -> Any:
                 return node
 
     return decode(msgspec.msgpack.decode(packed.tree))
+
+
+def _decode_tensor(
+    node: Any, tensor_at: Callable[[int, bool], torch.Tensor], examples: Mapping[str, Any]
+) -> Any:
+    match node:
+        case ["strided", (_, index, on_gpu), shape, stride]:
+            return tensor_at(index, on_gpu).as_strided(shape, stride)
+        case ["sparse", *parts, shape, coalesced]:
+            indices, values = (_decode_tensor(one, tensor_at, examples) for one in parts)
+            made = torch.sparse_coo_tensor(indices, values, shape, check_invariants=True)
+            return made._coalesced_(coalesced)
+        case ["shard", local, layout, shape, stride]:
+            if (like := examples.get(layout)) is None:
+                raise TypeError(
+                    "elastic() can send sharded tensors only in modules and optimizers, and only "
+                    f"if a parameter has their layout ({layout})"
+                )
+            return type(like).from_local(
+                _decode_tensor(local, tensor_at, examples), like.device_mesh, like.placements,
+                shape=torch.Size(shape), stride=tuple(stride),
+            )  # fmt: skip
+        case _:
+            return tensor_at(*node[1:])
 
 
 def _named_tuple(module: str, name: str) -> type[tuple[Any, ...]]:

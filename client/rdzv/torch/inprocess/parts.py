@@ -3,7 +3,7 @@
 import gc
 import hashlib
 import sys
-from collections.abc import MutableMapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -39,6 +39,7 @@ class Parts:
         self._objects: list[Any] = []
         dicts: list[MutableMapping[Any, Any]] = []
         self._shard = shard
+        self.split_by_hand = shard != ""
         for one in objects:
             if isinstance(one, torch.nn.Module):
                 self.modules.append(one)
@@ -59,7 +60,7 @@ class Parts:
                 )
         self._dicts = Dicts(dicts)
         self.scalers = [one for one in self._objects if isinstance(one, torch.amp.GradScaler)]
-        inner = [one for module in self.modules for one in module.modules()]
+        self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self._reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.parameters = [one for module in self.modules for one in module.parameters()]
@@ -77,6 +78,12 @@ class Parts:
             )
         if self.modules and not self.optimizers:
             raise ValueError("elastic() needs the optimizer too, to know which rank is furthest")
+        for one in () if self.optimizers else self._objects:
+            if _has_optimizer(one.state_dict()):
+                raise ValueError(
+                    f"this {type(one).__name__} holds an optimizer. Pass the model and the "
+                    "optimizer themselves, so that elastic() can count and undo their steps"
+                )
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
@@ -126,7 +133,8 @@ class Parts:
         weights = [_read(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
-        weights.append(pack((loose, trains, sorted(self.freezing.brief)), "parameters"))
+        modes = [one.training for one in self.all_modules]
+        weights.append(pack((loose, trains, sorted(self.freezing.brief), modes), "parameters"))
         rest = [pack(settings, "param_groups"), self._dicts.capture(self._others)]
         return Capture(self.shard, weights, [*rest, *map(_read, self._objects)])
 
@@ -141,13 +149,18 @@ class Parts:
         ]
         for one, packed in _pairs([*self.modules, *self.optimizers, *self._outer], states):
             copies = isinstance(one, torch.nn.Module)
-            one.load_state_dict(unpack(packed, self.examples, to_gpu=not copies))
+            state = unpack(packed, self.examples, to_gpu=not copies)
+            one.load_state_dict(state)
+            if isinstance(one, torch.optim.Optimizer):
+                _undo_casts(one, state)
         for one, kept in groups:  # torch replaces them, but the script may hold on to them.
             if one.param_groups is not kept:
                 for group, loaded in _pairs(kept, one.param_groups):
                     group.update(loaded)
                 one.param_groups = kept
-        loose, trains, brief = unpack(parameters, self.examples, to_gpu=False)
+        loose, trains, brief, modes = unpack(parameters, self.examples, to_gpu=False)
+        for module, training in _pairs(self.all_modules, modes):
+            module.training = training
         self.freezing.brief = set(brief)
         for one, flag in _pairs([*self.parameters, *self._loose()], trains):
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
@@ -229,6 +242,31 @@ def _reduced(wrapper: DistributedDataParallel) -> list[torch.Tensor]:
         return [one for one in parameters if one.requires_grad]
     # This briefly takes as much memory as the gradients.
     return [one for bucket in reducer._get_zeros_like_grad_buckets() for one in bucket.parameters()]
+
+
+def _has_optimizer(state: object) -> bool:
+    if isinstance(state, Mapping):
+        return "param_groups" in state or any(map(_has_optimizer, state.values()))
+    return isinstance(state, list | tuple) and any(map(_has_optimizer, state))
+
+
+def _undo_casts(optimizer: torch.optim.Optimizer, sent: dict[str, Any]) -> None:
+    """torch loads all state in its parameter's type, which would round a master copy to bf16."""
+    numbers = [one for group in sent.get("param_groups", ()) for one in group["params"]]
+    mine = [one for group in getattr(optimizer, "param_groups", ()) for one in group["params"]]
+    for number, parameter in zip(numbers, mine, strict=False):
+        if number in sent.get("state", ()) and parameter in optimizer.state:
+            optimizer.state[parameter] = _uncast(optimizer.state[parameter], sent["state"][number])
+
+
+def _uncast(loaded: Any, sent: Any) -> Any:
+    if torch.is_tensor(loaded) and torch.is_tensor(sent) and loaded.dtype != sent.dtype:
+        return sent.to(loaded.device)
+    if isinstance(loaded, dict) and isinstance(sent, dict):
+        loaded.update({key: _uncast(loaded[key], sent[key]) for key in loaded.keys() & sent.keys()})
+    elif type(loaded) in (list, tuple) and type(sent) is type(loaded) and len(sent) == len(loaded):
+        return type(loaded)(map(_uncast, loaded, sent))
+    return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
 
 
 def _read(one: Any) -> Packed:

@@ -31,11 +31,12 @@ class LocalWorker:
     channel: Channel[Update]
     pid: int
     place: Attachment
+    local_rank: int = 0
     said: dict[Did, Update] = field(default_factory=dict)
     gone: bool = False
 
     def __str__(self) -> str:
-        return f"local worker {self.place.local_rank} (pid {self.pid})"
+        return f"local worker {self.local_rank} (pid {self.pid})"
 
 
 class Pool:
@@ -118,12 +119,14 @@ class Pool:
     def _attach(self, channel: Channel[Update], pid: int) -> None:
         update = channel.receive()
         place = None if update is None else update.attachment
-        taken = {worker.place.local_rank for worker in self.workers}
-        if place is None or place.local_rank in taken or self.complete:
+        taken = {worker.place.first_rank for worker in self.workers}
+        if place is None or place.first_rank in taken or self.complete:
             self._drop(channel.sock)
             return
         self.workers.append(LocalWorker(channel, pid, place))
         self._selector.modify(channel.sock, selectors.EVENT_READ, self.workers[-1])
+        for local_rank, worker in enumerate(sorted(self.workers, key=lambda w: w.place.first_rank)):
+            worker.local_rank = local_rank
         if self._released:
             channel.send(Order(Do.RELEASE, self.world))
 

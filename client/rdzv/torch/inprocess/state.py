@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
-from rdzv.torch.inprocess.packing import Courier
+from rdzv.torch.inprocess.packing import Courier, Packed
 from rdzv.torch.inprocess.parts import Capture, Parts
 
 BUILT = 0
@@ -30,6 +30,8 @@ class Offer(NamedTuple):
     version: int
     has: int
     needs: int
+    by_hand: int = 0
+    """1 if it names its shard, as a stage of a pipeline does."""
 
 
 class Handover(NamedTuple):
@@ -97,31 +99,38 @@ class TrainingState:
         return ("peer" if received else "memory") if live else "checkpoint"
 
     def _gather(self, has: int, parts: Parts) -> list[Offer]:
-        return [Offer(*row) for row in self._courier.gather((self.version, has, parts.shard))]
+        mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand))
+        return [Offer(*row) for row in self._courier.gather(mine)]
 
     def _hand_over(
         self, parts: Parts, offers: list[Offer], handover: Handover, rebuilt: bool
     ) -> bool:
         assert self._capture is not None, "a handover without this rank's state"
-        me, courier = dist.get_rank(), self._courier
+        me = dist.get_rank()
         _, weights, rest = self._capture
         wanted = {one.needs for rank, one in enumerate(offers) if handover.receives(rank, one)}
         receives = handover.receives(me, offers[me])
-        for shard in sorted(wanted):
-            source = handover.sources[shard]
-            if source == me:
-                courier.send(self._capture.weights)
-            elif receives and shard == offers[me].needs:
-                weights = courier.receive(source, keep=True)
-            else:
-                courier.receive(source, keep=False)
-        first = min(handover.sources.values())
-        if first == me:
-            courier.send(rest)
-        else:
-            rest = courier.receive(first, keep=True)
+        mine = handover.sources[offers[me].needs]
+        sources = [handover.sources[shard] for shard in sorted(wanted)]
+        weights = self._broadcast(weights, sources, mine if receives else None)
+        sources = list(handover.sources.values())
+        if not any(one.by_hand for one in offers):  # A stage has its own settings and averages.
+            sources = [mine := min(sources)]
+        rest = self._broadcast(rest, sources, mine)
         self._capture, self.version = None, TORN
         if receives or rebuilt:
             parts.load_weights(weights)
         parts.load_rest(rest)
         return receives
+
+    def _broadcast(self, own: list[Packed], sources: list[int], keep: int | None) -> list[Packed]:
+        """Let each source send its values. Return those of `keep`, or else this rank's own."""
+        kept = own
+        for source in sources:
+            if source == dist.get_rank():
+                self._courier.send(own)
+            elif source == keep:
+                kept = self._courier.receive(source, keep=True)
+            else:
+                self._courier.receive(source, keep=False)
+        return kept

@@ -42,6 +42,9 @@ into a collective that only the next world can end.
 COMPLETE_S = 300.0
 """Workers that have completed the loop wait this long for the rest, as in torch's exit barrier."""
 
+PROGRESS_STEPS = 10
+"""A failure after this many steps is a new one. A fault of the script would show within fewer."""
+
 CHECK_S = 1.0
 """Losing the connection to the server wakes nobody, so waits that depend on it look this often."""
 
@@ -74,6 +77,8 @@ class NodeShape(NamedTuple):
     """Its workers were in the last generation."""
     broke: bool = False
     """One of them saw a collective fail there."""
+    trained: bool = False
+    """Before that, it had made `PROGRESS_STEPS` steps."""
 
 
 def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:
@@ -299,7 +304,9 @@ class Supervisor:
         if until(meeting.is_set, self._timeout_s) and isinstance(meeting.value, msg.Released):
             last = max(_decode(meeting.value, int))
             pool.order(Do.STOP_AFTER, reason, last)
-            if until(lambda: pool.first(Did.PAUSE), self._node.client.options.join_timeout_s):
+            # An evaluation may last hours. A hang ends with the timeout of a collective, and a node
+            # that is leaving has its own deadline.
+            if until(lambda: pool.first(Did.PAUSE)):
                 until(lambda: not pool.silent(Did.PAUSE), FOLLOW_S)
 
     def _report_up(self, generation: Generation) -> None:
@@ -355,19 +362,23 @@ class Supervisor:
             self._outdated |= self._went_on_without_us(joined)
             last = self._generation
             generation = self._generation = self._join.take()
-            place = self._pool.workers[0].place
-            survivor, broke = bool(last) and not self._outdated, bool(self._pool.first(Did.BREAK))
-            shape = NodeShape(place.role, place.local_size, survivor, broke)
-            meeting = self._meet(generation, "ranks", shape)
+            meeting = self._meet(generation, "ranks", self._shape(survivor=last is not None))
             self._wait(meeting.is_set)
             if isinstance(meeting.value, msg.Released):
                 shapes = _decode(meeting.value, NodeShape)
                 same = last and last.world_size == len(shapes) and all(s.survivor for s in shapes)
-                self._retries = self._retries + 1 if same and any(s.broke for s in shapes) else 0
+                before = 0 if any(s.trained for s in shapes) else self._retries
+                self._retries = before + 1 if same and any(s.broke for s in shapes) else 0
                 self._enter(generation, shapes, why)
                 return generation
             reason = "the nodes did not exchange their ranks"
         raise _RestartError(self._leaving())
+
+    def _shape(self, *, survivor: bool) -> NodeShape:
+        place, broken = self._pool.workers[0].place, self._pool.first(Did.BREAK)
+        trained = broken is not None and (broken[1].steps or 0) >= PROGRESS_STEPS
+        survivor &= not self._outdated
+        return NodeShape(place.role, place.local_size, survivor, broken is not None, trained)
 
     def _went_on_without_us(self, joined: msg.Joined) -> bool:
         if joined.idle_ms is None:
@@ -378,7 +389,7 @@ class Supervisor:
 
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:
         pool = self._pool
-        ranks = {w.pid: ranks_of(shapes, generation.rank, w.place.local_rank) for w in pool.workers}
+        ranks = {w.pid: ranks_of(shapes, generation.rank, w.local_rank) for w in pool.workers}
         size = sum(node.workers for node in shapes)
         found = Workers({pid: one["RANK"] for pid, one in ranks.items()}, len(ranks), size)
         shared = self._publish(generation, found)

@@ -1,6 +1,8 @@
 """The environment and the token file that workers inherit from their agent."""
 
+import multiprocessing
 import os
+import pickle
 import shutil
 import stat
 import subprocess
@@ -235,3 +237,15 @@ def test_workers_find_the_credentials_of_their_agent(
         finally:
             exported.remove()
             agent.close()
+
+
+def test_a_child_of_a_fork_server_gets_the_current_variables(client: Client) -> None:
+    export = WorkerExport(client)
+    try:
+        export.publish(client.join())
+        sent = pickle.dumps(vars(multiprocessing.Process())["_config"]["rdzv"])
+    finally:
+        export.remove()
+    os.environ["RDZV_FENCE"] = "that of the fork server's start"
+    pickle.loads(sent)
+    assert os.environ["RDZV_FENCE"] == str(FENCE)

@@ -201,3 +201,11 @@ def test_a_newcomer_knows_the_brief_freezes_from_its_first_iteration(one: Guarde
     finally:
         new.gate.remove()
     assert new.model[0].weight.requires_grad
+
+
+def test_a_layer_that_the_script_trains_in_evaluation_mode_stays_so(one: Guarded) -> None:
+    one.model[1].eval()
+    one.step()
+    one.model.eval()
+    one.gate.roll_back()
+    assert [module.training for module in one.model.modules()] == [True, True, False]

@@ -15,13 +15,17 @@ pytestmark = pytest.mark.torch
 
 
 def sent(value: object, monkeypatch: pytest.MonkeyPatch) -> Any:
+    return packing.unpack(over_the_wire(packing.pack(value, "state"), monkeypatch), {}, to_gpu=True)
+
+
+def over_the_wire(packed: packing.Packed, monkeypatch: pytest.MonkeyPatch) -> packing.Packed:
     wire: deque[torch.Tensor] = deque()
     courier = packing.Courier(torch.device("cpu"), lambda: None)
     monkeypatch.setattr(packing, "CHUNK_BYTES", 7)
     monkeypatch.setattr("torch.distributed.get_rank", lambda: 0)
     monkeypatch.setattr("torch.distributed.broadcast", lambda data, _: wire.append(data))
     for _ in range(2):
-        courier.send([packing.pack(value, "state")])
+        courier.send([packed])
 
     def take(data: torch.Tensor, source: int) -> None:
         assert (data.dtype, data.shape) == (wire[0].dtype, wire[0].shape)
@@ -31,7 +35,7 @@ def sent(value: object, monkeypatch: pytest.MonkeyPatch) -> Any:
     courier.receive(0, keep=False)
     (packed,) = courier.receive(0, keep=True)
     assert not wire
-    return packing.unpack(packed, {}, to_gpu=True)
+    return packed
 
 
 @pytest.mark.parametrize(
@@ -71,3 +75,21 @@ def test_a_value_that_would_need_pickle_is_named() -> None:
 def test_default_dicts_and_named_tuples_keep_their_types(monkeypatch: pytest.MonkeyPatch) -> None:
     value = [defaultdict(list, loss=[0.5]), packing.Packed(b"x", [])]
     assert repr(sent(value, monkeypatch)) == repr(value)
+
+
+@pytest.mark.parametrize("shape", [(2, 3, 4, 5), (2, 3, 1, 1), (1, 1, 1, 1)])
+def test_a_tensor_keeps_the_order_of_its_memory(
+    shape: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plain = torch.randn(shape)
+    tensors = [plain, plain.to(memory_format=torch.channels_last), plain.permute(2, 0, 3, 1)]
+    for mine, theirs in zip(sent(tensors, monkeypatch), tensors, strict=True):
+        assert (mine.tolist(), mine.stride()) == (theirs.tolist(), theirs.stride())
+
+
+def test_the_momentum_of_a_sparse_embedding_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    layer = torch.nn.Embedding(4, 2, sparse=True)
+    layer(torch.tensor([1, 3, 1])).sum().backward()
+    assert torch.equal(
+        sent(layer.weight.grad, monkeypatch).to_dense(), layer.weight.grad.to_dense()
+    )

@@ -12,8 +12,15 @@ import torch.distributed as dist
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.parts import Parts, release_old_world
+from tests.unit.client.torch.inprocess.test_packing import over_the_wire
 
 pytestmark = pytest.mark.torch
+
+
+class AppState:
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self.state_dict = lambda: {"optimizer": optimizer.state_dict()}
+        self.load_state_dict = print
 
 
 def test_a_mistake_in_the_arguments_is_reported_before_the_first_world() -> None:
@@ -23,6 +30,7 @@ def test_a_mistake_in_the_arguments_is_reported_before_the_first_world() -> None
         ((model,), "needs the optimizer"),
         ((optimizer,), "needs the modules"),
         ((model, optimizer, 0), "Put plain values into a dict"),
+        ((AppState(optimizer),), "this AppState holds an optimizer"),
         (({"model": model},), "as an argument of its own"),
     ):
         with pytest.raises((TypeError, ValueError), match=text):
@@ -136,3 +144,53 @@ def test_a_layer_that_was_frozen_after_wrapping_stays_in_the_reducer(early: bool
         release_old_world(parts)
     finally:
         dist.destroy_process_group()
+
+
+class MasterCopy(torch.optim.SGD):
+    def step(self) -> None:
+        for weight in self.param_groups[0]["params"]:
+            state = self.state[weight] or {"master": [weight.detach().float()], "kind": "fp32"}
+            state["master"][0] -= 1e-3 * weight.grad.float()
+            self.state[weight] = state
+            weight.data.copy_(state["master"][0])
+
+
+OPTIMIZERS = {
+    "master": MasterCopy,
+    "fused": lambda weights: torch.optim.AdamW(weights, fused=True),
+    "momentum": lambda weights: torch.optim.SGD(weights, momentum=0.9),
+    **{
+        name: getattr(torch.optim, name) for name in ("Adam", "NAdam", "ASGD", "RMSprop", "Adagrad")
+    },
+}
+
+
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last], ids=str)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_s39_a_newcomer_goes_on_exactly_like_the_sender(
+    name: str, dtype: torch.dtype, layout: torch.memory_format, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def step(parts: Parts, seed: int) -> list[Any]:
+        numbers = torch.Generator().manual_seed(seed)
+        for weight in parts.parameters:
+            weight.grad = torch.empty_like(weight).copy_(
+                torch.randn(weight.shape, generator=numbers)
+            )
+        parts.optimizers[0].step()
+        return [tensor.tolist() for one in parts.capture().weights for tensor in one.tensors]
+
+    models = [torch.nn.Conv2d(3, 4, 2).to(dtype, memory_format=layout) for _ in range(2)]
+    running, new = (Parts([one, OPTIMIZERS[name](one.parameters())]) for one in models)
+    for seed in range(3):
+        step(running, seed)
+    new.load_weights([over_the_wire(one, monkeypatch) for one in running.capture().weights])
+    assert step(new, 3) == step(running, 3)
+
+
+def test_a_newcomer_evaluates_the_layers_that_the_sender_does() -> None:
+    theirs, mine = (torch.nn.Sequential(torch.nn.BatchNorm1d(1)) for _ in range(2))
+    running, new = (Parts([one, torch.optim.SGD(one.parameters())]) for one in (theirs, mine))
+    theirs[0].eval()
+    new.load_weights(running.capture().weights)
+    assert (mine.training, mine[0].training) == (True, False)

@@ -1,6 +1,7 @@
 """Real supervisors and a real server. The tests play the workers."""
 
 import copy
+import dataclasses
 import select
 
 import pytest
@@ -10,7 +11,7 @@ from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.supervisor import PAUSE_KEY, NodeShape, Supervisor, ranks_of
 from rdzv.torch.node import Node
 from tests.kit.cluster import Cluster
-from tests.kit.wait import TIMEOUT_S, until
+from tests.kit.wait import TIMEOUT_S, stays, until
 
 pytestmark = pytest.mark.torch
 
@@ -186,3 +187,26 @@ def test_a_worker_that_has_counted_fewer_steps_does_not_hold_up_a_pause(cluster:
     ahead.gets(Do.STOP_AFTER)
     ahead.say(Did.PAUSE)
     ahead.shuts()
+
+
+def test_failed_collectives_are_in_a_row_only_without_progress_between(cluster: Cluster) -> None:
+    hosts, retries = pair(cluster), []
+    for steps in (0, 1, 200, 0, 200):
+        hosts[0].say(Did.BREAK, "a timeout", steps)
+        for host in hosts:
+            host.shuts()
+        retries.append([host.enters().retries for host in hosts])
+    assert retries == [[count, count] for count in (1, 2, 1, 2, 1)]
+
+
+def test_a_planned_change_waits_for_a_step_beyond_the_join_timeout(cluster: Cluster) -> None:
+    a, b = pair(cluster)
+    a.node.client.options = dataclasses.replace(a.node.client.options, join_timeout_s=0)
+    b.node.client.generation.kv.set(PAUSE_KEY, "a test")  # type: ignore[union-attr]
+    for host in (a, b):
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD, steps=5)
+    a.gets(Do.STOP_AFTER)
+    stays(lambda: not a.has_order, 0.3, "the evaluation goes on")
+    a.say(Did.PAUSE)
+    a.shuts()
