@@ -35,6 +35,13 @@ def data(value: object, what: str) -> bytes:
     raise wrong_type(value, what, "bytes or str")
 
 
+def boolean(value: Any, what: str) -> bool:
+    """Accept a bool, including the results of comparisons in numpy and torch."""
+    if getattr(value, "ndim", None) == 0:
+        value = value.item()
+    return instance(value, bool, what)
+
+
 def integer(value: Any, what: str) -> int:
     """Accept an int, including those of numpy and torch. A bool is probably a mistake."""
     if isinstance(value, bool) or not hasattr(value, "__index__"):

@@ -184,7 +184,7 @@ def barrier(
         count=count,
         round=arguments.optional_count(round, "round"),
         payload=None if payload is None else to_bytes(payload),
-        vote=None if vote is None else arguments.instance(vote, bool, "vote"),
+        vote=None if vote is None else arguments.boolean(vote, "vote"),
         timeout_ms=arguments.milliseconds(timeout_s),
     )
 

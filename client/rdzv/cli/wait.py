@@ -69,7 +69,10 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         status = None
                     now = Sighting(admin.welcome.epoch, status)
                     code, text = verdict(goal, before, now), _describe(run, status)
-                    if code is not None:
+                    if _is_older(now, before):
+                        code, now = None, before or now
+                        text = f"the server has an old backup, and run {run} has not come back"
+                    elif code is not None:
                         if not (why := admin.status()[0].read_only):
                             return code, text
                         # The nodes have not been told, and a restart would undo it.
@@ -83,6 +86,14 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
             if before is None or time.monotonic() >= deadline:
                 return EXIT_NO_SERVER, str(error)
             time.sleep(PAUSE_MIN_S)
+
+
+def _is_older(now: Sighting, before: Sighting | None) -> bool:
+    """True if a restored state shows the end of an earlier job under the same run id."""
+    old, new = None if before is None else before.status, now.status
+    if old is None or new is None or old.fence is None or new.fence is None:
+        return False
+    return new.phase == "ended" and new.fence < old.fence
 
 
 def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:

@@ -412,13 +412,13 @@ class Engine:
         elif self._connection is not None and not session.connected_now:
             reason = self._access.hint(reason, error)
         self._close_socket()
-        if isinstance(error, CertificateError):
+        if isinstance(error, CertificateError) and self._servers.all_rejected():
             session.certificate_rejected(now, reason, tls.ACTION)
         else:
             session.disconnected(now, reason)
 
     def _connect(self) -> None:
-        """Make one connection attempt, with a fresh name lookup."""
+        """Make one connection attempt."""
         if (welcome := self.session.welcome) is not None:
             self._servers.related(
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 from rdzv import endpoint
 from rdzv.endpoint import Endpoint
@@ -39,7 +40,11 @@ class ServerList:
         """Addresses that accepted a connection since the last welcome, the latest last."""
         self._home: tuple[Endpoint, str] | None = None
         """The server of the last welcome, and its numeric host."""
-        self._stays = False
+        self.stays = False
+        """This is a quick attempt at the server whose connection just broke."""
+        self.lookups: dict[tuple[str, int], list[Any]] = {}
+        """The last result of `getaddrinfo` for each host and port."""
+        self._rejected: set[Address] = set()
         self._misses = 0
         """The listed servers that were tried since one of them was of use."""
 
@@ -75,7 +80,7 @@ class ServerList:
         # One IPv4 and one IPv6 address are usually one server.
         ipv6 = {host for host in hosts if ":" in host}
         self._count = max(self._count, len(ipv6), len(set(hosts) - ipv6))
-        if self._stays and self._home is not None and self._home[1] in hosts:
+        if self.stays and self._home is not None and self._home[1] in hosts:
             return [self._home[1]]
         ranks = {address: rank for rank, address in enumerate(self._used, 1)}
         if self._good is not None:
@@ -95,10 +100,16 @@ class ServerList:
         possible_leaders = self._count - (self._home is not None)
         return self.suspect or (guessed and possible_leaders > 1)
 
+    def all_rejected(self) -> bool:
+        """Note a rejected certificate. Return True once every other server has had its turn."""
+        again = self._reached in self._rejected
+        self._rejected.add(self._reached)
+        return again or len(self._rejected) >= self._count
+
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""
         self._route, self.share_s = set(), plan.share_s
-        self._stays = plan.stays and not plan.leader
+        self.stays = plan.stays and not plan.leader
         if plan.leader:
             self._misses = 0
             self._redirected(plan.leader)
@@ -133,7 +144,7 @@ class ServerList:
             return None
         home = self._home[0]
         listed = any(home[:2] == one[:2] for one in self._endpoints)
-        if not self._stays and (listed or self._misses < len(self._endpoints)):
+        if not self.stays and (listed or self._misses < len(self._endpoints)):
             return None
         self._misses = 0
         return home

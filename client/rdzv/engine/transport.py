@@ -6,6 +6,7 @@ import selectors
 import socket
 import ssl
 import time
+from typing import Any
 
 from rdzv.endpoint import Endpoint
 from rdzv.engine import forks
@@ -33,12 +34,9 @@ def connect(
         OSError: The lookup or the last address failed.
         ValueError: A TLS file cannot be used, or the host name is invalid.
     """
+    found = _look_up(endpoint) if servers is None else _choose(endpoint, servers)
     until = time.monotonic() + timeout_s
     failure: OSError | None = None
-    found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
-    if servers is not None:
-        order = servers.order([_host(row[4][0]) for row in found])
-        found = [row for host in dict.fromkeys(order) for row in found if _host(row[4][0]) == host]
     for tried, (family, kind, proto, _, address) in enumerate(found):
         left_s = until - time.monotonic()
         if left_s <= 0:
@@ -67,6 +65,23 @@ def connect(
             raise
         return sock
     raise failure or TimeoutError(errno.ETIMEDOUT, "no answer")
+
+
+def _look_up(endpoint: Endpoint) -> list[Any]:
+    return socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+
+
+def _choose(endpoint: Endpoint, servers: ServerList) -> list[Any]:
+    """Return the addresses to try. A running job must outlive a slow or failed name server."""
+    found = servers.lookups.get(endpoint[:2], [])
+    if not (found and servers.stays):
+        try:
+            found = servers.lookups[endpoint[:2]] = _look_up(endpoint)
+        except socket.gaierror as error:
+            if not found or error.errno != socket.EAI_AGAIN:
+                raise
+    order = servers.order([_host(row[4][0]) for row in found])
+    return [row for host in dict.fromkeys(order) for row in found if _host(row[4][0]) == host]
 
 
 def _encrypted(sock: socket.socket, host: str, tls: ClientTls, timeout_s: float) -> socket.socket:

@@ -11,17 +11,21 @@ An agent whose workers succeeded writes the terminal-state key, and we then tell
 node has finished. If the generation ends during the exit barrier, the wait simply returns.
 """
 
+import contextlib
 import json
 import logging
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from typing import TypeVar
 
 from torch.distributed import DistNetworkError, DistStoreError
 
 from rdzv.blocking import Generation
-from rdzv.errors import GenerationEnded, NotAMember, RdzvError, Timeout
+from rdzv.errors import GenerationEnded, NotAMember, RdzvError, RequestTimeout, Timeout
 
 log = logging.getLogger("rdzv")
+
+T = TypeVar("T")
 
 ROLE_INFO = "torchelastic/role_info/"
 ASSIGNED_RANKS = "torchelastic/assigned_ranks/"
@@ -98,15 +102,16 @@ class AgentStore:
 
     def _write(self, action: Callable[[], object]) -> None:
         try:
-            action()
+            _until_answered(action)
         except (GenerationEnded, NotAMember):
             pass  # the rejoin that follows makes a new generation with keys of its own
         except RdzvError as error:
             raise _torch_error(error) from None
 
     def _read(self, keys: list[str], timeout: timedelta) -> list[bytes]:
+        timeout_s = timeout.total_seconds()
         try:
-            return self._generation.kv.multi_get(keys, timeout.total_seconds())
+            return _until_answered(lambda: self._generation.kv.multi_get(keys, timeout_s))
         except (GenerationEnded, NotAMember):
             return [self._placeholder(key) for key in keys]
         except RdzvError as error:
@@ -119,6 +124,13 @@ class AgentStore:
             base, world = self.rank * local, self.nodes * local
             return json.dumps([base, world, base, world]).encode()
         return self._role_info
+
+
+def _until_answered(call: Callable[[], T]) -> T:
+    """Repeat an idempotent call while the server is away. `reconnect_timeout` ends that."""
+    while True:
+        with contextlib.suppress(RequestTimeout):
+            return call()
 
 
 def _torch_error(error: RdzvError) -> Exception:

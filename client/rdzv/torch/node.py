@@ -14,14 +14,14 @@ from rdzv import interfaces
 from rdzv.blocking import Client, Generation
 from rdzv.endpoint import Endpoint
 from rdzv.errors import DuplicateRank, PolicyMismatch, RdzvError, RunFailed, RunFinished
-from rdzv.operations import CONNECT_S, LeaveKind, printable
+from rdzv.operations import CONNECT_S, OPERATION_S, LeaveKind, kv_set, printable
 from rdzv.torch.allocation import find_allocation
 from rdzv.torch.launch import find_command, identify
 from rdzv.torch.port import ReservedPort
 from rdzv.torch.probe import Probe
 from rdzv.torch.url import InitUrl
 from rdzv.torch.workers import Workers
-from rdzv_proto.messages import Address, Join, Joined, WorkerStage
+from rdzv_proto.messages import Address, Done, Join, Joined, WorkerStage
 
 log = logging.getLogger("rdzv")
 
@@ -304,7 +304,8 @@ class ProcessNode(Node):
         world = generation.world_size
         if generation.rank == 0 and not self.server_store:
             store = TCPStore(LOOPBACK, master.port, world, True, timeout, wait_for_workers=False)
-            generation.kv.set(STORE_SERVED, b"")
+            served = kv_set(generation.fence, STORE_SERVED, b"")
+            self.client._calls.ask(served, Done, max(OPERATION_S, timeout.total_seconds()))
             return store
         if not self.server_store:
             generation.kv.wait([STORE_SERVED], timeout.total_seconds())

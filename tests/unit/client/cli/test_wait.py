@@ -83,3 +83,14 @@ def test_an_end_that_the_server_cannot_store_does_not_count(server: FakeServer) 
     result = CliRunner().invoke(commands.command, line)
     assert result.exit_code == 124
     assert "the disk is full" in result.output
+
+
+def test_the_end_of_an_earlier_job_in_a_restored_backup_does_not_count() -> None:
+    course = [seen("live", 5), seen("ended", 2), seen("ended", 2), seen("ended", 6)]
+    answers = [msg.Runs(runs=[one.status]) for one in course if one.status]
+    with FakeServer() as server:
+        server.on(msg.ListRuns, lambda _: answers.pop(0))
+        result = CliRunner().invoke(
+            commands.command, f"--server {server.address} wait r --for ended"
+        )
+    assert (result.exit_code, answers) == (0, [])

@@ -202,3 +202,17 @@ def test_the_grace_is_spent_on_one_address_of_a_name(monkeypatch: pytest.MonkeyP
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: rows)
         with pytest.raises(ConnectionRefusedError):
             transport.connect(servers.next(plan), 30, servers=servers)
+
+
+@pytest.mark.parametrize(
+    ("listed", "tried", "final"),
+    [("a", "a", [True]), ("a,b", "ab", [False, True]), ("a,b,c", "aa", [False, True])],
+)
+def test_one_rejected_certificate_leaves_the_other_servers_their_turn(
+    listed: str, tried: str, final: list[bool]
+) -> None:
+    servers, found = ServerList(parse(listed)), []
+    for host in tried:
+        servers.reached(host)
+        found.append(servers.all_rejected())
+    assert found == final

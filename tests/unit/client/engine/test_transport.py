@@ -8,13 +8,16 @@ import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint
 from rdzv.engine import transport
+from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import ClientTls
 from rdzv.engine.transport import READ_BYTES, Transport
 from tests.ports import free_port
@@ -210,3 +213,31 @@ def test_over_real_tls_records_larger_than_a_read_arrive_whole(ca: Authority) ->
     thread.join(PATIENCE_S)
     assert got == data
     assert not thread.is_alive()
+
+
+def test_a_slow_lookup_does_not_use_up_the_time_to_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, real = SimpleNamespace(now=0.0), socket.getaddrinfo
+
+    def slow(host: str, port: int, **more: Any) -> Any:
+        clock.now += 2 * PATIENCE_S
+        return real("127.0.0.1", port, **more)
+
+    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
+        monkeypatch.setattr(transport, "time", SimpleNamespace(monotonic=lambda: clock.now))
+        monkeypatch.setattr(socket, "getaddrinfo", slow)
+        transport.connect(Endpoint("rdzv.example", listener.getsockname()[1]), PATIENCE_S).close()
+
+
+@pytest.mark.parametrize("quick", [True, False])
+def test_a_reconnect_does_not_depend_on_the_name_server(
+    monkeypatch: pytest.MonkeyPatch, quick: bool
+) -> None:
+    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
+        to = Endpoint("127.0.0.1", listener.getsockname()[1])
+        servers = ServerList([to])
+        transport.connect(to, PATIENCE_S, servers=servers).close()
+        lookup = Mock(side_effect=socket.gaierror(socket.EAI_AGAIN, "Try again"))
+        monkeypatch.setattr(socket, "getaddrinfo", lookup)
+        servers.stays = quick
+        transport.connect(to, PATIENCE_S, servers=servers).close()
+    assert lookup.called is not quick

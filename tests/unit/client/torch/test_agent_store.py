@@ -4,6 +4,7 @@ import json
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -229,6 +230,15 @@ def test_torchs_exit_barrier_passes_alone_once_the_generation_has_ended(bench: B
 # --- errors -------------------------------------------------------------------------------------
 
 
+def test_b13_the_rank_exchange_outlasts_a_server_that_is_away(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    away = [errors.RequestTimeout("no answer")] * 3
+    monkeypatch.setattr(bench.kv, "_check", Mock(side_effect=[*away, None, *away, None]))
+    bench.store.set("key", "value")
+    assert bench.store.get("key") == b"value"
+
+
 @pytest.mark.parametrize(
     "error", [errors.WaitTimeout("a is missing"), errors.RequestTimeout("no answer")]
 )
@@ -237,8 +247,12 @@ def test_a_timeout_is_the_error_that_torch_catches_by_name(
 ) -> None:
     from torch.distributed import DistStoreError
 
-    bench.kv.error = error
-    for call in calls(bench.store):
+    bench.kv.error, store = error, bench.store
+    exit_barrier: list[Callable[[], object]] = [
+        lambda: store.add("n", 1),
+        lambda: store.wait(["k"]),
+    ]
+    for call in exit_barrier if isinstance(error, errors.RequestTimeout) else calls(store):
         with pytest.raises(DistStoreError, match=error.message) as caught:
             call()
         assert caught.value.__cause__ is None
