@@ -78,7 +78,9 @@ groups:
           summary: The server {{ $labels.instance }} stalls {{ $value | humanizePercentage }} of the time.
           description: It notices dead nodes late. Remove its CPU limit, or move it to a quieter machine.
       - alert: RdzvConnectionsRunningOut
-        expr: rdzv_connections / rdzv_connections_limit > 0.8 or increase(rdzv_turned_away_total[15m]) > 0
+        expr: >-
+          rdzv_connections / rdzv_connections_limit > 0.8 or rdzv_sessions / rdzv_connections_limit > 0.8
+          or increase(rdzv_turned_away_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: The server {{ $labels.instance }} is near its connection limit or has reached it.
@@ -90,6 +92,19 @@ groups:
         annotations:
           summary: The server {{ $labels.instance }} cannot write its log.
           description: Run `rdzv status` to see the reason.
+      - alert: RdzvCannotLead
+        expr: rdzv_cannot_lead == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The standby {{ $labels.instance }} could not take over, because it cannot use etcd.
+          description: Its /readyz page has the reason.
+      - alert: RdzvCertificateExpiring
+        expr: rdzv_certificate_expiry_timestamp_seconds - time() < 6 * 3600
+        labels: {severity: critical}
+        annotations:
+          summary: The certificate of {{ $labels.instance }} expires within six hours, or has expired.
+          description: Renew its files, or no node can connect. The server reloads them by itself.
       - alert: RdzvInsecure
         expr: rdzv_insecure == 1
         labels: {severity: info}

@@ -145,6 +145,22 @@ tests:
       - {eval_time: 2m, expr: *firing}
       - {eval_time: 6m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvLogFailing"}', value: 1}]}
 
+  - name: a standby has lost etcd
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_cannot_lead{job="rdzv",instance="a"}', values: 0 1+0x6}
+    promql_expr_test:
+      - {eval_time: 2m, expr: *firing}
+      - {eval_time: 6m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvCannotLead"}', value: 1}]}
+
+  - name: the certificate is not renewed
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_certificate_expiry_timestamp_seconds{job="rdzv",instance="a"}', values: 21690+0x2}
+    promql_expr_test:
+      - {eval_time: 1m, expr: *firing}
+      - {eval_time: 2m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvCertificateExpiring"}', value: 1}]}
+
   - name: authentication is turned off
     interval: 1m
     input_series:

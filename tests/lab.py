@@ -120,6 +120,8 @@ class StoreWire:
     def send(self, data: bytes) -> bytes:
         """Deliver bytes, and return what has come back since the last read."""
         self.lab.handle(events.StoreReceived(self.conn, data))
+        while self.lab.core.store_paused(self.conn):
+            self.lab.handle(events.StoreReceived(self.conn, b""))
         return self.read()
 
     def read(self) -> bytes:

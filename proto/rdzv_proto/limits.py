@@ -53,6 +53,12 @@ FRAME_BYTES_MAX_CLIENT = 16 * 1024 * 1024
 REPLIES_RECORDED_MAX = 1_024
 """Unacknowledged recorded replies of one session. A client has far fewer requests in flight."""
 
+REPLIES_PER_RUN_MAX = 300_000
+"""Unacknowledged recorded replies of one run: all that a server can give between two heartbeats."""
+
+REPLIES_FREE = 16
+"""A session with fewer recorded replies is outside that limit, so it can always join and leave."""
+
 PARKED_PER_SESSION_MAX = 1_024
 """Requests of one session that may wait at the same time (joins, KV waits, barriers, ids)."""
 

@@ -51,6 +51,11 @@ CROWD_LINES_MAX = 16
 CROWD_GAP_S, CROWD_S_MAX = 1.0, 10.0
 """A pause ends a crowd, so that a straggler is named. A long one is summed up in parts."""
 
+RUN_LINES_MAX, RUN_LINES_S = 200, 60.0
+"""A run gets this many lines of each event in this time. One tenant must not fill the disk, and
+nobody reads more of the same.
+"""
+
 _ROUTINE = frozenset(
     ("node_joined", "connection_lost", "node_resumed", "node_finished", "node_left")
 )
@@ -310,25 +315,45 @@ class _Crowd(Struct):
 
 
 class Crowds:
-    """Writes the core's reports, with one line for many nodes of a run that do the same."""
+    """Writes the core's reports, with one line for many nodes of a run that do the same.
+
+    Below the level `debug`, it also limits the lines that each run can cause.
+    """
 
     def __init__(self) -> None:
         self._of_run: dict[str, dict[str, _Crowd]] = {}
+        self._written: Counter[tuple[str, str, str]] = Counter()
+        """The lines of each run, event and level that were due since `_counted_from`."""
+        self._counted_from = -math.inf
 
     def write(self, now: float, report: Report) -> None:
         if report.event in _ROUTINE and report.fields.get("kind", "finished") == "finished":
             if _level == "info" and self._count(now, report) > CROWD_LINES_MAX:
                 return
         elif report.event in _MILESTONES:
-            self._sum_up(report.run)
-        write(report)
+            self._sum_up(now, report.run)
+        if self._has_room(now, report.run, report.event, report.level):
+            write(report)
 
     def flush(self, now: float = math.inf) -> None:
         """Sum up the crowds that have ended by now, or that have lasted long."""
         for run, crowds in list(self._of_run.items()):
             quiet = all(now >= one.last_at + CROWD_GAP_S for one in crowds.values())
             if quiet or any(now >= one.first_at + CROWD_S_MAX for one in crowds.values()):
-                self._sum_up(run)
+                self._sum_up(now, run)
+        if now >= self._counted_from + RUN_LINES_S:
+            written, self._written = self._written, Counter()
+            for (run, name, level), count in written.items():
+                if count > RUN_LINES_MAX:
+                    event("more_lines", level, run=run, what=name, count=count - RUN_LINES_MAX)
+
+    def _has_room(self, now: float, run: str, name: str, level: str) -> bool:
+        if _level == "debug" or LEVELS[level] < LEVELS[_level]:
+            return True
+        if not self._written:
+            self._counted_from = now
+        self._written[run, name, level] += 1
+        return self._written[run, name, level] <= RUN_LINES_MAX
 
     def _count(self, now: float, report: Report) -> int:
         crowds = self._of_run.setdefault(report.run, {})
@@ -338,9 +363,9 @@ class Crowds:
         crowd.count += 1
         return crowd.count
 
-    def _sum_up(self, run: str) -> None:
+    def _sum_up(self, now: float, run: str) -> None:
         for name, crowd in self._of_run.pop(run, {}).items():
-            if crowd.count > CROWD_LINES_MAX:
+            if crowd.count > CROWD_LINES_MAX and self._has_room(now, run, "more_nodes", "info"):
                 event(
                     "more_nodes", run=run, fence=crowd.last.fence, what=name,
                     count=crowd.count - CROWD_LINES_MAX, last=crowd.last.node,

@@ -26,7 +26,7 @@ from rdzv_server.health import Health
 from rdzv_server.log import Throttle
 from rdzv_server.net.accept import Acceptor, first_connection
 from rdzv_server.net.auth import Gate
-from rdzv_server.net.server import Server
+from rdzv_server.net.server import Loaded, Server, load_core
 from rdzv_server.net.standby import Redirector, Standby
 from rdzv_server.net.tcpstore import StorePorts
 from rdzv_server.reload import LogLevel, Reloadable
@@ -180,13 +180,11 @@ class Term:
     async def _serve(self, stored: Stored | None, lead: Lead) -> None:
         """Serve until a signal arrives or leadership is lost."""
         resources = self._resources
-        try:
-            server = self._make_server(stored, lead)
-        except UnreadableError as error:
-            assert stored is not None, "unreadable records without a store"
-            salvaged = salvage(stored, error)
-            stored.records.clear()  # the caller holds them for as long as the server runs
-            server = self._make_server(salvaged, lead)
+        if self._cluster is None:
+            loaded, stored = self._load(stored)
+        else:  # A large state takes longer than the lease, which the loop must renew meanwhile.
+            loaded, stored = await asyncio.to_thread(self._load, stored)
+        server = self._make_server(loaded, stored, lead)
         identity = server.tables.identity
         if stored is not None and isinstance(stored.store, SqliteStore):
             server.damaged = stored.store.damaged.is_set
@@ -270,12 +268,22 @@ class Term:
         self._status = text
         self._notifier.status(text)
 
-    def _make_server(self, stored: Stored | None, lead: Lead) -> Server:
+    def _load(self, stored: Stored | None) -> tuple[Loaded, Stored | None]:
+        """Restore the core. If records had to be set aside, return the state without them."""
+        settings = self._config.settings(self._resources.state)
+        try:
+            return load_core(settings, new_identity(self._instance, stored), stored), stored
+        except UnreadableError as error:
+            assert stored is not None, "unreadable records without a store"
+            salvaged = salvage(stored, error)
+            stored.records.clear()  # the caller holds them for as long as the server runs
+            return load_core(settings, new_identity(self._instance, salvaged), salvaged), salvaged
+
+    def _make_server(self, loaded: Loaded, stored: Stored | None, lead: Lead) -> Server:
         config, resources = self._config, self._resources
         tokens = self._process.access.tokens
         return Server(
-            config.settings(resources.state),
-            new_identity(self._instance, stored),
+            loaded,
             StorePorts(config.host, *config.store_port_range()),
             tcpstore=config.tcpstore,
             gate=None if tokens is None else Gate(tokens),
@@ -319,8 +327,9 @@ class Term:
         identity = Identity(f"rdzv {__version__}", self._instance, epoch=0, key=b"")
         empty = Tables(config.settings(resources.state), identity)
         self._metrics = Metrics(
-            config, empty, resources.admission, self._health, self._throttle.counts
-        )
+            config, empty, resources.admission, self._health, self._throttle.counts,
+            tls=self._process.access.tls,
+        )  # fmt: skip
         self._connect_metrics()
         server = HttpServer(self._metrics, self._throttle.report, resources.http_limit)
         stack.push_async_callback(server.close)

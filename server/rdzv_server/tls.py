@@ -127,6 +127,8 @@ class TlsContext(ssl.SSLContext):
     certificate: bytes
     digest: bytes
     """SHA-256 of the certificate (DER), for `auth.Transcript`."""
+    expires_at: float | None = None
+    """The Unix time at which the certificate expires, if OpenSSL has accepted it."""
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, *args: Any, **kw: Any) -> TlsConnection:
         admitted = ssl.MemoryBIO()
@@ -185,7 +187,7 @@ class ServerTls:
 
 
 def _verify(context: TlsContext) -> int:
-    """Return OpenSSL's verdict. `ssl` cannot parse a certificate, so a client in memory asks."""
+    """Return OpenSSL's verdict, and set `expires_at`. Only a client can parse a certificate."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -196,6 +198,7 @@ def _verify(context: TlsContext) -> int:
         for end in (near, far, near):
             with contextlib.suppress(ssl.SSLWantReadError):
                 end.do_handshake()
+        context.expires_at = ssl.cert_time_to_seconds(str((near.getpeercert() or {})["notAfter"]))
     except ssl.SSLError as error:
         return getattr(error, "verify_code", 0)
     return 0

@@ -14,6 +14,7 @@ from rdzv.credentials import Credentials
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.tls import RECORDS_MAX
 from tests.kit.agents import in_world
+from tests.kit.checkup import page
 from tests.kit.cluster import Cluster
 from tests.kit.keys import Keys
 from tests.kit.peer import Peer
@@ -202,3 +203,11 @@ def test_the_server_does_not_start_with_an_expired_certificate(cluster: Cluster)
     """Nodes wait for a server that is down. One that they cannot reach would declare them lost."""
     cert = Keys(cluster.folder).cert(*SERVER_NAMES, **EXPIRED)
     assert "it has expired" in refusal("--state", "memory", "--tls-cert", str(cert))
+
+
+def test_the_metrics_show_when_the_certificate_expires(cluster: Cluster) -> None:
+    keys, ends = Keys(cluster.folder), PAST.replace(year=2100)
+    flags = "--tls-cert", str(keys.cert("a", not_after=ends)), "--tls-client-ca", str(keys.ca_file)
+    text = page(cluster.server(*flags, "--http-port", "0"), "/metrics")
+    seconds = text.partition("\nrdzv_certificate_expiry_timestamp_seconds ")[2].split()[0]
+    assert float(seconds) == ends.timestamp()

@@ -4,6 +4,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 
 import pytest
 import trustme
@@ -91,3 +92,24 @@ def test_the_certificates_for_etcd_are_reloaded(cluster: Cluster) -> None:
         one.signal(signal.SIGHUP)
         assert world.kv.add("n", 1) == 2
         assert not one.log_lines("deposed")
+
+
+SLOW_RESTORE = """
+import time
+from rdzv_server import cli
+from rdzv_server.core.durable import restoring
+restore = restoring.restore
+restoring.restore = lambda *arguments: (time.sleep(5), restore(*arguments))
+cli.main()
+"""
+
+
+def test_a_leader_keeps_its_lease_while_it_restores_a_large_state(cluster: Cluster) -> None:
+    store = cluster.etcd()
+    first = server(cluster, store)
+    assert first.rdzv("kv", "set", "r", "k", "kept").returncode == 0
+    first.stop()
+    flags = "--state", store.state(), "--leader-lease=4s"
+    slow = cluster.server(*flags, port=free_port(), command=[sys.executable, "-c", SLOW_RESTORE])
+    assert "kept" in slow.rdzv("kv", "get", "r", "k").stdout
+    assert not slow.log_lines("deposed")

@@ -151,7 +151,7 @@ def lost_member_fails_no_round(patch: Patch) -> None:
 @mutant("S9", seed=1)
 def finished_member_fails_no_round(patch: Patch) -> None:
     """A round waits for a node whose work is done."""
-    patch(barriers, "_finished", lambda generation, barrier: None)
+    patch(barriers, "_break", lambda tables, generation, barrier, rank: None)
 
 
 @mutant("S16", seed=0)

@@ -38,6 +38,11 @@ DUE_PER_STEP = 256
 switch fails and thousands of nodes expire, other runs are still served in between.
 """
 
+CLEANED_UP_PER_STEP = 2_000
+"""A tick also ends after this many waits, replies and ranks of expired sessions. One session can
+have thousands, and each costs up to 30 µs.
+"""
+
 _QUERY_REPLIES = (
     msg.Welcome,
     msg.ServerStatus,
@@ -179,8 +184,13 @@ class Coordinator:
         Call this at `next_deadline`, and at least once every `TICK_S`.
         """
         self.begin(now)
-        for kind, name, number in self.tables.deadlines.pop_due(self.tables.t, self.due_per_step):
-            _on_deadline(self.tables, kind, name, number)
+        tables = self.tables
+        tables.cleaned_up = 0
+        for key in tables.deadlines.pop_due(tables.t, self.due_per_step):
+            if tables.cleaned_up < CLEANED_UP_PER_STEP:
+                _on_deadline(tables, *key)
+            else:
+                tables.deadlines.set_default(key, tables.t)
         return self._finish()
 
     def next_deadline(self) -> float | None:
@@ -237,6 +247,11 @@ class Coordinator:
         """Return True if this TCPStore client has sent its hello."""
         client = self.tables.store_clients.get(conn)
         return client is not None and client.parser.greeted
+
+    def store_paused(self, conn: int) -> bool:
+        """Return True if this TCPStore client has requests left from its last input."""
+        client = self.tables.store_clients.get(conn)
+        return client is not None and client.paused
 
     def _finish(self) -> list[events.Effect]:
         """Settle the touched runs, and return the step's effects with `Persist` first."""

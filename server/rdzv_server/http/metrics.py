@@ -30,6 +30,7 @@ from rdzv_server.core.state.runs import Phase
 from rdzv_server.core.state.tables import Tables
 from rdzv_server.health import LAG_S, STATES, CommitStats, Health
 from rdzv_server.net.admission import Admission
+from rdzv_server.tls import ServerTls
 
 LAG_INTERVAL_S = 0.25
 """Four timers a second cost nothing measurable, and catch every delay of this length."""
@@ -53,7 +54,7 @@ ENDS = (
 
 REFUSALS = (
     "foreign_protocol", "version_refused", "malformed_request", "frame_too_large", "half_frame",
-    "slow_reader", "auth_failed", "handshake_failed",
+    "input_quota", "slow_reader", "auth_failed", "handshake_failed",
 )  # fmt: skip
 """The log events for refused input."""
 
@@ -70,6 +71,7 @@ class Metrics:
     requests: Callable[[], int] = lambda: 0
     commits: CommitStats | None = None
     damaged: Callable[[], bool] = lambda: False
+    tls: ServerTls | None = None
 
     def __post_init__(self) -> None:
         self.lag = Histogram(LAG_S)
@@ -124,6 +126,8 @@ class Metrics:
         yield _gauge("rdzv_insecure", "1 with --insecure-no-auth.", self.config.insecure_no_auth)
         states = {state: state == self.health.state for state in STATES}
         yield _gauges("rdzv_state", "1 for the server's current state.", "state", states)
+        text = "1 while this server stands by and could not take over."
+        yield _gauge("rdzv_cannot_lead", text, bool(self.health.cannot_lead))
         yield _histogram("rdzv_loop_lag_seconds", "How late the event loop ran a timer.", self.lag)
         yield _counter("rdzv_stalls_total", "Times that the whole server paused.", clock.stalls)
         yield _counter("rdzv_stalled_seconds_total", "Time lost in stalls.", clock.stalled_s)
@@ -143,6 +147,9 @@ class Metrics:
         )
         yield _gauge("rdzv_sessions", "Nodes and workers, connected or not.", len(tables.sessions))
         yield _counter("rdzv_auth_denied_total", "Failed authentications.", tables.denied)
+        if self.tls is not None and (expires_at := self.tls.context.expires_at) is not None:
+            text = "The Unix time at which the server's certificate expires."
+            yield _gauge("rdzv_certificate_expiry_timestamp_seconds", text, expires_at)
         refusals = {event: self.event_counts.get(event, 0) for event in REFUSALS}
         yield _counters("rdzv_refused_total", "Refused input, by log event.", "event", refusals)
 

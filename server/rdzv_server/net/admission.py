@@ -271,7 +271,8 @@ class Admission:
         return True
 
     def _count_failure(self, opening: _Opening | None) -> None:
-        if opening is not None and opening.stage is Stage.HANDSHAKE:
+        """A handshake that completes but leads to no accepted hello has wasted its place too."""
+        if opening is not None and opening.stage is not Stage.SILENT:
             self._abandoned += 1
             if self._abandoned >= ABANDONED_MIN:
                 self._abandoned = 2 * ABANDONED_MIN

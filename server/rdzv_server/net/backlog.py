@@ -25,6 +25,14 @@ UNSTORED_BYTES_MAX = 4 << 20
 commit, and etcd needs about half a second for this much.
 """
 
+INPUT_BYTES_MAX = 256 << 20
+"""A run's requests that are incomplete or wait for their turn: four times what its keys can hold.
+Waiting for room would not help here, because half a frame frees its memory only by growing.
+"""
+
+INPUT_FREE_BYTES = 16 << 10
+"""A connection with less input is not counted and never cut, so heartbeats always get through."""
+
 BULK_KEYS = 256
 """A request that changes more keys is a bulk write. One alone can far exceed its run's limit, so
 the bulk writes of all runs also share one room. Otherwise a commit would hold one from every run.
@@ -54,6 +62,11 @@ PACED = frozenset(QUERIES) | frozenset(
 )
 """These requests wait for room. Joins and leaves do not, because a world must form in time."""
 
+URGENT_MAX = 4
+"""A connection may send this many other requests while its run has no room, and then they wait too.
+A node needs that many to join and to report its workers.
+"""
+
 MOSTLY_SMALL = frozenset((msg.Error, msg.NcclIds, msg.KvMissing))
 
 
@@ -65,6 +78,7 @@ class Room:
         self.used = 0
         self.full = False
         """New work must join the queue."""
+        self.times_full = 0
         self._waiting: dict[Action, None] = {}
         self._scheduled = False
 
@@ -105,7 +119,8 @@ class Room:
 
     def _changed(self) -> None:
         over = self.exceeded
-        self.full = over or bool(self._waiting)
+        was_full, self.full = self.full, over or bool(self._waiting)
+        self.times_full += self.full and not was_full
         if self._waiting and not over and not self._scheduled:
             self._scheduled = True
             self._pace.defer(self._share, self._serve)
@@ -170,6 +185,7 @@ class Backlog:
         self.unsent = Room(pace, share, UNSENT_BYTES_MAX)
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
         self.pinned = Pinned()
+        self.input_bytes = 0
         self.bulk = bulk
         self._bulk_steps: dict[Action, None] = {}
 

@@ -6,7 +6,6 @@ typed messages, and only hellos of authenticated clients.
 
 import asyncio
 import socket
-from collections import deque
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
@@ -28,14 +27,16 @@ from rdzv_server.net.backlog import (
     MOSTLY_SMALL,
     PACED,
     REPORTS,
-    ROW_BYTES,
     SMALL_BYTES_MAX,
+    URGENT_MAX,
     Backlog,
     Backlogs,
+    Room,
     carried_bytes,
     is_bulk,
 )
 from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Pace, TokenBucket
+from rdzv_server.net.postponed import Postponed
 from rdzv_server.net.stream import FrameStream, Stream
 
 if TYPE_CHECKING:
@@ -57,12 +58,6 @@ lost. New connections share their time, so more frames would delay members that 
 
 PAUSE_S = 0.05
 """A connection with too many postponed requests is checked again after this long."""
-
-PINNED_BYTES_MAX = 256 << 20
-"""A run's waiting answers may keep alive four versions of everything that its keys can hold."""
-
-POSTPONED_BYTES_MAX = 2 << 20
-"""A connection is read this far ahead to find its heartbeats. The largest request is smaller."""
 
 _ONE_VALUE = (msg.KvValue, msg.KvSwapped)
 _MAY_BE_LARGE = frozenset(
@@ -130,6 +125,8 @@ class Connection(FrameStream):
         """The core has accepted its hello. The welcome may still wait for the storage."""
         self._is_tool = False
         self._opening_frames = 0
+        self._urgent = 0, 0
+        """The `Room.times_full` in which it last passed the queue, and how often it did."""
         self._challenge: Challenge | None = None
         self.resuming = False
         """Its hello names a session from an earlier welcome."""
@@ -155,6 +152,8 @@ class Connection(FrameStream):
             if not self._open:
                 return
         self.feed(data)
+        if self._input_bytes or self.postponed is not None or len(self._frames):
+            self._recount_input()
         if (
             self.postponed is not None
             and self.postponed.full
@@ -171,6 +170,11 @@ class Connection(FrameStream):
             self._host.handle(events.PeerActive(self.conn))
         else:
             super().resume()
+            self._recount_input()
+
+    def _recount_input(self) -> None:
+        postponed = 0 if self.postponed is None else self.postponed.request_bytes
+        self.count_input(len(self._frames) + postponed)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.postponed is not None:
@@ -292,9 +296,9 @@ class Connection(FrameStream):
     def redirect(self, goodbye: msg.Goodbye) -> None:
         self.goodbye(replace(goodbye, proof=self._proof))
 
-    def _postponed(self, backlog: Backlog) -> "Postponed":
+    def _postponed(self, backlog: Backlog) -> Postponed:
         if self.postponed is None:
-            self.postponed = Postponed(self._host, self, backlog)
+            self.postponed = Postponed(self, backlog)
         return self.postponed
 
     def _all_sent(self) -> None:
@@ -396,13 +400,24 @@ class Connection(FrameStream):
         else:
             self._before_welcome(request_id, message, body)
 
+    def take_postponed(self, body: bytes) -> None:
+        self._host.received(self, *self.codec.decode_request(body))
+        self._recount_input()
+
     def _waits(self, backlog: Backlog, message: msg.AnyRequest) -> bool:
         """Return True if a request has to wait, now that one of its run's limits is reached."""
         if type(message) not in PACED:
-            return False
+            return self._too_urgent(backlog.unstored, message)
         if self._is_tool:  # It must be able to ask why the storage has failed.
             return backlog.unsent.full or not self._host.core.tables.read_only
         return backlog.unstored.full or self._full
+
+    def _too_urgent(self, room: Room, message: msg.AnyRequest) -> bool:
+        if not room.full or isinstance(message, msg.Heartbeat):
+            return False
+        when, count = self._urgent
+        self._urgent = room.times_full, count + 1 if when == room.times_full else 1
+        return self._urgent[1] > URGENT_MAX
 
     def _before_welcome(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         """Pass a hello on to the core once its sender has given any proof that is required."""
@@ -507,87 +522,3 @@ class Connection(FrameStream):
         text = text[: limits.TEXT_CHARS_MAX]
         error = msg.Error(code=code, message=text, action=ERRORS[code].action)
         self.send(self.codec.encode(request_id, error))
-
-
-class Postponed:
-    """The answers and requests of one connection that wait for room. Answers go first.
-
-    Both wait in their smaller form: answers are not encoded, and requests are not decoded.
-    """
-
-    def __init__(self, host: Host, connection: Connection, backlog: Backlog) -> None:
-        self._host, self._connection, self._backlog = host, connection, backlog
-        self._answers: deque[tuple[int, msg.AnyReply | msg.AnyPush]] = deque()
-        self._requests: deque[tuple[int, bytes, bool]] = deque()
-        self._bytes = 0
-
-    @property
-    def full(self) -> bool:
-        """True if the connection should not be read any further."""
-        return self._bytes > POSTPONED_BYTES_MAX
-
-    def add_answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
-        self._answers.append((request_id, message))
-        self._backlog.pinned.change(message, 1)
-        if self._backlog.pinned.used <= PINNED_BYTES_MAX:
-            self.schedule()
-            return
-        self.end()
-        self._connection.cut(
-            "slow_reader", f"the unread answers of its run hold more than {PINNED_BYTES_MAX} bytes"
-        )
-
-    def add_request(self, request_id: int, body: bytes, *, bulk: bool) -> None:
-        self._requests.append((request_id, bytes(body), bulk))
-        self._bytes += ROW_BYTES + len(body)
-        self.schedule()
-
-    def overtake(self, beat: msg.Heartbeat) -> msg.Heartbeat:
-        """Add the waiting requests to a heartbeat that overtakes them.
-
-        One may be a retry. If the core dropped its recorded reply, it would be executed twice.
-        """
-        return replace(beat, pending=[*beat.pending, *(number for number, _, _ in self._requests)])
-
-    def schedule(self) -> None:
-        """Queue the next step. The connection calls this again when its output has drained."""
-        if not self._answers and not self._requests:
-            self.end()
-        elif self._connection.counted_bytes:
-            pass
-        elif self._answers:
-            self._backlog.unsent.wait(self._answer)
-        else:
-            self._backlog.unstored.wait(self._request)
-
-    def end(self) -> None:
-        """Drop what is left. The client asks for it again on its next connection."""
-        while self._answers:
-            self._backlog.pinned.change(self._answers.pop()[1], -1)
-        self._requests.clear()
-        for step in (self._answer, self._request, self._handle):
-            self._backlog.cancel(step)
-        self._connection.postponed = None
-
-    def _answer(self) -> None:
-        request_id, message = self._answers.popleft()
-        self._backlog.pinned.change(message, -1)
-        self._connection.send_counted(self._connection.codec.encode(request_id, message))
-        self.schedule()
-
-    def _request(self) -> None:
-        """Continue when the run has room. A bulk write needs the shared room as well."""
-        if self._backlog.bulk.full and not self._answers:
-            _, _, bulk = self._requests[0]
-            if bulk:
-                self._backlog.wait_for_bulk(self._handle)
-                return
-        self._handle()
-
-    def _handle(self) -> None:
-        connection = self._connection
-        if not self._answers:
-            _, body, _ = self._requests.popleft()
-            self._bytes -= ROW_BYTES + len(body)
-            self._host.received(connection, *connection.codec.decode_request(body))
-        self.schedule()

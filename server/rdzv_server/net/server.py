@@ -12,7 +12,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec
@@ -29,7 +29,6 @@ from rdzv_server.net.admission import UNLIMITED, Admission
 from rdzv_server.net.auth import Delays, Gate
 from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
-    PACED,
     SMALL_BYTES_MAX,
     Backlogs,
     is_bulk,
@@ -59,6 +58,28 @@ four times, and the shortest default grace is 0.4 s.
 """
 
 
+class Loaded(NamedTuple):
+    """A core with its stored state, and the effects of its first step."""
+
+    core: Coordinator
+    effects: list[events.Effect]
+
+
+def load_core(settings: Settings, identity: Identity, stored: Stored | None = None) -> Loaded:
+    """Restore the core, or raise `UnreadableError`. This needs no event loop."""
+    core = Coordinator(settings, identity, durable=stored is not None)
+    _read_wall_clock(core)
+    if stored is None or not stored.records:
+        return Loaded(core, core.tick(time.monotonic()))
+    effects = core.resume(time.monotonic(), stored.records)
+    stored.records.clear()  # the core has its own copy now
+    return Loaded(core, effects)
+
+
+def _read_wall_clock(core: Coordinator) -> None:
+    core.tables.clock.set_wall(time.monotonic(), time.time_ns() / 1e9)
+
+
 class Server:
     """Serves clients, and acts as the `Host` of its connections.
 
@@ -74,8 +95,7 @@ class Server:
 
     def __init__(
         self,
-        settings: Settings,
-        identity: Identity,
+        loaded: Loaded,
         store_ports: StorePorts | None = None,
         *,
         tcpstore: bool = False,
@@ -96,16 +116,9 @@ class Server:
         self._health = health or Health()
         self._lead = lead or Lead()
 
-        settings = dataclasses.replace(settings, connections_max=self.admission.connections_max)
-        self.core = Coordinator(settings, identity, durable=stored is not None)
-        self.tables = self.core.tables
-        self._read_wall_clock()
-        # This may raise, so it comes before any thread or timer is started.
-        if stored is not None and stored.records:
-            first = self.core.resume(time.monotonic(), stored.records)
-            stored.records.clear()  # the core has its own copy now
-        else:
-            first = self.core.tick(time.monotonic())
+        self.core, self.tables = loaded.core, loaded.core.tables
+        room = self.admission.connections_max
+        self.tables.settings = dataclasses.replace(self.tables.settings, connections_max=room)
 
         self.damaged: Callable[[], bool] = lambda: False
         """Tests if the database needs a repair."""
@@ -138,7 +151,7 @@ class Server:
         if stored is not None and (stored.unsaved or stored.full):
             # On a full disk, this commit keeps failing until there is room.
             self._group_commit.take([events.Persist(stored.unsaved)])
-        self._group_commit.take(first)
+        self._group_commit.take(loaded.effects)
         self._timer.arm()
 
     @property
@@ -239,12 +252,11 @@ class Server:
         if reply is not None:
             connection.answer(request_id, reply)
         elif effects := self.core.outcome():
-            # A reply that merely waits for an earlier commit holds memory too.
-            charged = type(message) in PACED or type(effects[0]) is events.Send
             if not connection.greeted and self.tables.read_only:
                 self._bypass_storage(effects)
             commit.take(effects)
-            if charged and not commit.clean and connection.backlog is not None:
+            # A reply that merely waits for an earlier commit holds memory too.
+            if not commit.clean and connection.backlog is not None:
                 size = weight(effects)
                 commit.charge(connection.backlog.unstored, size)
                 if is_bulk(message):
@@ -261,9 +273,6 @@ class Server:
 
     # --- time and storage ---------------------------------------------------------------------
 
-    def _read_wall_clock(self) -> None:
-        self.tables.clock.set_wall(time.monotonic(), time.time_ns() / 1e9)
-
     def _begin(self, now: float) -> None:
         if self._lead.lapsed(now):
             self._go_silent()
@@ -274,7 +283,7 @@ class Server:
         if self._lead.lapsed(now):
             self._go_silent()
             return
-        self._read_wall_clock()
+        _read_wall_clock(self.core)
         if effects := self.core.tick(now):
             self._group_commit.take(effects)
         self._report_backlog()  # An expiry takes two ticks, so this is early enough.

@@ -12,7 +12,7 @@ from typing import ClassVar, cast
 from rdzv_proto import limits
 from rdzv_proto.framing import FrameBuffer, FrameTooLargeError
 from rdzv_server.net.accept import Abortable, Reporter
-from rdzv_server.net.backlog import Backlog
+from rdzv_server.net.backlog import INPUT_BYTES_MAX, INPUT_FREE_BYTES, Backlog
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.pacing import (
     NO_RUN,
@@ -42,9 +42,9 @@ class Stream(Abortable):
 
     # Python's fast access to attributes ends at 30 of them, and a connection has more.
     __slots__ = (
-        "_closing", "_full", "_ignoring_input", "_out", "_out_bytes", "_pace", "_pieces",
-        "_pieces_bytes", "_reading", "_report", "_transport", "_written_bytes", "backlog", "conn",
-        "counted_bytes", "local_host", "peer", "peer_host",
+        "_closing", "_full", "_ignoring_input", "_input_bytes", "_out", "_out_bytes", "_pace",
+        "_pieces", "_pieces_bytes", "_reading", "_report", "_transport", "_written_bytes",
+        "backlog", "conn", "counted_bytes", "local_host", "peer", "peer_host",
     )  # fmt: skip
 
     write_bytes_max: ClassVar[int]
@@ -57,7 +57,7 @@ class Stream(Abortable):
         self._transport: asyncio.Transport | None = None
         self._closing = self._ignoring_input = False
         self._out: list[bytes] = []
-        self._out_bytes = self._written_bytes = 0
+        self._out_bytes = self._written_bytes = self._input_bytes = 0
         self._pieces: deque[memoryview] | None = None
         """Under TLS, flushed output waits here for room in the transport."""
         self._pieces_bytes = 0
@@ -127,6 +127,16 @@ class Stream(Abortable):
             self.counted_bytes = size
             if not size:
                 self._all_sent()
+
+    def count_input(self, size: int) -> None:
+        """Charge the input that is not handled yet. A peer that exceeds its run's limit is cut."""
+        grown = (size if size > INPUT_FREE_BYTES and not self._closing else 0) - self._input_bytes
+        if grown and self.backlog is not None:
+            self._input_bytes += grown
+            self.backlog.input_bytes += grown
+            if grown > 0 and self.backlog.input_bytes > INPUT_BYTES_MAX:
+                text = f"the unhandled requests of its run take more than {INPUT_BYTES_MAX} bytes"
+                self.cut("input_quota", text)
 
     def _all_sent(self) -> None:
         """Called when the socket has taken everything that was charged."""
@@ -203,6 +213,7 @@ class Stream(Abortable):
         self._pace.slow_peers.gone(self)
         self._drop_unsent()
         self._count(0)
+        self.count_input(0)
 
     def _drop_unsent(self) -> None:
         self._out, self._out_bytes = [], 0
@@ -232,6 +243,11 @@ class FrameStream(Stream):
     def too_large(self, error: FrameTooLargeError) -> None:
         """Handle a frame length above the limit. Nothing after it can be read."""
         raise NotImplementedError
+
+    def _release(self) -> None:
+        super()._release()
+        # A deferred step may refer to this stream for a while, and its input no longer counts.
+        self._frames, self._ignoring_input = FrameBuffer(0), True
 
     def resume(self) -> None:
         """Continue after `_pause`."""

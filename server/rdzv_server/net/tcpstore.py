@@ -48,6 +48,8 @@ class StoreConnection(Stream):
         self.share = host.pace.share(f"store {listener}")
         self._rest = bytearray()
         """This input waits for its turn."""
+        self._paused = False
+        """The core has requests left, which come before `_rest`."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -61,19 +63,24 @@ class StoreConnection(Stream):
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        if self._rest:  # the loop had already read this
-            self._rest += data
-        elif (
-            len(data) <= SLICE_BYTES
+        waited = self._waits  # If so, the loop had already read this.
+        if (
+            not waited
+            and len(data) <= SLICE_BYTES
             and self._pace.left_s(self.share) > 0
             and self._full_room() is None
         ):
             self._handle(data)
         else:
             self._rest += data
-            if self._transport is not None:
-                self._transport.pause_reading()
+            self.count_input(len(self._rest))
+        if self._waits and not waited and self._transport is not None and not self._closing:
+            self._transport.pause_reading()
             self._pace.defer(self.share, self.resume)
+
+    @property
+    def _waits(self) -> bool:
+        return self._paused or bool(self._rest)
 
     def resume(self) -> None:
         room = self._full_room()
@@ -84,7 +91,7 @@ class StoreConnection(Stream):
         for _ in range(min(HELLO_BYTES, len(self._rest))):
             if not self.greeted:
                 self._handle(bytes([self._rest.pop(0)]))
-        if self._rest:
+        if self._waits:
             room.wait(self._has_room)
         else:
             self._slice()
@@ -108,13 +115,14 @@ class StoreConnection(Stream):
         self._slice()
 
     def _slice(self) -> None:
-        part = bytes(self._rest[:SLICE_BYTES])
-        del self._rest[:SLICE_BYTES]
+        part = b"" if self._paused else bytes(self._rest[:SLICE_BYTES])
+        del self._rest[: len(part)]
+        self.count_input(len(self._rest))
         if self._closing:
             self._rest.clear()
             return
         self._handle(part)
-        if self._rest:
+        if self._waits:
             self._pace.defer(self.share, self.resume)
         elif self._transport is not None and not self._closing:
             self._transport.resume_reading()
@@ -123,6 +131,7 @@ class StoreConnection(Stream):
         host, pace = self._host, self._pace
         began = pace.begin()
         host.handle(events.StoreReceived(self.conn, data), self)
+        self._paused = host.core.store_paused(self.conn)
         if not self.greeted and host.core.store_greeted(self.conn):
             self.greeted = True
             host.admission.greeted(self)

@@ -21,6 +21,11 @@ RECORDS_MIN = 1024
 RECORD_BYTES_MAX = 2048
 """A larger record takes its time for its bytes, so it stays outside the bundle."""
 
+REPACKED = 8
+"""A commit of this many times `RECORDS_MIN` is packed together with the rest of a bundle, unless
+that rest is this many times larger still. Writing it again would then cost more than it saves.
+"""
+
 
 class Bundle:
     """The changes that still have to be moved. There is one bundle at a time."""
@@ -35,8 +40,14 @@ class Bundle:
 
     def next_commit(self, changes: Changes) -> Changes:
         """Return what to store for these changes. The results must be stored in their order."""
+        again_min = max(REPACKED * RECORDS_MIN, len(self._left) // REPACKED)
+        if len(changes) >= (again_min if self._left else RECORDS_MIN):
+            merged = {key: value for key, (_, value) in self._left.items()} | dict(changes)
+            small = {k: v for k, v in merged.items() if len(k) + len(v or b"") <= RECORD_BYTES_MAX}
+            if len(small) >= RECORDS_MIN:
+                return self._pack(merged, small)
         if not self._left:
-            return changes if len(changes) < RECORDS_MIN else self._pack(changes)
+            return changes
         moved = [(key, self._left.pop(key)) for key in changes if key in self._left]
         moved += [self._left.popitem() for _ in range(min(self._slice_records, len(self._left)))]
         commit: dict[bytes, bytes | None] = {}
@@ -47,10 +58,7 @@ class Bundle:
         commit |= {DONE: bytes(self._done)} if self._left else {CHANGES: None, DONE: None}
         return commit
 
-    def _pack(self, changes: Changes) -> Changes:
-        small = {k: v for k, v in changes.items() if len(k) + len(v or b"") <= RECORD_BYTES_MAX}
-        if len(small) < RECORDS_MIN:
-            return changes
+    def _pack(self, changes: Changes, small: Changes) -> Changes:
         self._left = dict(zip(small, enumerate(small.values()), strict=True))
         self._done = bytearray(len(small) // 8 + 1)
         large = {key: value for key, value in changes.items() if key not in small}

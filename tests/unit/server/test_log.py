@@ -189,3 +189,19 @@ def test_failures_and_the_debug_level_name_every_node(
     log.set_level(level)
     crowd_of(100, "node_left", kind=kind).flush()
     assert capsys.readouterr().err.count("event=node_left ") == 100
+
+
+def test_a_run_cannot_flood_the_log_or_hide_other_lines(capsys: pytest.CaptureFixture[str]) -> None:
+    crowds = log.Crowds()
+    for _ in range(1_000):
+        crowds.write(5.0, Report("master_unreachable", "warning", run="loud"))
+    crowds.write(6.0, Report("master_unreachable", "warning", run="quiet"))
+    crowds.write(6.0, Report("node_lost", "warning", run="loud"))
+    crowds.flush(7.0)
+    assert len(capsys.readouterr().err.splitlines()) == log.RUN_LINES_MAX + 2
+    crowds.flush(5.0 + log.RUN_LINES_S)
+    crowds.write(70.0, Report("master_unreachable", "warning", run="loud"))
+    more, again = capsys.readouterr().err.splitlines()
+    assert "level=warning event=more_lines run=loud" in more
+    assert more.endswith(f"what=master_unreachable count={1_000 - log.RUN_LINES_MAX}")
+    assert "event=master_unreachable" in again

@@ -22,7 +22,7 @@ from rdzv_server.core.durable.restoring import UnreadableError, epoch_of
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.records import StoredMeta, StoredSession, key_bytes, pack, unpack
 from rdzv_server.net.listen import ListenError, listeners
-from rdzv_server.net.server import Server
+from rdzv_server.net.server import Server, load_core
 from rdzv_server.startup import new_epoch, open_stored, repair_state
 from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import Cause, StorageError, Stored
@@ -337,7 +337,7 @@ class Starts:
         identity = Identity("rdzv test", f"start{self.number}", EPOCH, bytes([self.number]) * 32)
         (sock,) = listeners("127.0.0.1", 0)
         stored = Stored(self.kept, self.kept.load(), "kept")
-        server = Server(Settings(), identity, stored=stored)
+        server = Server(load_core(Settings(), identity, stored), stored=stored)
         accepting = await asyncio.get_running_loop().create_server(server.protocol, sock=sock)
         self.rig = Rig(server, sock.getsockname()[1], accepting)
         return self.rig

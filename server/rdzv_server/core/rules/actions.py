@@ -7,7 +7,7 @@ action that is already in effect therefore succeeds.
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.reasons import Reason
-from rdzv_server.core.rules import drains, generations, history, rights, words
+from rdzv_server.core.rules import drains, generations, history, rights, sessions, words
 from rdzv_server.core.rules.phases import Cause, move
 from rdzv_server.core.state.runs import Phase, Run
 from rdzv_server.core.state.sessions import ConnectionState
@@ -32,6 +32,7 @@ def perform(tables: Tables, connection: ConnectionState, ask: Action) -> msg.Don
     match ask:
         case msg.CloseRun():
             done, effect = _close(tables, run, by), ""
+            sessions.hurry_absent(tables, run)
         case msg.ReopenRun():
             done = _reopen(tables, run, by)
             effect = "it accepts joins again" if done else "it was not closed"

@@ -38,7 +38,7 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
         raise _bad_round(barrier, ask.round)
     else:
         _reset_if_abandoned(tables, barrier)
-    if not barrier.arrivals:  # The first arrival sets the terms and the timeout for all.
+    if opens := not barrier.arrivals:  # The first arrival sets the terms and the timeout for all.
         barrier.terms, barrier.began_at = terms, tables.t
         barrier.timeout_s = ask.timeout_ms / 1000
     elif barrier.terms is not None and not barrier.terms.includes(member):
@@ -55,7 +55,7 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
         who = caller_name(session, member, terms)
         text = f"{title(barrier)}: {who} expects {terms}, but the others expect {barrier.terms}"
         _fail(tables, barrier, ErrorCode.BARRIER_MISMATCH, text)
-    elif generation is not None and generation.finished:
+    elif generation is not None and generation.finished and opens:
         _break_if_finished(tables, generation, barrier)
     elif generation is None and barrier.complete:
         _withdraw_disconnected(barrier)
@@ -104,10 +104,12 @@ def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> No
             _fail(tables, barrier, ErrorCode.BARRIER_BROKEN, text)
 
 
-def node_finished(tables: Tables, generation: Generation) -> None:
-    """Break the rounds that need a node that has finished."""
+def node_finished(tables: Tables, generation: Generation, rank: int | None) -> None:
+    """Break the rounds that need a node that has just finished."""
     for barrier in generation.barriers.waiting():
-        _break_if_finished(tables, generation, barrier)
+        terms = barrier.terms
+        if rank is not None and terms is not None and terms.of == "nodes" and terms.includes(rank):
+            _break(tables, generation, barrier, rank)
 
 
 # --- arrivals -----------------------------------------------------------------------------------
@@ -333,22 +335,19 @@ def _decide(tables: Tables, barrier: BarrierRounds, reply: Released | Error) -> 
 
 
 def _break_if_finished(tables: Tables, generation: Generation, barrier: BarrierRounds) -> None:
-    gone = _finished(generation, barrier)
-    if gone is not None:
-        text = f"{title(barrier)}: {gone} has finished its work and will not come"
-        _fail(tables, barrier, ErrorCode.BARRIER_BROKEN, text)
-
-
-def _finished(generation: Generation, barrier: BarrierRounds) -> str | None:
-    """Name a finished node that the open round needs, if there is one."""
+    """Check a new round. From then on, `node_finished` checks each node that finishes."""
     terms = barrier.terms
     if terms is None or terms.of != "nodes":
-        return None
-    for session_id in generation.finished:
-        rank = generation.rank_of[session_id]
-        if terms.includes(rank):
-            return words.node(generation.participants[rank], rank)
-    return None
+        return
+    ranks = (generation.rank_of[session_id] for session_id in generation.finished)
+    if (rank := next(filter(terms.includes, ranks), None)) is not None:
+        _break(tables, generation, barrier, rank)
+
+
+def _break(tables: Tables, generation: Generation, barrier: BarrierRounds, rank: int) -> None:
+    gone = words.node(generation.participants[rank], rank)
+    text = f"{title(barrier)}: {gone} has finished its work and will not come"
+    _fail(tables, barrier, ErrorCode.BARRIER_BROKEN, text)
 
 
 # --- messages -----------------------------------------------------------------------------------

@@ -71,6 +71,7 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
     attempts = list(generation.communicators.of_session(session.id))
     if not attempts:
         return
+    tables.cleaned_up += sum(len(attempt.of_session[session.id]) for attempt in attempts)
     gone = f"{process_name(session)}: {why}"
     waiters = {(session.id, request_id) for request_id in session.parked}
     for attempt in attempts:

@@ -38,6 +38,9 @@ _OTHERS = " Other runs are waiting for nodes on this server: "
 REQUEUE_S = 1.0
 """A join with its own timeout outlasts the run's many times. It wakes the run only this often."""
 
+RETURN_S = 5.0
+"""Nodes that a read-only server refused try again within this time."""
+
 HURRY_S = 0.2
 """When a timeout cuts the last call short, this leaves time to open the store's port."""
 
@@ -147,7 +150,9 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
     if decision.participants is not None and not obstacle:
         generations.form(tables, run, decision.participants, decision.reason)
         return None
-    if ends_at <= tables.t and not tcpstore.being_opened(run):
+    if ends_at <= tables.t and (tables.read_only or tables.t < tables.writable_at + RETURN_S):
+        ends_at = tables.t + REQUEUE_S  # The server itself may have turned the missing nodes away.
+    elif ends_at <= tables.t and not tcpstore.being_opened(run):
         _refuse_late(tables, run, policy, obstacle)
         _note_min(tables, run, policy)
         ends_at = _joins_end_at(run)

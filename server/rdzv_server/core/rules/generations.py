@@ -291,7 +291,7 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
     roster.recount(run, member)
     rank = generation.rank_of.get(member.session.id)
     tables.report("node_finished", run=run.id, node=member.node_id, fence=generation.fence)
-    barriers.node_finished(tables, generation)
+    barriers.node_finished(tables, generation, rank)
     if generation.live:
         if len(generation.finished) == len(generation.participants):
             count = len(generation.participants)
@@ -384,8 +384,8 @@ def session_expired(tables: Tables, session: Session) -> None:
 
 
 def _why_lost(tables: Tables, session: Session) -> str:
-    if refused_nodes.locked_out(tables, session):
-        return "its connection closed, and a new one in its name was refused for its credentials"
+    if session.suspect and session.locked_out:
+        return "its connection closed, and its next one was refused for its credentials"
     if session.suspect:
         away_s = tables.t - (session.dropped_at or 0.0)
         return f"its connection closed {words.seconds(away_s)} ago and did not come back"

@@ -64,6 +64,11 @@ def note(tables: Tables, node: HelloNode | Session, peer: str, error: Error) -> 
     table, name = tables.refused, label(node)
     if error.code in _STRANGERS:  # It must not write sentences into the status.
         table, name = tables.strangers, name if _HOST_NAME.fullmatch(name) else peer
+        session = tables.nodes.get((run_id, node.node_id))
+        if (
+            session is not None and session.incarnation == node.incarnation
+        ):  # A name proves nothing.
+            session.locked_out = session.suspect
     row = RefusedNode(run=run_id, node=name, peer=peer, code=error.code, reason=text)
     table.add(tables.t, row, tables.runs)
 
@@ -72,12 +77,6 @@ def admitted(tables: Tables, session: Session) -> None:
     for table in (tables.refused, tables.strangers):
         if table.of_run:
             table.remove(session.run_id, label(session))
-
-
-def locked_out(tables: Tables, session: Session) -> bool:
-    """Return True if a node of this name failed to authenticate since it lost its connection."""
-    at, _ = tables.strangers.of_run.get(session.run_id, {}).get(label(session), (None, None))
-    return at is not None and session.dropped_at is not None and at >= session.dropped_at
 
 
 def of_run(tables: Tables, run_id: str) -> list[RefusedNode]:

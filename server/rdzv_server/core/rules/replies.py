@@ -8,16 +8,25 @@ from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
 
 
-def cannot_record(session: Session, request_id: int) -> RefusedUnread:
-    """Return the refusal for a request whose reply could not be recorded."""
+def check_recordable(session: Session, request_id: int) -> None:
+    """Refuse a request whose reply could not be recorded."""
     if request_id <= session.acknowledged:
-        return RefusedUnread(
+        raise RefusedUnread(
             ErrorCode.MALFORMED, f"the reply to request {request_id} was already acknowledged"
         )
-    return RefusedUnread(
-        ErrorCode.LIMIT_EXCEEDED,
-        f"{limits.REPLIES_RECORDED_MAX} replies of this session are not acknowledged",
-    )
+    if len(session.replies) >= limits.REPLIES_RECORDED_MAX:
+        raise RefusedUnread(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"{limits.REPLIES_RECORDED_MAX} replies of this session are not acknowledged",
+        )
+    session.count_replies(len(session.replies))
+    if session.account.replies >= limits.REPLIES_PER_RUN_MAX:
+        raise RefusedUnread(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"the clients of run {session.run_id!r} have not acknowledged "
+            f"{limits.REPLIES_PER_RUN_MAX} replies",
+            "Try again after the next heartbeat.",
+        )
 
 
 def acknowledge(tables: Tables, session: Session, up_to: int) -> None:

@@ -3,7 +3,7 @@
 A session outlives its connections. While it is connected, it expires after a lease of silence. When
 its connection closes it becomes a suspect, and it expires after `reconnect_grace_s`. If most of a
 run disconnects at once, the network is the likely cause, and each session gets at least a lease to
-return. No session expires while the storage is failing.
+return. No session expires while the storage is failing, or while the server itself is cut off.
 
 Events are keyed by session and never by node, so that the late end of an old process cannot hurt
 its replacement.
@@ -19,7 +19,7 @@ from rdzv_server.core.rules import descriptors, generations, launches, rights, w
 from rdzv_server.core.rules.roster import recount
 from rdzv_server.core.rules.views import view_of
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.runs import Phase, Run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
 from rdzv_server.core.state.tables import Tables, hash_of
 
@@ -36,6 +36,9 @@ ELASTIC_GRACE_S = 0.4
 
 READ_ONLY_S = 1.0
 """While the storage fails, expiries are checked at the interval at which writes are retried."""
+
+CUT_OFF_S_MAX = 300.0
+"""Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
 
 SOCKET_POLL_S = 0.001
 """The pause between the two phases of an expiry. It allows one more poll of the sockets."""
@@ -145,7 +148,7 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
     tables.forget_connection(connection)
     if session is None or not current or tables.shutting_down:
         return
-    session.dropped_at = tables.t
+    session.dropped_at, session.locked_out = tables.t, False
     run = tables.runs.get(session.run_id)
     member = session.member
     if session.role is Role.WORKER or run is None or member is None or member.finished:
@@ -175,8 +178,12 @@ def expire(tables: Tables, session: Session) -> None:
         session.expiring_since = tables.t
         tables.deadlines.set(("session", session.id, 0), tables.t + SOCKET_POLL_S)
         return
+    if not session.suspect and _hears_nobody(tables):
+        _begin_cut_off(tables)
+        return
     if session.role is Role.NODE:  # Even a node that left may still have a process.
         tables.remember_lost(session)
+    tables.cleaned_up += len(session.parked) + len(session.replies)
     generations.session_expired(tables, session)
     remove(tables, session)
 
@@ -205,12 +212,21 @@ def set_read_only(tables: Tables, reason: str) -> None:
     tables.read_only = reason
     if reason:
         return
+    tables.writable_at = tables.t
     for session in tables.sessions.values():
         if session.heard_at >= session.stored_again_at:
             session.stored_again_at = tables.t
         else:  # If that lease has run out, it ends now.
             session.stored_again_at = max(session.stored_again_at, tables.t - session.lease_s)
             _arm(tables, session)
+
+
+def hurry_absent(tables: Tables, run: Run) -> None:
+    """Stop waiting for the disconnected nodes of a closed run. Each holds a connection's place."""
+    for member in run.members.values():
+        if member.session.suspect:
+            member.session.recover_until = 0.0
+            _arm(tables, member.session)
 
 
 def supersede(tables: Tables, session: Session) -> None:
@@ -303,6 +319,8 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     was_suspect_since, session.dropped_at = session.dropped_at, None
     session.recover_until = 0.0  # The next disconnect gets the usual grace period.
     heard(tables, session)
+    if tables.cut_off:
+        _end_cut_off(tables)
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -388,6 +406,46 @@ def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
         )  # fmt: skip
 
 
+def _hears_nobody(tables: Tables) -> bool:
+    """True if several hosts have fallen silent together, and no session of any run still speaks."""
+    if tables.listened_at == tables.t:  # Thousands may expire in one step.
+        return False
+    tables.listened_at = tables.t
+    hosts = set()
+    for one in tables.sessions.values():
+        if tables.t - one.heard_at < one.lease_s / 2:
+            return False
+        if not one.suspect:
+            hosts.add(one.peer_host)
+    return len(hosts) > 1
+
+
+def _begin_cut_off(tables: Tables) -> None:
+    """Blame the server's own network. Nobody could be told of a loss, so waiting costs nothing."""
+    tables.cut_off = True
+    tables.report(
+        "all_nodes_silent", level="warning", sessions=len(tables.sessions), wait_s=CUT_OFF_S_MAX,
+        text="this server may have lost its network; no node expires until one is heard again",
+    )  # fmt: skip
+    for session in tables.sessions.values():
+        if (connection := session.connection) is not None:
+            connection_lost(tables, connection, "the server hears nobody")
+            tables.close(connection)
+    for session in tables.sessions.values():
+        session.recover_until, session.expiring_since = tables.t + CUT_OFF_S_MAX, None
+        _arm(tables, session)
+
+
+def _end_cut_off(tables: Tables) -> None:
+    """The network works, so the others get the same time to return as after a restart."""
+    tables.cut_off = False
+    recovery_s = len(tables.sessions) * RECOVERY_S_PER_NODE
+    for session in tables.sessions.values():
+        if session.suspect:
+            session.recover_until = tables.t + max(session.lease_s, recovery_s)
+            _arm(tables, session)
+
+
 def _presence_changed(tables: Tables, run: Run, member: Member) -> None:
     """Recount a member that has lost or regained its connection."""
     recount(run, member)
@@ -405,7 +463,7 @@ def grace_s(tables: Tables, session: Session) -> float:
     """Return the time allowed for reconnecting. A slow link adds at most one lease."""
     travel_s = min(RETURN_ROUND_TRIPS * session.round_trip_s, session.lease_s)
     base_s, run = tables.settings.reconnect_grace_s, tables.runs.get(session.run_id)
-    if run is not None and run.policy is not None and session.member is not None:
+    if run and run.policy and run.phase is not Phase.CLOSED and session.member is not None:
         if run.policy.reconnect_grace_ms is not None:
             base_s = min(run.policy.reconnect_grace_ms / 1000, session.lease_s)
         elif run.elastic and len(run.seats) > 1:  # Without its only node, the job has no state.

@@ -10,7 +10,7 @@ goes to the log.
 
 from rdzv_proto import limits, tcpstore
 from rdzv_proto.messages import Fence, Notice
-from rdzv_proto.tcpstore import AnyRequest, BadRequestError, MultiSet, Ping, Set
+from rdzv_proto.tcpstore import AnyRequest, BadRequestError, ListKeys, MultiSet, Ping, Set
 from rdzv_server.core import events
 from rdzv_server.core.rules import descriptors
 from rdzv_server.core.state.quotas import Quota
@@ -188,7 +188,7 @@ def opened(tables: Tables, event: events.StoreOpened) -> None:
 
 
 def received(tables: Tables, event: events.StoreReceived) -> None:
-    """Execute all complete requests and send their answers together."""
+    """Execute the complete requests and send their answers together. See `StoreClient.paused`."""
     client = tables.store_clients.get(event.conn)
     if client is None:
         return  # closed earlier in this batch
@@ -241,9 +241,10 @@ def _open_shared(tables: Tables) -> Store:
 def _execute(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
     """Collect answers up to the first bad request. Returns the error, or an empty string."""
     store, parser = client.store, client.parser
-    size = 0
+    size, client.paused = 0, False
     try:
-        while (ask := parser.next()) is not None:
+        while not client.paused and (ask := parser.next()) is not None:
+            client.paused = type(ask) is ListKeys and len(parser) > 0
             answer = store.keys.do(client, ask)
             _identify(client, ask)
             for other in store.keys.woken():

@@ -96,6 +96,10 @@ class Deadlines(Generic[K]):
             if len(self._heap) > 2 * len(self._due) + STALE_MIN:
                 self._compact()
 
+    def set_default(self, key: K, at: float) -> None:
+        if key not in self._due:
+            self.set(key, at)
+
     def cancel(self, key: K) -> None:
         self._due.pop(key, None)
 

@@ -69,6 +69,8 @@ class Session:
     """The version of its last connection, or 0 if it has had none since the server started."""
     dropped_at: float | None = None
     """The time at which it lost its connection and became a suspect."""
+    locked_out: bool = False
+    """Since then, its own process was refused for its credentials."""
     stored_again_at: float = float("-inf")
     """The start of the extra lease that it got when the storage recovered."""
     round_trip_s: float = 0.0
@@ -93,6 +95,8 @@ class Session:
     """The recorded replies whose bytes count against the account."""
     account: Account = field(init=False)
     """Shared by all sessions of the run; set by `Tables.add_session`."""
+    counted_replies: int = 0
+    """Its part of `Account.replies`. Most sessions have few replies, and are never counted."""
     acknowledged: int = 0
     parked: dict[int, type[msg.AnyRequest]] = field(default_factory=dict)
     """The types of the requests that wait for an answer, by request id."""
@@ -129,8 +133,14 @@ class Session:
             self.large[request_id] = reply
             self.account.hold(reply)
 
+    def count_replies(self, count: int) -> None:
+        self.account.replies += count - self.counted_replies
+        self.counted_replies = count
+
     def release_forgotten(self) -> None:
         """Free the quota of replies that are no longer recorded."""
+        if self.counted_replies > len(self.replies):
+            self.count_replies(len(self.replies))
         for request_id in [one for one in self.large if one not in self.replies]:
             self.account.release(self.large.pop(request_id))
 

@@ -109,6 +109,15 @@ class Tables:
     health = events.ProcessHealth()
     """The health of the process, as last reported to the core."""
 
+    cleaned_up = 0
+    """The waits, replies and ranks that sessions have left behind in this tick."""
+    writable_at = float("-inf")
+    """The time at which the storage last recovered."""
+    cut_off = False
+    """All sessions fell silent together, and none has come back yet."""
+    listened_at = -1.0
+    """The last time at which the core checked for that."""
+
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
         self.settings = settings
         self.identity = identity

@@ -373,6 +373,10 @@ class StoreClient(Struct, eq=False):
     parser: Parser = msgspec.field(default_factory=Parser)
     held_bytes: int = 0
     """The size of an incomplete request that counts against the quota."""
+    paused: bool = False
+    """More requests wait for a `StoreReceived` without data. A listing ends its step, because it
+    costs the client one byte and the server a walk through the whole store.
+    """
     pid: int | None = None
     """The worker's process id, which torch sends in its first ping."""
     rank: int | None = None

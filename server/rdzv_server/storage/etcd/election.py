@@ -175,7 +175,17 @@ class Election:
                 return
             lead.extend(asked_at + self._safe_s)
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(elected.wait(), self._lease_s / 3)
+                await asyncio.wait_for(self._until_renewal(claim, lead), self._lease_s / 3)
+
+    async def _until_renewal(self, claim: Claim, lead: Lead) -> None:
+        """Check that nobody has deleted our key, which its lease would survive. Then wait."""
+        with contextlib.suppress(StorageError):  # The next renewal meets the same trouble.
+            ask = {"key": encoded(self._keys[claim.shard])}
+            found = first(await self._gateway.call("kv/range", ask, self._lease_s))
+            if found is None or int(found["create_revision"]) != claim.fence:
+                lead.end("its leader key was deleted in etcd")
+                return
+        await self._gateway.elected.wait()
 
     async def _renew(self, claim: Claim, deadline_s: float) -> dict[str, Any] | None:
         """Return None if etcd changes its leader, which can leave the request stuck."""

@@ -19,13 +19,15 @@ from rdzv_server.storage.base import Cause, StorageError
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 
 ATTEMPT_S = 1.5
-"""The longest wait for one member. It exceeds the second that etcd's own election takes."""
+"""The usual wait for one member. It exceeds the second that etcd's own election takes."""
 
 ATTEMPTS_IN_LEASE = 4
 """This many silent members can be tried before the lease runs out."""
 
-SIGN_IN_S = 5.0
-"""The longest wait for a sign-in. etcd checks passwords with bcrypt, which is slow under load."""
+SLOW_ATTEMPT_S = 5.0
+"""The wait grows to this if no member answers in time. A write is as slow as etcd's disk, and a
+sign-in as slow as bcrypt under load.
+"""
 
 PAUSE_S = 0.1
 """The delay before another round after all members have failed."""
@@ -36,10 +38,16 @@ AT_ONCE_BYTES_MAX = 1 << 20
 TEXT_CHARS_MAX = 300
 """An error must fit on one line of the log."""
 
-_UNAVAILABLE = frozenset((4, 14))
-"""The gRPC codes DEADLINE_EXCEEDED and UNAVAILABLE. Another member may succeed."""
+_UNAVAILABLE = frozenset((1, 2, 4, 10, 13, 14))
+"""The gRPC codes CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, ABORTED, INTERNAL and UNAVAILABLE. They
+describe a member, such as one that is stopping, and not the request. Another member may succeed.
+"""
 
 _UNAUTHENTICATED = 16
+_SIGN_IN = "auth/authenticate"
+_OLD_TOKEN = ("revision of auth store is old", "revision in header is old", "invalid auth token")
+"""A token expires, and with JWT it is also void after any change of etcd's users or roles."""
+
 _TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests")
 
 Body = Mapping[str, Any]
@@ -95,8 +103,8 @@ class Gateway:
         self.elected = asyncio.Event()
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
-        self._sign_in_s = self._attempt_s
-        """It starts short, in case the member is silent, and grows with each timeout."""
+        self._waits_s: dict[tuple[str, str], float] = {}
+        """The wait for each member and path. It starts short, in case the member is silent."""
         self._session = aiohttp.ClientSession(trust_env=False)
 
     async def close(self) -> None:
@@ -121,8 +129,8 @@ class Gateway:
                 if not _is_transient(error):
                     raise _translate(self._place, error) from None
                 failure = str(error)
-            except (aiohttp.ClientError, asyncio.TimeoutError, OSError) as error:
-                failure = self._describe(error)
+            except (aiohttp.ClientError, OSError) as error:
+                failure = str(error) or type(error).__name__
             self._member = (member + 1) % len(self._urls)
         failure = visible(failure, TEXT_CHARS_MAX)
         raise StorageError(
@@ -131,29 +139,36 @@ class Gateway:
         )
 
     async def _ask(self, url: str, path: str, body: Body, left_s: float) -> dict[str, Any]:
-        timeout_s = min(left_s, self._attempt_s)
         if self._credentials.user and not self._token:
             await self._sign_in(url, left_s)
         try:
-            return await self._post(url, path, body, timeout_s)
+            return await self._attempt(url, path, body, left_s)
         except RefusedError as error:
-            if error.code != _UNAUTHENTICATED or not self._credentials.user:
+            old = error.code == _UNAUTHENTICATED or any(text in str(error) for text in _OLD_TOKEN)
+            if not (old and self._credentials.user):
                 raise
-        self._token = ""  # it has expired, or etcd's roles have changed
+        self._token = ""
         await self._sign_in(url, left_s)
-        return await self._post(url, path, body, timeout_s)
+        return await self._attempt(url, path, body, left_s)
 
     async def _sign_in(self, url: str, left_s: float) -> None:
         body = {"name": self._credentials.user, "password": self._credentials.password()}
-        loop = asyncio.get_running_loop()
-        began, timeout_s = loop.time(), min(left_s, self._sign_in_s)
+        self._token = str((await self._attempt(url, _SIGN_IN, body, left_s)).get("token", ""))
+
+    async def _attempt(self, url: str, path: str, body: Body, left_s: float) -> dict[str, Any]:
+        """Ask one member, and adapt the next wait to how long it took."""
+        loop, wait_s = asyncio.get_running_loop(), self._waits_s.get((url, path), self._attempt_s)
+        began, timeout_s = loop.time(), min(left_s, wait_s)
         try:
-            answer = await self._post(url, "auth/authenticate", body, timeout_s)
+            answer = await self._post(url, path, body, timeout_s)
         except asyncio.TimeoutError:
-            self._sign_in_s = min(2 * self._sign_in_s, SIGN_IN_S)
-            raise RefusedError(4, f"no answer to the sign-in within {timeout_s:.1f} s") from None
-        self._sign_in_s = self._attempt_s + loop.time() - began
-        self._token = str(answer.get("token", ""))
+            self._waits_s[url, path] = min(2 * wait_s, SLOW_ATTEMPT_S)
+            what = " to the sign-in" if path == _SIGN_IN else ""
+            raise RefusedError(4, f"no answer{what} within {timeout_s:.1f} s") from None
+        # Only this member's growth counts. If another one was silent, it may still be.
+        self._waits_s = {key: s for key, s in self._waits_s.items() if key[1] != path}
+        self._waits_s[url, path] = self._attempt_s + loop.time() - began
+        return answer
 
     async def _post(self, url: str, path: str, body: Body, timeout_s: float) -> dict[str, Any]:
         headers = {"Authorization": self._token} if self._token else {}
@@ -172,7 +187,8 @@ class Gateway:
             if response.status == 404:
                 raise RefusedError(0, "it has no JSON gateway (etcd's --enable-grpc-gateway)")
             if not isinstance(answer, dict):
-                raise RefusedError(14, f"HTTP {response.status} and no JSON: is it etcd?")
+                said = raw[:TEXT_CHARS_MAX].decode(errors="replace").strip() or "is it etcd?"
+                raise RefusedError(14, f"HTTP {response.status} and no JSON: {said}")
             if response.status != 200:
                 text = answer.get("message") or answer.get("error") or f"HTTP {response.status}"
                 raise RefusedError(int(answer.get("code", 0)), str(text))
@@ -185,11 +201,6 @@ class Gateway:
         if 0 < self._raft_term < term:
             self.elected.set()
         self._raft_term = max(self._raft_term, term)
-
-    def _describe(self, error: BaseException) -> str:
-        if isinstance(error, asyncio.TimeoutError):
-            return f"no answer within {self._attempt_s:g} s"
-        return str(error) or type(error).__name__
 
 
 async def pause(seconds: float) -> None:

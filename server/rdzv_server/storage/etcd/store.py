@@ -34,8 +34,13 @@ BYTES_MAX = 1_200_000
 ROW_BYTES_MAX = 1_100_000
 """Larger records are chunked. A 1 MiB value stays one row, and any row fits a transaction."""
 
-PAGE = 500
-"""The most rows that one request reads."""
+PAGE, PAGE_MAX = 500, 32_000
+"""The rows of the first page, and of later ones while rows are small. etcd counts all remaining
+keys for each page, so small pages would take quadratic time.
+"""
+
+PAGE_BYTES_MAX = 4 << 20
+"""The next page is twice as long if a page is smaller than this, and otherwise half as long."""
 
 PAGE_S = 2.0
 """A page that takes longer is retried with fewer rows, because 500 rows can be half a gigabyte."""
@@ -299,8 +304,10 @@ class EtcdStore:
             if not answer.get("more"):
                 return
             low = decoded(found[-1]["key"]) + b"\0"
-            if sum(len(row.get("value", "")) for row in found) < BYTES_MAX:
-                limit = min(PAGE, limit * 2)
+            small = (
+                sum(len(row["key"]) + len(row.get("value", "")) for row in found) < PAGE_BYTES_MAX
+            )
+            limit = min(PAGE_MAX, limit * 2) if small else max(1, limit // 2)
 
     def _read(self, request: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         return self._await(self._gateway.call("kv/range", request, timeout_s))

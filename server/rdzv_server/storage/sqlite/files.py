@@ -71,7 +71,7 @@ def translate(error: sqlite3.Error | OSError, path: str, doing: str) -> StorageE
     else:
         cause = _of_sqlite(error)
         why = str(error)
-    if cause == "io" and _no_room(path):
+    if (cause == "io" or "unable to open" in why) and _no_room(path):
         cause = "full"
     return StorageError(f"{path}: cannot {doing}: {why}: {_ADVICE[cause]}", cause)
 
@@ -94,11 +94,12 @@ def _of_sqlite(error: sqlite3.Error) -> Cause:
 
 
 def _no_room(path: str) -> bool:
-    """SQLite reports some failures on a full disk as I/O errors."""
+    """SQLite reports a lack of blocks or inodes as an I/O error, or as a file it cannot open."""
     try:
-        return os.statvfs(os.path.dirname(path) or ".").f_bavail == 0
+        disk = os.statvfs(os.path.dirname(path) or ".")
     except OSError:
         return False
+    return disk.f_bavail == 0 or disk.f_favail == 0 < disk.f_files
 
 
 _NETWORK = frozenset(

@@ -10,6 +10,7 @@ from collections import Counter
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -47,6 +48,7 @@ def full() -> Metrics:
     made.event_counts, made.requests = {"slow_reader": 4, "made_up": 9}, lambda: 41
     made.commits = CommitStats(failures=3)
     made.damaged = lambda: True
+    made.tls = Mock(**{"context.expires_at": 1e9})
     made.commits.latency.observe(0.003)
     return made
 

@@ -11,7 +11,7 @@ import trustme
 from rdzv_server import log
 from rdzv_server.core.settings import Settings
 from rdzv_server.net.auth import Delays, Gate, TokenBook
-from rdzv_server.net.server import Server
+from rdzv_server.net.server import Server, load_core
 from tests.lab import identity
 from tests.unit.server.net.peers import MASTER, Rig
 from tests.unit.server.net.turns import Loop
@@ -38,7 +38,7 @@ async def serve(logged: Logged, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
     async def start(hello_timeout_s: float = 5, **options: Any) -> Rig:
         settings = Settings(hello_timeout_s=hello_timeout_s, guarded="gate" in options)
-        server = Server(settings, identity(), **options)
+        server = Server(load_core(settings, identity(), options.get("stored")), **options)
         accepting = await asyncio.get_running_loop().create_server(server.protocol, "127.0.0.1", 0)
         started.append(Rig(server, accepting.sockets[0].getsockname()[1], accepting))
         return started[-1]

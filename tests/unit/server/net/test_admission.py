@@ -309,3 +309,15 @@ def test_handshakes_set_aside_stay_within_a_quarter_and_yield_their_descriptors(
         admission.hold(number)
     assert admission.evict(LATE)
     assert cut(entries) == [0]
+
+
+def test_handshakes_that_finish_late_and_never_prove_a_token_are_set_aside_too() -> None:
+    admission = Admission(20_000)
+    for entry in filled(admission, 40):
+        admission.advanced(entry, Stage.HANDSHAKE)
+        admission.advanced(entry, Stage.SPOKE)
+        admission.closed(entry)
+    slow = filled(admission, 3)
+    for entry in slow:
+        admission.advanced(entry, Stage.HANDSHAKE)
+    assert (admission.set_aside(0), admission.set_aside(LATE)) == ([], slow)

@@ -12,13 +12,13 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.core import events
-from rdzv_server.net import backlog, connection, pacing
+from rdzv_server.net import backlog, pacing, postponed, stream
 from rdzv_server.net.backlog import Backlog, Room
 from rdzv_server.net.pacing import Share
 from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import Changes, StorageError, Stored
 from tests.unit.proto.tcpstore_bytes import HELLO, blob, get, set_
-from tests.unit.server.net.conftest import Serve
+from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import Rig
 from tests.unit.server.net.turns import Loop
 from tests.unit.server.net.waiting import until
@@ -157,7 +157,7 @@ async def test_answers_that_one_write_releases_are_encoded_as_they_are_read(rig:
 async def test_a_reader_is_cut_only_if_its_answers_keep_too_many_old_values_alive(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, overwritten: bool
 ) -> None:
-    monkeypatch.setattr(connection, "PINNED_BYTES_MAX", 3 * len(VALUE))
+    monkeypatch.setattr(postponed, "PINNED_BYTES_MAX", 3 * len(VALUE))
     writer, reader = [await rig.node(name, 60) for name in "ab"]
     (run,) = rig.server.backlogs._by_run.values()
     for key in "123456":
@@ -287,3 +287,41 @@ async def test_a_tools_queries_do_not_pile_up_behind_a_commit(
     finally:
         stored.set()
     assert msg.Error not in {type(await tool.next()) for _ in range(200)}
+
+
+async def test_l10_leaves_pass_a_full_queue_only_a_few_times(rig: Rig, disk: Mock) -> None:
+    node = await rig.node("a", 60)
+    (session,) = rig.server.tables.sessions.values()
+    disk.commit.side_effect = StorageError("no room", "io")
+    for _ in range(500):
+        node.send(msg.Leave(kind="drained"))
+    await node.beat()
+    assert backlog.URGENT_MAX < len(session.replies) < 20
+    disk.commit.side_effect = None
+    for _ in range(500):
+        await node.until(msg.Done)
+
+
+@pytest.mark.parametrize("kind", ["incomplete", "postponed"])
+async def test_t15_the_unhandled_input_of_a_run_is_limited(
+    rig: Rig, disk: Mock, logged: Logged, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(stream, "INPUT_BYTES_MAX", 5 * len(VALUE) // 2)
+    runs = ["r", "r", "other", "r"]
+    peers = [await rig.node(f"n{number}", 60, run) for number, run in enumerate(runs)]
+    ends = list(rig.server._connections.values())
+    frame = peers[0].codec.encode(99, msg.KvSet(key="k", value=VALUE))
+    if kind == "postponed":
+        disk.commit.side_effect = StorageError("no room", "io")
+        for peer in peers[1:3]:
+            peer.send(msg.KvSet(key="fills the room", value=VALUE))
+            await peer.beat()
+    for peer, end in zip(peers, ends, strict=True):
+        peer.writer.write(frame if kind == "postponed" else frame[:-1])
+        await until(lambda end=end: end._input_bytes > len(VALUE) or end._closing)  # type: ignore[misc]
+    assert [end._closing for end in ends] == [False, False, False, True]
+    assert logged["input_quota"]
+    disk.commit.side_effect = None
+    for peer in peers[:3]:
+        peer.writer.write(b"" if kind == "postponed" else frame[-1:])
+    await until(lambda: not any(end.backlog and end.backlog.input_bytes for end in ends))

@@ -23,7 +23,17 @@ from rdzv_server.net.tcpstore import (
     StorePorts,
 )
 from tests.ports import free_ports
-from tests.unit.proto.tcpstore_bytes import HELLO, YES, blob, get, multi_get, ping, set_, wait
+from tests.unit.proto.tcpstore_bytes import (
+    HELLO,
+    YES,
+    blob,
+    get,
+    multi_get,
+    number,
+    ping,
+    set_,
+    wait,
+)
 from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import Peer, Rig
 from tests.unit.server.net.waiting import PATIENCE_S, pause, until
@@ -308,3 +318,15 @@ async def test_l10_a_flood_of_requests_is_handled_in_slices_and_in_order(
         await client.exchange(b"".join(map(ping, numbers)), b"".join(map(pong, numbers)))
     sizes = [len(getattr(call.args[0], "data", b"")) for call in handle.call_args_list]
     assert 0 < max(sizes) <= SLICE_BYTES
+
+
+async def test_l10_each_listing_of_the_keys_is_a_step_of_its_own(
+    rig: Rig, client: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listing, answer = b"\x11", number(1) + blob(b"/k")
+    await client.exchange(set_(b"/k", b"v") + listing, answer)
+    handle = Mock(wraps=rig.server.handle)
+    monkeypatch.setattr(rig.server, "handle", handle)
+    await client.exchange(50 * listing + ping(1), 50 * answer + pong(1))
+    assert handle.call_count > 50
+    await client.exchange(ping(2), pong(2))

@@ -36,6 +36,10 @@ def interrupted() -> list[Changes]:
 
 @given(st.lists(st.dictionaries(KEYS, VALUES)))
 def test_s26_a_start_after_any_commit_finds_the_latest_values(commits: list[Changes]) -> None:
+    play(commits)
+
+
+def play(commits: list[Changes]) -> None:
     stored: dict[bytes, bytes] = {}
     expected: dict[bytes, bytes] = {}
     pending = Bundle(1)
@@ -84,3 +88,16 @@ def test_a_server_that_knows_no_bundles_refuses_the_state() -> None:
 def test_a_damaged_bundle_is_reported() -> None:
     with pytest.raises(StorageError, match="damaged"):
         bundle.unpack({bundle.CHANGES: b"\xc1"})
+
+
+@given(st.lists(st.dictionaries(KEYS, VALUES)))
+def test_s26_packing_a_bundle_again_loses_nothing(commits: list[Changes]) -> None:
+    with patch.object(bundle, "REPACKED", 2):
+        play(commits)
+
+
+def test_a_huge_commit_is_spread_even_while_a_bundle_is_left() -> None:
+    pending = Bundle(10)
+    pending.next_commit(MANY)
+    deletions = dict.fromkeys(b"gone%d" % number for number in range(10_000))
+    assert pending.next_commit(deletions).keys() == {bundle.CHANGES, bundle.DONE}

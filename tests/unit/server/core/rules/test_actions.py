@@ -54,3 +54,15 @@ def test_s28_no_action_is_confirmed_before_it_is_stored(lab: Lab) -> None:
     lab.handle(StorageTrouble("the disk is full"))
     for number, ask in enumerate(ACTIONS, 2):
         assert lab.core.request(wire.conn, number, ask) is None
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, restarted: bool) -> None:
+    rules = msg.Policy(min_nodes=9, max_nodes=9, reconnect_grace_ms=3_600_000)
+    for node in lab.nodes("a", "b", "c", rules=rules, lease_s=3_600):
+        node.join().lose()
+    if restarted:
+        lab.restart()
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.advance(2)
+    assert not lab.core.tables.sessions

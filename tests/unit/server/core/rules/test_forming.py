@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Policy
+from rdzv_server.core.events import StorageTrouble
 from rdzv_server.core.rules import generations
 from rdzv_server.core.rules.views import PROGRESS_S
 from rdzv_server.core.settings import Settings
@@ -580,3 +581,14 @@ def test_a_patient_join_does_not_wake_a_run_with_a_tiny_timeout_all_the_time(lab
         lab.advance(0.1)
         wakes.add(lab.run().ends_at)
     assert len(wakes) <= 3
+
+
+def test_s28_a_join_does_not_time_out_while_the_server_refuses_the_other_nodes(lab: Lab) -> None:
+    a = lab.node("a", rules=policy(2, join_timeout_s=3), lease_s=100).join()
+    lab.handle(StorageTrouble("the disk is full"))
+    lab.advance(10)
+    lab.handle(StorageTrouble(""))
+    lab.advance(2)
+    assert a.answer is None
+    lab.advance(5)
+    assert a.code is ErrorCode.JOIN_TIMEOUT

@@ -263,13 +263,16 @@ def test_a_failure_during_a_planned_change_is_named_and_is_the_cause_of_the_end(
     assert lab.status().reason.startswith("b ")
 
 
-def test_a_node_whose_token_was_revoked_does_not_look_dead(lab: Lab) -> None:
+@pytest.mark.parametrize("own", [True, False], ids=["its process", "a stranger with its name"])
+def test_a_node_whose_token_was_revoked_does_not_look_dead(lab: Lab, own: bool) -> None:
     _, b = lab.world("a", "b")
     b.lose()
-    hello = msg.HelloNode(run=RUN, node_id="b", name="b", incarnation=b.incarnation)
+    hello = msg.HelloNode(
+        run=RUN, node_id="b", name="b", incarnation=b.incarnation if own else bytes(16)
+    )
     lab.handle(AuthFailed(hello=hello, peer_host=b.peer, reason="wrong token"))
     lab.advance(2)
-    assert "refused for its credentials" in entries(lab)[0].reason
+    assert ("refused for its credentials" in entries(lab)[0].reason) is own
 
 
 @pytest.mark.parametrize("order", ["exit fail", "exit rejoin fail", "rejoin exit fail"])

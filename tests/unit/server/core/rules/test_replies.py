@@ -6,6 +6,7 @@ from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Done, Error, Finished, Heartbeat, KvAdd, KvNumber
 from rdzv_server.core.rules import replies
+from rdzv_server.core.state.refusal import Refused
 from tests.lab import Lab, code
 
 
@@ -40,17 +41,33 @@ def test_an_acknowledgement_of_all_replies_leaves_nothing_of_them(lab: Lab) -> N
 def test_a_request_whose_reply_cannot_be_recorded_is_refused(lab: Lab) -> None:
     session = lab.world("a")[0].session
     replies.acknowledge(lab.core.tables, session, 7)
-    late, many = replies.cannot_record(session, 7), replies.cannot_record(session, 8)
-    assert (late.code, many.code) == (ErrorCode.MALFORMED, ErrorCode.LIMIT_EXCEEDED)
-    assert "request 7 was already acknowledged" in late.message
-    assert (
-        f"{limits.REPLIES_RECORDED_MAX} replies of this session are not acknowledged"
-        in many.message
-    )
+    for request_id in range(8, 8 + limits.REPLIES_RECORDED_MAX):
+        session.record(request_id, Done())
+    with pytest.raises(Refused, match="request 7 was already acknowledged") as late:
+        replies.check_recordable(session, 7)
+    text = f"{limits.REPLIES_RECORDED_MAX} replies of this session are not acknowledged"
+    with pytest.raises(Refused, match=text) as many:
+        replies.check_recordable(session, 5_000)
+    assert (late.value.code, many.value.code) == (ErrorCode.MALFORMED, ErrorCode.LIMIT_EXCEEDED)
+
+
+def test_t15_the_replies_of_a_run_are_limited_but_a_modest_session_is_served(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "REPLIES_PER_RUN_MAX", 50)
+    a, b, modest = lab.world("a", "b", "c")
+    for node in (a, b):
+        for _ in range(30):
+            node.add("n")
+    assert [code(node.add("n")) for node in (a, b)] == 2 * [ErrorCode.LIMIT_EXCEEDED]
+    assert not isinstance(modest.add("n"), Error)
+    a.ask(Heartbeat(acknowledged=10_000))
+    assert not isinstance(b.add("n"), Error)
 
 
 def test_t14_unacknowledged_replies_are_limited(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REPLIES_RECORDED_MAX", 4)
+    monkeypatch.setattr(limits, "REPLIES_FREE", 2)
     (a,) = lab.world("a")
     session = a.session
     for _ in range(8):

@@ -179,3 +179,13 @@ def test_a_late_renewal_does_not_revive_a_deposed_leader() -> None:
     assert lead.lapsed(11)
     lead.extend(13)
     assert lead.lapsed(12)
+
+
+async def test_s30_a_leader_whose_key_was_deleted_steps_down_without_a_write() -> None:
+    etcd = FakeGateway()
+    election = candidate(etcd, "a:1")
+    term, lead = await win(election)
+    del etcd.rows[b"/p/leader"]
+    await win(candidate(etcd, "b:1"))
+    await asyncio.wait_for(election.keep(term, lead), PATIENCE_S)
+    assert lead.why == "its leader key was deleted in etcd"

@@ -78,6 +78,7 @@ async def test_the_member_that_answered_is_asked_again() -> None:
     "fault",
     [
         error(14, "etcdserver: no leader", 503),
+        error(1, "grpc: the client connection is closing", 408),
         error(2, "etcdserver: leader changed"),
         error(4, "context deadline exceeded", 504),
         lambda request, body: web.Response(status=502, text="<html>"),
@@ -141,7 +142,16 @@ async def test_a_refusal_is_final_and_comes_with_advice(
         assert len(made.asked) == 1
 
 
-async def test_it_signs_in_first_and_again_when_its_token_has_expired(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "stale",
+    [
+        error(16, "etcdserver: invalid auth token", 401),
+        error(3, "etcdserver: revision of auth store is old"),
+    ],
+)
+async def test_it_signs_in_first_and_again_when_its_token_has_expired(
+    tmp_path: Path, stale: Answer
+) -> None:
     password = tmp_path / "password"
     password.write_text("pw\n")
     password.chmod(0o600)
@@ -156,9 +166,7 @@ async def test_it_signs_in_first_and_again_when_its_token_has_expired(tmp_path: 
             good.add(given[-1])
             return web.json_response({"token": given[-1]})
         if request.headers.get("Authorization") not in good:
-            return web.json_response(
-                {"code": 16, "message": "etcdserver: invalid auth token"}, status=401
-            )
+            return stale(request, body)
         return web.json_response({"ok": "yes"})
 
     async with members(1, EtcdCredentials(user="me", password_file=password)) as (made, gateway):
@@ -206,11 +214,12 @@ async def test_calls_that_fail_together_all_move_to_the_next_member(
         assert sorted(number for number, _ in made.asked) == [0, 0, 0, 1, 1, 1]
 
 
-async def test_a_slow_sign_in_gets_more_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("slow", ["auth/authenticate", "kv/txn"])
+async def test_a_slow_sign_in_or_write_gets_more_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: str
 ) -> None:
     async def post(url: str, path: str, body: object, timeout_s: float) -> dict[str, str]:
-        if path == "auth/authenticate" and timeout_s < 3:
+        if path == slow and timeout_s < 3:
             raise asyncio.TimeoutError
         return {"token": "t"}
 
@@ -219,4 +228,4 @@ async def test_a_slow_sign_in_gets_more_time(
     password.chmod(0o600)
     async with members(1, EtcdCredentials(user="me", password_file=password)) as (_, gateway):
         monkeypatch.setattr(gateway, "_post", post)
-        assert await gateway.call("kv/range", {}, 20.0)
+        assert await gateway.call("kv/txn", {}, 20.0)

@@ -7,6 +7,7 @@ import os
 import random
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -379,3 +380,13 @@ async def test_a_server_of_schema_1_refuses_state_that_this_one_has_loaded() -> 
     assert (await cluster.loaded())[1] == {b"a": b"1"}
     with pytest.raises(StorageError, match="versions up to 1"):
         await cluster.loaded(Schema(1))
+
+
+async def test_a_large_state_is_read_in_few_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    await cluster.loaded()
+    cluster.etcd.rows |= {b"/p/records/k%d" % number: Row(b"v", 1) for number in range(60_000)}
+    read = Mock(wraps=cluster.etcd._range)
+    monkeypatch.setattr(cluster.etcd, "_range", read)
+    assert len((await cluster.loaded())[1]) == 60_000
+    assert sum(int(call.args[0].get("limit", 0)) > 1 for call in read.call_args_list) < 12

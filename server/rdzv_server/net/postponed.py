@@ -1,0 +1,111 @@
+"""The queue of a connection whose run has too much unstored or unsent."""
+
+from collections import deque
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from rdzv_proto import messages as msg
+from rdzv_proto.codec import Codec
+from rdzv_server.net.backlog import ROW_BYTES, Backlog
+
+PINNED_BYTES_MAX = 256 << 20
+"""A run's waiting answers may keep alive four versions of everything that its keys can hold."""
+
+POSTPONED_BYTES_MAX = 2 << 20
+"""A connection is read this far ahead to find its heartbeats. The largest request is smaller."""
+
+
+class Owner(Protocol):
+    """The part of a `Connection` that its queue uses."""
+
+    codec: Codec
+    counted_bytes: int
+    postponed: "Postponed | None"
+
+    def take_postponed(self, body: bytes) -> None: ...
+    def send_counted(self, data: bytes) -> None: ...
+    def cut(self, event: str, text: str) -> None: ...
+
+
+class Postponed:
+    """The answers and requests of one connection that wait for room. Answers go first.
+
+    Both wait in their smaller form: answers are not encoded, and requests are not decoded.
+    """
+
+    def __init__(self, connection: Owner, backlog: Backlog) -> None:
+        self._connection, self._backlog = connection, backlog
+        self._answers: deque[tuple[int, msg.AnyReply | msg.AnyPush]] = deque()
+        self._requests: deque[tuple[int, bytes, bool]] = deque()
+        self.request_bytes = 0
+
+    @property
+    def full(self) -> bool:
+        """True if the connection should not be read any further."""
+        return self.request_bytes > POSTPONED_BYTES_MAX
+
+    def add_answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
+        self._answers.append((request_id, message))
+        self._backlog.pinned.change(message, 1)
+        if self._backlog.pinned.used <= PINNED_BYTES_MAX:
+            self.schedule()
+            return
+        self.end()
+        self._connection.cut(
+            "slow_reader", f"the unread answers of its run hold more than {PINNED_BYTES_MAX} bytes"
+        )
+
+    def add_request(self, request_id: int, body: bytes, *, bulk: bool) -> None:
+        self._requests.append((request_id, bytes(body), bulk))
+        self.request_bytes += ROW_BYTES + len(body)
+        self.schedule()
+
+    def overtake(self, beat: msg.Heartbeat) -> msg.Heartbeat:
+        """Add the waiting requests to a heartbeat that overtakes them.
+
+        One may be a retry. If the core dropped its recorded reply, it would be executed twice.
+        """
+        return replace(beat, pending=[*beat.pending, *(number for number, _, _ in self._requests)])
+
+    def schedule(self) -> None:
+        """Queue the next step. The connection calls this again when its output has drained."""
+        if not self._answers and not self._requests:
+            self.end()
+        elif self._connection.counted_bytes:
+            pass
+        elif self._answers:
+            self._backlog.unsent.wait(self._answer)
+        else:
+            self._backlog.unstored.wait(self._request)
+
+    def end(self) -> None:
+        """Drop what is left. The client asks for it again on its next connection."""
+        while self._answers:
+            self._backlog.pinned.change(self._answers.pop()[1], -1)
+        self._requests.clear()
+        for step in (self._answer, self._request, self._handle):
+            self._backlog.cancel(step)
+        self._connection.postponed = None
+
+    def _answer(self) -> None:
+        request_id, message = self._answers.popleft()
+        self._backlog.pinned.change(message, -1)
+        self._connection.send_counted(self._connection.codec.encode(request_id, message))
+        self.schedule()
+
+    def _request(self) -> None:
+        """Continue when the run has room. A bulk write needs the shared room as well."""
+        if self._backlog.bulk.full and not self._answers:
+            _, _, bulk = self._requests[0]
+            if bulk:
+                self._backlog.wait_for_bulk(self._handle)
+                return
+        self._handle()
+
+    def _handle(self) -> None:
+        if not self._answers:
+            _, body, _ = self._requests.popleft()
+            self.request_bytes -= ROW_BYTES + len(body)
+            self._connection.take_postponed(body)
+        self.schedule()

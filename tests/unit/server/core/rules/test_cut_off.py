@@ -1,0 +1,41 @@
+"""A server that hears nobody blames its own network (L7)."""
+
+import pytest
+
+from rdzv_server.core.rules.sessions import CUT_OFF_S_MAX
+from tests.lab import Lab, Node, beat_all, policy
+
+
+@pytest.fixture
+def nodes(lab: Lab) -> list[Node]:
+    """A job on three hosts, with a lease of 5 s."""
+    made = [lab.node(f"n{n}", peer=f"10.0.1.{n}", rules=policy(2, 3)) for n in range(3)]
+    return [node.join() for node in made]
+
+
+def test_l7_a_job_outlives_an_outage_of_the_servers_network(lab: Lab, nodes: list[Node]) -> None:
+    lab.advance(25)
+    assert lab.status().phase == "live"
+    assert len(lab.reported("all_nodes_silent")) == 1
+    nodes[0].resume()
+    beat_all(lab, nodes[:1], 4)
+    beat_all(lab, [nodes[0], nodes[1].resume(), nodes[2].resume()], 10)
+    assert not lab.reported("generation_ended")
+
+
+def test_l2_a_node_that_died_meanwhile_is_lost_a_lease_later(lab: Lab, nodes: list[Node]) -> None:
+    lab.advance(25)
+    beat_all(lab, [node.resume() for node in nodes[:2]], 6)
+    assert nodes[0].ended.node_id == "n2"
+
+
+def test_l2_one_session_of_any_run_shows_that_the_network_works(
+    lab: Lab, nodes: list[Node]
+) -> None:
+    beat_all(lab, [lab.node("other", run="other")], 6)
+    assert len(lab.reported("node_lost")) == len(nodes)
+
+
+def test_l2_nodes_that_never_return_are_lost_in_the_end(lab: Lab, nodes: list[Node]) -> None:
+    lab.advance(CUT_OFF_S_MAX + 6)
+    assert len(lab.reported("node_lost")) == len(nodes)
