@@ -28,6 +28,15 @@ _Row = tuple[bytes, int, bytes, bytes]
 VARIED_BYTES_MAX = 256
 """The search around a bad page varies this many bytes of a key. Each costs up to 1,000 queries."""
 
+ROWIDS_TRIED = 512
+"""Behind a bad page of the table, this many row ids are tried one by one: more than a page holds.
+Then the steps double, and the index finds the rows that they skip.
+"""
+
+_TABLE = (
+    "SELECT rowid, key, number, checksum, value FROM records WHERE rowid >= ? "
+    "ORDER BY rowid LIMIT 1"
+)
 _KEY = "SELECT key FROM records "
 _ROW = "SELECT key, number, checksum, value FROM records "
 _DIRECTIONS = ("WHERE key > ? ORDER BY key LIMIT 1", "WHERE key < ? ORDER BY key DESC LIMIT 1")
@@ -117,6 +126,8 @@ class _Salvage:
         self.damaged: dict[bytes, bytes] = {}
         """The key and the checksum of each bad row. Either may be the damaged part."""
         self.meta: Meta | None = None
+        self._seen: set[bytes] = set()
+        """The keys that the index has shown, whether or not their rows could be read."""
         self._visited: set[tuple[str, bytes]] = set()
         self._edges: list[bytes] = []
         self._alphabet: set[int] = set()
@@ -133,6 +144,8 @@ class _Salvage:
                 self.add(*row)
         except READ_ERRORS:
             self.search([b"", *(bytes([first]) for first in range(256))])
+        if self.shortfall() != 0:
+            self._scan_table()
 
     def search(self, keys: Iterable[bytes]) -> None:
         """Walk in both directions from each key.
@@ -179,11 +192,26 @@ class _Salvage:
     def close(self) -> None:
         self._connection.close()
 
+    def _scan_table(self) -> None:
+        """Read the rows without the index of keys, which may be the damaged part."""
+        rowid = failures = 0
+        while rowid < 1 << 62:
+            try:
+                row = self._connection.execute(_TABLE, (rowid,)).fetchone()
+            except READ_ERRORS:
+                failures += 1
+                rowid += 1 << max(0, failures - ROWIDS_TRIED)
+                continue
+            if row is None:
+                return
+            self.add(*row[1:])
+            rowid, failures = max(rowid, row[0]) + 1, 0
+
     def _walk(self, start: bytes) -> None:
         for direction in _DIRECTIONS:
             key: bytes | None = start
             while key is not None and (direction, key) not in self._visited:
-                if key in self.records or key in self.damaged:
+                if key in self._seen:
                     self._visited.add((direction, key))
                 key = self._step(direction, key)
 
@@ -191,13 +219,17 @@ class _Salvage:
         """Read the neighboring row and return its key. Known values are not read again."""
         try:
             row = self._connection.execute(_KEY + direction, (key,)).fetchone()
-            if row is not None and row[0] not in self.records:
-                self.add(*self._connection.execute(_ROW + direction, (key,)).fetchone())
         except READ_ERRORS:
             if key in self.records:
                 self._edges.append(key)
             return None
-        return None if row is None else cast(bytes, row[0])
+        if row is None:
+            return None
+        if row[0] not in self.records and row[0] not in self._seen:
+            with suppress(*READ_ERRORS):
+                self.add(*self._connection.execute(_ROW + direction, (key,)).fetchone())
+        self._seen.add(row[0])
+        return cast(bytes, row[0])
 
 
 def _recover(paths: Files, layout: Schema) -> tuple[Records, RepairReport]:

@@ -84,11 +84,13 @@ _CREATE_META = (
     " number INTEGER NOT NULL, rows INTEGER NOT NULL, identity BLOB NOT NULL, chain BLOB NOT NULL,"
     " digest BLOB NOT NULL, seal BLOB NOT NULL) STRICT"
 )
-# A table without row ids is a single tree, so a scan checks every page that lookups use. The
-# checksum comes before the value, so that replacing an 8 MiB record does not read it.
+# WITHOUT ROWID would put the values into the tree of keys, where SQLite reads a whole row to
+# compare its key. One run's large values would then slow every lookup. Older databases are like
+# that, and take the same statements.
+# The checksum comes before the value, so that replacing an 8 MiB record does not read it.
 _CREATE_RECORDS = (
     "CREATE TABLE records (key BLOB PRIMARY KEY, number INTEGER NOT NULL, checksum BLOB NOT NULL,"
-    " value BLOB NOT NULL) STRICT, WITHOUT ROWID"
+    " value BLOB NOT NULL) STRICT"
 )
 _FIND = "SELECT group_concat(hex(checksum)) FROM (VALUES {}) CROSS JOIN records ON key = column1"
 _DELETE = "DELETE FROM records WHERE key IN (VALUES {})"

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from rdzv_server.storage.base import StorageError
-from rdzv_server.storage.sqlite import files, integrity, repair, snapshot
+from rdzv_server.storage.sqlite import files, integrity, repair, schema, snapshot
 from rdzv_server.storage.sqlite import store as sqlite
 from rdzv_server.storage.sqlite.repair import RepairReport
 from rdzv_server.storage.sqlite.schema import Schema
@@ -63,7 +63,7 @@ def test_s27_a_repair_cuts_the_log_where_it_is_damaged(data: Path, tmp_path: Pat
         store.commit({b"epoch": b"%d" % number, b"other/%d" % number: b""})
     copy = crashed(data, tmp_path / "copy")
     store.close()
-    flip(copy / f"{NAME}-wal", 32 + 2 * 5 * 4120 + 100)
+    flip(copy / f"{NAME}-wal", 32 + 3 * 5 * 4120 + 100)
     report = repaired(copy)
     assert report.lost_commits == 3
     assert (report.exact, report.missing) == (True, None)
@@ -191,10 +191,14 @@ def store(tmp_path: Path) -> Iterator[sqlite.SqliteStore]:
         yield store
 
 
-def spoil_leaves(path: Path, chosen: slice) -> int:
+TABLE_LEAF, INDEX_LEAF = 13, 10
+
+
+def spoil_leaves(path: Path, chosen: slice, kind: int = TABLE_LEAF) -> int:
     """Destroy some leaf pages and return how many rows they held."""
     content, rows = bytearray(path.read_bytes()), 0
-    for at in [at for at in range(0, len(content), PAGE) if content[at] == 10][chosen]:
+    behind_meta = range(2 * PAGE, len(content), PAGE)
+    for at in [at for at in behind_meta if content[at] == kind][chosen]:
         rows += int.from_bytes(content[at + 3 : at + 5], "big")
         content[at : at + 100] = b"\xee" * 100
     path.write_bytes(content)
@@ -210,6 +214,53 @@ def test_a_bad_page_costs_only_its_own_rows(
     lost = spoil_leaves(tmp_path / NAME, chosen)
     assert repaired(tmp_path).missing == lost
     assert held(tmp_path).items() < MANY.items()
+
+
+@pytest.mark.parametrize("chosen", [slice(1), slice(3, 4), slice(None)])
+def test_a_bad_index_costs_nothing(
+    store: sqlite.SqliteStore, tmp_path: Path, chosen: slice
+) -> None:
+    store.close()
+    (tmp_path / SNAPSHOT).unlink()
+    lost = spoil_leaves(tmp_path / NAME, chosen, INDEX_LEAF)
+    assert lost
+    with pytest.raises(StorageError, match="--repair"):
+        opened(tmp_path)
+    assert repaired(tmp_path).lossless
+    assert held(tmp_path) == MANY
+
+
+def test_without_an_index_a_bad_page_still_costs_only_its_own_rows(
+    store: sqlite.SqliteStore, tmp_path: Path
+) -> None:
+    store.close()
+    (tmp_path / SNAPSHOT).unlink()
+    spoil_leaves(tmp_path / NAME, slice(None), INDEX_LEAF)
+    lost = spoil_leaves(tmp_path / NAME, slice(3, 4))
+    assert repaired(tmp_path).missing == lost
+
+
+def test_an_older_database_without_row_ids_is_written_and_repaired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr(schema, "_CREATE_RECORDS", schema._CREATE_RECORDS + ", WITHOUT ROWID")
+        opened(tmp_path)[0].close()
+    with closing(opened(tmp_path)[0]) as store:
+        store.commit(MANY)
+    lost = spoil_leaves(tmp_path / NAME, slice(3, None, 7), INDEX_LEAF)
+    assert repaired(tmp_path).missing == lost > 0
+
+
+def test_large_values_are_not_read_to_find_other_keys(tmp_path: Path) -> None:
+    def bytes_read() -> int:
+        return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+    with closing(opened(tmp_path)[0]) as store:
+        store.commit({b"kv/%d" % n: bytes(1 << 20) for n in range(20)})
+        before = bytes_read()
+        store.commit({b"kv/%d-small" % n: b"" for n in range(20)})
+        assert bytes_read() - before < 1 << 20
 
 
 def test_the_snapshot_fills_gaps_but_undoes_no_readable_change(
@@ -307,7 +358,8 @@ def test_a_loss_elsewhere_restores_a_misnamed_record_but_no_deleted_one(
     store.commit({min(MANY): None} | {b"z%d" % n: bytes(200) for n in range(100)})
     store.close()
     lost = spoil_leaves(tmp_path / NAME, slice(-1, None))
-    flip(tmp_path / NAME, (tmp_path / NAME).read_bytes().rindex(b"key-00500"))
+    while (at := (tmp_path / NAME).read_bytes().find(b"key-00500")) > 0:  # in table and index
+        flip(tmp_path / NAME, at)
     report = repaired(tmp_path)
     assert "deleted or lost since then, and not restored: 1 record" in report.snapshot
     assert (report.missing, report.dropped) == (lost, {})

@@ -77,7 +77,7 @@ def test_a_refusal_changes_nothing(paths: Files, tmp_path: Path) -> None:
         meta = commit(database, meta, b"a", b"%d" % number)
     database.abandon()
     data = bytearray(Path(paths.wal).read_bytes())
-    data[10_000] ^= 1
+    data[14_000] ^= 1
     Path(paths.wal).write_bytes(data)
     before = content(tmp_path)
     database = Database(paths)
