@@ -51,6 +51,8 @@ class WorkerEnvironment:
             return value
 
         fence = need(FENCE)
+        if foreign := foreign_agent(environ):
+            raise ValueError(foreign)
         token = _read_token(need(TOKEN_FILE), environ.get(TOKEN_LINK, ""), fence)
         epoch, _, generation = fence.partition(".")
         try:
@@ -78,6 +80,17 @@ class WorkerEnvironment:
             lease_ms=self.lease_ms,
             client=options.CLIENT,
         )
+
+
+def foreign_agent(environ: Mapping[str, str]) -> str:
+    """Explain it if the variables come from another agent than the one that started us."""
+    theirs = environ.get(RUN, "").replace("/", "_")
+    if (ours := environ.get("TORCHELASTIC_RUN_ID", theirs)) == theirs:
+        return ""
+    return (
+        f"this worker belongs to run {ours!r}, but has the variables of run {theirs!r}. Two agents "
+        "in one process share their environment, so start each in a process of its own"
+    )
 
 
 def token_text(fence: Fence, token: bytes) -> bytes:

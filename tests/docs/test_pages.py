@@ -20,6 +20,7 @@ TORCHRUN_FLAGS = {
     "--nnodes",
     "--node-rank",
     "--nproc-per-node",
+    "--start-method",
     *(f"--rdzv-{word}" for word in ("backend", "conf", "endpoint", "id")),
 }
 ETCD_FLAGS = {"--auto-compaction-retention", "--max-request-bytes", "--max-txn-ops"}

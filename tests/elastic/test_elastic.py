@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from tests.elastic.job import RUN, Job, command, signal_host
+from tests.elastic.job import RUN, TRAINER, Job, command, signal_host
 from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
 from tests.kit.processes import kill, succeed
@@ -385,3 +385,41 @@ def test_a_signal_for_a_new_child_is_not_taken_for_the_workers_own(cluster: Clus
     fence = job.trains(nodes)
     command(nodes[0], "start-children")
     assert [job.trains(nodes) for _ in range(3)] == 3 * [fence]
+
+
+@slow
+def test_the_error_of_an_earlier_world_fails_the_worker(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("stale_future")
+    assert "the error of an earlier world" in node.error()
+    assert len(node.events("world")) == 2
+
+
+@slow
+def test_a_script_that_catches_ctrl_c_does_not_wait_for_the_other_nodes(cluster: Cluster) -> None:
+    job = Job(cluster, "2")
+    node, _ = [job.add("catches_interrupt") for _ in range(2)]
+    node.wait_for("world")
+    node.signal(signal.SIGINT)
+    node.error()
+    assert node.events("end")
+
+
+@slow
+def test_an_orphan_that_never_had_a_place_runs_no_cleanup(cluster: Cluster) -> None:
+    worker = cluster.start(f"{TRAINER}:orphan")
+    assert worker.wait(TIMEOUT_S) == 1
+    assert "cannot reach its torchrun agent" in worker.log
+    assert not worker.events("saved")
+
+
+@slow
+def test_a_node_that_returns_after_the_end_of_the_job_runs_no_cleanup(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2")
+    frozen, survivor = job.start(2)
+    signal_host(frozen, signal.SIGSTOP)
+    job.trains([survivor])
+    job.finish([survivor])
+    signal_host(frozen, signal.SIGCONT)
+    frozen.wait(TIMEOUT_S)
+    assert survivor.events("end")
+    assert not frozen.events("end")

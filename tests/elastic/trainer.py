@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -311,3 +312,30 @@ def saves_on_signal(**_: object) -> None:
         signal.signal(number, lambda *_: report("saved"))
     report("start")
     threading.Event().wait()
+
+
+def stale_future(**_: object) -> None:
+    failed: Future[None] = Future()
+    failed.set_exception(dist.DistNetworkError("a checkpoint was cut off"))
+    for world in elastic():
+        with world:
+            report("world")
+            failed.result()
+
+
+def catches_interrupt(**_: object) -> None:
+    for world in elastic():
+        with world, contextlib.suppress(KeyboardInterrupt):
+            dist.barrier()
+            report("world")
+            threading.Event().wait()
+    report("end")
+
+
+def orphan(**_: object) -> None:
+    """Reach the loop as a node that warms up, after its agent has died."""
+    os.environ.update(RDZV_AGENT_SOCKET="gone", RDZV_FENCE="")
+    try:
+        next(elastic())
+    finally:
+        report("saved")

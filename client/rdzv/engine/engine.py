@@ -28,6 +28,7 @@ from rdzv.engine.access import ClientAccess
 from rdzv.engine.background import BackgroundLog, LazyThread
 from rdzv.engine.latch import Latch
 from rdzv.engine.reports import Reports
+from rdzv.engine.resolver import Resolver
 from rdzv.engine.revocations import Key, Listener, Revocations
 from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import CertificateError
@@ -102,7 +103,7 @@ class Engine:
         self._inbox: deque[Call | Callable[[], None]] = deque()
         self._starts: dict[LazyThread, float] = {}
         self._connection: Transport | None = None
-        self._servers = ServerList(self.endpoints)
+        self._servers, self._resolver = ServerList(self.endpoints), Resolver()
         self._epochs_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
         self._epochs: dict[Endpoint, int] = {}
         self._closed: Latch[Error] = Latch()
@@ -160,6 +161,11 @@ class Engine:
     def welcome(self) -> Welcome | None:
         """The latest welcome, or None if no server has admitted this client yet."""
         return self.session.welcome
+
+    @property
+    def instance(self) -> str:
+        """The id of the server process that welcomed this client last."""
+        return "" if (welcome := self.welcome) is None else welcome.instance
 
     @property
     def connected(self) -> bool:
@@ -340,6 +346,7 @@ class Engine:
             self.session.ran_late(now, now - self._due_at, now - self._turned_at)
         self.session.tick(now)
         if self.session.wants_disconnect and self._connection is not None:
+            self._send()
             self._close_socket()
             self.session.disconnected(now, self.session.last_error)
         attempt_at = self.session.reconnect.attempt_at
@@ -424,7 +431,9 @@ class Engine:
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch
             )
         elif self._epochs_due:
-            self._epochs = found = epochs.fetch(self.endpoints, self._access, self.run)
+            self._epochs = found = epochs.fetch(
+                self.endpoints, self._access, self.run, self._resolver
+            )
             self._epochs_due = not found
             if conflict := epochs.conflict(found):
                 self.session.close(conflict, epochs.ACTION)
@@ -437,7 +446,9 @@ class Engine:
         self.session.connecting()
         try:
             token = self._access.token()  # Read it before the server's hello timeout starts.
-            sock = transport.connect(to, timeout_s, self._access.tls, handshake_s, self._servers)
+            sock = transport.connect(
+                to, timeout_s, self._access.tls, handshake_s, self._servers, self._resolver
+            )
         except (OSError, ValueError) as error:
             self._lost(f"{to}: {transport.reason(error)}", error)
             return

@@ -15,6 +15,7 @@ from rdzv import endpoint, options
 from rdzv.endpoint import Endpoint
 from rdzv.engine import transport
 from rdzv.engine.access import ClientAccess
+from rdzv.engine.resolver import Resolver
 from rdzv.engine.transport import READ_BYTES
 from rdzv.session.session import ClientSession
 from rdzv_proto.messages import HelloAdmin
@@ -27,9 +28,11 @@ ACTION = (
 )
 
 
-def fetch(endpoints: Sequence[Endpoint], access: ClientAccess, run: str) -> dict[Endpoint, int]:
+def fetch(
+    endpoints: Sequence[Endpoint], access: ClientAccess, run: str, resolver: Resolver | None = None
+) -> dict[Endpoint, int]:
     """Return the epoch of each server that answers. Those that redirect have their leader's."""
-    greet = functools.cache(lambda to: _greet(to, access, run))
+    greet = functools.cache(lambda to: _greet(to, access, run, resolver))
     found = {}
     for one in endpoints:
         session = greet(one)
@@ -49,15 +52,18 @@ def conflict(found: dict[Endpoint, int]) -> str:
     return f"the servers {servers} share no state, so the job could split into two worlds"
 
 
-def _greet(to: Endpoint, access: ClientAccess, run: str) -> ClientSession:
+def _greet(
+    to: Endpoint, access: ClientAccess, run: str, resolver: Resolver | None
+) -> ClientSession:
     began = time.monotonic()
     rng = random.Random(0)  # nosec B311 (no retries)
     session = ClientSession(HelloAdmin(client=options.CLIENT, run=run), rng, began)
     # The real attempt meets the same errors, and reports them.
     with (
         contextlib.suppress(OSError, ValueError),
-        transport.connect(to, TIMEOUT_S, access.tls, TIMEOUT_S) as sock,
+        transport.connect(to, TIMEOUT_S, access.tls, TIMEOUT_S, resolver=resolver) as sock,
     ):
+        began = time.monotonic()  # The lookup may have been slow.
         session.connected(began, access.prover(access.token(), sock))
         while session.welcome is None and not session.wants_disconnect:
             left_s = began + TIMEOUT_S - time.monotonic()

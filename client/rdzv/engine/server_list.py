@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from rdzv import endpoint
 from rdzv.endpoint import Endpoint
@@ -42,8 +41,7 @@ class ServerList:
         """The server of the last welcome, and its numeric host."""
         self.stays = False
         """This is a quick attempt at the server whose connection just broke."""
-        self.lookups: dict[tuple[str, int], list[Any]] = {}
-        """The last result of `getaddrinfo` for each host and port."""
+        self._plan: Reconnect | None = None
         self._rejected: set[Address] = set()
         self._misses = 0
         """The listed servers that were tried since one of them was of use."""
@@ -80,6 +78,9 @@ class ServerList:
         # One IPv4 and one IPv6 address are usually one server.
         ipv6 = {host for host in hosts if ":" in host}
         self._count = max(self._count, len(ipv6), len(set(hosts) - ipv6))
+        if self._plan is not None:  # The servers behind a name share a short timeout too.
+            self._plan.servers = self._count
+            self.share_s = self._plan.share_s
         if self.stays and self._home is not None and self._home[1] in hosts:
             return [self._home[1]]
         ranks = {address: rank for rank, address in enumerate(self._used, 1)}
@@ -108,7 +109,7 @@ class ServerList:
 
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""
-        self._route, self.share_s = set(), plan.share_s
+        self._route, self._plan, self.share_s = set(), plan, plan.share_s
         self.stays = plan.stays and not plan.leader
         if plan.leader:
             self._misses = 0

@@ -6,10 +6,10 @@ import selectors
 import socket
 import ssl
 import time
-from typing import Any
 
 from rdzv.endpoint import Endpoint
 from rdzv.engine import forks
+from rdzv.engine.resolver import Resolver
 from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import CertificateError, ClientTls
 from rdzv.session import reconnect
@@ -21,6 +21,7 @@ def connect(
     tls: ClientTls | None = None,
     handshake_s: float | None = None,
     servers: ServerList | None = None,
+    resolver: Resolver | None = None,
 ) -> socket.socket:
     """Resolve the name, and return a non-blocking socket to the first address that answers.
 
@@ -28,13 +29,18 @@ def connect(
         timeout_s: Shared by all addresses. It does not limit the lookup or the TLS handshake.
         handshake_s: A shorter handshake timeout. With `servers`, it applies only to a suspect.
         servers: Sorts the addresses and records which of them accept a connection.
+        resolver: Knows the addresses from earlier attempts.
 
     Raises:
         CertificateError: A certificate was rejected. No further address is tried.
         OSError: The lookup or the last address failed.
         ValueError: A TLS file cannot be used, or the host name is invalid.
     """
-    found = _look_up(endpoint) if servers is None else _choose(endpoint, servers)
+    fresh = servers is None or not servers.stays
+    found = (resolver or Resolver()).addresses(endpoint, fresh=fresh)
+    if servers is not None:
+        order = servers.order([_host(row[4][0]) for row in found])
+        found = [row for host in dict.fromkeys(order) for row in found if _host(row[4][0]) == host]
     until = time.monotonic() + timeout_s
     failure: OSError | None = None
     for tried, (family, kind, proto, _, address) in enumerate(found):
@@ -65,23 +71,6 @@ def connect(
             raise
         return sock
     raise failure or TimeoutError(errno.ETIMEDOUT, "no answer")
-
-
-def _look_up(endpoint: Endpoint) -> list[Any]:
-    return socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
-
-
-def _choose(endpoint: Endpoint, servers: ServerList) -> list[Any]:
-    """Return the addresses to try. A running job must outlive a slow or failed name server."""
-    found = servers.lookups.get(endpoint[:2], [])
-    if not (found and servers.stays):
-        try:
-            found = servers.lookups[endpoint[:2]] = _look_up(endpoint)
-        except socket.gaierror as error:
-            if not found or error.errno != socket.EAI_AGAIN:
-                raise
-    order = servers.order([_host(row[4][0]) for row in found])
-    return [row for host in dict.fromkeys(order) for row in found if _host(row[4][0]) == host]
 
 
 def _encrypted(sock: socket.socket, host: str, tls: ClientTls, timeout_s: float) -> socket.socket:

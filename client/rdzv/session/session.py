@@ -250,6 +250,10 @@ class ClientSession:
         if beats.overdue_at is not None and now >= beats.overdue_at:
             self.last_error = f"no answer to a heartbeat for {beats.answer_s:.1f} s"
             self.reconnect.silent = self.wants_disconnect = True
+            # When the network returns, the server sees this connection close. It must not take
+            # that for a death, because our next attempt may be seconds away.
+            slow = replace(self._heartbeat(), round_trip_ms=round(beats.answer_s * 1000))
+            self._out.append(self.wire.encode(self._in_flight.next_id(), slow))
         elif beats.due_at is not None and now >= beats.due_at:
             self._beat(now)
 

@@ -6,22 +6,25 @@ import multiprocessing
 import os
 import stat
 import tempfile
+import threading
 
 from rdzv import endpoint, worker
 from rdzv.blocking import Client, Generation
 from rdzv.torch.inprocess import channel
 
+_agent = threading.local()
+
 
 class _CurrentVariables:
-    """A fork server keeps the environment of its start. This gives its children the current one.
+    """Gives a child of multiprocessing the variables of the agent in the thread that starts it.
 
-    multiprocessing pickles the parent's `_config` for each child, and unpickles it there.
+    The environment does not: a fork server keeps that of its start, and agents in several threads
+    share one. multiprocessing pickles the parent's `_config` for each child.
     """
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _adopt, (
-            {name: one for name, one in os.environ.items() if name.startswith("RDZV_")},
-        )
+        is_agent = getattr(_agent, "pid", None) == os.getpid()
+        return (_adopt, (dict(_agent.variables),)) if is_agent else (dict, ())
 
 
 def _adopt(variables: dict[str, str]) -> None:
@@ -46,12 +49,14 @@ class WorkerExport:
 
     def __init__(self, client: Client) -> None:
         self._client = client
+        self.variables: dict[str, str] = {}
+        _agent.pid, _agent.variables = os.getpid(), self.variables
         folder = _folder()
         _sweep(folder)
         self._create_file(folder)
         self._removed = False
         _inherited()["rdzv"] = _CurrentVariables()
-        os.environ.update(
+        self.set(
             {
                 endpoint.VARIABLE: endpoint.show(client._engine.endpoints),
                 worker.RUN: client.options.run,
@@ -64,16 +69,21 @@ class WorkerExport:
         # Workers use exactly the agent's credentials, even if the environment had others.
         for name, value in client.credentials.environment().items():
             if value:
-                os.environ[name] = value
+                self.set({name: value})
             else:
                 os.environ.pop(name, None)
+
+    def set(self, variables: dict[str, str]) -> None:
+        """Change these variables, and take the others back from any agent in another thread."""
+        self.variables.update(variables)
+        os.environ.update(self.variables)
 
     def publish(self, generation: Generation) -> None:
         """Let the workers of this generation attach to it."""
         if self._removed:
             return  # the agent is ending
-        os.environ[worker.FENCE] = str(generation.fence)
-        os.environ[worker.LEASE] = str(round(self._client._engine.lease_s * 1000))
+        lease_ms = round(self._client._engine.lease_s * 1000)
+        self.set({worker.FENCE: str(generation.fence), worker.LEASE: str(lease_ms)})
         if not os.path.exists(self._path):
             with contextlib.suppress(OSError):  # the old descriptor still works
                 old = self._file
@@ -86,13 +96,13 @@ class WorkerExport:
 
     def _create_file(self, folder: str) -> None:
         self._file, self._path = _locked_file(folder)
-        os.environ[worker.TOKEN_FILE] = self._path
-        os.environ[worker.TOKEN_LINK] = f"/proc/{os.getpid()}/fd/{self._file}"
+        link = f"/proc/{os.getpid()}/fd/{self._file}"
+        self.set({worker.TOKEN_FILE: self._path, worker.TOKEN_LINK: link})
 
     def remove(self) -> None:
         if not self._removed:
             self._removed = True
-            _inherited().pop("rdzv", None)
+            vars(_agent).clear()
             with contextlib.suppress(OSError):
                 os.unlink(self._path)
             with contextlib.suppress(OSError):

@@ -182,6 +182,9 @@ class RdzvHandler(RendezvousHandler):
     def num_nodes_waiting(self) -> int:
         """A positive result makes the agent stop its workers and rejoin. Pushes keep it current."""
         view, supervisor = self._node.engine.view, self._supervisor
+        if self._node.store_lost and not (supervisor and supervisor.in_charge):
+            log.warning("rdzv[%s] the server restarted, so the workers need a new store", self._run)
+            return 1
         if supervisor is None:
             return view.waiting
         self._exit_if_left()
@@ -287,7 +290,7 @@ class RdzvHandler(RendezvousHandler):
         store = self._store = AgentStore(generation, timeout, self._note_finished)
         if generation is None:
             log.info("rdzv[%s] the job is elastic: this node joins once its workers run", self._run)
-            os.environ[worker.FENCE] = ""
+            self._export.set({worker.FENCE: ""})
             self._warm_up_port = ReservedPort()
             master = endpoint.Endpoint(LOOPBACK, self._warm_up_port.port)
         else:
@@ -296,7 +299,7 @@ class RdzvHandler(RendezvousHandler):
             self._supervisor = Supervisor(
                 self._node, self._join, generation, self._follow, self._settings.pause_timeout_s
             )
-            os.environ[channel.VARIABLE] = self._supervisor.address
+            self._export.set({channel.VARIABLE: self._supervisor.address})
         return RendezvousInfo(
             store=store,
             rank=store.rank,
@@ -322,12 +325,12 @@ class RdzvHandler(RendezvousHandler):
         """Follow the elastic workers into a generation, and return their new variables."""
         assert self._store is not None, "workers without a rendezvous"
         self._store.follow(generation)
-        master = self._publish(generation, workers)
+        master, own = self._publish(generation, workers), self._export.variables
         return {
             "MASTER_ADDR": master.host,
             "MASTER_PORT": str(master.port),
             "TORCHELASTIC_USE_AGENT_STORE": str(self._node.server_store),
-            **{name: os.environ[name] for name in (worker.FENCE, worker.LEASE, worker.TOKEN_FILE)},
+            **{name: own[name] for name in (worker.FENCE, worker.LEASE, worker.TOKEN_FILE)},
         }
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -341,7 +344,7 @@ class RdzvHandler(RendezvousHandler):
 
     def _kill_unplaced_workers(self) -> None:
         """On a signal, a provisional rank 0 might save untrained weights over the checkpoint."""
-        for pid in () if os.environ[worker.FENCE] else find("").ranks:
+        for pid in () if self._export.variables[worker.FENCE] else find("").ranks:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
 

@@ -59,6 +59,8 @@ class Node:
         self._port: ReservedPort | None = None
         self._next_port: ReservedPort | None = None
         self._probe: Probe | None = None
+        self._instance = ""
+        """The server process that formed the generation."""
 
     def reserve_port(self) -> None:
         """Reserve the next generation's MASTER_PORT, in case this node becomes rank 0."""
@@ -87,11 +89,17 @@ class Node:
 
     def enter(self, joined: Joined) -> Generation:
         """Take the place that the server has assigned."""
-        generation = self.client._enter(joined)
+        generation, self._instance = self.client._enter(joined), self.engine.instance
         if self._port is not None:
             self._port.release()
         self._port, self._next_port = self._next_port, None
         return generation
+
+    @property
+    def store_lost(self) -> bool:
+        """True if workers still want to connect to a store that ended with its server."""
+        starting = self.server_store and self._probe is not None and self._probe.workers_starting
+        return starting and self._instance != self.engine.instance
 
     def store_address(self, generation: Generation, error: type[Exception]) -> Endpoint:
         """Return MASTER_ADDR and MASTER_PORT, or raise `error` if the server lacks its store."""

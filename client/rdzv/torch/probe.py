@@ -125,7 +125,7 @@ class Probe:
         self._engine, self._name = engine, name
         self._find = find or (lambda: workers.find(str(generation.fence)))
         self._began = time.monotonic()
-        self._filter = ReportFilter()
+        self._filter, self._instance = ReportFilter(), engine.instance
         self._over: Latch[bool] = Latch()
         self._starting: set[int] = set()
         """The process ids of the workers that have not connected yet."""
@@ -133,6 +133,11 @@ class Probe:
         # An agent has yet to start its workers. Looking for them at once would only delay that.
         engine.start_later(self._thread, PAUSE_MIN_S if find is None else 0.0)
         generation.lifetime.over.then(self.cancel)
+
+    @property
+    def workers_starting(self) -> bool:
+        """True if some workers run, but have not connected to their store yet."""
+        return bool(self._starting)
 
     def cancel(self) -> None:
         """Ask the thread to end. This never blocks, and any thread may call it repeatedly."""
@@ -203,6 +208,8 @@ class Probe:
         outcome = attempt(self._master, wake)
         if outcome is None:
             return False
+        if self._instance != self._engine.instance:  # A server does not store these reports.
+            self._filter, self._instance = ReportFilter(), self._engine.instance
         reported_before = self._filter.reported
         reported = self._filter.take(self._after_s(), outcome)
         if reported is not None:

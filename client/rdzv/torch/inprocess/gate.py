@@ -11,6 +11,8 @@ host waits for the gradients first.
 
 import contextlib
 import logging
+import sys
+import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -119,14 +121,17 @@ class Modes:
         self._trained = parts.trained_modules()
         weights = (w for one in self._trained for w in one.parameters() if w.requires_grad)
         self._witness = max(weights, key=torch.numel, default=torch.empty(0))
+        self._between: tuple[torch.Tensor, torch.Tensor] | None = None
+        """The samples after the last step but one, and before the last."""
         self.note_step()
 
     def _read(self) -> torch.Tensor:
         local = getattr(self._witness, "_local_tensor", self._witness)
         return torch.atleast_1d(local.detach())[:1].flatten()[:SAMPLE_VALUES]
 
-    def note_modes(self) -> None:
+    def note_start(self) -> None:
         """Keep a mode that the script trains in, such as that of a frozen batch norm."""
+        self._between = self._sample, self._read().clone()
         self._recent.append([one.training for one in self._modules])
         if self._recent[-1] != self._modes and len(self._recent) == self._recent.maxlen:
             for at, seen in enumerate(zip(*self._recent, strict=True)):
@@ -138,10 +143,52 @@ class Modes:
 
     def roll_back(self) -> bool:
         """Return False if other weights, such as an average, were swapped in for the evaluation."""
-        evaluates = not all(one.training for one in self._trained)
+        evaluating = [one for one in self._trained if not one.training]
         for module, training in zip(self._modules, self._modes, strict=True):
             module.training = training
-        return not evaluates or torch.equal(self._sample, self._read())
+        if not any(one.training for one in evaluating):
+            return True
+        if self._between is not None and not torch.equal(*self._between):
+            return True  # This script changes the weights after each step, as clipping does.
+        now = self._read()
+        return bool(((now == self._sample) | (now == 0)).all())  # Pruning is no swap either.
+
+
+class Iterations:
+    """Finds the step with which an iteration begins: that of an optimizer that steps again."""
+
+    def __init__(self) -> None:
+        self._stepped: set[int] = set()
+        self._sharing: set[int] = set()
+        """The optimizers that have stepped since the last forward pass, if one was seen."""
+        self._nodes = _autograd_nodes()
+
+    def begins(self, optimizer: torch.optim.Optimizer) -> bool:
+        one, before, self._nodes = id(optimizer), self._nodes, _autograd_nodes()
+        if self._nodes != before:
+            self._sharing = {one}
+        elif self._sharing and one not in self._sharing:
+            # Its partner may have skipped the last iteration, as after an overflow.
+            self._sharing.add(one)
+            self._stepped |= self._sharing
+            return False
+        else:
+            self._sharing = set()
+        begins = not self._stepped or one in self._stepped
+        self._stepped = {one} if begins else self._stepped | {one}
+        return begins
+
+
+def _autograd_nodes() -> int:
+    """Count the nodes that this thread has ever added to a graph."""
+    return int(torch._C._autograd._get_sequence_nr())
+
+
+def _inside_another_step() -> bool:
+    """Each call of `step` has a frame of torch's wrapper, which calls the hooks."""
+    codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
+    file = sys.modules[torch.optim.Optimizer.__module__].__file__
+    return sum(code.co_filename == file and "wrapper" in code.co_name for code in codes) > 1
 
 
 class StepGate:
@@ -161,8 +208,7 @@ class StepGate:
         self._parts, self._shard_groups = parts, parts.shard_groups()
         self._buffers, self._modes = Buffers(parts.trained_modules()), Modes(parts)
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
-        self._stepped: set[int] = set()
-        """The optimizers of this iteration. The next one begins when one of them steps again."""
+        self._iterations = Iterations()
         self._mark = CollectiveMark()
         self._depth = 0
         self._on_device = False
@@ -283,20 +329,20 @@ class StepGate:
     def _before(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if torch._C._current_graph_task_id() != -1:
             raise ValueError("elastic() cannot undo an optimizer that steps inside backward()")
+        if self._depth and not _inside_another_step():
+            self._depth = 0  # The last step raised, and the script went on.
         if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
             self._on_device = False
-            self._modes.note_modes()
-            if not self._stepped or id(optimizer) in self._stepped:
+            self._modes.note_start()
+            if self._iterations.begins(optimizer):
                 self._begin_iteration(optimizer)
             elif self._flag is not None and self._mark.passed():
                 self.check()  # Optimizers that share one backward pass share one decision.
-            self._stepped.add(id(optimizer))
             if self._flag is not None:
                 self._mark.set()
         self._depth += 1
 
     def _begin_iteration(self, optimizer: torch.optim.Optimizer) -> None:
-        self._stepped.clear()
         if reason := self._link.begin_step():
             self.check()  # Once these gradients are whole, every rank has done the last step.
             raise WorldEnded(reason)

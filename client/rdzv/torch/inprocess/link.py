@@ -13,7 +13,7 @@ import socket
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NoReturn
 
 from rdzv import worker
 from rdzv.engine import forks
@@ -81,6 +81,12 @@ def _last_words(reason: str) -> None:
         os.write(2, f"rdzv: this worker exits without cleanup, because {reason}\n".encode())
 
 
+def exit_without_cleanup(reason: str) -> NoReturn:
+    """A `finally` block might save a useless state, and an orderly exit would abort NCCL."""
+    _last_words(reason)
+    os._exit(1)
+
+
 _before_fork = threading.local()
 
 
@@ -119,6 +125,8 @@ class Link:
         self._finished = self._released = self._terminated = self._hears_signals = False
         self.signalled = False
         """SIGTERM has arrived, whoever handles it."""
+        self.interrupted = False
+        """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = False
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
@@ -208,6 +216,8 @@ class Link:
                 if self._stands_by:
                     self._mute()
                 if self._released and self.signalled:
+                    if self._stands_by:
+                        os._exit(TERMINATED)
                     self._exiting = True
                     self.changed.notify_all()
                     raise SystemExit(TERMINATED)
@@ -263,8 +273,8 @@ class Link:
             with self.changed:
                 if ready != self._signals_out.fileno():
                     self._follow(self._channel.receive())
-                elif signal.SIGTERM in self._signals_out.recv(4096):
-                    self._on_sigterm()
+                else:
+                    self._on_signals(self._signals_out.recv(4096))
                 self.changed.notify_all()
                 if self._released and self._terminated:
                     self._shut(self.stay, "the worker got SIGTERM")
@@ -273,6 +283,11 @@ class Link:
                             _last_words("it is stuck here:")
                             faulthandler.dump_traceback(2)
                         os._exit(TERMINATED)
+
+    def _on_signals(self, numbers: bytes) -> None:
+        self.interrupted |= signal.SIGINT in numbers
+        if signal.SIGTERM in numbers:
+            self._on_sigterm()
 
     def _on_sigterm(self) -> None:
         self.signalled = True
@@ -283,8 +298,7 @@ class Link:
     def _follow(self, order: Order | None) -> None:
         stay = self.newest
         if order is None:
-            _last_words("its torchrun agent is gone")
-            os._exit(1)  # An orderly exit would abort NCCL while the other gates are open.
+            exit_without_cleanup("its torchrun agent is gone")
         match order.what:
             case Do.ENTER:
                 self.outdated |= order.outdated

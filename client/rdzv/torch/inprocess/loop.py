@@ -22,7 +22,7 @@ from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.gate import StepGate
 from rdzv.torch.inprocess.groups import Groups, is_collective_error
-from rdzv.torch.inprocess.link import Link, WorldEnded
+from rdzv.torch.inprocess.link import Link, WorldEnded, exit_without_cleanup
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
@@ -164,6 +164,9 @@ def connect(backend: str) -> Link | None:
         return None
     _called, os.environ[channel.VARIABLE] = True, ""  # A job that it starts is not the agent's.
     logs.set_up()
+    if foreign := worker.foreign_agent(os.environ):
+        log.warning("rdzv: every change will restart the workers: %s", foreign)
+        return None
     obstacle = _obstacle(backend)
     if not obstacle:
         try:
@@ -171,7 +174,7 @@ def connect(backend: str) -> Link | None:
         except OSError as error:
             obstacle = f"this worker cannot reach its torchrun agent ({error})"
     if not os.environ[worker.FENCE]:  # It has no place in the job, and would train alone.
-        raise RuntimeError(f"{obstacle}; start this node with --rdzv-conf=elastic=no")
+        exit_without_cleanup(f"{obstacle}. If it is meant to restart, use --rdzv-conf=elastic=no")
     log.warning(
         "rdzv[%s] every change will restart the workers: %s", os.environ[worker.RUN], obstacle
     )
@@ -273,7 +276,7 @@ class _Trainer(_Ordinary):
     def end_world(self, error: BaseException | None) -> bool:
         """Return True if the error only ends this world, and not the program."""
         link = self._link
-        if is_success(error) or (error is None and link.signalled):
+        if is_success(error) or (error is None and (link.signalled or link.interrupted)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:
             with contextlib.suppress(WorldEnded):
@@ -285,6 +288,9 @@ class _Trainer(_Ordinary):
             self._end(Did.FAIL, _describe(error))
         elif isinstance(error, WorldEnded):
             pass
+        elif is_collective_error(error) and self._is_old(error):
+            text = "it raises the error of an earlier world again. Drop futures and other handles"
+            self._end(Did.FAIL, f"{text} at the top of the `with` block")
         elif is_collective_error(error):
             link.break_world(_describe(error), link.stay)
         elif link.stay.over and self._device.type == "cuda":
@@ -294,6 +300,11 @@ class _Trainer(_Ordinary):
         else:
             self._end(Did.FAIL, _describe(error))
         return not link.closed
+
+    def _is_old(self, error: BaseException) -> bool:
+        """A future raises the same object each time, and would end one world after another."""
+        world = self._link.stay.number
+        return bool(vars(error).setdefault("_rdzv_world", world) != world)
 
     def _rehearse(self) -> None:
         module = torch.nn.ParameterList([torch.zeros(1, device=self._device)])

@@ -152,7 +152,11 @@ class Supervisor:
         if view.waiting and not self._in_charge.is_set():
             self._in_charge.set(False)
             self._pool.wake()
-        return 0 if self._in_charge.value and not self._detached else view.waiting
+        return 0 if self.in_charge else view.waiting
+
+    @property
+    def in_charge(self) -> bool:
+        return bool(self._in_charge.value) and not self._detached
 
     @property
     def takes_sigterm(self) -> bool:
@@ -225,6 +229,8 @@ class Supervisor:
 
     def _step_aside(self, reason: str) -> None:
         """Let the other nodes go on now. It can take torchrun 30 s to stop the workers."""
+        if self._left_behind:
+            self._pool.order(Do.STAND_BY)
         if departure := self._departure():
             self._log(logging.WARNING, f"this node leaves the job: {departure}")
             self._node.leave("drained", departure)
@@ -232,6 +238,14 @@ class Supervisor:
         elif not isinstance(self._join.reply, msg.Error):
             self._log(logging.WARNING, f"the workers of this node cannot go on: {reason}")
             self._join.send("starting", reason)
+
+    @property
+    def _left_behind(self) -> bool:
+        """True if the job has a newer state than these workers, which must not save theirs."""
+        reply = self._join.reply
+        if isinstance(reply, msg.Error):
+            return reply.code in (ErrorCode.RUN_FINISHED, ErrorCode.FENCED)
+        return isinstance(reply, msg.Joined) and self._went_on_without_us(reply)
 
     def _await_workers(self) -> None:
         pool, in_charge = self._pool, self._in_charge
@@ -333,6 +347,9 @@ class Supervisor:
         late |= futile and time.monotonic() > self._finish_by and not generation.over
         if isinstance(reply, msg.Released) or late or not self._pool.silent(Did.EXIT):
             self._completed = True
+            if late:
+                text = "the workers leave the loop, though not all nodes have completed it in time"
+                self._log(logging.WARNING, text)
             if isinstance(reply, msg.Released):
                 self._spared_until = time.monotonic() + COMPLETE_S
             self._pool.order(Do.FINISH)
@@ -381,10 +398,10 @@ class Supervisor:
         return NodeShape(place.role, place.local_size, survivor, broken is not None, trained)
 
     def _went_on_without_us(self, joined: msg.Joined) -> bool:
+        if self._generation is not None:  # A lower number means that the server has gone back.
+            return joined.fence.generation > self._generation.number + 1
         if joined.idle_ms is None:
             return False
-        if self._generation is not None:
-            return joined.fence.generation != self._generation.number + 1
         return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S
 
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:

@@ -216,3 +216,10 @@ def test_one_rejected_certificate_leaves_the_other_servers_their_turn(
         servers.reached(host)
         found.append(servers.all_rejected())
     assert found == final
+
+
+def test_the_servers_behind_a_name_share_a_short_timeout() -> None:
+    servers = ServerList(parse("name"))
+    servers.next(Reconnect(0.0, random.Random(0), 3.0, 3.0))
+    servers.order(["10.0.0.1", "10.0.0.2"])
+    assert servers.share_s == 1.0

@@ -10,14 +10,12 @@ from collections.abc import Iterator
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
 from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint
 from rdzv.engine import transport
-from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import ClientTls
 from rdzv.engine.transport import READ_BYTES, Transport
 from tests.ports import free_port
@@ -226,18 +224,3 @@ def test_a_slow_lookup_does_not_use_up_the_time_to_connect(monkeypatch: pytest.M
         monkeypatch.setattr(transport, "time", SimpleNamespace(monotonic=lambda: clock.now))
         monkeypatch.setattr(socket, "getaddrinfo", slow)
         transport.connect(Endpoint("rdzv.example", listener.getsockname()[1]), PATIENCE_S).close()
-
-
-@pytest.mark.parametrize("quick", [True, False])
-def test_a_reconnect_does_not_depend_on_the_name_server(
-    monkeypatch: pytest.MonkeyPatch, quick: bool
-) -> None:
-    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
-        to = Endpoint("127.0.0.1", listener.getsockname()[1])
-        servers = ServerList([to])
-        transport.connect(to, PATIENCE_S, servers=servers).close()
-        lookup = Mock(side_effect=socket.gaierror(socket.EAI_AGAIN, "Try again"))
-        monkeypatch.setattr(socket, "getaddrinfo", lookup)
-        servers.stays = quick
-        transport.connect(to, PATIENCE_S, servers=servers).close()
-    assert lookup.called is not quick

@@ -172,6 +172,8 @@ def test_half_a_lease_without_an_answer_makes_the_session_hang_up(online: Driver
     assert online.wants_disconnect()
     assert online.session.last_error == "no answer to a heartbeat for 7.5 s"
     assert online.now - first == pytest.approx(LEASE_S / 2)
+    last = online.sent()[-1][1]
+    assert getattr(last, "round_trip_ms", 0) == 7_500, "its close must not look like a death"
     online.hang_up()
     assert online.session.state is SessionState.SUSPENDED
     assert online.session.reconnect.attempt_at == online.now

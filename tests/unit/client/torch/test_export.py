@@ -249,3 +249,13 @@ def test_a_child_of_a_fork_server_gets_the_current_variables(client: Client) -> 
     os.environ["RDZV_FENCE"] = "that of the fork server's start"
     pickle.loads(sent)
     assert os.environ["RDZV_FENCE"] == str(FENCE)
+
+
+def test_a_worker_refuses_the_variables_of_another_agent_in_its_process(client: Client) -> None:
+    export = WorkerExport(client)
+    try:
+        export.publish(client.join())
+        with pytest.raises(ValueError, match="Two agents in one process"):
+            WorkerEnvironment.read({**os.environ, "TORCHELASTIC_RUN_ID": "another trial"})
+    finally:
+        export.remove()

@@ -12,6 +12,7 @@ import pytest
 from rdzv import Client
 from rdzv.blocking import Generation
 from rdzv.endpoint import Endpoint
+from rdzv.engine.engine import Engine
 from rdzv.torch import probe, workers
 from rdzv.torch.probe import Outcome, Probe, ReportFilter
 from rdzv_proto import messages as msg
@@ -329,3 +330,13 @@ def test_torchs_store_server_takes_a_probe_for_a_client_that_went_away(
     other = TCPStore("127.0.0.1", store.port, is_master=False, use_libuv=use_libuv)
     assert other.get("a") == b"1"
     assert "127.0.0.1" not in capfd.readouterr().err, "no complaint about strange clients"
+
+
+@pytest.mark.usefixtures("quick")
+def test_a_server_that_has_restarted_is_told_again(
+    server: FakeServer, start: Start, silent: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start(silent)
+    server.wait_for(msg.MasterProbe)
+    monkeypatch.setattr(Engine, "instance", "next")
+    assert server.wait_for(msg.MasterProbe, 2).error == "timed out"

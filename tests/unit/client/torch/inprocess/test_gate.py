@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
-from rdzv.torch.inprocess.gate import StepGate
+from rdzv.torch.inprocess.gate import Iterations, StepGate
 from rdzv.torch.inprocess.link import Stay, WorldEnded
 from rdzv.torch.inprocess.parts import Parts
 
@@ -209,3 +209,50 @@ def test_a_layer_that_the_script_trains_in_evaluation_mode_stays_so(one: Guarded
     one.model.eval()
     one.gate.roll_back()
     assert [module.training for module in one.model.modules()] == [True, True, False]
+
+
+@pytest.mark.parametrize("change", ["clipped after each step", "pruned once"])
+def test_weights_that_the_script_corrects_are_not_taken_for_a_swap(
+    one: Guarded, change: str
+) -> None:
+    weight = one.model[0].weight.data
+    if change == "pruned once":
+        weight[0, 0] = 0
+    else:
+        one.begin()
+        for _ in range(2):
+            train(one, "0")
+            weight.mul_(0.5)
+    one.model.eval()
+    assert one.gate.roll_back() is not None
+
+
+def test_a_step_that_raised_does_not_hide_the_later_ones(one: Guarded) -> None:
+    with (
+        one.optimizers[0].register_step_pre_hook(lambda *_: 1 / 0),
+        pytest.raises(ZeroDivisionError),
+    ):
+        train(one, "0")
+    train(one, "01")
+    assert one.gate.roll_back() == 4
+
+
+@pytest.mark.parametrize(
+    ("turns", "begins"),
+    [
+        pytest.param("F01 F1 F01 F01", "10 1 00 10", id="the first optimizer skips a step"),
+        pytest.param("F1 F01 F01", "1 00 10", id="the first optimizer starts late"),
+        pytest.param("F0 F0 F1 F0", "1 1 0 1", id="a GAN"),
+        pytest.param("01 01", "10 10", id="no autograd"),
+    ],
+)
+def test_no_iteration_begins_between_optimizers_that_share_a_pass(turns: str, begins: str) -> None:
+    iterations, found = Iterations(), ""
+    weight = torch.ones(1, requires_grad=True)
+    optimizers = [torch.optim.SGD([weight]) for _ in range(2)]
+    for turn in turns:
+        if turn == "F":
+            weight.exp()
+        else:
+            found += str(int(iterations.begins(optimizers[int(turn)]))) if turn.isdigit() else turn
+    assert found == begins

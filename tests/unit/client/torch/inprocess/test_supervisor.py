@@ -3,6 +3,8 @@
 import copy
 import dataclasses
 import select
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -210,3 +212,13 @@ def test_a_planned_change_waits_for_a_step_beyond_the_join_timeout(cluster: Clus
     stays(lambda: not a.has_order, 0.3, "the evaluation goes on")
     a.say(Did.PAUSE)
     a.shuts()
+
+
+@pytest.mark.parametrize("idle_ms", [None, 0])
+@pytest.mark.parametrize(("ahead", "outdated"), [(-1, False), (1, False), (2, True)])
+def test_s39_only_a_missed_generation_makes_the_state_outdated(
+    idle_ms: int | None, ahead: int, outdated: bool
+) -> None:
+    me: Any = SimpleNamespace(_generation=SimpleNamespace(number=5))
+    joined: Any = SimpleNamespace(fence=SimpleNamespace(generation=5 + ahead), idle_ms=idle_ms)
+    assert Supervisor._went_on_without_us(me, joined) is outdated
