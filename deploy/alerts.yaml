@@ -92,6 +92,13 @@ groups:
         annotations:
           summary: The server {{ $labels.instance }} cannot write its log.
           description: Run `rdzv status` to see the reason.
+      - alert: RdzvHearsNobody
+        expr: rdzv_hears_nobody == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: All nodes of the server {{ $labels.instance }} have fallen silent at once.
+          description: Check its network. If it has a standby, stop it so that the standby takes over.
       - alert: RdzvCannotLead
         expr: rdzv_cannot_lead == 1
         for: 5m

@@ -145,6 +145,14 @@ tests:
       - {eval_time: 2m, expr: *firing}
       - {eval_time: 6m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvLogFailing"}', value: 1}]}
 
+  - name: the server is cut off from its nodes
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_hears_nobody{job="rdzv",instance="a"}', values: 0 1+0x3}
+    promql_expr_test:
+      - {eval_time: 1m, expr: *firing}
+      - {eval_time: 3m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvHearsNobody"}', value: 1}]}
+
   - name: a standby has lost etcd
     interval: 1m
     input_series:

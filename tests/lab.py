@@ -166,6 +166,7 @@ class Lab:
         """If set, no listener can be opened, for this reason."""
         self.asked = 0
         """The number of `OpenListener` effects so far."""
+        self.avoided: frozenset[int] = frozenset()
         self.store_wires: dict[int, StoreWire] = {}
         self.tick()
 
@@ -195,7 +196,8 @@ class Lab:
                     self.wires[conn].goodbyes += [ErrorCode(goodbye.code)] if goodbye else []
                 case events.Report():
                     self.reports.append(effect)
-                case events.OpenListener(listener):
+                case events.OpenListener(listener, avoid):
+                    self.avoided = avoid
                     answers.append(self._open(listener))
                 case _:
                     self._apply_store(effect)

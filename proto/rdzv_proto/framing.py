@@ -25,6 +25,9 @@ _LENGTH = struct.Struct(">I")
 LENGTH_BYTES = _LENGTH.size
 _length_at = _LENGTH.unpack_from
 
+CONSUMED_BYTES_MAX = 16 << 10
+"""A buffer keeps at most this much of what it has returned, since no quota counts that."""
+
 
 class Opening(enum.Enum):
     """The protocol that a connection's first bytes belong to."""
@@ -143,11 +146,13 @@ class FrameBuffer:
         if available < end:
             self._compact()
             return None
-        self._start = end
-        return bytes(memoryview(self._buffer)[body:end])
+        self._start, found = end, bytes(memoryview(self._buffer)[body:end])
+        if end == available or end > CONSUMED_BYTES_MAX:  # The caller may not come back soon.
+            self._compact()
+        return found
 
     def _compact(self) -> None:
-        """Drop the consumed bytes. This runs once per batch of input, not once per frame."""
+        """Drop the consumed bytes. For small frames, this runs once per batch of input."""
         if self._start:
             del self._buffer[: self._start]
             self._start = 0

@@ -247,7 +247,7 @@ class Parser:
             request: AnyRequest = MultiSet(pairs[::2], pairs[1::2])
         else:
             request = self._kind(*self._fields)
-        self._kind = None
+        self._kind, self._fields = None, []  # An idle client must not keep its last request alive.
         self._request_bytes = 0
         return request
 
@@ -268,7 +268,6 @@ class Parser:
         if shape is None:
             raise BadRequestError(f"op {op} is not known" if op else "a second hello")
         self._kind, self._todo = shape
-        self._fields = []
         self._left = -1
         self._at += 1
         return True

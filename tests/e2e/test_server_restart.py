@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rdzv_proto.messages import Fence
+from tests.e2e.test_history import completed
 from tests.kit.agents import LEASE_S, Agent, in_world
 from tests.kit.cluster import Cluster, need_root
 from tests.kit.nodes import Node, joined, parse_fence
@@ -113,6 +114,7 @@ def test_collectives_survive_the_loss_of_the_store_on_the_server(cluster: Cluste
     agents = cluster.agents(2, server, "served", "2:3", "gloo", "forever", **options)
     in_world(agents, 2, event="step")
     old = {agent.last("start")["MASTER_PORT"] for agent in agents}
+    completed(server, "served", "starts")  # Otherwise the agents restart their starting workers.
     server.restart()
     server.live("served", 2, 5)
     wait_for_reconnects(server, "served", 2, 5)
@@ -131,6 +133,20 @@ def test_collectives_survive_the_loss_of_the_store_on_the_server(cluster: Cluste
     assert new != old
     shown = server.rdzv("status", "served").stdout
     assert "workers' store: 3 of 3 connected" in shown
+
+
+@pytest.mark.slow
+@pytest.mark.torch
+def test_workers_that_lose_their_store_before_they_connect_are_restarted(cluster: Cluster) -> None:
+    server = cluster.durable_server()
+    options: dict[str, Any] = {"conf": {"worker_store": "server"}}
+    agents = cluster.agents(2, server, "served", "2", "hold", "gloo", **options)
+    in_world(agents, 2)
+    server.restart()
+    server.live("served", 2, above=1)
+    for agent in agents:
+        agent.release()
+    assert [agent.wait() for agent in agents] == [0, 0]
 
 
 @pytest.mark.alone

@@ -186,6 +186,7 @@ class Coordinator:
         self.begin(now)
         tables = self.tables
         tables.cleaned_up = 0
+        sessions.listen(tables)
         for key in tables.deadlines.pop_due(tables.t, self.due_per_step):
             if tables.cleaned_up < CLEANED_UP_PER_STEP:
                 _on_deadline(tables, *key)

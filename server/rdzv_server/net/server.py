@@ -341,8 +341,8 @@ class Server:
                     self._to_clients(effect)
                 case events.StoreSend() | events.StoreClose():
                     self._to_store_client(effect)
-                case events.OpenListener(listener):
-                    results.append(self._listen(listener))
+                case events.OpenListener(listener, avoid):
+                    results.append(self._listen(listener, avoid))
                 case events.CloseListener(listener):
                     self._listeners.close(listener)
                 case events.Persist():
@@ -414,8 +414,10 @@ class Server:
         else:
             stream.send(effect.data)
 
-    def _listen(self, listener: int) -> events.ListenerOpened | events.ListenerFailed:
+    def _listen(
+        self, listener: int, avoid: frozenset[int]
+    ) -> events.ListenerOpened | events.ListenerFailed:
         try:
-            return events.ListenerOpened(listener, self._listeners.open(listener))
+            return events.ListenerOpened(listener, self._listeners.open(listener, avoid))
         except NoPortError as error:
             return events.ListenerFailed(listener, str(error))

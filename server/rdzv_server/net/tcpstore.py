@@ -6,7 +6,7 @@ A port listens before the core learns its number, so no worker can connect too e
 import asyncio
 import errno
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 
 from msgspec import Struct
@@ -18,12 +18,11 @@ from rdzv_server.net.admission import Admission
 from rdzv_server.net.backlog import Room
 from rdzv_server.net.connection import Host
 from rdzv_server.net.listen import bind
+from rdzv_server.net.pacing import NO_RUN
 from rdzv_server.net.stream import Stream
 
 SLICE_BYTES = 32 * 1024
-"""One turn handles this much input: a thousand of the smallest requests, in about 5 ms. One read
-can bring eight times as much.
-"""
+"""One step gets this much input. One read can bring eight times as much."""
 
 HELLO_BYTES = 5
 """A hello consists of an operation code and torch's magic number."""
@@ -45,7 +44,8 @@ class StoreConnection(Stream):
         self._host = host
         self.listener = listener
         self.greeted = False
-        self.share = host.pace.share(f"store {listener}")
+        self.share = host.pace.share(NO_RUN)
+        """This becomes the share of its run's stores. A run can have many of them at once."""
         self._rest = bytearray()
         """This input waits for its turn."""
         self._paused = False
@@ -58,6 +58,7 @@ class StoreConnection(Stream):
         host.handle(events.StoreOpened(self.conn, self.listener, self.peer_host))
         self._pace.flush()
         if (client := host.core.tables.store_clients.get(self.conn)) is not None:
+            self.share = self._pace.share(f"stores\t{client.store.run_id}")
             self.backlog = host.backlogs.of(client.store.run_id, self.share, stores=True)
 
     def data_received(self, data: bytes) -> None:
@@ -187,14 +188,14 @@ class StoreListeners:
         self._next = ports.low
         self._open: dict[int, _Listener] = {}
 
-    def open(self, listener: int) -> int:
+    def open(self, listener: int, avoid: Container[int] = ()) -> int:
         """Open a port and return its number. Raises NoPortError if ports or descriptors ran out."""
         if self._admission.full:
             raise NoPortError(
                 f"the server has {self._admission.connections} connections and store ports, "
                 f"which is its limit{_NOFILE_ADVICE}"
             )
-        sockets = self._bind()
+        sockets = self._bind(avoid)
         # A TCPStore client would not understand a refusal, so none is sent.
         acceptor = Acceptor(
             sockets, partial(self._protocol, listener), self._admission, self._report
@@ -223,14 +224,16 @@ class StoreListeners:
         for listener in list(self._open):
             self.close(listener)
 
-    def _bind(self) -> list[socket.socket]:
+    def _bind(self, avoid: Container[int]) -> list[socket.socket]:
         ports = self._ports
         if not ports.low:
-            return self._bind_any()
+            return self._bind_any(avoid)
         count = ports.high - ports.low + 1
         for step in range(count):
             # Ports rotate, so that late clients of an ended store do not reach a new one.
             port = ports.low + (self._next - ports.low + step) % count
+            if port in avoid:
+                continue
             try:
                 sockets = bind(ports.host, port)
             except OSError as error:
@@ -244,11 +247,15 @@ class StoreListeners:
             "run with worker_store=server needs one"
         )
 
-    def _bind_any(self) -> list[socket.socket]:
-        reason = ""
+    def _bind_any(self, avoid: Container[int]) -> list[socket.socket]:
+        reason = "the system offers only ports that other jobs still use"
         for _ in range(BIND_ATTEMPTS):
             try:
-                return bind(self._ports.host, 0)
+                sockets = bind(self._ports.host, 0)
+                if sockets[0].getsockname()[1] not in avoid:
+                    return sockets
+                for sock in sockets:
+                    sock.close()
             except OSError as error:
                 reason = _reason(error)
                 if error.errno != errno.EADDRINUSE:

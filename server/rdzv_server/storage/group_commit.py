@@ -32,6 +32,9 @@ SLICE_RECORDS, ETCD_SLICE_RECORDS = 1024, 80
 other changes then fit into one transaction.
 """
 
+HOLD_S_MAX = 3.0
+"""Large writes get a turn after this long, because one run can keep a bundle alive forever."""
+
 CLOSE_S = 2.0
 """Shutdown waits this long for the last commit, and again for the store to close."""
 
@@ -50,7 +53,7 @@ class GroupCommit:
         execute: executes effects.
         trouble: is called with the reason when storing fails, and with "" when it works again.
         took: is called in the thread with the duration of each commit, in seconds.
-        unpacking: is called when a bundle begins and ends. Large writes should wait in between.
+        unpacking: is called with True when large writes should wait for a bundle, and with False.
         released: is called after the effects of one commit have been executed.
     """
 
@@ -84,6 +87,7 @@ class GroupCommit:
         """The bytes that each commit gives back to each account."""
         self._next = 1
         """The number of the next commit."""
+        self._holding_since: float | None = None
         self._busy = False
         self._failed = self._hung = False
         self._watch: asyncio.TimerHandle | None = None
@@ -169,15 +173,22 @@ class GroupCommit:
     def _commit(self) -> None:
         if self._closed:
             return
-        was_unpacking = bool(self._bundle)
         changes = {**self._again, **self._bundle.next_commit(self._changes)}
         self._again, self._changes = {}, {}
-        if bool(self._bundle) != was_unpacking:
-            self._unpacking(not was_unpacking)
+        self._hold_large_writes()
         number, self._next = self._next, self._next + 1
         self._jobs.put(lambda: self._write(number, changes))
         if not self._failed:
             self._watch_commit(HANG_STEPS)
+
+    def _hold_large_writes(self) -> None:
+        now, since = self._loop.time(), self._holding_since
+        if since is None and self._bundle:
+            self._holding_since = now
+            self._unpacking(True)
+        elif since is not None and (not self._bundle or now >= since + HOLD_S_MAX):
+            self._holding_since = None
+            self._unpacking(False)
 
     def _watch_commit(self, steps: int) -> None:
         if self._closed or self._store is None:

@@ -180,6 +180,7 @@ def _generation(tables: Tables, run: Run, record: records.StoredGeneration) -> G
         kv=KeySpace(run.quota),
         seats=tuple(Seat(p.node_id, p.name, p.domain) for p in participants),
         served=record.served,
+        store_port=record.store_port,
         launches=record.launches,
         allocation=record.allocation,
     )

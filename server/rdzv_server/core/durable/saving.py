@@ -264,6 +264,7 @@ def _generation(generation: Generation) -> records.StoredGeneration:
         master=generation.master,
         master_reason=generation.master_reason,
         served=generation.served,
+        store_port=generation.store_port,
         launches=generation.launches,
         allocation=generation.allocation,
     )

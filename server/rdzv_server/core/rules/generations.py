@@ -81,7 +81,8 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
         elastic=elastic,
         trained=not elastic,
     )
-    generation.served = generation.store is not None
+    if generation.store is not None:
+        generation.served, generation.store_port = True, generation.store.port
     generation.starting.update(generation.rank_of)
     history.formed(tables, run, generation, members)
     move(tables, run, Cause.FORMED)

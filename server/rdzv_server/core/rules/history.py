@@ -157,6 +157,8 @@ def formed(tables: Tables, run: Run, generation: Generation, members: Sequence[M
     joined_at = [member.join.since for member in members if member.join is not None]
     last_at = max(joined_at)
     held_by, last_node = _held_by(tables, run, members[joined_at.index(last_at)], last_at)
+    if tables.read_only or tables.writable_at > run.forming_at:
+        held_by = last_node = ""  # The nodes may have waited for the server.
     median_at = sorted(joined_at)[(len(joined_at) - 1) // 2]
     entry = replace(
         entry,

@@ -45,7 +45,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
     """
     _check_possible(ask.policy)
     run = tables.open_run(session.run_id)
-    _check_open(tables, run)
+    _check_open(tables, run, ask)
     follows = launches.is_successor(run, session, ask.launch)
     restarted = follows and session.member is None and launches.is_restart(run, session, ask.launch)
     after_failure = _follows_failed_job(run, session, ask)
@@ -250,7 +250,7 @@ def _replay(tables: Tables, successors: list[Member]) -> None:
             session.member.join.timeout_s = pending.timeout_s
 
 
-def _check_open(tables: Tables, run: Run) -> None:
+def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:
     ago_s = tables.t - run.phase_at
     left_s = tables.settings.run_keep_s - ago_s
     if run.phase is Phase.CLOSED and left_s > 0:  # Using its keys does not extend this time.
@@ -259,6 +259,10 @@ def _check_open(tables: Tables, run: Run) -> None:
             f"{run.reason} {words.seconds(ago_s)} ago; it refuses joins for another "
             f"{words.seconds(left_s)}",
         )
+    ended = run.generation and run.generation.ended
+    if ended and ended.kind == "closed" and ask.launch is not None and ask.last == run.fence:
+        # Its workers were still stopping when the run was reopened for the next job.
+        raise Refused(ErrorCode.RUN_CLOSED, ended.reason)
 
 
 def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:

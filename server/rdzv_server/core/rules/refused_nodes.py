@@ -63,7 +63,7 @@ def note(tables: Tables, node: HelloNode | Session, peer: str, error: Error) -> 
         text = "its token does not permit this"
     table, name = tables.refused, label(node)
     if error.code in _STRANGERS:  # It must not write sentences into the status.
-        table, name = tables.strangers, name if _HOST_NAME.fullmatch(name) else peer
+        table, name = tables.strangers, name if _HOST_NAME.fullmatch(name) else peer or "?"
         session = tables.nodes.get((run_id, node.node_id))
         if (
             session is not None and session.incarnation == node.incarnation

@@ -10,6 +10,7 @@ its replacement.
 """
 
 import hmac
+import math
 
 from rdzv_proto import limits
 from rdzv_proto.auth import Grant
@@ -39,6 +40,9 @@ READ_ONLY_S = 1.0
 
 CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
+
+LISTEN_S = 0.5
+"""The check for a common silence is cheap, and must come well within half a lease."""
 
 SOCKET_POLL_S = 0.001
 """The pause between the two phases of an expiry. It allows one more poll of the sockets."""
@@ -406,18 +410,25 @@ def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
         )  # fmt: skip
 
 
+def listen(tables: Tables) -> None:
+    """Notice a silence before it is over. Afterwards, the first to return would hide it."""
+    if tables.t >= tables.listened_at + LISTEN_S and _hears_nobody(tables):
+        _begin_cut_off(tables)
+
+
 def _hears_nobody(tables: Tables) -> bool:
     """True if several hosts have fallen silent together, and no session of any run still speaks."""
     if tables.listened_at == tables.t:  # Thousands may expire in one step.
         return False
     tables.listened_at = tables.t
-    hosts = set()
+    silent_s = math.inf
     for one in tables.sessions.values():
-        if tables.t - one.heard_at < one.lease_s / 2:
+        silent_s = min(silent_s, tables.t - one.heard_at)
+        if silent_s < 2 * LISTEN_S:
             return False
-        if not one.suspect:
-            hosts.add(one.peer_host)
-    return len(hosts) > 1
+    # A session with a long lease is rarely heard, so its silence says nothing either way.
+    due = (one for one in tables.sessions.values() if silent_s >= one.lease_s / 2)
+    return len({one.peer_host for one in due if not one.suspect}) > 1
 
 
 def _begin_cut_off(tables: Tables) -> None:

@@ -253,13 +253,14 @@ def _store_status(tables: Tables, run: Run) -> msg.StoreStatus | None:
         return None
     ranks = _connected_ranks(tables, generation, store)
     world = _world_size(generation)
+    # An unidentified client could be any rank, so then none is known to be missing.
+    absent = () if None in ranks else (rank for rank in range(world) if rank not in ranks)
+    missing = set(islice(absent, words.NAMES_SHOWN_MAX))
     node_of = {
         rank: generation.participants[generation.rank_of[session_id]].name
-        for session_id, workers in generation.worker_pids.items()
-        for rank in workers.values()
+        for session_id, workers in (generation.worker_pids.items() if missing else ())
+        for rank in missing.intersection(workers.values())
     }
-    # An unidentified client could be any rank, so then none is known to be missing.
-    missing = () if None in ranks else (rank for rank in range(world) if rank not in ranks)
     return msg.StoreStatus(
         port=store.port,
         clients=len(store.clients),
@@ -267,7 +268,7 @@ def _store_status(tables: Tables, run: Run) -> msg.StoreStatus | None:
         ranks=sorted(rank for rank in ranks if rank is not None),
         missing=[
             f"rank {rank} on {node_of[rank]}" if rank in node_of else f"rank {rank}"
-            for rank in islice(missing, words.NAMES_SHOWN_MAX)
+            for rank in sorted(missing)
         ],
         keys=len(store.keys),
         value_bytes=store.keys.bytes_used,
@@ -279,19 +280,24 @@ def _connected_ranks(tables: Tables, generation: Generation, store: Store) -> se
 
     A client is identified by its keys, or by a host and process id that only one rank claims.
     """
-    claims: defaultdict[tuple[str, int | None], set[int]] = defaultdict(set)
-    for session_id, workers in generation.worker_pids.items():
-        if (session := tables.sessions.get(session_id)) is not None:
-            for pid, rank in workers.items():
-                claims[session.peer_host, pid].add(rank)
+    unknown: defaultdict[str, dict[int | None, set[int]]] = defaultdict(dict)
     for client in store.clients.values():
-        if client.rank is not None and client.pid is not None:
-            claims[client.peer_host, client.pid].add(client.rank)
-    rank_of = {process: ranks.pop() for process, ranks in claims.items() if len(ranks) == 1}
-    return {
-        rank_of.get((client.peer_host, client.pid)) if client.rank is None else client.rank
-        for client in store.clients.values()
-    }
+        if client.rank is None:
+            unknown[client.peer_host][client.pid] = set()
+    # The work follows the clients, because the nodes may report a million workers.
+    for session_id, workers in generation.worker_pids.items():
+        session = tables.sessions.get(session_id)
+        if session is not None and (claims := unknown.get(session.peer_host)):
+            for pid in workers.keys() & claims.keys():
+                claims[pid].add(workers[pid])
+    found: set[int | None] = set()
+    for client in store.clients.values():
+        if client.rank is not None:
+            found.add(client.rank)
+            if client.pid is not None and client.pid in unknown[client.peer_host]:
+                unknown[client.peer_host][client.pid].add(client.rank)
+    claimed = (ranks for claims in unknown.values() for ranks in claims.values())
+    return found | {ranks.pop() if len(ranks) == 1 else None for ranks in claimed}
 
 
 def _world_size(generation: Generation) -> int:

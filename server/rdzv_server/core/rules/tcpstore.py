@@ -41,6 +41,9 @@ REFUSAL_LOG_INTERVAL_S = 1.0
 HELD_FREE_BYTES = 64 * 1024
 """An incomplete request of up to this size does not count against the quota."""
 
+REQUESTS_PER_STEP = 512
+"""This many take about 2 ms. A listing ends its step too, because it walks the whole store."""
+
 KEYS_PER_MIB = 1_600
 """The key limit for each MiB of quota. A key costs about 100 bytes besides its name and value."""
 
@@ -58,10 +61,10 @@ def obstacle(tables: Tables, run: Run) -> str:
         quota = run.store_quota = run.store_quota or _new_quota(tables)
         store = Store(tables.listener_last, run.id, StoreKeys(quota), quota)
         run.store = tables.stores[store.listener] = store
-        tables.effects.append(events.OpenListener(store.listener))
+        tables.effects.append(events.OpenListener(store.listener, _lost_ports(tables)))
     elif store.stage is StoreStage.FAILED and tables.t >= store.retry_at:
         store.stage = StoreStage.OPENING
-        tables.effects.append(events.OpenListener(store.listener))
+        tables.effects.append(events.OpenListener(store.listener, _lost_ports(tables)))
     if store.stage is StoreStage.OPEN:
         return ""
     if store.stage is StoreStage.OPENING:
@@ -70,6 +73,12 @@ def obstacle(tables: Tables, run: Run) -> str:
         f"enough nodes joined, but the server cannot open a port for the workers' store: "
         f"{store.reason}; it keeps trying"
     )
+
+
+def _lost_ports(tables: Tables) -> frozenset[int]:
+    """Return the ports of the live generations whose stores ended with an earlier server."""
+    live = filter(None, (run.live for run in tables.runs.values()))
+    return frozenset(one.store_port for one in live if one.store is None and one.store_port)
 
 
 def retry_at(run: Run) -> float | None:
@@ -241,10 +250,11 @@ def _open_shared(tables: Tables) -> Store:
 def _execute(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
     """Collect answers up to the first bad request. Returns the error, or an empty string."""
     store, parser = client.store, client.parser
-    size, client.paused = 0, False
+    size, done, client.paused = 0, 0, False
     try:
         while not client.paused and (ask := parser.next()) is not None:
-            client.paused = type(ask) is ListKeys and len(parser) > 0
+            done += REQUESTS_PER_STEP if type(ask) is ListKeys else 1
+            client.paused = done >= REQUESTS_PER_STEP and len(parser) > 0
             answer = store.keys.do(client, ask)
             _identify(client, ask)
             for other in store.keys.woken():

@@ -116,6 +116,7 @@ class StoredGeneration(_Stored, frozen=True):
     """The server had opened a port for its workers' store."""
     launches: tuple[Launch, ...] = ()
     allocation: Allocation | None = None
+    store_port: int = 0
 
 
 class StoredEnd(_Stored, frozen=True):

@@ -221,6 +221,7 @@ class Generation(Struct):
     """The workers' store, if the server serves it."""
     served: bool = False
     """It formed with a store. This flag survives a restart of the server; the store does not."""
+    store_port: int = 0
     launches: tuple[msg.Launch, ...] = ()
     """The different launches of the participants."""
     allocation: msg.Allocation | None = None

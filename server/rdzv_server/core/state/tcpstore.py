@@ -374,9 +374,7 @@ class StoreClient(Struct, eq=False):
     held_bytes: int = 0
     """The size of an incomplete request that counts against the quota."""
     paused: bool = False
-    """More requests wait for a `StoreReceived` without data. A listing ends its step, because it
-    costs the client one byte and the server a walk through the whole store.
-    """
+    """Its step is over, and more requests wait for a `StoreReceived` without data."""
     pid: int | None = None
     """The worker's process id, which torch sends in its first ping."""
     rank: int | None = None

@@ -325,3 +325,15 @@ async def test_t15_the_unhandled_input_of_a_run_is_limited(
     for peer in peers[:3]:
         peer.writer.write(b"" if kind == "postponed" else frame[-1:])
     await until(lambda: not any(end.backlog and end.backlog.input_bytes for end in ends))
+
+
+async def test_l10_a_bundle_that_never_ends_does_not_starve_bulk_writes(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit, "HOLD_S_MAX", 0.05)
+    monkeypatch.setattr(rig.server._group_commit._bundle, "_slice_records", 0)
+    keys = [f"key-{number}" for number in range(2_000)]
+    for run in "ab":
+        peer = await rig.node(run, 60, run)
+        await peer.ask(msg.KvMultiSet(keys=keys, values=[b""] * len(keys)), msg.Done)
+    rig.server._group_commit._bundle._slice_records = len(keys)

@@ -11,7 +11,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from rdzv_proto.messages import Leave
-from rdzv_server.core.rules.tcpstore import LINGER_S
+from rdzv_server.core.rules.tcpstore import LINGER_S, REQUESTS_PER_STEP
 from rdzv_server.net import tcpstore
 from rdzv_server.net.accept import Abortable, Acceptor
 from rdzv_server.net.admission import Admission
@@ -330,3 +330,28 @@ async def test_l10_each_listing_of_the_keys_is_a_step_of_its_own(
     await client.exchange(50 * listing + ping(1), 50 * answer + pong(1))
     assert handle.call_count > 50
     await client.exchange(ping(2), pong(2))
+
+
+async def test_l10_all_stores_of_a_run_have_one_share(rig: Rig, node: Peer, client: Peer) -> None:
+    await client.exchange(ping(1), pong(1))
+    node.send(Leave(kind="drained"))
+    port = (await node.join_alone(worker_store="server")).store_port
+    await (await rig.connect(HELLO, port)).exchange(ping(1), pong(1))
+    old, new = (one for one in rig.server._streams.values() if isinstance(one, StoreConnection))
+    assert old.share is new.share
+
+
+async def test_l10_tiny_requests_are_spread_over_steps(
+    rig: Rig, client: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handle = Mock(wraps=rig.server.handle)
+    monkeypatch.setattr(rig.server, "handle", handle)
+    await client.exchange(10_000 * b"\x07", 10_000 * number(0))
+    assert handle.call_count >= 10_000 // REQUESTS_PER_STEP
+
+
+async def test_the_port_of_a_store_that_was_lost_is_skipped(seen: list[int]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        lost = free.getsockname()[1]
+    with pytest.raises(NoPortError):
+        listeners(seen, lost, lost).open(1, {lost})

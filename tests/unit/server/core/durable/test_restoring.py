@@ -804,6 +804,13 @@ def test_the_workers_store_is_gone_and_the_generation_lives(lab: Lab) -> None:
     nodes[0].set("k")
 
 
+def test_no_other_run_gets_the_port_that_workers_still_look_for(lab: Lab) -> None:
+    (a,) = lab.world("a", rules=policy(1, worker_store="server"))
+    restart(lab, a)
+    lab.world("b", run="other", rules=policy(1, worker_store="server"))
+    assert lab.avoided == {a.assignment.store_port}
+
+
 def test_a_retried_join_ends_a_generation_that_has_lost_its_store(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, worker_store="server"))
     first = a.live_fence()

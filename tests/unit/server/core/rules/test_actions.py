@@ -66,3 +66,12 @@ def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, restarted:
     lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
     lab.advance(2)
     assert not lab.core.tables.sessions
+
+
+def test_an_agent_of_a_closed_job_does_not_return_when_the_run_is_reopened(lab: Lab) -> None:
+    launch = msg.Launch(user="ada", script="/train.py", arguments=bytes(16))
+    agent = lab.node("a", rules=policy(1)).join(launch=launch)
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.send(lab.admin(), 2, msg.ReopenRun(run=RUN))
+    assert agent.join(launch=launch).code is ErrorCode.RUN_CLOSED
+    assert lab.node("next", rules=policy(1)).join(launch=launch).joined

@@ -39,3 +39,17 @@ def test_l2_one_session_of_any_run_shows_that_the_network_works(
 def test_l2_nodes_that_never_return_are_lost_in_the_end(lab: Lab, nodes: list[Node]) -> None:
     lab.advance(CUT_OFF_S_MAX + 6)
     assert len(lab.reported("node_lost")) == len(nodes)
+
+
+def test_l7_the_first_node_to_return_from_a_short_outage_does_not_doom_the_rest(
+    lab: Lab, nodes: list[Node]
+) -> None:
+    lab.advance(4.5)
+    beat_all(lab, [nodes[0].resume()], 3)
+    assert not lab.reported("node_lost")
+
+
+def test_l7_a_quiet_session_with_a_long_lease_proves_nothing(lab: Lab, nodes: list[Node]) -> None:
+    lab.node("other", run="other", lease_s=600)
+    lab.advance(25)
+    assert not lab.reported("node_lost")

@@ -5,9 +5,10 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING
+from rdzv_proto.bounds import fit
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.events import Authenticated, AuthFailed
+from rdzv_server.core.events import Authenticated, AuthFailed, StorageTrouble
 from rdzv_server.core.rules import history
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import history as limits_of
@@ -285,3 +286,20 @@ def test_a_node_that_exits_with_0_in_mid_training_is_named(lab: Lab, order: str)
             a.leave() if event == "exit" else b.leave("failed")
     assert entries(lab)[0].event == "end"
     assert all(one.reason.count("a had already finished") == 1 for one in entries(lab)[:-1])
+
+
+def test_no_node_is_blamed_for_a_restart_that_waited_for_the_disk(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    lab.handle(StorageTrouble("the disk is full"))
+    a.join()
+    beat_all(lab, [a, b], 20)
+    lab.handle(StorageTrouble(""))
+    b.join()
+    assert (entries(lab)[0].held_by, entries(lab)[0].last_node) == ("", "")
+
+
+def test_a_stranger_without_a_name_or_an_address_does_not_break_the_status(lab: Lab) -> None:
+    hello = msg.HelloNode(run="any", node_id="a b", name="a b", incarnation=bytes(16))
+    lab.handle(AuthFailed(hello=hello, peer_host="", reason="no token"))
+    status = expect(msg.ServerStatus, lab.send(lab.admin(), 2, msg.Status()))
+    assert fit(status).refused[0].node == "?"
