@@ -390,7 +390,8 @@ def test_a_signal_for_a_new_child_is_not_taken_for_the_workers_own(cluster: Clus
 @slow
 def test_the_error_of_an_earlier_world_fails_the_worker(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("stale_future")
-    assert "the error of an earlier world" in node.error()
+    node.error()
+    assert "the error of an earlier world" in node.log
     assert len(node.events("world")) == 2
 
 

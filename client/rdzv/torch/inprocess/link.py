@@ -186,7 +186,7 @@ class Link:
     def complete(self) -> bool:
         """Wait for all workers to complete the loop. Return False if the world ends first."""
         self.tell(Did.COMPLETE)
-        self._idle(lambda: self._finished or self.stay.over)
+        self._idle(lambda: self._finished or self.stay.over or self.interrupted)
         return self._finished
 
     def close(self) -> None:

@@ -284,6 +284,8 @@ class _Trainer(_Ordinary):
                 if link.complete():
                     self._end(Did.DETACH)
                     atexit.register(_destroy)
+                elif link.interrupted:  # The link's thread may see the signal after this one.
+                    self._end(Did.EXIT)
         elif isinstance(error, KeyboardInterrupt | SystemExit):
             self._end(Did.FAIL, _describe(error))
         elif isinstance(error, WorldEnded):

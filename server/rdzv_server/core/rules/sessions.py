@@ -41,6 +41,9 @@ READ_ONLY_S = 1.0
 CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
 
+CLOSED_S = 15.0
+"""Within a default lease, the healthy nodes of a closed run return and learn why it ended."""
+
 LISTEN_S = 0.5
 """The check for a common silence is cheap, and must come well within half a lease."""
 
@@ -226,11 +229,11 @@ def set_read_only(tables: Tables, reason: str) -> None:
 
 
 def hurry_absent(tables: Tables, run: Run) -> None:
-    """Stop waiting for the disconnected nodes of a closed run. Each holds a connection's place."""
-    for member in run.members.values():
-        if member.session.suspect:
-            member.session.recover_until = 0.0
-            _arm(tables, member.session)
+    """Shorten the wait for the disconnected nodes of a closed run. Each holds a place."""
+    for session in (member.session for member in run.members.values()):
+        if session.suspect:
+            session.recover_until = tables.t + min(session.lease_s, CLOSED_S)
+            _arm(tables, session)
 
 
 def supersede(tables: Tables, session: Session) -> None:

@@ -64,6 +64,8 @@ def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, restarted:
     if restarted:
         lab.restart()
     lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.advance(14)
+    assert len(lab.core.tables.sessions) == 3, "S33: they may be on their way back"
     lab.advance(2)
     assert not lab.core.tables.sessions
 
