@@ -91,6 +91,11 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
             timeoutSeconds: 5
+          # The server answers nothing while it loads its state, and a large one takes minutes.
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 1
+            failureThreshold: 600
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
