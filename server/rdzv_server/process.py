@@ -77,7 +77,7 @@ def serve(config: Config) -> int:
     async def run_term(resources: Resources) -> bool:
         return await Term(process, resources).run()
 
-    while not run(run_term(Resources(config))):
+    while not run(run_term(Resources(config, again=process.announced))):
         gc.unfreeze()
         gc.collect()
     log.event("stopped")

@@ -36,7 +36,7 @@ HTTP_CONNECTIONS_MAX = 64
 """Probes and scrapes take milliseconds, so this is plenty."""
 
 _FALLBACK_CAUSES = ("access", "network", "unsupported")
-"""For these causes, state falls back from the default directory to memory."""
+"""For these causes, state falls back to memory, unless the default directory holds a database."""
 
 
 class AccessError(Exception):
@@ -92,7 +92,7 @@ def open_stored(config: Config) -> Stored | None:
     try:
         return _open(path, config)
     except StorageError as error:
-        if error.cause not in _FALLBACK_CAUSES:
+        if error.cause not in _FALLBACK_CAUSES or os.path.exists(path):
             raise
         text = (
             f"{error}; a restart of the server will end all generations (--data-dir selects a "
@@ -182,7 +182,7 @@ def _open(path: Path, config: Config) -> Stored:
         raise
 
 
-def http_sockets(config: Config) -> list[socket.socket]:
+def http_sockets(config: Config, *, again: bool = False) -> list[socket.socket]:
     """Return the listening sockets of the HTTP port, or none if it is off."""
     if config.http_port == OFF:
         return []
@@ -192,7 +192,7 @@ def http_sockets(config: Config) -> list[socket.socket]:
         log.event("http_off", text="there is no port above 65535; choose one with --http-port")
         return []
     try:
-        return bind(host, port)
+        return bind(host, port, again=again)
     except OSError as error:
         shown = host_port(host, port)
         raise ListenError(
@@ -204,14 +204,14 @@ def http_sockets(config: Config) -> list[socket.socket]:
 class Resources:
     """The files and sockets of one term. Raises `StorageError` or `ListenError`."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, *, again: bool = False) -> None:
         self.stored = open_stored(config)
         named = config.etcd_place()
         self.state = (
             "etcd" if named else "memory" if self.stored is None else self.stored.store.name
         )
-        self.sockets = with_more_queues(listeners(config.host, config.port))
-        self.http = http_sockets(config)
+        self.sockets = with_more_queues(listeners(config.host, config.port, again=again))
+        self.http = http_sockets(config, again=again)
         total = capacity(_raise_nofile())
         self.http_limit = http_limit(total) if self.http else 0
         self.admission = Admission(max(1, total - self.http_limit))

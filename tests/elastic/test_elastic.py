@@ -126,6 +126,14 @@ def test_a_worker_that_hangs_is_restarted_and_the_log_says_why(cluster: Cluster)
 
 
 @slow
+def test_a_worker_that_hangs_for_many_timeouts_does_not_fail_the_others(cluster: Cluster) -> None:
+    job = Job(cluster, "2", conf={"pause_timeout": "600"})
+    healthy, _ = [job.add("impatient") for _ in range(2)]
+    healthy.logs("generation 9: ", 3 * TIMEOUT_S)
+    assert "worlds in a row" not in healthy.log
+
+
+@slow
 def test_a_collective_that_fails_again_and_again_ends_the_job(cluster: Cluster) -> None:
     (node,) = Job(cluster, "1").start(1)
     for _ in range(6):

@@ -5,6 +5,7 @@ world start from the right weights. Any other can get them only from a peer or a
 """
 
 import contextlib
+import datetime
 import hashlib
 import multiprocessing
 import os
@@ -321,6 +322,15 @@ def stale_future(**_: object) -> None:
         with world:
             report("world")
             failed.result()
+
+
+def impatient(**_: object) -> None:
+    """Give up on a collective after a second. The worker of the second node never takes part."""
+    for world in elastic(timeout=datetime.timedelta(seconds=1)):
+        with world:
+            if os.environ["RDZV_WORKER_NODE"] == "node-1":
+                threading.Event().wait()
+            dist.barrier()
 
 
 def catches_interrupt(**_: object) -> None:

@@ -20,7 +20,7 @@ PAUSE_MIN_S, PAUSE_MAX_S, PAUSE_GROWTH = 0.05, 1.0, 1.3
 """A short wait ends promptly, and a long one costs the server one request a second."""
 
 RETURN_MS = 300_000
-"""After a repair, a job's nodes may come back for as long as they try to reconnect by default."""
+"""After a repair or a silence, nodes may come back for as long as they try to by default."""
 
 
 class Sighting(NamedTuple):
@@ -47,7 +47,8 @@ def wait(target: Target, run: str, goal: str, timeout_s: float) -> None:
     A run is live when its nodes have their ranks and it is not about to form again. It need not
     exist yet. The exit code is 1 if it fails or is closed instead, and 124 after the timeout.
 
-    A run has ended when it finished, failed or was closed. The output says which.
+    A run has ended when it finished, failed or was closed. The output says which. If its last
+    node only fell silent, that node gets five minutes to come back.
     """
     options.checked(run, "run id")
     code, text = _poll(target, run, goal, timeout_s)
@@ -106,7 +107,8 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
         if before.epoch != now.epoch or old is None or old.phase in ("ended", "idle"):
             return None
         return 0 if goal == "ended" else EXIT_FAILED
-    lost = new.diagnosis is not None and new.diagnosis.code == Reason.STATE_LOST.code
+    may_return = (Reason.STATE_LOST.code, Reason.NODE_SILENT.code)
+    lost = new.diagnosis is not None and new.diagnosis.code in may_return
     if lost and new.phase == "ended" and new.phase_age_ms < RETURN_MS:
         return None
     if goal == "ended":

@@ -22,6 +22,9 @@ to change in a container. This many backlogs hold the largest run, even if all n
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The machine lacks the address. In a container without IPv6, `localhost` still includes ::1."""
 
+_IP_FREEBIND = 15
+"""Linux's option to bind an address that no interface has. Python does not name it."""
+
 
 class ListenError(Exception):
     """The server cannot listen on an address. The message is meant for the operator."""
@@ -40,13 +43,14 @@ def shown(address: object) -> str:
     return host_port(host, port)
 
 
-def listeners(host: str, port: int) -> list[socket.socket]:
+def listeners(host: str, port: int, *, again: bool = False) -> list[socket.socket]:
     """Listen on every local address that `host` resolves to, or raise ListenError.
 
-    `::` includes IPv4. Port 0 picks one free port for all addresses.
+    `::` includes IPv4. Port 0 picks one free port for all addresses. `again` accepts an address
+    that is gone for the moment: that may be the very reason why a leader was deposed.
     """
     try:
-        return bind(host, port)
+        return bind(host, port, again=again)
     except OSError as error:
         reason = error.strerror or str(error)
         if error.errno == errno.EADDRINUSE:
@@ -54,7 +58,7 @@ def listeners(host: str, port: int) -> list[socket.socket]:
         raise ListenError(f"cannot listen on {shown((host, port))}: {reason}") from None
 
 
-def bind(host: str, port: int) -> list[socket.socket]:
+def bind(host: str, port: int, *, again: bool = False) -> list[socket.socket]:
     """Like `listeners`, but raise OSError."""
     sockets: list[socket.socket] = []
     absent: list[OSError] = []
@@ -63,7 +67,7 @@ def bind(host: str, port: int) -> list[socket.socket]:
             if sockets and port == 0:
                 port = sockets[0].getsockname()[1]
             try:
-                sockets.append(_listen(family, (address[0], port, *address[2:])))
+                sockets.append(_listen(family, (address[0], port, *address[2:]), again=again))
             except OSError as error:
                 if error.errno not in _NOT_HERE:
                     raise
@@ -123,13 +127,19 @@ def _resolve(host: str) -> list[tuple[socket.AddressFamily, _Address]]:
 
 
 def _listen(
-    family: socket.AddressFamily, address: tuple[object, ...], *, shared: bool = False
+    family: socket.AddressFamily,
+    address: tuple[object, ...],
+    *,
+    shared: bool = False,
+    again: bool = False,
 ) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if shared:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        if (again or shared) and sys.platform == "linux":
+            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         if family == socket.AF_INET6:
             both = 0 if address[0] == "::" else 1
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, both)

@@ -5,6 +5,7 @@ a run has many connections. Work beyond a run's share waits for the next turn, b
 other runs. Nothing is refused.
 """
 
+import math
 import time
 import weakref
 from collections import defaultdict, deque
@@ -34,6 +35,14 @@ PER_RUN_S_MIN = 0.0005
 
 ALONE_S = 0.05
 """A run that is alone on the server gets more, because only newcomers wait for it."""
+
+LONG_S = 0.02
+"""A request cannot be interrupted. One that takes this long, ten turns, puts its run into debt."""
+
+DEBT_S_FREE, DEBT_S_MAX, DEBT_PAID = 1.0, 1.5, 0.25
+"""A large job has a few long steps when it forms, and those are free. A run that goes on with them
+gets a quarter of the time. It rests for at most 2 s at once, because its heartbeats wait too.
+"""
 
 OUT_BYTES_MAX = 1 << 20
 """A connection's turn ends with this much output, since small requests can have large answers."""
@@ -103,11 +112,21 @@ class Peer(Protocol):
 class Share:
     """The time that one run's connections have left in the current turn."""
 
-    __slots__ = ("__weakref__", "exhausted_in", "left_s", "turn", "waiting", "waiting_since")
+    __slots__ = (
+        "__weakref__",
+        "exhausted_in",
+        "left_s",
+        "rests_until",
+        "turn",
+        "waiting",
+        "waiting_since",
+    )
 
     def __init__(self) -> None:
         self.left_s = self.waiting_since = 0.0
         self.turn = self.exhausted_in = -1
+        self.rests_until = -math.inf
+        """If this is in the past, the distance shows how much of its free debt is left."""
         self.waiting: deque[Action] = deque()
         """Deferred work, in order. Entries that a turn does not reach cost it nothing."""
 
@@ -128,6 +147,7 @@ class Pace:
         self._soon, self.later = soon, later
         self._set_time, self._flushed = set_time, flushed
         self.now: Callable[[], float] = time.monotonic
+        self.cpu: Callable[[], float] = time.thread_time
         self.outbox = Outbox(soon)
         self.slow_peers = SlowPeers(later)
         self.requests = 0
@@ -136,7 +156,7 @@ class Pace:
         """Input has arrived in this turn, so a flush is scheduled for its end."""
         self.flush_at = 0.0
         """At this time, output is written even if the turn is not over."""
-        self._time_set_at = 0.0
+        self._time_set_at = self._cpu_at = 0.0
         self._turn = 0
         self._shares: weakref.WeakValueDictionary[str, Share] = weakref.WeakValueDictionary()
         self._exhausted = 0
@@ -148,7 +168,7 @@ class Pace:
         """Prepare to handle input, and return the time. A short turn sets the core's time once."""
         now = self.now()
         if not self.in_turn or now >= self._time_set_at + CLOCK_S:
-            self._time_set_at = now
+            self._time_set_at, self._cpu_at = now, self.cpu()
             self._set_time(now)
             if not self.in_turn:
                 self.in_turn = True
@@ -170,9 +190,20 @@ class Pace:
     def left_s(self, share: Share) -> float:
         """Return the time that a run may still use in this turn."""
         if share.turn != self._turn:
-            share.turn = self._turn
-            share.left_s = self._per_run_s if len(self._shares) > 1 else ALONE_S
+            if share.rests_until > self._time_set_at and share.rests_until > self.now():
+                share.left_s = 0.0
+            else:
+                share.turn = self._turn
+                share.left_s = self._per_run_s if len(self._shares) > 1 else ALONE_S
         return share.left_s
+
+    def charge(self, share: Share, spent_s: float) -> None:
+        """Take time from a run's share. A pause of the whole process does not put it into debt."""
+        share.left_s -= spent_s
+        if spent_s > LONG_S and len(self._shares) > 1 and share is not self._shares.get(NO_RUN):
+            now, spent_s = self.now(), min(spent_s, self.cpu() - self._cpu_at)
+            until = max(share.rests_until, now - DEBT_S_FREE / DEBT_PAID) + spent_s / DEBT_PAID
+            share.rests_until = min(until, now + (DEBT_S_MAX - DEBT_S_FREE) / DEBT_PAID)
 
     def exhausted(self, share: Share) -> None:
         """Note that a run has more work than time. Such runs split the next turn."""

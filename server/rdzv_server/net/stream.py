@@ -288,7 +288,7 @@ class FrameStream(Stream):
             self.too_large(error)
         self._reading = False
         now = pace.now()
-        share.left_s -= now - began
+        pace.charge(share, now - began)
         if more and share.left_s <= 0:
             pace.exhausted(share)
         pace.requests += done

@@ -137,7 +137,7 @@ class StoreConnection(Stream):
             self.greeted = True
             host.admission.greeted(self)
         now = pace.now()
-        self.share.left_s -= now - began
+        pace.charge(self.share, now - began)
         if now >= pace.flush_at:
             pace.flush()
 

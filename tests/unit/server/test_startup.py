@@ -195,6 +195,9 @@ def test_an_unusable_default_directory_is_a_warning(
     assert "--data-dir" in str(more["text"])
     with pytest.raises(StorageError):  # an explicit directory must be usable
         open_stored(Config(data_dir=str(tmp_path)))
+    (tmp_path / DATABASE).touch()
+    with pytest.raises(StorageError):  # and so must one that holds the state of jobs
+        open_stored(Config())
 
 
 @pytest.mark.parametrize("forced", [False, True])

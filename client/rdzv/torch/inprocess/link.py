@@ -75,6 +75,14 @@ def _ignore(number: int, frame: object) -> None:
         raise SystemExit(TERMINATED)
 
 
+def _handled_in_c(number: int) -> bool:
+    """Python cannot restore a handler that it does not know, such as faulthandler's."""
+    with contextlib.suppress(OSError), open("/proc/self/status", "rb") as status:
+        caught = next((int(one.split()[1], 16) for one in status if one.startswith(b"SigCgt:")), 0)
+        return bool(caught >> (number - 1) & 1) and not callable(signal.getsignal(number))
+    return False
+
+
 def _last_words(reason: str) -> None:
     """Bypass logging, because a stuck thread may hold its lock."""
     with contextlib.suppress(OSError):
@@ -231,7 +239,11 @@ class Link:
 
     def _mute(self) -> None:
         if not self._muted and threading.current_thread() is threading.main_thread():
-            self._muted = {one: signal.signal(one, how) for one, how in WITHOUT_CLEANUP.items()}
+            self._muted = {
+                one: signal.signal(one, how)
+                for one, how in WITHOUT_CLEANUP.items()
+                if how is signal.SIG_DFL or not _handled_in_c(one)
+            }
 
     def unmute(self) -> None:
         """Give the script its signal handlers back, now that this worker is in the job."""

@@ -79,6 +79,8 @@ class NodeShape(NamedTuple):
     """One of them saw a collective fail there."""
     trained: bool = False
     """Before that, it had made `PROGRESS_STEPS` steps."""
+    busy: bool = False
+    """One of them never entered that world, so its failure says nothing new."""
 
 
 def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:
@@ -385,7 +387,8 @@ class Supervisor:
                 shapes = _decode(meeting.value, NodeShape)
                 same = last and last.world_size == len(shapes) and all(s.survivor for s in shapes)
                 before = 0 if any(s.trained for s in shapes) else self._retries
-                self._retries = before + 1 if same and any(s.broke for s in shapes) else 0
+                retries = max(1, before + (not any(s.busy for s in shapes)))
+                self._retries = retries if same and any(s.broke for s in shapes) else 0
                 self._enter(generation, shapes, why)
                 return generation
             reason = "the nodes did not exchange their ranks"
@@ -395,7 +398,8 @@ class Supervisor:
         place, broken = self._pool.workers[0].place, self._pool.first(Did.BREAK)
         trained = broken is not None and (broken[1].steps or 0) >= PROGRESS_STEPS
         survivor &= not self._outdated
-        return NodeShape(place.role, place.local_size, survivor, broken is not None, trained)
+        busy = survivor and self._pool.silent(Did.ENTER) is not None
+        return NodeShape(place.role, place.local_size, survivor, broken is not None, trained, busy)
 
     def _went_on_without_us(self, joined: msg.Joined) -> bool:
         if self._generation is not None:  # A lower number means that the server has gone back.

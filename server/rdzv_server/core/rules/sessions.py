@@ -185,9 +185,10 @@ def expire(tables: Tables, session: Session) -> None:
         session.expiring_since = tables.t
         tables.deadlines.set(("session", session.id, 0), tables.t + SOCKET_POLL_S)
         return
-    if not session.suspect and _hears_nobody(tables):
-        _begin_cut_off(tables)
-        return
+    if not session.suspect:
+        _check_silence(tables)
+        if session.cut_off:
+            return
     if session.role is Role.NODE:  # Even a node that left may still have a process.
         tables.remember_lost(session)
     tables.cleaned_up += len(session.parked) + len(session.replies)
@@ -326,8 +327,9 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     was_suspect_since, session.dropped_at = session.dropped_at, None
     session.recover_until = 0.0  # The next disconnect gets the usual grace period.
     heard(tables, session)
-    if tables.cut_off:
+    if tables.cut_off and _is_witness(session):
         _end_cut_off(tables)
+    session.cut_off = False
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -402,8 +404,9 @@ def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
     for one in disconnects.take_new():
         other = tables.sessions[one]
         recovery_s = max(other.lease_s, len(run.members) * RECOVERY_S_PER_NODE)
-        other.recover_until = (other.dropped_at or tables.t) + recovery_s
-        _arm(tables, other)
+        if not other.cut_off:
+            other.recover_until = (other.dropped_at or tables.t) + recovery_s
+            _arm(tables, other)
     if not disconnects.reported:
         disconnects.reported = True
         tables.report(
@@ -415,39 +418,48 @@ def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
 
 def listen(tables: Tables) -> None:
     """Notice a silence before it is over. Afterwards, the first to return would hide it."""
-    if tables.t >= tables.listened_at + LISTEN_S and _hears_nobody(tables):
-        _begin_cut_off(tables)
+    if tables.t >= tables.listened_at + LISTEN_S:
+        _check_silence(tables)
 
 
-def _hears_nobody(tables: Tables) -> bool:
-    """True if several hosts have fallen silent together, and no session of any run still speaks."""
+def _check_silence(tables: Tables) -> None:
+    """Blame the server's own network if several hosts fall silent, and nobody else speaks.
+
+    Only sessions that are overdue themselves are spared, so one run cannot cause this for another.
+    """
     if tables.listened_at == tables.t:  # Thousands may expire in one step.
-        return False
-    tables.listened_at = tables.t
-    silent_s = math.inf
-    for one in tables.sessions.values():
-        silent_s = min(silent_s, tables.t - one.heard_at)
-        if silent_s < 2 * LISTEN_S:
-            return False
-    # A session with a long lease is rarely heard, so its silence says nothing either way.
-    due = (one for one in tables.sessions.values() if silent_s >= one.lease_s / 2)
-    return len({one.peer_host for one in due if not one.suspect}) > 1
-
-
-def _begin_cut_off(tables: Tables) -> None:
-    """Blame the server's own network. Nobody could be told of a loss, so waiting costs nothing."""
-    tables.cut_off = True
-    tables.report(
-        "all_nodes_silent", level="warning", sessions=len(tables.sessions), wait_s=CUT_OFF_S_MAX,
-        text="this server may have lost its network; no node expires until one is heard again",
-    )  # fmt: skip
-    for session in tables.sessions.values():
+        return
+    tables.listened_at, heard_at = tables.t, -math.inf
+    for one in filter(_is_witness, tables.sessions.values()):
+        heard_at = max(heard_at, one.heard_at)
+        if tables.t - heard_at < 2 * LISTEN_S:
+            break
+    if tables.cut_off and (heard_at >= tables.cut_off_at or math.isinf(heard_at)):
+        _end_cut_off(tables)
+    silent_s = tables.t - heard_at
+    if silent_s < 2 * LISTEN_S:
+        return
+    connected = (one for one in tables.sessions.values() if not one.suspect and _is_witness(one))
+    overdue = [one for one in connected if silent_s >= one.lease_s / 2]
+    if not tables.cut_off and len({one.peer_host for one in overdue}) > 1:
+        tables.cut_off, tables.cut_off_at = True, tables.t
+        tables.report(
+            "all_nodes_silent", level="warning", sessions=len(overdue), wait_s=CUT_OFF_S_MAX,
+            text="this server may have lost its network; no node expires until one is heard again",
+        )  # fmt: skip
+    for session in overdue if tables.cut_off else ():
         if (connection := session.connection) is not None:
             connection_lost(tables, connection, "the server hears nobody")
             tables.close(connection)
-    for session in tables.sessions.values():
         session.recover_until, session.expiring_since = tables.t + CUT_OFF_S_MAX, None
+        session.cut_off = True
         _arm(tables, session)
+
+
+def _is_witness(session: Session) -> bool:
+    """A key client on the server's own host, such as an operator's, says nothing of the network."""
+    in_job = session.member is not None or session.role is Role.WORKER
+    return in_job or session.peer_host != session.local_host
 
 
 def _end_cut_off(tables: Tables) -> None:
@@ -455,9 +467,10 @@ def _end_cut_off(tables: Tables) -> None:
     tables.cut_off = False
     recovery_s = len(tables.sessions) * RECOVERY_S_PER_NODE
     for session in tables.sessions.values():
-        if session.suspect:
+        if session.cut_off and session.suspect:
             session.recover_until = tables.t + max(session.lease_s, recovery_s)
             _arm(tables, session)
+        session.cut_off = False
 
 
 def _presence_changed(tables: Tables, run: Run, member: Member) -> None:

@@ -71,6 +71,8 @@ class Session:
     """The time at which it lost its connection and became a suspect."""
     locked_out: bool = False
     """Since then, its own process was refused for its credentials."""
+    cut_off: bool = False
+    """The server closed its connection because it heard nobody at all."""
     stored_again_at: float = float("-inf")
     """The start of the extra lease that it got when the storage recovered."""
     round_trip_s: float = 0.0

@@ -115,6 +115,7 @@ class Tables:
     """The time at which the storage last recovered."""
     cut_off = False
     """All sessions fell silent together, and none has come back yet."""
+    cut_off_at = 0.0
     listened_at = -1.0
     """The last time at which the core checked for that."""
 

@@ -9,14 +9,17 @@ import base64
 import contextlib
 import io
 import json
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
 import aiohttp
 
 from rdzv_proto.text import visible
+from rdzv_server.first_of import first_of
 from rdzv_server.storage.base import Cause, StorageError
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
+from rdzv_server.storage.etcd.resolver import MemberResolver
 
 ATTEMPT_S = 1.5
 """The usual wait for one member. It exceeds the second that etcd's own election takes."""
@@ -99,16 +102,19 @@ class Gateway:
         self._place = place
         self._member = 0
         """The member that answered last."""
-        self._token = ""
+        self._token = self._cluster = ""
         self.elected = asyncio.Event()
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
         self._waits_s: dict[tuple[str, str], float] = {}
         """The wait for each member and path. It starts short, in case the member is silent."""
-        self._session = aiohttp.ClientSession(trust_env=False)
+        self._resolver = MemberResolver()
+        connector = aiohttp.TCPConnector(resolver=self._resolver)
+        self._session = aiohttp.ClientSession(connector=connector, trust_env=False)
 
     async def close(self) -> None:
         await self._session.close()
+        await self._resolver.close()
 
     async def call(self, path: str, body: Body, deadline_s: float) -> dict[str, Any]:
         """Try the members in turn. Raise `StorageError` on a refusal or after `deadline_s`.
@@ -124,7 +130,10 @@ class Gateway:
             tried += 1
             member = self._member  # Calls that fail together must move on by one member only.
             try:
-                return await self._ask(self._urls[member], path, body, left_s)
+                answer = await self._ask(self._urls[member], path, body, left_s)
+                if await self._belongs(_cluster_of(answer), until - loop.time()):
+                    return answer
+                failure = f"{self._urls[member]} is not in the etcd cluster of the other members"
             except RefusedError as error:
                 if not _is_transient(error):
                     raise _translate(self._place, error) from None
@@ -137,6 +146,33 @@ class Gateway:
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
             "io",
         )
+
+    async def _belongs(self, cluster: str, left_s: float) -> bool:
+        """A reinstalled member may form a cluster of its own, and would elect a second leader."""
+        if cluster not in ("", self._cluster) and len(self._urls) > 1:
+            self._cluster = await self._vote(left_s) or self._cluster
+            return cluster == self._cluster
+        return True
+
+    async def _vote(self, left_s: float) -> str:
+        """Return the cluster id of most members. At first, the silent ones do not count."""
+        votes: Counter[str] = Counter()
+        decided = asyncio.Event()
+
+        async def ask(url: str) -> None:
+            body = {"key": encoded(self._place.key(b"cluster")), "serializable": True}
+            with contextlib.suppress(RefusedError, aiohttp.ClientError, OSError):
+                cluster = _cluster_of(await self._ask(url, "kv/range", body, max(left_s, PAUSE_S)))
+                votes[cluster] += 1
+                if 2 * votes[cluster] > len(self._urls):
+                    decided.set()
+
+        async def ask_all() -> None:
+            await asyncio.gather(*map(ask, self._urls))
+
+        await first_of(ask_all(), decided.wait())
+        voters = len(self._urls) if self._cluster else votes.total()
+        return next((one for one, count in votes.items() if 2 * count > voters), "")
 
     async def _ask(self, url: str, path: str, body: Body, left_s: float) -> dict[str, Any]:
         if self._credentials.user and not self._token:
@@ -196,11 +232,18 @@ class Gateway:
             return answer
 
     def _note_term(self, answer: dict[str, Any]) -> None:
-        header = answer.get("header") or answer.get("result", {}).get("header") or {}
-        term = int(header.get("raft_term", 0))
+        term = int(_header(answer).get("raft_term", 0))
         if 0 < self._raft_term < term:
             self.elected.set()
         self._raft_term = max(self._raft_term, term)
+
+
+def _header(answer: Body) -> Body:
+    return answer.get("header") or answer.get("result", {}).get("header") or {}
+
+
+def _cluster_of(answer: Body) -> str:
+    return str(_header(answer).get("cluster_id", ""))
 
 
 async def pause(seconds: float) -> None:

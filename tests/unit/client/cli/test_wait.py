@@ -27,8 +27,11 @@ REPAIRED = [
     Sighting(2, msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms, diagnosis=LOST))
     for age_ms in (1_000, 3_600_000)
 ]
+SILENT = msg.Diagnosis(code="NodeSilent")
+CUT_OFF = Sighting(1, msg.RunStatus(run="r", phase="ended", diagnosis=SILENT))
 
 COURSES = {
+    "returns after a silence": ("ended", [seen("live"), CUT_OFF, seen("ended", 2)], 0),
     "does not return after a repair": ("ended", [seen("live"), *REPAIRED], 0),
     "nodes are not back yet": ("live", [IN_DOUBT, seen("live")], 0),
     "starts late": ("live", [ABSENT, ABSENT, seen("forming"), seen("live")], 0),

@@ -299,3 +299,21 @@ def test_deferred_work_goes_on_after_an_action_has_raised(loop: Loop, pace: Pace
         loop.turn()
     loop.turn()
     assert done == [2]
+
+
+@pytest.mark.parametrize(("cpu_s", "served"), [(0.1, range(55, 66)), (0.0, range(195, 202))])
+def test_l10_a_run_with_endless_long_requests_rests_unless_the_process_was_paused(
+    pace: Pace, cpu_s: float, served: range
+) -> None:
+    greedy, other = pace.share("a"), pace.share("b")
+    now = cpu = count = 0.0
+    pace.now, pace.cpu = lambda: now, lambda: cpu
+    while now < 20:
+        pace.begin()
+        now += 0.1
+        if pace.left_s(greedy) > 0:
+            cpu, count = cpu + cpu_s, count + 1
+            pace.charge(greedy, 0.1)
+        assert pace.left_s(other) > 0
+        pace._end_turn()
+    assert count in served

@@ -39,6 +39,7 @@ def test_l2_one_session_of_any_run_shows_that_the_network_works(
 def test_l2_nodes_that_never_return_are_lost_in_the_end(lab: Lab, nodes: list[Node]) -> None:
     lab.advance(CUT_OFF_S_MAX + 6)
     assert len(lab.reported("node_lost")) == len(nodes)
+    assert not lab.core.tables.cut_off, "the alert must end"
 
 
 def test_l7_the_first_node_to_return_from_a_short_outage_does_not_doom_the_rest(
@@ -52,4 +53,22 @@ def test_l7_the_first_node_to_return_from_a_short_outage_does_not_doom_the_rest(
 def test_l7_a_quiet_session_with_a_long_lease_proves_nothing(lab: Lab, nodes: list[Node]) -> None:
     lab.node("other", run="other", lease_s=600)
     lab.advance(25)
+    assert not lab.reported("node_lost")
+
+
+def test_l2_the_silence_of_one_run_does_not_keep_the_dead_node_of_another(lab: Lab) -> None:
+    a, b = (lab.node(n, rules=policy(2), lease_s=15).join() for n in "ab")
+    for n in range(2):
+        lab.node(f"x{n}", run="other", peer=f"10.0.2.{n}", lease_s=2)
+    lab.advance(1)
+    b.lose()
+    lab.advance(2)
+    assert lab.reported("all_nodes_silent")
+    assert a.ended.node_id == "b"
+    assert not [one for one in lab.reported("connection_lost") if one.node == "a"]
+
+
+def test_l7_a_key_client_on_the_servers_host_proves_nothing(lab: Lab, nodes: list[Node]) -> None:
+    lab.advance(10)
+    beat_all(lab, [lab.node("tool", run="other", peer="10.0.0.1")], 20)
     assert not lab.reported("node_lost")

@@ -229,3 +229,41 @@ async def test_a_slow_sign_in_or_write_gets_more_time(
     async with members(1, EtcdCredentials(user="me", password_file=password)) as (_, gateway):
         monkeypatch.setattr(gateway, "_post", post)
         assert await gateway.call("kv/txn", {}, 20.0)
+
+
+def in_cluster(name: str) -> Answer:
+    return lambda request, body: web.json_response({"header": {"cluster_id": name}})
+
+
+async def test_s30_a_member_that_formed_its_own_cluster_is_not_believed() -> None:
+    async with members(3) as (made, gateway):
+        made.answer[:] = map(in_cluster, "211")
+        assert await gateway.call("kv/range", {}, 5) == {"header": {"cluster_id": "1"}}
+        made.answer[:] = map(in_cluster, "333")  # All were restored from a snapshot.
+        assert await gateway.call("kv/range", {}, 5) == {"header": {"cluster_id": "3"}}
+
+
+async def test_two_members_of_different_clusters_are_refused() -> None:
+    async with members(2) as (made, gateway):
+        made.answer[:] = map(in_cluster, "12")
+        with pytest.raises(StorageError, match="not in the etcd cluster of the other members"):
+            await gateway.call("kv/range", {}, 2)
+
+
+@pytest.mark.parametrize("silent", [False, True])
+async def test_a_later_term_reaches_etcd_without_the_name_server(
+    silent: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def down(*_: object) -> None:
+        if silent:
+            await asyncio.Event().wait()
+        raise OSError("Temporary failure in name resolution")
+
+    async with members(1) as (made, _):
+        for _term in range(2):
+            gateway = Gateway(Place((f"localhost:{made.ports[0]}",), "p"), EtcdCredentials(), 5.0)
+            try:
+                assert await gateway.call("kv/range", {}, 5) == {"ok": "yes"}
+            finally:
+                await gateway.close()
+            monkeypatch.setattr("aiohttp.ThreadedResolver.resolve", down)
