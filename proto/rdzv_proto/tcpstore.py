@@ -228,6 +228,11 @@ class Parser:
         """Count the bytes held for incomplete requests."""
         return len(self._buffer) - self._at + self._request_bytes
 
+    @property
+    def memory(self) -> int:
+        """The same, with the 56 bytes that Python takes for each item of a list."""
+        return len(self) + 56 * len(self._items)
+
     def feed(self, data: bytes) -> None:
         self._buffer += data
 

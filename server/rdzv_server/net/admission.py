@@ -13,6 +13,7 @@ evicted early. When they hold up the queue, they are set aside and keep their ti
 """
 
 import enum
+import math
 from collections import Counter
 from collections.abc import Callable, Container
 
@@ -235,10 +236,19 @@ class Admission:
         # Other addresses are spared only if the greedy ones hold enough places to keep the queue
         # moving.
         spare = 4 * sum(self._by_host[host] for host in self._greedy) > 3 * len(self._openings)
+        # A mixed flood would otherwise park half of its connections at the other stage.
+        stuck = {
+            one: after_s
+            for one, after_s in FLOOD_EVICT_AFTER_S.items()
+            if 8 * self._by_stage[one] >= len(self._openings)
+        }
+        young_s = min(stuck.values())
         for entry, opening in self._openings.items():
-            if now - opening.since <= FLOOD_EVICT_AFTER_S[stage]:
+            if (age_s := now - opening.since) <= young_s:
                 break
-            if opening.stage is stage and (not spare or opening.host in self._greedy):
+            if age_s > stuck.get(opening.stage, math.inf) and (
+                opening.host in self._greedy or (opening.stage is stage and not spare)
+            ):
                 return entry
         return None
 

@@ -2,6 +2,7 @@
 
 import itertools
 import struct
+import sys
 
 import pytest
 from hypothesis import given
@@ -265,3 +266,11 @@ def test_counters_are_read_as_the_c_library_does(value: bytes, number: int | Non
 )
 def test_sums_wrap_as_in_c(number: int, result: int) -> None:
     assert wrapped(number) == result
+
+
+def test_an_unfinished_list_counts_with_the_memory_of_its_items() -> None:
+    parser = Parser()
+    key = (2).to_bytes(8, "little") + b"ab"
+    parser.feed(HELLO + b"\x05" + (10_000).to_bytes(8, "little") + 5_000 * key)
+    assert parser.next() is None
+    assert parser.memory > 5_000 * (sys.getsizeof(b"ab") + 8) > 4 * len(parser)

@@ -189,6 +189,8 @@ def expire(tables: Tables, session: Session) -> None:
         _check_silence(tables)
         if session.cut_off:
             return
+    if not session.protocol:
+        _note_nobody_returned(tables)
     if session.role is Role.NODE:  # Even a node that left may still have a process.
         tables.remember_lost(session)
     tables.cleaned_up += len(session.parked) + len(session.replies)
@@ -327,8 +329,10 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     was_suspect_since, session.dropped_at = session.dropped_at, None
     session.recover_until = 0.0  # The next disconnect gets the usual grace period.
     heard(tables, session)
-    if tables.cut_off and _is_witness(session):
-        _end_cut_off(tables)
+    if _is_witness(session):
+        tables.unreached_until = -math.inf
+        if tables.cut_off:
+            _end_cut_off(tables)
     session.cut_off = False
     run = tables.runs.get(session.run_id)
     if run is not None:
@@ -454,6 +458,20 @@ def _check_silence(tables: Tables) -> None:
         session.recover_until, session.expiring_since = tables.t + CUT_OFF_S_MAX, None
         session.cut_off = True
         _arm(tables, session)
+
+
+def _note_nobody_returned(tables: Tables) -> None:
+    """A new leader may reach etcd, and yet be out of every node's reach."""
+    if tables.settings.leader and tables.unreached_until is None:
+        tables.unreached_until = tables.t + CUT_OFF_S_MAX
+        tables.report(
+            "all_nodes_silent", level="warning", sessions=len(tables.sessions), wait_s=0,
+            text="no node has reached this leader; if jobs run, stop it so that another leads",
+        )  # fmt: skip
+
+
+def hears_nobody(tables: Tables) -> bool:
+    return tables.cut_off or tables.t < (tables.unreached_until or -math.inf)
 
 
 def _is_witness(session: Session) -> bool:

@@ -267,8 +267,8 @@ def _execute(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
                 size += len(answer)
                 if size > limits.STORE_ANSWER_BYTES_MAX:
                     return f"answers exceed {limits.STORE_ANSWER_BYTES_MAX} bytes"
-        if len(parser) > HELD_FREE_BYTES:
-            _hold(client, len(parser))
+        if (held_bytes := parser.memory) > HELD_FREE_BYTES:
+            _hold(client, held_bytes)
     except BadRequestError as error:
         if isinstance(error, StoreFullError):
             _notify_full(tables, store, error)

@@ -116,8 +116,10 @@ class Tables:
     cut_off = False
     """All sessions fell silent together, and none has come back yet."""
     cut_off_at = 0.0
+    unreached_until: float | None = None
+    """Until then, a leader that no node has reached raises the alarm. None while it still waits."""
     listened_at = -1.0
-    """The last time at which the core checked for that."""
+    """The last time at which the core checked for a common silence."""
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
         self.settings = settings

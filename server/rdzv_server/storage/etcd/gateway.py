@@ -199,6 +199,8 @@ class Gateway:
             answer = await self._post(url, path, body, timeout_s)
         except asyncio.TimeoutError:
             self._waits_s[url, path] = min(2 * wait_s, SLOW_ATTEMPT_S)
+            if wait_s >= SLOW_ATTEMPT_S:  # After a restore, etcd never answers a newer token.
+                self._token = ""
             what = " to the sign-in" if path == _SIGN_IN else ""
             raise RefusedError(4, f"no answer{what} within {timeout_s:.1f} s") from None
         # Only this member's growth counts. If another one was silent, it may still be.

@@ -266,6 +266,20 @@ def test_thousands_of_slow_clients_from_one_address_are_not_a_flood(
     assert all(caller.in_at < 40 for caller in herd)
 
 
+def test_a_flood_of_mixed_stages_and_addresses_keeps_nobody_out() -> None:
+    mixed = [
+        Caller(
+            n / 2_000,
+            f"other-{n % 8}" if n % 100 < 6 else "flood",
+            Stage.SILENT if n % 10 == 9 else Stage.SPOKE,
+        )
+        for n in range(20_000)
+    ]
+    honest = [Caller(n / 4, "home", Stage.CREDIBLE, 0.05) for n in range(40)]
+    play(mixed + honest, 14)
+    assert max(caller.in_at - caller.came_at for caller in honest) < 2
+
+
 def test_a_large_job_gets_in_during_a_flood() -> None:
     herd = [Caller(2 + n / 3_000, "home", Stage.CREDIBLE, 0.05) for n in range(3_000)]
     play(flood("same", Stage.SPOKE) + herd, 6)

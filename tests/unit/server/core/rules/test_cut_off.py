@@ -2,7 +2,8 @@
 
 import pytest
 
-from rdzv_server.core.rules.sessions import CUT_OFF_S_MAX
+from rdzv_server.core.rules.sessions import CUT_OFF_S_MAX, hears_nobody
+from rdzv_server.core.settings import Settings
 from tests.lab import Lab, Node, beat_all, policy
 
 
@@ -72,3 +73,15 @@ def test_l7_a_key_client_on_the_servers_host_proves_nothing(lab: Lab, nodes: lis
     lab.advance(10)
     beat_all(lab, [lab.node("tool", run="other", peer="10.0.0.1")], 20)
     assert not lab.reported("node_lost")
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_new_leader_that_no_node_reaches_raises_the_alarm(returns: bool) -> None:
+    lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
+    nodes = lab.world("a", "b", rules=policy(2))
+    lab.restart()
+    beat_all(lab, [nodes[0].resume()] if returns else [], 10)
+    assert lab.reported("node_lost")
+    assert hears_nobody(lab.core.tables) is not returns
+    lab.advance(CUT_OFF_S_MAX)
+    assert not hears_nobody(lab.core.tables)

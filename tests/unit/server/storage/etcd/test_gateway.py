@@ -231,6 +231,26 @@ async def test_a_slow_sign_in_or_write_gets_more_time(
         assert await gateway.call("kv/txn", {}, 20.0)
 
 
+async def test_a_token_that_etcd_never_answers_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokens = iter(["from before the restore", "new"])
+
+    async def post(url: str, path: str, body: object, timeout_s: float) -> dict[str, str]:
+        if path.endswith("authenticate"):
+            return {"token": next(tokens)}
+        if gateway._token != "new":
+            raise asyncio.TimeoutError
+        return {"ok": "yes"}
+
+    password = tmp_path / "password"
+    password.write_text("secret")
+    password.chmod(0o600)
+    async with members(1, EtcdCredentials(user="me", password_file=password)) as (_, gateway):
+        monkeypatch.setattr(gateway, "_post", post)
+        assert await gateway.call("kv/txn", {}, 20.0) == {"ok": "yes"}
+
+
 def in_cluster(name: str) -> Answer:
     return lambda request, body: web.json_response({"header": {"cluster_id": name}})
 
