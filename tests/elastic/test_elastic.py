@@ -422,12 +422,17 @@ def test_an_orphan_that_never_had_a_place_runs_no_cleanup(cluster: Cluster) -> N
 
 
 @slow
-def test_a_node_that_returns_after_the_end_of_the_job_runs_no_cleanup(cluster: Cluster) -> None:
+@pytest.mark.parametrize("cancelled", [False, True])
+def test_a_node_that_returns_after_the_end_of_the_job_runs_no_cleanup(
+    cluster: Cluster, cancelled: bool
+) -> None:
     job = Job(cluster, "1:2")
     frozen, survivor = job.start(2)
     signal_host(frozen, signal.SIGSTOP)
     job.trains([survivor])
     job.finish([survivor])
+    if cancelled:
+        frozen.signal(signal.SIGTERM)
     signal_host(frozen, signal.SIGCONT)
     frozen.wait(TIMEOUT_S)
     assert survivor.events("end")

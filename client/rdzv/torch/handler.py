@@ -346,7 +346,8 @@ class RdzvHandler(RendezvousHandler):
         """On a signal, a provisional rank 0 might save untrained weights over the checkpoint."""
         for pid in () if self._export.variables[worker.FENCE] else find("").ranks:
             with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
+                # torch gives each worker a process group. The worker may be a shell script.
+                (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, signal.SIGKILL)
 
     def _exit_if_left(self) -> None:
         if self._supervisor is not None and (reason := self._supervisor.left):

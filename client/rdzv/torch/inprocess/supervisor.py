@@ -128,6 +128,8 @@ class Supervisor:
         Workers that take longer may be waiting for it in a collective.
         """
         self._retries = 0
+        self._woke_at = -math.inf
+        """When this process last ran again after a suspension that outlasted its lease."""
         self._started_at = self._paused_at = time.monotonic()
         self._outdated = self._restart = self._detached = self._completed = False
         self._over = self._closed = self._between_worlds = False
@@ -243,11 +245,21 @@ class Supervisor:
 
     @property
     def _left_behind(self) -> bool:
-        """True if the job has a newer state than these workers, which must not save theirs."""
-        reply = self._join.reply
-        if isinstance(reply, msg.Error):
-            return reply.code in (ErrorCode.RUN_FINISHED, ErrorCode.FENCED)
-        return isinstance(reply, msg.Joined) and self._went_on_without_us(reply)
+        """True if the job may have a newer state than these workers, which must not save theirs."""
+        reply, now = self._join.reply, time.monotonic()
+        if isinstance(reply, msg.Joined):
+            return self._went_on_without_us(reply)
+        if isinstance(reply, msg.Error) and reply.code in (
+            ErrorCode.RUN_FINISHED,
+            ErrorCode.FENCED,
+        ):
+            return True
+        if self._generation is None or self._generation.world_size == 1:
+            return False
+        # The server cannot tell us, or has not yet. After a lease, the others go on alone.
+        engine = self._node.engine
+        paused = self._between_worlds and now - self._paused_at > engine.lease_s
+        return now < self._woke_at + 2 * LEAVING_S or (paused and not engine.connected)
 
     def _await_workers(self) -> None:
         pool, in_charge = self._pool, self._in_charge
@@ -425,6 +437,7 @@ class Supervisor:
                 Order(Do.ENTER, pool.world, why, 0, environment, self._outdated, self._retries)
             )
         self._outdated = self._between_worlds = False
+        self._woke_at = -math.inf
 
     # --- waiting ------------------------------------------------------------------------------
 
@@ -439,6 +452,8 @@ class Supervisor:
             if now >= deadline:
                 return False
             self._poll(min(deadline, self._enter_by, self._leave_by, now + CHECK_S))
+            if time.monotonic() - now > CHECK_S + self._node.engine.lease_s:
+                self._woke_at = time.monotonic()
 
     def _check(self) -> None:
         pool, now = self._pool, time.monotonic()

@@ -148,6 +148,11 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
         _check_state_is_kept(run, staying - away)
     if not ranked:
         return "no workers are interrupted"
+    if ask.now and live is not None and live.elastic:
+        return (
+            f"the run forms again after its current step, with {words.nodes(size)}; "
+            "if a worker hangs, stop its torchrun"
+        )
     if ask.now:
         return f"the run forms again now, with {words.nodes(size)}"
     return f"it takes effect at the run's next change, which then has {words.nodes(size)}"

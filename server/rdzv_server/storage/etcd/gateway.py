@@ -124,6 +124,7 @@ class Gateway:
         loop = asyncio.get_running_loop()
         until = loop.time() + deadline_s
         failure, tried = "no attempt was made", 0
+        unsupported: set[int] = set()
         while (left_s := until - loop.time()) > 0:
             if tried and tried % len(self._urls) == 0:
                 await pause(PAUSE_S)
@@ -135,7 +136,11 @@ class Gateway:
                     return answer
                 failure = f"{self._urls[member]} is not in the etcd cluster of the other members"
             except RefusedError as error:
-                if not _is_transient(error):
+                if _cause(error) == "unsupported":
+                    unsupported.add(member)
+                if len(unsupported) == len(self._urls) or not (
+                    _is_transient(error) or member in unsupported
+                ):
                     raise _translate(self._place, error) from None
                 failure = str(error)
             except (aiohttp.ClientError, OSError) as error:

@@ -287,3 +287,9 @@ async def test_a_later_term_reaches_etcd_without_the_name_server(
             finally:
                 await gateway.close()
             monkeypatch.setattr("aiohttp.ThreadedResolver.resolve", down)
+
+
+async def test_a_member_without_a_gateway_is_skipped() -> None:
+    async with members(2) as (made, gateway):
+        made.answer[0] = lambda request, body: web.Response(status=404)
+        assert await gateway.call("kv/range", {}, 5) == {"ok": "yes"}
