@@ -183,7 +183,17 @@ class ServerTls:
             raise ValueError(f"TLS {what} {path}: {reason}") from None
         if _verify(context) == X509_V_ERR_CERT_HAS_EXPIRED:
             raise ValueError(f"TLS certificate {self.cert}: it has expired; renew it")
+        if context.expires_at is not None:
+            context.expires_at = min([context.expires_at, *_issuers_expire_at(self.cert)])
         return context
+
+
+def _issuers_expire_at(path: Path) -> list[int]:
+    """An intermediate certificate may expire before those that it has signed."""
+    store = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    with contextlib.suppress(OSError):
+        store.load_verify_locations(path)
+    return [ssl.cert_time_to_seconds(str(one["notAfter"])) for one in store.get_ca_certs()]
 
 
 def _verify(context: TlsContext) -> int:

@@ -324,3 +324,14 @@ def test_an_oversized_certificate_chain_is_refused(files: Files) -> None:
     shake(server, client_context(files, files.ca.issue_cert(*names[:200])))
     with pytest.raises(ssl.SSLError, match="handshake is too large"):
         shake(server, client_context(files, files.ca.issue_cert(*names)))
+
+
+def test_the_expiry_is_that_of_an_intermediate_if_it_comes_first(tmp_path: Path) -> None:
+    late = datetime.datetime(4000, 1, 1, tzinfo=datetime.timezone.utc)
+    path = tmp_path / "chain.pem"
+    leaf = trustme.CA().create_child_ca().issue_cert("localhost", not_after=late)
+    leaf.private_key_and_cert_chain_pem.write_to_path(path)
+    path.chmod(0o600)
+    expires_at = ServerTls(path, None, None).context.expires_at
+    assert expires_at is not None
+    assert expires_at < late.timestamp()

@@ -356,8 +356,9 @@ class Communicators:
 
     def reserve(self, group: str) -> None:
         """Make room for a request by evicting finished communicators, or raise `Refused`."""
+        finished = self._finished(but=group)
         while self.bytes_used >= limits.NCCL_BYTES_MAX:
-            if not self._drop_finished(but=group):
+            if not self._drop_next(finished):
                 raise Refused(
                     ErrorCode.LIMIT_EXCEEDED,
                     f"communicator {group!r}: the communicators of this generation take "
@@ -517,22 +518,27 @@ class Communicators:
 
     def _make_room(self) -> None:
         """Evict a finished communicator, so that numbered names cannot fill the memory."""
-        if len(self.groups) >= limits.NCCL_GROUPS_MAX and not self._drop_finished():
+        if len(self.groups) >= limits.NCCL_GROUPS_MAX and not self._drop_next(self._finished()):
             raise Refused(
                 ErrorCode.LIMIT_EXCEEDED,
                 f"this generation has {limits.NCCL_GROUPS_MAX} unfinished communicators",
             )
 
-    def _drop_finished(self, but: str = "") -> bool:
-        """Evict the oldest finished communicator. Returns False if there is none."""
-        for name, group in self.groups.items():
-            if name != but and all(attempt.state.over for attempt in group.attempts.values()):
-                self.bytes_used -= self.groups.pop(name).size()
-                self.changed.update(dict.fromkeys(group.parts(name)))
-                for attempt in group.attempts.values():
-                    self._forget(attempt)
-                return True
-        return False
+    def _finished(self, but: str = "") -> Iterator[str]:
+        """Yield the finished communicators, oldest first. One pass serves many evictions."""
+        busy = {but, *(attempt.group for attempt in self._active.values())}
+        yield from [name for name in self.groups if name not in busy]
+
+    def _drop_next(self, finished: Iterator[str]) -> bool:
+        """Evict a finished communicator. Returns False if there is none."""
+        if (name := next(finished, None)) is None:
+            return False
+        group = self.groups.pop(name)
+        self.bytes_used -= group.size()
+        self.changed.update(dict.fromkeys(group.parts(name)))
+        for attempt in group.attempts.values():
+            self._forget(attempt)
+        return True
 
 
 class SeenIds:

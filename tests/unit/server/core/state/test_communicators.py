@@ -1,6 +1,7 @@
 """Attempts at communicators, the format of unique ids, and the fingerprints of used ids."""
 
 import itertools
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -257,3 +258,22 @@ def test_fingerprint_numbers_continue_after_the_stored_ones() -> None:
     ids = SeenIds()
     ids.enter(7, seen(1))
     assert ids.add(seen(2)) == [8]
+
+
+def test_l10_many_evictions_need_only_one_pass(
+    ids: Communicators, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Counted(dict[str, communicators.Group]):
+        passes = 0
+
+        def __iter__(self) -> Iterator[str]:
+            self.passes += 1
+            return super().__iter__()
+
+    opened(ids, "busy")
+    monkeypatch.setattr(limits, "NCCL_BYTES_MAX", ids.bytes_used + 1)
+    for number in range(100):
+        ids.close(opened(ids, f"done-{number}"), AttemptState.SPENT, 1.0)
+    groups = ids.groups = Counted(ids.groups)
+    ids.reserve("new")
+    assert (groups.passes, list(groups)) == (1, ["busy"])
