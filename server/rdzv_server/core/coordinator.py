@@ -102,7 +102,7 @@ class Coordinator:
         if tables.started_at is None:
             tables.started_at = tables.t
         if stall_s:
-            tables.stall_ended_at = tables.t
+            sessions.stalled(tables, stall_s)
             tables.report(
                 "server_stalled", level="warning", stalled_s=round(stall_s, 3),
                 text="the server did not run for this long; all deadlines were extended to match",

@@ -44,6 +44,11 @@ CUT_OFF_S_MAX = 300.0
 CLOSED_S = 15.0
 """Within a default lease, the healthy nodes of a closed run return and learn why it ended."""
 
+GIVEN_UP_S = 7.5
+"""A client with the default lease gives up a connection that is silent for this long. After such a
+stall, the kernel may take as long again to deliver the close.
+"""
+
 LISTEN_S = 0.5
 """The check for a common silence is cheap, and must come well within half a lease."""
 
@@ -156,6 +161,8 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
     if session is None or not current or tables.shutting_down:
         return
     session.dropped_at, session.locked_out = tables.t, False
+    if tables.t < tables.thawing_until:
+        session.recover_until = tables.t + session.lease_s
     run = tables.runs.get(session.run_id)
     member = session.member
     if session.role is Role.WORKER or run is None or member is None or member.finished:
@@ -196,6 +203,13 @@ def expire(tables: Tables, session: Session) -> None:
     tables.cleaned_up += len(session.parked) + len(session.replies)
     generations.session_expired(tables, session)
     remove(tables, session)
+
+
+def stalled(tables: Tables, stall_s: float) -> None:
+    """After a long stall, clients are backing off, and need more than the usual grace period."""
+    tables.stall_ended_at = tables.t
+    if stall_s >= GIVEN_UP_S:
+        tables.thawing_until = tables.t + GIVEN_UP_S
 
 
 def set_backlog(tables: Tables, behind: bool) -> None:

@@ -118,6 +118,8 @@ class Tables:
     cut_off_at = 0.0
     unreached_until: float | None = None
     """Until then, a leader that no node has reached raises the alarm. None while it still waits."""
+    thawing_until = 0.0
+    """Until then, a connection that closes may be one that its client gave up during a stall."""
     listened_at = -1.0
     """The last time at which the core checked for a common silence."""
 

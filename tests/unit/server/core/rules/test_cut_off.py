@@ -85,3 +85,13 @@ def test_a_new_leader_that_no_node_reaches_raises_the_alarm(returns: bool) -> No
     assert hears_nobody(lab.core.tables) is not returns
     lab.advance(CUT_OFF_S_MAX)
     assert not hears_nobody(lab.core.tables)
+
+
+@pytest.mark.parametrize(("stall_s", "lost"), [(1, 1), (28, 0)])
+def test_s32_a_connection_that_was_given_up_during_a_stall_is_no_death(
+    lab: Lab, nodes: list[Node], stall_s: float, lost: int
+) -> None:
+    lab.stall(stall_s)
+    nodes[2].lose()
+    beat_all(lab, nodes[:2], 3)
+    assert len(lab.reported("node_lost")) == lost
