@@ -33,6 +33,10 @@ class Fleet(Lab):
         self.monitor = _Unchecked()
         self.core.tables.clock.set_wall(self.now, EVENING)
 
+    def stall(self, seconds: float) -> None:
+        super().stall(seconds)
+        self.core.tables.thawing_until = 0.0  # The server of this story never really paused.
+
     def host(self, run: str, number: int, rules: msg.Policy, rack: int = 0, **join: Any) -> Node:
         peer = f"10.0.{number // 250}.{number % 250}"
         domain = f"rack-{(number - 1) // rack:02}" if rack else ""

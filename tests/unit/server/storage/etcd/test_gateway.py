@@ -128,7 +128,6 @@ async def test_a_timeout_reports_its_duration_and_the_last_error() -> None:
         (error(8, "etcdserver: mvcc: database space exceeded"), "full", "--auto-compaction"),
         (error(7, "etcdserver: permission denied"), "access", "--etcd-user"),
         (error(3, "etcdserver: request is too large"), "io", "too large"),
-        (lambda request, body: web.Response(status=404), "unsupported", "--enable-grpc-gateway"),
     ],
 )
 async def test_a_refusal_is_final_and_comes_with_advice(
@@ -289,7 +288,12 @@ async def test_a_later_term_reaches_etcd_without_the_name_server(
             monkeypatch.setattr("aiohttp.ThreadedResolver.resolve", down)
 
 
-async def test_a_member_without_a_gateway_is_skipped() -> None:
+async def test_a_missing_gateway_is_final_only_if_no_member_has_one() -> None:
     async with members(2) as (made, gateway):
         made.answer[0] = lambda request, body: web.Response(status=404)
         assert await gateway.call("kv/range", {}, 5) == {"ok": "yes"}
+        made.answer[1] = made.answer[0]
+        with pytest.raises(StorageError, match="--enable-grpc-gateway") as caught:
+            await gateway.call("kv/range", {}, 5)
+        assert caught.value.cause == "unsupported"
+        assert [member for member, _ in made.asked] == [0, 1, 1, 0]
