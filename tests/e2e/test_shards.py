@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from rdzv.credentials import Credentials
+from tests.e2e.test_history import completed
 from tests.e2e.test_standby import PATIENCE_S, endpoints, refused
 from tests.kit import etcd
 from tests.kit.agents import in_world
@@ -121,6 +122,7 @@ def test_torchrun_trains_through_the_leader_of_another_shard(cluster: Cluster) -
     in_world(agents, 2, event="gloo")
     assert zero.details("d").store is not None
     fence = zero.fence("d")
+    completed(zero, "d", "starts")  # Otherwise the agents restart their starting workers.
     one.kill()
     spare.logged("leading")
     until(

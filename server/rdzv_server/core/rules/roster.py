@@ -151,6 +151,8 @@ def _gives_way(member: Member) -> bool:
 
 def _returning(run: Run) -> int:
     """Count the participants that are not back yet, of a world that only its standbys remember."""
+    if run.generation is not None and run.generation.finished:
+        return 0  # This server saw the job finish, so nobody is coming back.
     sizes = [m.join.stood_by for m in run.spares.values() if m.join and m.ready and _gives_way(m)]
     return max(0, max(sizes, default=0) - (run.counts.ready - len(sizes)))
 
