@@ -1,5 +1,7 @@
 """Opens everything that can fail at startup: credentials, stored state and ports."""
 
+import contextlib
+import fcntl
 import os
 import resource
 import secrets
@@ -34,6 +36,9 @@ if TYPE_CHECKING:
 
 HTTP_CONNECTIONS_MAX = 64
 """Probes and scrapes take milliseconds, so this is plenty."""
+
+DESCRIPTORS_RESERVED = 16_384
+"""Enough for the largest world. The kernel's table then takes 128 KiB."""
 
 _FALLBACK_CAUSES = ("access", "network", "unsupported")
 """For these causes, state falls back to memory, unless the default directory holds a database."""
@@ -212,7 +217,9 @@ class Resources:
         )
         self.sockets = with_more_queues(listeners(config.host, config.port, again=again))
         self.http = http_sockets(config, again=again)
-        total = capacity(_raise_nofile())
+        descriptors = _raise_nofile()
+        _reserve_descriptors(self.sockets[0], min(descriptors, DESCRIPTORS_RESERVED))
+        total = capacity(descriptors)
         self.http_limit = http_limit(total) if self.http else 0
         self.admission = Admission(max(1, total - self.http_limit))
         self.port: int = self.sockets[0].getsockname()[1]
@@ -230,6 +237,15 @@ def _raise_nofile() -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         log.event("descriptors", was=soft, now=hard)
     return hard
+
+
+def _reserve_descriptors(any_open: socket.socket, count: int) -> None:
+    """Grow the kernel's table of descriptors now, by opening one at its end.
+
+    Linux doubles the table on demand, and each time it stops a process with threads for 20 ms.
+    """
+    with contextlib.suppress(OSError):
+        os.close(fcntl.fcntl(any_open, fcntl.F_DUPFD_CLOEXEC, count - 1))
 
 
 def join_cluster(config: Config, credentials: EtcdCredentials, owed: set[str]) -> "Cluster | None":

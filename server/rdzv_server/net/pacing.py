@@ -79,6 +79,9 @@ FLUSHES_IN_A_ROW = 32
 FLUSH_BYTES_PER_TURN = 4 << 20
 """The kernel copies this many bytes in about 2 ms."""
 
+CLOSES_PER_TURN = 64
+"""Closing this many sockets takes about 3 ms. The loop reports up to 1,024 ends in one turn."""
+
 LOSSES_S = 0.002
 """Reporting closed connections to the core may take this much of a turn."""
 
@@ -149,6 +152,7 @@ class Pace:
         self.now: Callable[[], float] = time.monotonic
         self.cpu: Callable[[], float] = time.thread_time
         self.outbox = Outbox(soon)
+        self.hang_ups = HangUps(soon)
         self.slow_peers = SlowPeers(later)
         self.requests = 0
         """The number of requests read from all connections."""
@@ -310,6 +314,30 @@ class Outbox:
         if self.notified:
             self._scheduled = True
             self._soon(self._run_batch)
+
+
+class HangUps:
+    """Closes the sockets that peers have closed. If a job is killed, that takes several turns."""
+
+    def __init__(self, soon: Soon) -> None:
+        self._soon = soon
+        self._closed = 0
+        """The number of sockets closed in this turn."""
+        self._waiting: deque[Action] = deque()
+
+    def add(self, close: Action) -> None:
+        if self._closed >= CLOSES_PER_TURN:
+            self._waiting.append(close)
+            return
+        if not self._closed:
+            self._soon(self._next_turn)
+        self._closed += 1
+        close()
+
+    def _next_turn(self) -> None:
+        self._closed = 0
+        while self._waiting and self._closed < CLOSES_PER_TURN:
+            self.add(self._waiting.popleft())
 
 
 class ClosedConnections:

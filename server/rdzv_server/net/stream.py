@@ -84,6 +84,11 @@ class Stream(Abortable):
         self.local_host = host_of(transport.get_extra_info("sockname"))
         self.peer = shown(transport.get_extra_info("peername"))
 
+    def eof_received(self) -> bool:
+        if self._transport is not None:
+            self._pace.hang_ups.add(self._transport.close)
+        return True  # Otherwise the loop would close it at once.
+
     def pause_writing(self) -> None:
         self._full = True
         self._pace.slow_peers.unread(self)

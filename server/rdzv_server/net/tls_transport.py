@@ -71,6 +71,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if not self._deferred:
             self._work()
 
+    def eof_received(self) -> bool:
+        self._pace.hang_ups.add(self._socket.close)
+        return True
+
     def connection_lost(self, exc: Exception | None) -> None:
         self._shaken.set()
         if self._handshakes is None:

@@ -5,6 +5,7 @@ import pytest
 from rdzv_server.net.pacing import (
     ALONE_S,
     BURST,
+    CLOSES_PER_TURN,
     FLUSH_BYTES_PER_TURN,
     FLUSHES_PER_TURN,
     FRAME_SWEEPS,
@@ -181,6 +182,20 @@ def test_l10_large_answers_are_written_in_turns() -> None:
     assert [peer.flushed for peer in peers] == [1, 0, 0]
     loop.turn()
     assert [peer.flushed for peer in peers] == [1, 1, 0]
+
+
+def test_l10_the_sockets_of_a_killed_job_are_closed_over_several_turns(
+    loop: Loop, pace: Pace
+) -> None:
+    closed: list[int] = []
+    for number in range(2 * CLOSES_PER_TURN + 1):
+        pace.hang_ups.add(partial(closed.append, number))
+    assert len(closed) == CLOSES_PER_TURN
+    loop.turn()
+    assert len(closed) == 2 * CLOSES_PER_TURN
+    loop.turn(2)
+    assert closed == [*range(2 * CLOSES_PER_TURN + 1)]
+    assert not loop.ready
 
 
 def test_l10_closed_connections_are_reported_in_order_over_several_turns() -> None:
