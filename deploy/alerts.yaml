@@ -98,7 +98,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: All nodes of the server {{ $labels.instance }} have fallen silent at once.
-          description: Check its network. If it has a standby, stop it so that the standby takes over.
+          description: Check its network and its firewall.
       - alert: RdzvCannotLead
         expr: rdzv_cannot_lead == 1
         for: 5m

@@ -1077,6 +1077,8 @@ class ServerStatus(Reply, frozen=True, kw_only=True):
     """The server's wall clock, as Unix time. It can be off by a second."""
     refused: list[RefusedNode] = []
     """Up to 8 nodes that were refused for runs without members."""
+    cut_off_ms: Ms = 0
+    """For how long the server has blamed its own network, because it hears no node."""
 
 
 class ListRuns(Request, frozen=True, kw_only=True):

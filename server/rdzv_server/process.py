@@ -7,6 +7,7 @@ import importlib
 import secrets
 import signal
 import sys
+import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -55,6 +56,15 @@ SWITCH_INTERVAL_S = 0.0005
 """The storage thread waits this long for the GIL while the loop is busy, after every call of
 SQLite. With Python's 5 ms, a write beside eight busy runs takes two to three times as long.
 """
+
+
+STEP_DOWNS_PER_HOUR = 10
+"""The nodes may really be dead, and only a leader that stays can expire them. Ten terms outlast the
+five minutes in which clients try to reconnect.
+"""
+
+HOLD_BACK_S = 2.0
+"""After stepping down, a server gives the standbys this long to win the election."""
 
 
 class LoopError(Exception):
@@ -106,6 +116,7 @@ class Process(Struct):
     announced: bool = False
     last_shard: int | None = None
     owed_leases: set[str] = field(default_factory=set)
+    stepped_down_at: list[float] = field(default_factory=list)
 
 
 class Term:
@@ -155,6 +166,10 @@ class Term:
         """Wait to become the leader. Return None if a signal comes first."""
         if not self._process.announced:
             await cluster.check()  # later terms wait for etcd instead of failing
+        if self._process.stepped_down_at:
+            left_s = self._process.stepped_down_at[-1] + HOLD_BACK_S - time.monotonic()
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._stop.wait(), left_s)
         resources = self._resources
         standby = Standby(
             cluster,
@@ -201,6 +216,7 @@ class Term:
         self._announce(identity.epoch)
         if self._cluster is not None:
             cluster, self._process.last_shard = self._cluster, self._cluster.shard
+            server.out_of_reach = lambda: self._step_down(lead)
             log.event("leading", address=cluster.address, epoch=identity.epoch, shard=cluster.shard)
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.freeze()  # these objects are permanent, so full collections can skip them
@@ -214,6 +230,14 @@ class Term:
             log.event("deposed", "error", reason=lead.why, text=text)
             await acceptor.close()
             await server.abandon()
+
+    def _step_down(self, lead: Lead) -> None:
+        """Give up leadership, because no node reaches this server. They may reach another."""
+        process, now = self._process, time.monotonic()
+        recent = [at for at in process.stepped_down_at if at > now - 3600]
+        if len(recent) < STEP_DOWNS_PER_HOUR and not lead.over.is_set():
+            process.stepped_down_at = [*recent, now]
+            lead.end("no node reaches it; check its network and its firewall")
 
     async def _while_leading(self, lead: Lead) -> None:
         """Wait until leadership is lost. Meanwhile, keep track of the other shards' leaders."""

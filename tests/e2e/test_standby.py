@@ -161,6 +161,22 @@ def test_s30_a_cut_off_leader_steps_down_before_failover(cluster: Cluster, store
     until(lambda: second.endpoint in first.log.splitlines()[-1], PATIENCE_S, "it stands by")
 
 
+@pytest.mark.slow
+def test_a_leader_that_no_node_reaches_steps_down(cluster: Cluster, store: Etcd) -> None:
+    good = server(cluster, store.state())
+    deaf = server(cluster, store.state(), "--advertise", f"127.0.0.1:{free_port()}")
+    with Client(good.endpoint, run="r", min_nodes=1, lease_s=3) as client:
+        world = client.join(timeout=20)
+        good.stop()
+        deaf.logged("all_nodes_silent")
+        cluster.server("--state", store.state(), port=good.port)
+        until(lambda: "CUT OFF" in deaf.rdzv("status").stdout, PATIENCE_S, "status says why")
+        assert "hears no node" in deaf.rdzv("doctor").stdout
+        assert world.kv.add("n", 1) == 1, "the write waits for the next leader"
+        assert "no node reaches it" in deaf.logged("deposed")
+        assert not world.ended
+
+
 def _stamp(line: str) -> str:
     return line.split(maxsplit=1)[0]
 

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 
 from rdzv_proto.messages import Ended, Error, Fence, Joined, Released
 from rdzv_server.core.events import Close, Effect, Release, Send
+from rdzv_server.core.rules.leases import RETURN_ROUND_TRIPS
 from rdzv_server.core.rules.quorum import seats
-from rdzv_server.core.rules.sessions import RETURN_ROUND_TRIPS
 from rdzv_server.core.state.barriers import RoundResult
 from rdzv_server.core.state.clock import TICK_S
 from rdzv_server.core.state.runs import Generation, Run

@@ -1,7 +1,7 @@
 """Mutants of the rules for elastic jobs."""
 
 from rdzv_server.core.durable import saving
-from rdzv_server.core.rules import elastic, roster, sessions
+from rdzv_server.core.rules import elastic, leases, roster
 from rdzv_server.core.state import records
 from rdzv_server.core.state.sessions import Kind, Member
 from tests.mutants.mutant import Patch, mutant
@@ -70,7 +70,7 @@ def returning_node_is_skipped(patch: Patch) -> None:
 @mutant("L2", scenario="grace_of_a_run")
 def one_grace_for_all_runs(patch: Patch) -> None:
     """A run's own grace is ignored."""
-    patch(sessions, "grace_s", lambda tables, session: tables.settings.reconnect_grace_s)
+    patch(leases, "grace_s", lambda tables, session: tables.settings.reconnect_grace_s)
 
 
 @mutant("L1", scenario="standby_after_lost_state")

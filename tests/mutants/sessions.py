@@ -9,7 +9,7 @@ from rdzv_proto.auth import Grant
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.events import Close, Lost, Send
-from rdzv_server.core.rules import generations, roster, sessions
+from rdzv_server.core.rules import generations, leases, roster, sessions
 from rdzv_server.core.state import clock
 from rdzv_server.core.state.clock import Deadlines, RunClock
 from rdzv_server.core.state.sessions import ConnectionState, Kind, Session
@@ -134,8 +134,8 @@ def expiry_without_recheck(patch: Patch) -> None:
     """A session expires at the first tick that finds its time up."""
 
     def expire(tables: Tables, session: Session) -> None:
-        if sessions._expires_at(tables, session) > tables.t:
-            sessions._arm(tables, session)
+        if leases.expires_at(tables, session) > tables.t:
+            leases.arm(tables, session)
             return
         generations.session_expired(tables, session)
         tables.remember_lost(session)
@@ -158,30 +158,30 @@ def stall_is_charged(patch: Patch) -> None:
 @mutant("S33", seed=0)
 def lease_is_short(patch: Patch) -> None:
     """A lease ends a second and a half early."""
-    over_at = sessions._expires_at
-    patch(sessions, "_expires_at", lambda tables, session: over_at(tables, session) - 1.5)
+    over_at = leases.expires_at
+    patch(leases, "expires_at", lambda tables, session: over_at(tables, session) - 1.5)
 
 
 @mutant("S33", seed=1)
 def no_grace(patch: Patch) -> None:
     """A closed connection is a loss at once."""
-    over_at = sessions._expires_at
+    over_at = leases.expires_at
 
     def without(tables: Tables, session: Session) -> float:
         return over_at(tables, session) if session.dropped_at is None else session.dropped_at
 
-    patch(sessions, "_expires_at", without)
+    patch(leases, "expires_at", without)
 
 
 @mutant("L2", seed=0)
 def silence_never_expires(patch: Patch) -> None:
     """A session with a connection never expires."""
-    over_at = sessions._expires_at
+    over_at = leases.expires_at
 
     def ever(tables: Tables, session: Session) -> float:
         return over_at(tables, session) if session.suspect else float("inf")
 
-    patch(sessions, "_expires_at", ever)
+    patch(leases, "expires_at", ever)
 
 
 @mutant("S7", seed=0)
@@ -288,8 +288,8 @@ def disconnected_join_counts(patch: Patch) -> None:
 @mutant("L2", scenario="loss_by_silence")
 def lease_is_long(patch: Patch) -> None:
     """A lease ends half a second late."""
-    over_at = sessions._expires_at
-    patch(sessions, "_expires_at", lambda tables, session: over_at(tables, session) + 0.5)
+    over_at = leases.expires_at
+    patch(leases, "expires_at", lambda tables, session: over_at(tables, session) + 0.5)
 
 
 @mutant("S32", scenario="server_stall")

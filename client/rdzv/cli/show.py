@@ -77,7 +77,13 @@ def problems(status: msg.ServerStatus) -> list[str]:
         lines.append(f"LOG: {count(status.log_lost, 'line')} lost; the server's stderr {now}")
     if status.starved:
         lines.append(f"STARVED: {status.starved}")
+    if status.cut_off_ms:
+        lines.append(f"CUT OFF: {cut_off(status)}; check its network and its firewall")
     return lines
+
+
+def cut_off(status: msg.ServerStatus) -> str:
+    return f"the server hears no node, and has kept them all for {duration(status.cut_off_ms)}"
 
 
 def server_lines(

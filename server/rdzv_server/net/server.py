@@ -19,6 +19,7 @@ from rdzv_proto.codec import Codec
 from rdzv_server import log
 from rdzv_server.core import events
 from rdzv_server.core.coordinator import Coordinator
+from rdzv_server.core.rules import silence
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.tcpstore import SHARED
 from rdzv_server.health import CommitStats, Health, Starvation
@@ -122,6 +123,8 @@ class Server:
 
         self.damaged: Callable[[], bool] = lambda: False
         """Tests if the database needs a repair."""
+        self.out_of_reach: Callable[[], None] = lambda: None
+        """Is called in every tick while another server should try to serve the nodes."""
         self._timer = Timer(self.core, self._tick)
         loop = asyncio.get_running_loop()
         self.pace = Pace(loop.call_soon, loop.call_later, self._begin, self._timer.arm)
@@ -297,6 +300,8 @@ class Server:
         if self.gate is not None and (removed := self.gate.removed()):
             self.handle(events.TokensRemoved(removed))
         self.pace.flush()
+        if silence.out_of_reach(self.tables):
+            self.out_of_reach()
 
     def _trouble(self, why: str) -> None:
         """Handle a failure of the storage, or its recovery if `why` is empty."""

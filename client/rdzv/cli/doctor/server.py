@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 
 from rdzv import interfaces, options
+from rdzv.cli import show
 from rdzv.cli.admin import Admin
 from rdzv.cli.common import Target
 from rdzv.cli.doctor.finding import Finding
@@ -128,6 +129,9 @@ def check_shards(target: Target) -> Iterator[Finding]:
 
 def _check_health(status: ServerStatus) -> Iterator[Finding]:
     yield _check_state(status)
+    if status.cut_off_ms:
+        fix = "Check its network and its firewall. If all nodes are really gone, do nothing."
+        yield Finding("nodes", "warning", show.cut_off(status), fix)
     if status.starved:
         yield Finding("CPU", "warning", status.starved)
     if status.log_trouble:

@@ -16,7 +16,7 @@ from rdzv_proto.messages import DrainStatus, Error, HistoryEntry, Released
 from rdzv_server.core.durable import contents
 from rdzv_server.core.durable.saving import Saves, run_record
 from rdzv_server.core.rules import communicator_ends, history, roster
-from rdzv_server.core.rules.sessions import RECOVERY_S_PER_NODE
+from rdzv_server.core.rules.leases import RECOVERY_S_PER_NODE
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state import records
 from rdzv_server.core.state.barriers import BarrierRounds, RoundResult, Terms

@@ -1,45 +1,33 @@
 """Opens, resumes and expires sessions.
 
-A session outlives its connections. While it is connected, it expires after a lease of silence. When
-its connection closes it becomes a suspect, and it expires after `reconnect_grace_s`. If most of a
-run disconnects at once, the network is the likely cause, and each session gets at least a lease to
-return. No session expires while the storage is failing, or while the server itself is cut off.
+A session outlives its connections. `leases` computes when it expires.
 
 Events are keyed by session and never by node, so that the late end of an old process cannot hurt
 its replacement.
 """
 
 import hmac
-import math
 
 from rdzv_proto import limits
 from rdzv_proto.auth import Grant
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Fence, HelloAdmin, HelloNode, HelloWorker, Resume, Welcome
-from rdzv_server.core.rules import descriptors, generations, launches, rights, waits, words
+from rdzv_server.core.rules import (
+    descriptors,
+    generations,
+    launches,
+    leases,
+    rights,
+    silence,
+    waits,
+    words,
+)
 from rdzv_server.core.rules.roster import recount
 from rdzv_server.core.rules.views import view_of
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.runs import Phase, Run
+from rdzv_server.core.state.runs import Run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
 from rdzv_server.core.state.tables import Tables, hash_of
-
-RECOVERY_S_PER_NODE = 0.002
-"""Time for one TLS handshake, with a margin. Ten thousand nodes may reconnect through one core."""
-
-RETURN_ROUND_TRIPS = 4
-"""A client needs half a round trip to notice a break, one each for TCP, TLS and the challenge, and
-another half for its proof.
-"""
-
-ELASTIC_GRACE_S = 0.4
-"""A false alarm costs an elastic run only a pause. This covers a client's first three attempts."""
-
-READ_ONLY_S = 1.0
-"""While the storage fails, expiries are checked at the interval at which writes are retried."""
-
-CUT_OFF_S_MAX = 300.0
-"""Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
 
 CLOSED_S = 15.0
 """Within a default lease, the healthy nodes of a closed run return and learn why it ended."""
@@ -48,9 +36,6 @@ GIVEN_UP_S = 7.5
 """A client with the default lease gives up a connection that is silent for this long. After such a
 stall, the kernel may take as long again to deliver the close.
 """
-
-LISTEN_S = 0.5
-"""The check for a common silence is cheap, and must come well within half a lease."""
 
 SOCKET_POLL_S = 0.001
 """The pause between the two phases of an expiry. It allows one more poll of the sockets."""
@@ -150,7 +135,7 @@ def heard(tables: Tables, session: Session) -> None:
     """Renew the session's lease."""
     session.heard_at = tables.t
     session.expiring_since = None
-    _arm(tables, session)
+    leases.arm(tables, session)
 
 
 def connection_lost(tables: Tables, connection: ConnectionState, reason: str) -> None:
@@ -166,15 +151,15 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
     run = tables.runs.get(session.run_id)
     member = session.member
     if session.role is Role.WORKER or run is None or member is None or member.finished:
-        _arm(tables, session)
+        leases.arm(tables, session)
         return
     _presence_changed(tables, run, member)
     _detect_network_fault(tables, run, session)
     tables.report(
         "connection_lost", run=run.id, node=session.node_id, fence=run.fence, reason=reason,
-        grace_s=round(grace_s(tables, session), 3),
+        grace_s=round(leases.grace_s(tables, session), 3),
     )  # fmt: skip
-    _arm(tables, session)
+    leases.arm(tables, session)
 
 
 def expire(tables: Tables, session: Session) -> None:
@@ -184,20 +169,18 @@ def expire(tables: Tables, session: Session) -> None:
     only marks the session, and the next one removes it. For the same reason, a mark from before a
     stall of the server does not count.
     """
-    if _expires_at(tables, session) > tables.t:
+    if leases.expires_at(tables, session) > tables.t:
         session.expiring_since = None
-        _arm(tables, session)
+        leases.arm(tables, session)
         return
     if session.expiring_since is None or session.expiring_since < tables.stall_ended_at:
         session.expiring_since = tables.t
         tables.deadlines.set(("session", session.id, 0), tables.t + SOCKET_POLL_S)
         return
-    if not session.suspect:
+    if not session.suspect or not tables.silence.reached:
         _check_silence(tables)
-        if session.cut_off:
+        if leases.expires_at(tables, session) > tables.t:  # It was spared.
             return
-    if not session.protocol:
-        _note_nobody_returned(tables)
     if session.role is Role.NODE:  # Even a node that left may still have a process.
         tables.remember_lost(session)
     tables.cleaned_up += len(session.parked) + len(session.replies)
@@ -224,7 +207,7 @@ def set_backlog(tables: Tables, behind: bool) -> None:
         spared, tables.accepting.spared = tables.accepting.spared, {}
         for session in map(tables.sessions.__getitem__, spared):
             if session.suspect and session.expiring_since is None:
-                _arm(tables, session)
+                leases.arm(tables, session)
 
 
 def set_read_only(tables: Tables, reason: str) -> None:
@@ -242,7 +225,7 @@ def set_read_only(tables: Tables, reason: str) -> None:
             session.stored_again_at = tables.t
         else:  # If that lease has run out, it ends now.
             session.stored_again_at = max(session.stored_again_at, tables.t - session.lease_s)
-            _arm(tables, session)
+            leases.arm(tables, session)
 
 
 def hurry_absent(tables: Tables, run: Run) -> None:
@@ -250,7 +233,7 @@ def hurry_absent(tables: Tables, run: Run) -> None:
     for session in (member.session for member in run.members.values()):
         if session.suspect:
             session.recover_until = tables.t + min(session.lease_s, CLOSED_S)
-            _arm(tables, session)
+            leases.arm(tables, session)
 
 
 def supersede(tables: Tables, session: Session) -> None:
@@ -343,11 +326,7 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     was_suspect_since, session.dropped_at = session.dropped_at, None
     session.recover_until = 0.0  # The next disconnect gets the usual grace period.
     heard(tables, session)
-    if _is_witness(session):
-        tables.unreached_until = -math.inf
-        if tables.cut_off:
-            _end_cut_off(tables)
-    session.cut_off = False
+    silence.arrived(tables, session)
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -421,10 +400,10 @@ def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
         return
     for one in disconnects.take_new():
         other = tables.sessions[one]
-        recovery_s = max(other.lease_s, len(run.members) * RECOVERY_S_PER_NODE)
+        recovery_s = max(other.lease_s, len(run.members) * leases.RECOVERY_S_PER_NODE)
         if not other.cut_off:
             other.recover_until = (other.dropped_at or tables.t) + recovery_s
-            _arm(tables, other)
+            leases.arm(tables, other)
     if not disconnects.reported:
         disconnects.reported = True
         tables.report(
@@ -436,73 +415,16 @@ def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
 
 def listen(tables: Tables) -> None:
     """Notice a silence before it is over. Afterwards, the first to return would hide it."""
-    if tables.t >= tables.listened_at + LISTEN_S:
+    if tables.t >= tables.silence.checked_at + silence.CHECK_S:
         _check_silence(tables)
 
 
 def _check_silence(tables: Tables) -> None:
-    """Blame the server's own network if several hosts fall silent, and nobody else speaks.
-
-    Only sessions that are overdue themselves are spared, so one run cannot cause this for another.
-    """
-    if tables.listened_at == tables.t:  # Thousands may expire in one step.
-        return
-    tables.listened_at, heard_at = tables.t, -math.inf
-    for one in filter(_is_witness, tables.sessions.values()):
-        heard_at = max(heard_at, one.heard_at)
-        if tables.t - heard_at < 2 * LISTEN_S:
-            break
-    if tables.cut_off and (heard_at >= tables.cut_off_at or math.isinf(heard_at)):
-        _end_cut_off(tables)
-    silent_s = tables.t - heard_at
-    if silent_s < 2 * LISTEN_S:
-        return
-    connected = (one for one in tables.sessions.values() if not one.suspect and _is_witness(one))
-    overdue = [one for one in connected if silent_s >= one.lease_s / 2]
-    if not tables.cut_off and len({one.peer_host for one in overdue}) > 1:
-        tables.cut_off, tables.cut_off_at = True, tables.t
-        tables.report(
-            "all_nodes_silent", level="warning", sessions=len(overdue), wait_s=CUT_OFF_S_MAX,
-            text="this server may have lost its network; no node expires until one is heard again",
-        )  # fmt: skip
-    for session in overdue if tables.cut_off else ():
+    for session in silence.check(tables):
         if (connection := session.connection) is not None:
             connection_lost(tables, connection, "the server hears nobody")
             tables.close(connection)
-        session.recover_until, session.expiring_since = tables.t + CUT_OFF_S_MAX, None
-        session.cut_off = True
-        _arm(tables, session)
-
-
-def _note_nobody_returned(tables: Tables) -> None:
-    """A new leader may reach etcd, and yet be out of every node's reach."""
-    if tables.settings.leader and tables.unreached_until is None:
-        tables.unreached_until = tables.t + CUT_OFF_S_MAX
-        tables.report(
-            "all_nodes_silent", level="warning", sessions=len(tables.sessions), wait_s=0,
-            text="no node has reached this leader; if jobs run, stop it so that another leads",
-        )  # fmt: skip
-
-
-def hears_nobody(tables: Tables) -> bool:
-    return tables.cut_off or tables.t < (tables.unreached_until or -math.inf)
-
-
-def _is_witness(session: Session) -> bool:
-    """A key client on the server's own host, such as an operator's, says nothing of the network."""
-    in_job = session.member is not None or session.role is Role.WORKER
-    return in_job or session.peer_host != session.local_host
-
-
-def _end_cut_off(tables: Tables) -> None:
-    """The network works, so the others get the same time to return as after a restart."""
-    tables.cut_off = False
-    recovery_s = len(tables.sessions) * RECOVERY_S_PER_NODE
-    for session in tables.sessions.values():
-        if session.cut_off and session.suspect:
-            session.recover_until = tables.t + max(session.lease_s, recovery_s)
-            _arm(tables, session)
-        session.cut_off = False
+        silence.spare(tables, session)
 
 
 def _presence_changed(tables: Tables, run: Run, member: Member) -> None:
@@ -510,36 +432,3 @@ def _presence_changed(tables: Tables, run: Run, member: Member) -> None:
     recount(run, member)
     if run.live is None or run.joins:  # Otherwise nothing depends on it, and thousands may follow.
         tables.touch(run)
-
-
-def _arm(tables: Tables, session: Session) -> None:
-    if tables.accepting.behind and session.suspect:
-        tables.accepting.spared[session.id] = None
-    tables.deadlines.set(("session", session.id, 0), _expires_at(tables, session))
-
-
-def grace_s(tables: Tables, session: Session) -> float:
-    """Return the time allowed for reconnecting. A slow link adds at most one lease."""
-    travel_s = min(RETURN_ROUND_TRIPS * session.round_trip_s, session.lease_s)
-    base_s, run = tables.settings.reconnect_grace_s, tables.runs.get(session.run_id)
-    if run and run.policy and run.phase is not Phase.CLOSED and session.member is not None:
-        if run.policy.reconnect_grace_ms is not None:
-            base_s = min(run.policy.reconnect_grace_ms / 1000, session.lease_s)
-        elif run.elastic and len(run.seats) > 1:  # Without its only node, the job has no state.
-            base_s = min(base_s, ELASTIC_GRACE_S)
-    return base_s + travel_s
-
-
-def _expires_at(tables: Tables, session: Session) -> float:
-    lease_end = session.heard_at + session.lease_s
-    due = lease_end
-    if session.dropped_at is not None:
-        # A backlog that comes and goes must not keep a dead node forever.
-        caught_up_at = min(tables.accepting.caught_up_at, max(lease_end, session.recover_until))
-        since = max(session.dropped_at, caught_up_at)
-        due = max(since + grace_s(tables, session), session.recover_until)
-        if tables.accepting.behind:
-            due = max(due, lease_end)
-    if tables.read_only:  # A loss cannot be stored, and returning nodes may be kept waiting.
-        return max(due, tables.t + READ_ONLY_S)
-    return max(due, session.stored_again_at + session.lease_s)

@@ -72,7 +72,7 @@ class Session:
     locked_out: bool = False
     """Since then, its own process was refused for its credentials."""
     cut_off: bool = False
-    """The server closed its connection because it heard nobody at all."""
+    """It is kept beyond its lease, because the server hears nobody at all."""
     stored_again_at: float = float("-inf")
     """The start of the extra lease that it got when the storage recovered."""
     round_trip_s: float = 0.0

@@ -97,6 +97,16 @@ class Totals(Struct):
     )
 
 
+class Silence(Struct):
+    """What the core knows about whether nodes can reach it."""
+
+    reached: bool = False
+    """A node has connected since the server started."""
+    since: float | None = None
+    """The time since which the server is cut off, if it is."""
+    checked_at: float = -1.0
+
+
 class Tables:
     """The state of one server, and its pending effects."""
 
@@ -113,19 +123,13 @@ class Tables:
     """The waits, replies and ranks that sessions have left behind in this tick."""
     writable_at = float("-inf")
     """The time at which the storage last recovered."""
-    cut_off = False
-    """All sessions fell silent together, and none has come back yet."""
-    cut_off_at = 0.0
-    unreached_until: float | None = None
-    """Until then, a leader that no node has reached raises the alarm. None while it still waits."""
     thawing_until = 0.0
     """Until then, a connection that closes may be one that its client gave up during a stall."""
-    listened_at = -1.0
-    """The last time at which the core checked for a common silence."""
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
         self.settings = settings
         self.identity = identity
+        self.silence = Silence()
         self.clock = RunClock()
         self.t = 0.0
         self.started_at: float | None = None

@@ -5,7 +5,7 @@ import pytest
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.events import AcceptBacklog, Lost, PeerActive, StorageTrouble
-from rdzv_server.core.rules import sessions
+from rdzv_server.core.rules import leases
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
 from rdzv_server.core.state.runs import BURST_S
@@ -268,9 +268,9 @@ def test_a_mass_disconnect_still_ends_with_the_lease(lab: Lab) -> None:
 
 
 def test_l7_a_large_world_gets_more_time_to_return(monkeypatch: pytest.MonkeyPatch) -> None:
-    recovery_s = 300 * sessions.RECOVERY_S_PER_NODE
+    recovery_s = 300 * leases.RECOVERY_S_PER_NODE
     assert recovery_s > 0.5
-    monkeypatch.setattr(sessions, "RECOVERY_S_PER_NODE", recovery_s / 30)  # 30 stand in for 300.
+    monkeypatch.setattr(leases, "RECOVERY_S_PER_NODE", recovery_s / 30)  # 30 stand in for 300.
     lab = Lab(Settings(reconnect_grace_s=0.1))
     nodes = lab.world(*(f"n{i}" for i in range(30)), lease_s=0.3)
     lab.advance(0.2)  # The last heartbeats were a while ago.

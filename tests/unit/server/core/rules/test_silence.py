@@ -2,9 +2,12 @@
 
 import pytest
 
-from rdzv_server.core.rules.sessions import CUT_OFF_S_MAX, hears_nobody
+from rdzv_proto.auth import EVERYTHING
+from rdzv_proto.messages import CloseRun
+from rdzv_server.core.rules.silence import CUT_OFF_S_MAX, OUT_OF_REACH_S, out_of_reach
+from rdzv_server.core.rules.status import server_status
 from rdzv_server.core.settings import Settings
-from tests.lab import Lab, Node, beat_all, policy
+from tests.lab import RUN, Lab, Node, beat_all, policy
 
 
 @pytest.fixture
@@ -40,7 +43,7 @@ def test_l2_one_session_of_any_run_shows_that_the_network_works(
 def test_l2_nodes_that_never_return_are_lost_in_the_end(lab: Lab, nodes: list[Node]) -> None:
     lab.advance(CUT_OFF_S_MAX + 6)
     assert len(lab.reported("node_lost")) == len(nodes)
-    assert not lab.core.tables.cut_off, "the alert must end"
+    assert lab.core.tables.silence.since is None, "the alert must end"
 
 
 def test_l7_the_first_node_to_return_from_a_short_outage_does_not_doom_the_rest(
@@ -75,16 +78,54 @@ def test_l7_a_key_client_on_the_servers_host_proves_nothing(lab: Lab, nodes: lis
     assert not lab.reported("node_lost")
 
 
-@pytest.mark.parametrize("returns", [False, True])
-def test_a_new_leader_that_no_node_reaches_raises_the_alarm(returns: bool) -> None:
+def _new_leader() -> tuple[Lab, list[Node]]:
     lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
     nodes = lab.world("a", "b", rules=policy(2))
     lab.restart()
-    beat_all(lab, [nodes[0].resume()] if returns else [], 10)
-    assert lab.reported("node_lost")
-    assert hears_nobody(lab.core.tables) is not returns
-    lab.advance(CUT_OFF_S_MAX)
-    assert not hears_nobody(lab.core.tables)
+    return lab, nodes
+
+
+def test_l7_a_job_outlives_a_new_leader_that_no_node_reaches() -> None:
+    lab, nodes = _new_leader()
+    lab.advance(100)
+    assert server_status(lab.core.tables, EVERYTHING).cut_off_ms == pytest.approx(95_000, abs=1000)
+    assert out_of_reach(lab.core.tables)
+    beat_all(lab, [node.resume() for node in nodes], 10)
+    assert not lab.reported("node_lost")
+    assert not server_status(lab.core.tables, EVERYTHING).cut_off_ms
+
+
+def test_l2_nodes_that_died_with_the_server_are_lost_in_the_end() -> None:
+    lab, nodes = _new_leader()
+    lab.advance(CUT_OFF_S_MAX + 7)
+    assert len(lab.reported("node_lost")) == len(nodes)
+    assert not out_of_reach(lab.core.tables)
+
+
+def test_l2_one_node_that_returns_shows_that_the_others_are_dead() -> None:
+    lab, nodes = _new_leader()
+    beat_all(lab, [nodes[0].resume()], 6)
+    assert [one.node for one in lab.reported("node_lost")] == ["b"]
+
+
+def test_l2_the_nodes_of_a_closed_run_are_not_waited_for() -> None:
+    lab, _ = _new_leader()
+    lab.send(lab.admin(), 2, CloseRun(run=RUN))
+    lab.advance(6)
+    assert not lab.core.tables.sessions
+
+
+def test_a_short_outage_is_no_reason_to_step_down(lab: Lab, nodes: list[Node]) -> None:
+    lab.advance(OUT_OF_REACH_S)
+    assert not out_of_reach(lab.core.tables)
+    lab.advance(5)
+    assert out_of_reach(lab.core.tables)
+
+
+def test_a_silent_run_cannot_depose_the_leader_of_a_quiet_one(lab: Lab, nodes: list[Node]) -> None:
+    lab.node("other", run="other", lease_s=600)
+    lab.advance(100)
+    assert not out_of_reach(lab.core.tables)
 
 
 @pytest.mark.parametrize(("stall_s", "lost"), [(1, 1), (28, 0)])

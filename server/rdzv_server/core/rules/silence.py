@@ -1,0 +1,114 @@
+"""Notices that the server hears nobody, and then blames its own network instead of the nodes.
+
+That is the case if nodes on several hosts fall silent while nobody else speaks, or if no node
+reaches a new leader. The server is then cut off. Only sessions that are overdue themselves are
+spared, so one run cannot keep the dead node of another.
+"""
+
+import math
+
+from rdzv_server.core.rules import leases
+from rdzv_server.core.state.runs import Phase
+from rdzv_server.core.state.sessions import Role, Session
+from rdzv_server.core.state.tables import Tables
+
+CHECK_S = 0.5
+"""The check is cheap, and must come well within half a lease."""
+
+RETURN_S = 15.0
+"""Nodes with the default lease find a new leader within this time, even if the old one froze."""
+
+OUT_OF_REACH_S = 15.0
+"""A leader that is cut off for this long steps down. A shorter outage is not worth a failover."""
+
+CUT_OFF_S_MAX = 300.0
+"""Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
+
+
+def check(tables: Tables) -> list[Session]:
+    """Return the sessions to `spare`, because their silence is probably not their fault."""
+    state = tables.silence
+    if state.checked_at == tables.t:  # Thousands may expire in one step.
+        return []
+    state.checked_at, heard_at = tables.t, _last_heard_at(tables)
+    if state.since is not None and (heard_at >= state.since or math.isinf(heard_at)):
+        _end(tables)
+    silent_s = tables.t - heard_at
+    if silent_s < 2 * CHECK_S:
+        return []
+    witnesses = [one for one in tables.sessions.values() if _is_witness(one) and not one.cut_off]
+    overdue = [one for one in witnesses if not one.suspect and silent_s >= one.lease_s / 2]
+    awaited = witnesses if tables.settings.leader and not state.reached else []
+    absent = [one for one in awaited if _is_absent(tables, one, silent_s)]
+    several_hosts = len({one.peer_host for one in overdue}) > 1
+    overdue += absent
+    if state.since is None and (absent or several_hosts):
+        state.since = tables.t
+        tables.report(
+            "all_nodes_silent", level="warning", sessions=len(overdue), wait_s=CUT_OFF_S_MAX,
+            text="this server may have lost its network; no node expires until one is heard again",
+        )  # fmt: skip
+    return [] if state.since is None else overdue
+
+
+def spare(tables: Tables, session: Session) -> None:
+    """Keep a disconnected session until the server hears somebody again."""
+    session.recover_until, session.expiring_since = tables.t + CUT_OFF_S_MAX, None
+    session.cut_off = True
+    leases.arm(tables, session)
+
+
+def arrived(tables: Tables, session: Session) -> None:
+    """Note that a session has a new connection."""
+    if _is_witness(session):
+        tables.silence.reached = True
+        if tables.silence.since is not None:
+            _end(tables)
+    session.cut_off = False
+
+
+def cut_off_s(tables: Tables) -> float:
+    """Return for how long the server has been cut off, or 0 if it is not."""
+    since = tables.silence.since
+    return 0.0 if since is None else tables.t - since
+
+
+def out_of_reach(tables: Tables) -> bool:
+    """Return True if a failover can only help. A silent node with a long lease may be healthy."""
+    return cut_off_s(tables) >= OUT_OF_REACH_S and all(
+        one.suspect for one in tables.sessions.values() if _is_witness(one)
+    )
+
+
+def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:
+    """Return True if a restored session should have returned, and its job still needs it."""
+    run = tables.runs.get(session.run_id)
+    needed = run is not None and run.phase is not Phase.CLOSED
+    return needed and not session.protocol and silent_s >= min(session.lease_s, RETURN_S)
+
+
+def _last_heard_at(tables: Tables) -> float:
+    """Return when a witness was last heard. The search ends at the first that spoke just now."""
+    heard_at = -math.inf
+    for one in filter(_is_witness, tables.sessions.values()):
+        heard_at = max(heard_at, one.heard_at)
+        if tables.t - heard_at < 2 * CHECK_S:
+            break
+    return heard_at
+
+
+def _is_witness(session: Session) -> bool:
+    """A key client on the server's own host, such as an operator's, says nothing of the network."""
+    in_job = session.member is not None or session.role is Role.WORKER
+    return in_job or session.peer_host != session.local_host
+
+
+def _end(tables: Tables) -> None:
+    """The network works, so the others get the same time to return as after a restart."""
+    tables.silence.since = None
+    recovery_s = len(tables.sessions) * leases.RECOVERY_S_PER_NODE
+    for session in tables.sessions.values():
+        if session.cut_off and session.suspect:
+            session.recover_until = tables.t + max(session.lease_s, recovery_s)
+            leases.arm(tables, session)
+        session.cut_off = False
