@@ -134,8 +134,9 @@ def findings(entries: Entries) -> list[str]:
             f"{'pause' if worst.pause else 'stop'}, "
             f"those of the others {show.exact(worst.median_ms)}"
         )
-    planned = (Reason.NODES_ADDED.code, Reason.NODE_DRAINED.code)
-    faults = Counter(e.node for e in restarts if e.node and e.code not in planned)
+    # The node that asks to regroup has only noticed a fault, which is usually another's.
+    blameless = (Reason.NODES_ADDED.code, Reason.NODE_DRAINED.code, Reason.REGROUPED.code)
+    faults = Counter(e.node for e in restarts if e.node and e.code not in blameless)
     for node, times in faults.most_common(1):
         if times > 1 and 2 * times >= faults.total():
             found.append(f"{node} was the cause of {times} of {len(restarts)}")

@@ -521,4 +521,7 @@ class Connection(FrameStream):
         """Fail one request and keep the connection."""
         text = text[: limits.TEXT_CHARS_MAX]
         error = msg.Error(code=code, message=text, action=ERRORS[code].action)
-        self.send(self.codec.encode(request_id, error))
+        if self.greeted:
+            self.answer(request_id, error)
+        else:
+            self.send(self.codec.encode(request_id, error))

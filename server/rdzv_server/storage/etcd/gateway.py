@@ -138,9 +138,10 @@ class Gateway:
             except RefusedError as error:
                 if _cause(error) == "unsupported":
                     unsupported.add(member)
-                if len(unsupported) == len(self._urls) or not (
-                    _is_transient(error) or member in unsupported
-                ):
+                    final = len(unsupported) == len(self._urls)
+                else:
+                    final = not _is_transient(error)
+                if final:
                     raise _translate(self._place, error) from None
                 failure = str(error)
             except (aiohttp.ClientError, OSError) as error:

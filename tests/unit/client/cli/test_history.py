@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from rdzv.cli import history, show
 from rdzv_proto.messages import HistoryEntry, HistoryPage
+from rdzv_proto.reasons import Reason
 
 START = HistoryEntry(number=1, event="start", at_ms=0, code="Started", reason="a joined first")
 LOSS = HistoryEntry(
@@ -36,6 +37,11 @@ def test_the_screen_sums_up_lists_and_names_the_culprits() -> None:
         == "gpu-022 was the last in 2 of 2: its workers took up to 31 s to stop, those of the others 2.0 s"
     )
     assert faulty == "gpu-017 was the cause of 2 of 2"
+
+
+def test_a_node_that_only_noticed_a_failed_collective_is_no_culprit() -> None:
+    noticed = replace(LOSS, code=Reason.REGROUPED.code, node="healthy", held_by="")
+    assert history.findings([noticed, noticed, noticed, START]) == []
 
 
 def test_a_pause_is_called_a_pause_and_keeps_its_milliseconds() -> None:

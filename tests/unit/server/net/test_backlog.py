@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from rdzv_proto import messages as msg
@@ -227,6 +228,18 @@ async def test_many_answers_of_a_few_kilobytes_stay_within_the_limit(
     assert 0 < sum(copies.values()) < 1.1 * backlog.UNSENT_BYTES_MAX
     for _ in to:
         assert await node.next() == reply
+
+
+async def test_refusals_of_malformed_requests_stay_within_the_limit(rig: Rig) -> None:
+    node = await rig.node("a", 60)
+    (end,) = rig.server._connections.values()
+    body = msgspec.msgpack.encode([1, 7, "leave", {"kind": "\U0001f600" * 1000}])
+    rig.server.pace.begin()
+    for _ in range(600):
+        end.take(body)
+    assert 0 < unsent(rig) < 1.1 * backlog.UNSENT_BYTES_MAX
+    for _ in range(600):
+        assert (await node.expect(msg.Error)).code == ErrorCode.MALFORMED
 
 
 async def test_l10_a_node_outlasts_its_grace_while_hellos_wait_in_the_server(rig: Rig) -> None:

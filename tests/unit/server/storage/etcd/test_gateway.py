@@ -67,6 +67,13 @@ def error(code: int, text: str, status: int = 400) -> Answer:
     return lambda request, body: web.json_response({"code": code, "message": text}, status=status)
 
 
+def with_password(folder: Path) -> EtcdCredentials:
+    password = folder / "password"
+    password.write_text("pw\n")
+    password.chmod(0o600)
+    return EtcdCredentials(user="me", password_file=password)
+
+
 async def test_the_member_that_answered_is_asked_again() -> None:
     async with members(2, extra=(f"127.0.0.1:{free_port()}",)) as (made, gateway):
         for _ in range(3):
@@ -151,9 +158,6 @@ async def test_a_refusal_is_final_and_comes_with_advice(
 async def test_it_signs_in_first_and_again_when_its_token_has_expired(
     tmp_path: Path, stale: Answer
 ) -> None:
-    password = tmp_path / "password"
-    password.write_text("pw\n")
-    password.chmod(0o600)
     good = {"one"}
     given: list[str] = []
 
@@ -168,7 +172,7 @@ async def test_it_signs_in_first_and_again_when_its_token_has_expired(
             return stale(request, body)
         return web.json_response({"ok": "yes"})
 
-    async with members(1, EtcdCredentials(user="me", password_file=password)) as (made, gateway):
+    async with members(1, with_password(tmp_path)) as (made, gateway):
         made.answer[0] = answer
         assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
         good.clear()
@@ -222,10 +226,7 @@ async def test_a_slow_sign_in_or_write_gets_more_time(
             raise asyncio.TimeoutError
         return {"token": "t"}
 
-    password = tmp_path / "password"
-    password.write_text("secret")
-    password.chmod(0o600)
-    async with members(1, EtcdCredentials(user="me", password_file=password)) as (_, gateway):
+    async with members(1, with_password(tmp_path)) as (_, gateway):
         monkeypatch.setattr(gateway, "_post", post)
         assert await gateway.call("kv/txn", {}, 20.0)
 
@@ -242,10 +243,7 @@ async def test_a_token_that_etcd_never_answers_is_replaced(
             raise asyncio.TimeoutError
         return {"ok": "yes"}
 
-    password = tmp_path / "password"
-    password.write_text("secret")
-    password.chmod(0o600)
-    async with members(1, EtcdCredentials(user="me", password_file=password)) as (_, gateway):
+    async with members(1, with_password(tmp_path)) as (_, gateway):
         monkeypatch.setattr(gateway, "_post", post)
         assert await gateway.call("kv/txn", {}, 20.0) == {"ok": "yes"}
 
