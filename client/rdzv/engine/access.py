@@ -17,10 +17,23 @@ class ClientAccess:
     def __init__(self, credentials: Credentials, wanted: Grant) -> None:
         self._credentials, self._wanted = credentials, wanted
         self.tls = ClientTls(credentials) if credentials.tls else None
-        self.token()
+        self._token = credentials.token(wanted)
+
+    def reload(self) -> str:
+        """Read the files again, and return what is wrong with them. The last good ones stay."""
+        troubles = []
+        for load in (self._load_token, *([self.tls.reload] if self.tls else [])):
+            try:
+                load()
+            except ValueError as error:
+                troubles.append(str(error))
+        return "; ".join(troubles)
+
+    def _load_token(self) -> None:
+        self._token = self._credentials.token(self._wanted)
 
     def token(self) -> Token | None:
-        return self._credentials.token(self._wanted)
+        return self._token
 
     def prover(self, token: Token | None, sock: socket.socket) -> Prover:
         certificate = sock.getpeercert(True) if isinstance(sock, ssl.SSLSocket) else None

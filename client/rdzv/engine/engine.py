@@ -115,6 +115,7 @@ class Engine:
         self._turned_at = self._due_at = float("inf")
         """When the last turn of the thread began, and when the next one must begin."""
         self.log = BackgroundLog()
+        self._file_trouble = ""
         self._reports = Reports(self.run, self.where, self.log.log)
         self._revocations = Revocations()
         self._on_view = on_view
@@ -426,6 +427,10 @@ class Engine:
 
     def _connect(self) -> None:
         """Make one connection attempt."""
+        before, self._file_trouble = self._file_trouble, self._access.reload()
+        if self._file_trouble not in ("", before):
+            text = "rdzv[%s] %s; this client keeps the credentials that it read last"
+            self.log.log(logging.WARNING, text, self.run, self._file_trouble)
         if (welcome := self.session.welcome) is not None:
             self._servers.related(
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch
@@ -445,7 +450,6 @@ class Engine:
         handshake_s = self.session.reconnect.handshake_s(time.monotonic(), self.session.lease_s)
         self.session.connecting()
         try:
-            token = self._access.token()  # Read it before the server's hello timeout starts.
             sock = transport.connect(
                 to, timeout_s, self._access.tls, handshake_s, self._servers, self._resolver
             )
@@ -459,7 +463,7 @@ class Engine:
         self._interest = selectors.EVENT_READ
         self._selector.register(sock, self._interest)
         self.local_host, self.remote_host = transport.hosts(sock)
-        prover = self._access.prover(token, sock)
+        prover = self._access.prover(self._access.token(), sock)
         suspect = self._servers.suspect
         self.session.connected(
             time.monotonic(), prover, suspect=suspect, same_cluster=self._servers.same_cluster
@@ -506,7 +510,7 @@ class Engine:
             self._on_view(event)
         elif isinstance(event, StateChanged) and event.state is not SessionState.SUSPENDED:
             if event.state is SessionState.CONNECTED:
-                self._servers.welcomed()
+                self._servers.welcomed(self.session.lease_s)
             self._contact.set(True)
 
     def _give_up(self, fault: Exception) -> None:

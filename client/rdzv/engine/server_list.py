@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from rdzv import endpoint
 from rdzv.endpoint import Endpoint
-from rdzv.session.reconnect import Reconnect
+from rdzv.session.reconnect import HELLO_S, Reconnect
 
 Address = tuple[str, int]
 """A numeric host and a port."""
@@ -19,6 +19,9 @@ class ServerList:
         self._turn = 0
         self.share_s = math.inf
         """`Reconnect.share_s` of this attempt."""
+        self._lease_s = math.inf
+        self._named = False
+        """A standby has named the server of this attempt as its leader."""
         self._at = self._endpoints[0]
         self._tried: Endpoint | None = None
         """The endpoint that failed last. It is skipped if there is another one."""
@@ -61,6 +64,13 @@ class ServerList:
         A standby may not have noticed that its leader is frozen, so do not wait long.
         """
         return self._reached == self._fell_silent and self._count > 1
+
+    @property
+    def handshake_s_max(self) -> float:
+        """A frozen server must not hold us for a whole lease, while another one is leading."""
+        if self._count == 1 or (self._named and not self.suspect):
+            return self.share_s
+        return min(self.share_s, max(HELLO_S, self._lease_s / 2))
 
     def related(self, servers: Iterable[Endpoint]) -> None:
         """Record servers that share their state with the one that admitted us."""
@@ -110,7 +120,7 @@ class ServerList:
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""
         self._route, self._plan, self.share_s = set(), plan, plan.share_s
-        self.stays = plan.stays and not plan.leader
+        self.stays, self._named = plan.stays and not plan.leader, bool(plan.leader)
         if plan.leader:
             self._misses = 0
             self._redirected(plan.leader)
@@ -132,8 +142,9 @@ class ServerList:
         self._route.add(to[:2])
         return to
 
-    def welcomed(self) -> None:
+    def welcomed(self, lease_s: float = math.inf) -> None:
         """Try this server first after a disconnect. Usually only the connection has failed."""
+        self._lease_s = lease_s
         self._first, self._tried, self._fell_silent = self._at, None, None
         self._known |= self._route
         self._good, self._used = self._reached, [self._reached]

@@ -64,11 +64,10 @@ class ClientTls:
         self._credentials = credentials
         self._stamp: object = None
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._refresh()
+        self.reload()
 
     def handshake(self, sock: socket.socket, host: str) -> ssl.SSLSocket:
         """Wrap a connected socket within its timeout. The socket is taken over or closed."""
-        self._refresh()
         name = self._credentials.tls_server_name or host.partition("%")[0]
         try:
             wrapped = self._context.wrap_socket(
@@ -114,7 +113,7 @@ class ClientTls:
         ca = self._credentials.tls_ca or SYSTEM
         return "the system's trust store (tls_ca)" if ca == SYSTEM else f"{ca} (tls_ca)"
 
-    def _refresh(self) -> None:
+    def reload(self) -> None:
         """Rebuild the context only if a file has changed. Loading a trust store is slow."""
         stamp = [_stamp(path) for path in self._files()]
         if stamp != self._stamp:

@@ -34,7 +34,7 @@ def connect(
     Raises:
         CertificateError: A certificate was rejected. No further address is tried.
         OSError: The lookup or the last address failed.
-        ValueError: A TLS file cannot be used, or the host name is invalid.
+        ValueError: The host name is invalid.
     """
     fresh = servers is None or not servers.stays
     found = (resolver or Resolver()).addresses(endpoint, fresh=fresh)
@@ -57,7 +57,7 @@ def connect(
             hurry = servers is None or servers.reached(_host(address[0]))
             if tls is not None:
                 limit_s = handshake_s if hurry and handshake_s else reconnect.HANDSHAKE_S
-                limit_s = limit_s if servers is None else min(limit_s, servers.share_s)
+                limit_s = limit_s if servers is None else min(limit_s, servers.handshake_s_max)
                 sock = _encrypted(sock, endpoint.host, tls, limit_s)
             sock.setblocking(False)
         except OSError as error:

@@ -44,8 +44,8 @@ class Settings:
     so the default fits one group of 5,700 workers or three of 3,300.
     """
     answers_per_step: int = 128
-    """A step answers this many joins of a new generation, in about 3 ms. Other runs are served
-    before the next portion.
+    """A step answers this many joins of a new generation, in about 3 ms, or admits as many nodes of
+    the next job. Other runs are served before the next portion.
     """
     lease_s_min: float = 0.2
     """With a lease shorter than two ticks, an ordinary hiccup would restart the job."""

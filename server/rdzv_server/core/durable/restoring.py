@@ -158,6 +158,7 @@ def _run(tables: Tables, run_id: str, record: records.StoredRun) -> None:
     run.last_ended = record.last_ended
     run.formed, run.arrivals = record.formed, record.arrivals
     run.departed, run.departed_order = list(record.departed), record.departed_order
+    run.due_order, run.portion_at = record.due_order, tables.t
     run.reason, run.kv_over = record.reason, record.kv_over
     run.kv_abandoned = record.kv_abandoned
     run.elastic_launches = record.elastic_launches

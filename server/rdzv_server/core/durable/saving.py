@@ -247,6 +247,7 @@ def run_record(run: Run) -> records.StoredRun:
         formed=run.formed,
         departed=list(run.departed),
         departed_order=run.departed_order,
+        due_order=run.due_order,
         arrivals=run.arrivals,
         reason=run.reason if over else "",
         kv_over=run.kv_over,

@@ -49,10 +49,9 @@ def settle(tables: Tables, run: Run) -> None:
     """Do everything that is due for a run, and set its next deadline."""
     _settle_rivals(tables, run)
     ends_at: float | None = None
-    wake: list[float] = []
     if run.forming:
         _refuse_if_too_few_left(tables, run)
-    membership.admit_successors(tables, run)
+    wake = [tables.t] if membership.admit_successors(tables, run) else []
     if run.forming:
         ends_at = _try_to_form(tables, run)
         # The wait can be over while the store's port is still being opened. That event will settle

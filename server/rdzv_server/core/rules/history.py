@@ -114,7 +114,8 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
             return
         text = f"{ended.reason}; {entry.node} noticed it first{_exited(run.generation)}"
         entry = replace(entry, reason=text, node=node)
-    silent = ended.kind == "lost" and not session.suspect
+    hung_up = session.suspect and session.seen_since_start and not session.cut_off
+    silent = ended.kind == "lost" and not hung_up
     code = (Reason.NODE_SILENT if silent else _DEPARTURES[ended.kind]).code
     _write(tables, run.id, replace(entry, code=code, noticed_ms=max(0, noticed_ms)))
 

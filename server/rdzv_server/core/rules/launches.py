@@ -108,8 +108,7 @@ def comes_too_late(run: Run, session: Session, ask: Join) -> bool:
     if generation.ended.kind != "finished":
         return False
     if ask.last is not None:
-        finished = any(p.incarnation == session.incarnation for p in generation.participants)
-        return ask.last < generation.fence and not finished
+        return ask.last < generation.fence and not generation.had(session.incarnation)
     # Any other spare may be early for the next job under this run id.
     known = launch.spare and bool(launch.job) and run.phase is Phase.ENDED
     return known and any(_same_start(launch, other) for other in generation.launches)

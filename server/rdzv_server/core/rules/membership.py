@@ -133,7 +133,8 @@ def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: msg.
         return
     if not run.spares or not run.forming or not run.joins or run.counts.awaited_prior:
         return
-    if not all(roster.is_unused_spare(member) for member in run.joins.values()):
+    admitted = (m for m in run.joins.values() if not m.successor or m.order > run.due_order)
+    if not all(map(roster.is_unused_spare, admitted)):
         return
     for member, refusal in launches.foreign_spares(tables, run, ask.launch, ask.policy):
         generations.refuse_join(tables, run, member, refusal.reply())
@@ -170,7 +171,8 @@ def _resize(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
     run.outcome = (Reason.RESIZED, text)
     _abandon_job(tables, run)
     _begin_job(tables, run, session, ask.policy)
-    _replay(tables, _take_successors(tables, run))
+    _mark_due(tables, run)
+    admit_successors(tables, run)
 
 
 def _abandon_job(tables: Tables, run: Run) -> None:
@@ -217,37 +219,49 @@ def _without_lists(ask: msg.Join) -> msg.Join:
     return replace(ask, expected_nodes=[], allocation=allocation)
 
 
-def admit_successors(tables: Tables, run: Run) -> None:
-    """Once the job is over, replay the deferred joins. They keep their own deadlines."""
-    if not run.successors or run.live is not None:
-        return
-    survivors = run.counts.ready_prior + run.counts.awaited_prior
-    if run.forming and (survivors or generations.possible_world(run)):
-        return
-    successors = _take_successors(tables, run)
-    if run.forming and not run.joins:
-        _abandon_job(tables, run)
-    _replay(tables, successors)
-
-
-def _take_successors(tables: Tables, run: Run) -> list[Member]:
-    successors = list(run.successors.values())
-    for member in successors:
+def admit_successors(tables: Tables, run: Run) -> bool:
+    """Once the job is over, replay a portion of the deferred joins. Return True if more are due."""
+    if run.successors and run.live is None and not _next_due(run):
+        survivors = run.counts.ready_prior + run.counts.awaited_prior
+        if run.forming and (survivors or generations.possible_world(run)):
+            return False
+        _mark_due(tables, run)
+        if run.forming and all(member.successor for member in run.joins.values()):
+            _abandon_job(tables, run)
+    if _next_due(run) is None:
+        return False
+    # Each join touches the run, so it is settled again in this step.
+    left = 0 if run.portion_at == tables.t else tables.settings.answers_per_step
+    run.portion_at = tables.t
+    # A run without a job has no members that wait, so the portion ends only once a job has begun.
+    while (member := _next_due(run)) and (left > 0 or not (run.forming or run.live)):
         generations.turn_away(tables, run, member)
-    return successors
+        _replay(tables, member)
+        left -= 1
+    return member is not None
 
 
-def _replay(tables: Tables, successors: list[Member]) -> None:
-    for member in successors:
-        session, pending = member.session, member.join
-        if pending is None or member.deferred is None:
-            continue
-        try:
-            join(tables, session, pending.request_id, replace(member.deferred, timeout_ms=None))
-        except Refused as refused:
-            tables.answer(session, pending.request_id, refused.reply(), keep=True)
-        if session.member is not None and session.member.join is not None:
-            session.member.join.timeout_s = pending.timeout_s
+def _mark_due(tables: Tables, run: Run) -> None:
+    run.due_order, run.portion_at = run.arrivals, None
+    tables.save("run", run.id)
+
+
+def _next_due(run: Run) -> Member | None:
+    first = next(iter(run.successors.values()), None)
+    return first if first is not None and first.order <= run.due_order else None
+
+
+def _replay(tables: Tables, member: Member) -> None:
+    """Repeat a deferred join. It keeps its own deadline."""
+    session, pending = member.session, member.join
+    if pending is None or member.deferred is None:
+        return
+    try:
+        join(tables, session, pending.request_id, replace(member.deferred, timeout_ms=None))
+    except Refused as refused:
+        tables.answer(session, pending.request_id, refused.reply(), keep=True)
+    if session.member is not None and session.member.join is not None:
+        session.member.join.timeout_s = pending.timeout_s
 
 
 def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:

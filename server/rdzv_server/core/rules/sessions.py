@@ -229,9 +229,9 @@ def set_read_only(tables: Tables, reason: str) -> None:
 
 
 def hurry_absent(tables: Tables, run: Run) -> None:
-    """Shorten the wait for the disconnected nodes of a closed run. Each holds a place."""
-    for session in (member.session for member in run.members.values()):
-        if session.suspect:
+    """Shorten the wait for the disconnected sessions of a closed run. Each holds a place."""
+    for session in (one for one in tables.sessions.values() if one.run_id == run.id):
+        if session.suspect and (session.member or session.recover_until > tables.t + CLOSED_S):
             session.recover_until = tables.t + min(session.lease_s, CLOSED_S)
             leases.arm(tables, session)
 

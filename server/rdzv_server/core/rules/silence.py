@@ -84,7 +84,7 @@ def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:
     """Return True if a restored session should have returned, and its job still needs it."""
     run = tables.runs.get(session.run_id)
     needed = run is not None and run.phase is not Phase.CLOSED
-    return needed and not session.protocol and silent_s >= min(session.lease_s, RETURN_S)
+    return needed and not session.seen_since_start and silent_s >= min(session.lease_s, RETURN_S)
 
 
 def _last_heard_at(tables: Tables) -> float:

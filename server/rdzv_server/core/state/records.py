@@ -90,6 +90,7 @@ class StoredRun(_Stored, frozen=True):
     kv_over: bool
     kv_abandoned: bool = False
     elastic_launches: tuple[Launch, ...] = ()
+    due_order: int = 0
 
 
 class StoredParticipant(_Stored, frozen=True, gc=False):

@@ -249,6 +249,13 @@ class Generation(Struct):
     communicators: Communicators = msgspec.field(default_factory=Communicators)
     trained: bool = True
     """False for an elastic generation until its workers are up. It has written no checkpoint."""
+    _incarnations: frozenset[bytes] = frozenset()
+
+    def had(self, incarnation: bytes) -> bool:
+        """Return True if this process was a participant. Thousands may ask in one step."""
+        if not self._incarnations:
+            self._incarnations = frozenset(p.incarnation for p in self.participants)
+        return incarnation in self._incarnations
 
     @property
     def live(self) -> bool:
@@ -337,6 +344,10 @@ class Run:
     """If too few nodes are left, the members with an `order` up to this fail with the run."""
     failure: str = ""
     """Their error. It is kept so that it does not change as they are refused one by one."""
+    due_order: int = 0
+    """The successors with an `order` up to this wait only for their turn to enter the next job."""
+    portion_at: float | None = None
+    """When the last portion of them entered."""
     disconnects: Disconnects = field(default_factory=Disconnects)
     newcomer_at: float | None = None
     """The time at which the first newcomer to the live generation arrived."""

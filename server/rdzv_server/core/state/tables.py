@@ -201,7 +201,7 @@ class Tables:
         """Mark a member as changed, and the one that would inherit its rank hint."""
         if self.marks is not None:
             self.save("session", member.session.id)
-            if run.rivals and (heir := run.heir_of(member)) is not None:
+            if member.hint is not None and (heir := run.heir_of(member)) is not None:
                 self.save("session", heir.session.id)
 
     # --- sessions -------------------------------------------------------------------------------

@@ -175,7 +175,8 @@ def create(paths: Files, path: str, version: int, records: Iterable[tuple[bytes,
             write(connection, step, changes)
             meta = finish(connection, meta, step.after())
         connection.execute("COMMIT")
-        connection.execute("PRAGMA journal_mode = WAL")
+        # It commits after its first row, and only fetching the rest shows an error there.
+        connection.execute("PRAGMA journal_mode = WAL").fetchall()
     files.sync(path)
     return meta
 

@@ -52,6 +52,19 @@ def test_each_connection_gets_nonces_of_its_own(given: Credentials) -> None:
     assert len(nonces) == 6
 
 
+def test_a_token_outlives_its_file_and_follows_a_new_one(given: Credentials) -> None:
+    access, path = ClientAccess(given, WANTED), Path(given.token_file)
+    path.write_text("half a tok")
+    assert str(path) in access.reload()
+    assert access.token() == TOKEN
+    path.write_text((new := Token(EVERYTHING, b"n" * 32).derive(WANTED)).text())
+    assert not access.reload()
+    assert access.token() == new
+    path.unlink()
+    assert "No such file" in access.reload()
+    assert access.token() == new
+
+
 def test_the_hint_depends_on_the_tls_settings(ca: Authority) -> None:
     end = ConnectionResetError()
     plain = ClientAccess(Credentials(), WANTED)

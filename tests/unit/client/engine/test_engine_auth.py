@@ -102,20 +102,16 @@ def test_a_token_file_is_read_again_at_each_connection(
     assert (second.key.hex(), second.run) == (OTHER.key, "")
 
 
-def test_a_briefly_missing_token_file_only_delays_the_reconnect(
+def test_a_missing_token_file_is_named_and_does_not_stop_a_reconnect(
     server: FakeServer,
     token_file: Path,
-    monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(reconnect, "WARN_S", 0.02)
     with engine_to(server.address, credentials=Credentials(token_file=str(token_file))) as engine:
         engine.wait_connected(PATIENCE_S)
         token_file.unlink()
         server.peers[-1].cut()
         until(lambda: f"{token_file}: No such file" in caplog.text, PATIENCE_S, "the warning")
-        assert engine.session.state is SessionState.SUSPENDED
-        write(token_file, JOINER)
         until(lambda: engine.connected, PATIENCE_S, "connected again")
 
 

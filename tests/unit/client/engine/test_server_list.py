@@ -1,5 +1,6 @@
 """Which server is tried next."""
 
+import math
 import random
 import socket
 
@@ -223,3 +224,17 @@ def test_the_servers_behind_a_name_share_a_short_timeout() -> None:
     servers.next(Reconnect(0.0, random.Random(0), 3.0, 3.0))
     servers.order(["10.0.0.1", "10.0.0.2"])
     assert servers.share_s == 1.0
+
+
+@pytest.mark.parametrize(
+    ("names", "leader", "limit_s"), [("a,b", "", 7.5), ("a,b", "b", math.inf), ("a", "", math.inf)]
+)
+def test_l7_a_frozen_standby_cannot_use_up_a_lease(names: str, leader: str, limit_s: float) -> None:
+    servers, plan = ServerList(parse(names)), ended()
+    servers.next(plan)
+    servers.welcomed(15)
+    plan.welcomed()
+    plan.leader = leader
+    servers.next(plan)
+    servers.reached("10.0.0.2")
+    assert servers.handshake_s_max == limit_s

@@ -223,16 +223,19 @@ def test_a_replaced_file_is_used_for_the_next_connection(ca: Authority, other: A
     with serving(echo(made)) as sock, pytest.raises(CertificateError):
         tls.handshake(sock, "localhost")
     os.replace(other.file, ca.file)
+    tls.reload()
     with serving(echo(made)) as sock, tls.handshake(sock, "localhost") as wrapped:
         assert wrapped.version() == "TLSv1.3"
 
 
-def test_a_file_that_is_gone_fails_the_next_connection_and_is_named(ca: Authority) -> None:
+def test_a_file_that_is_gone_is_named_and_the_next_connection_works(ca: Authority) -> None:
     tls = ClientTls(Credentials(tls_ca=ca.file))
     os.unlink(ca.file)
     made = server_context(ca.issue(*NAMES))
-    with serving(echo(made)) as sock, pytest.raises(ValueError, match=f"{ca.file}: No such file"):
-        tls.handshake(sock, "localhost")
+    with pytest.raises(ValueError, match=f"{ca.file}: No such file"):
+        tls.reload()
+    with serving(echo(made)) as sock, tls.handshake(sock, "localhost") as wrapped:
+        assert wrapped.version() == "TLSv1.3"
 
 
 def test_the_context_is_cached_until_the_files_change(

@@ -10,6 +10,7 @@ from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.rules.communicator_ends import RESENT_MAX
 from rdzv_server.core.rules.quorum import Candidate, arrange
+from rdzv_server.core.settings import Settings
 from rdzv_server.core.state.paged import PAGE_ROWS
 from rdzv_server.core.state.runs import Seat
 from tests import lab as lab_module
@@ -227,3 +228,24 @@ def test_a_join_rewrites_neither_the_expected_names_nor_every_departure() -> Non
     assert sum(len(record) for _, record in lab.stored.items() - before.items()) < 20_000
     lab.restart()
     assert (len(lab.run().departed), tuple(lab.run().expected)) == (40, absent)
+
+
+def test_the_nodes_of_the_next_job_enter_in_portions() -> None:
+    def first_step(portion: int, count: int = 200) -> int:
+        lab, launch = (
+            Lab(Settings(answers_per_step=portion)),
+            msg.Launch(script="s", exclusive=True),
+        )
+        first, last = (lab.node("host", node_id=one, rules=policy(2)).join() for one in "ab")
+        first.leave("failed")
+        rules = policy(count + 1)
+        waiting = [lab.node("host", node_id=f"n{n}", rules=rules) for n in range(count)]
+        for node in waiting:
+            node.join(launch=launch)
+        assert len(lab.run().successors) == count
+        lines = lines_of(lambda: last.leave("failed"))
+        lab.advance(0.1)
+        assert (len(lab.run().joins), lab.run().successors) == (count, {})
+        return lines
+
+    assert 3 * first_step(10) < first_step(200)

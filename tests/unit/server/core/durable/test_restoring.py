@@ -710,6 +710,9 @@ def test_a_run_ends_if_no_node_comes_back(lab: Lab) -> None:
     lab.advance(6)
     assert {r.node for r in lab.reported("node_lost")} == {"a", "b"}
     assert lab.status().phase == "ended"
+    found = lab.status().diagnosis
+    assert found is not None
+    assert found.code == "NodeSilent", "they may still be training, so `rdzv wait` must go on"
 
 
 @pytest.mark.parametrize("back_s", [2, 10])

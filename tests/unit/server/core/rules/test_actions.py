@@ -70,6 +70,14 @@ def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, restarted:
     assert not lab.core.tables.sessions
 
 
+def test_closing_a_run_frees_the_places_of_sessions_that_never_joined(lab: Lab) -> None:
+    lab.node("a", lease_s=3_600).ask(msg.KvSet(key="k", value=b""))
+    lab.restart()
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.advance(16)
+    assert not lab.core.tables.sessions
+
+
 def test_an_agent_of_a_closed_job_does_not_return_when_the_run_is_reopened(lab: Lab) -> None:
     launch = msg.Launch(user="ada", script="/train.py", arguments=bytes(16))
     agent = lab.node("a", rules=policy(1)).join(launch=launch)

@@ -4,6 +4,7 @@ import pytest
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Allocation, Error, Join, KvAdd, KvCount, Launch
+from rdzv_server.core.settings import Settings
 from tests.lab import RUN, Lab, Node, policy, some, value
 
 
@@ -28,6 +29,25 @@ def test_the_next_job_of_a_fast_host_waits_for_the_slow_one(node_id: str, restar
     slow.leave()
     lab.node("b", node_id="b2", rules=rules, hint=0).join(launch=launch)
     assert (fast.assignment.group_rank, fast.assignment.world_size) == (1, 2)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_the_next_job_forms_although_its_nodes_enter_one_by_one(restart: bool) -> None:
+    lab, rules = Lab(Settings(answers_per_step=1)), policy(4)
+    *fast, slow = (lab.node(name, rules=rules).join() for name in "abcd")
+    lab.advance(0.1)
+    for node in fast:
+        node.leave()
+    following = [lab.node(name, node_id=f"{name}2", rules=rules).join() for name in "abc"]
+    slow.leave()
+    assert len(lab.run().successors) == 2
+    if restart:
+        lab.restart()
+        for node in following:
+            node.resume().join()
+    following.append(lab.node("d", node_id="d2", rules=rules).join())
+    lab.advance(0.1)
+    assert [node.rank for node in following] == [0, 1, 2, 3]
 
 
 def test_surplus_nodes_do_not_run_the_job_again(lab: Lab) -> None:
