@@ -50,6 +50,11 @@ def test_s28_a_disk_error_is_never_acknowledged(error: str, lasting: bool) -> No
     all_good(kills.faulty(name, error, disk.QUICK_CALLS, PROCESSES, lasting=lasting))
 
 
+def test_s28_a_disk_error_during_creation_leaves_a_database_that_starts() -> None:
+    need(traced.available())
+    all_good(kills.faulty("a new database", "EIO", disk.QUICK_CALLS, PROCESSES, lasting=False))
+
+
 def test_s28_a_short_write_is_never_acknowledged() -> None:
     all_good(*full.short(4))
 

@@ -15,7 +15,7 @@ evicted early. When they hold up the queue, they are set aside and keep their ti
 import enum
 import math
 from collections import Counter
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Hashable
 
 from msgspec import Struct
 
@@ -90,6 +90,8 @@ class _Opening(Struct):
     since: float
     abort: Callable[[], None]
     stage: Stage = Stage.SILENT
+    ticket: Hashable = None
+    """The ticket that makes it credible, if any."""
 
 
 class Admission:
@@ -116,6 +118,7 @@ class Admission:
         """Addresses with more than `OPENINGS_PER_HOST`."""
         self._waiting: dict[Callable[[], None], None] = {}
         self._by_stage: Counter[Stage] = Counter()
+        self._by_ticket: Counter[Hashable] = Counter()
         self._pressed_at = self._judged_at = self._flood_until = float("-inf")
         self._balance = 0
         """Openings that got in since `_judged_at`, minus those that ended otherwise."""
@@ -145,12 +148,26 @@ class Admission:
         if self._by_host[host] > OPENINGS_PER_HOST:
             self._greedy.add(host)
 
-    def advanced(self, entry: object, stage: Stage) -> None:
+    def advanced(self, entry: object, stage: Stage, ticket: Hashable = None) -> None:
+        """Move an opening on. One ticket protects half of the places, since it may be the flood."""
         opening = self._openings.get(entry)
-        if opening is not None:
-            self._by_stage[opening.stage] -= 1
-            self._by_stage[stage] += 1
-            opening.stage = stage
+        if opening is None:
+            return
+        self._release_ticket(opening)
+        if stage is Stage.CREDIBLE and ticket is not None:
+            if 2 * self._by_ticket[ticket] >= self.openings_max:
+                stage = Stage.SPOKE
+            else:
+                self._by_ticket[ticket] += 1
+                opening.ticket = ticket
+        self._by_stage[opening.stage] -= 1
+        self._by_stage[stage] += 1
+        opening.stage = stage
+
+    def _release_ticket(self, opening: _Opening) -> None:
+        ticket, opening.ticket = opening.ticket, None
+        if ticket is not None and (left := self._by_ticket.pop(ticket) - 1):
+            self._by_ticket[ticket] = left
 
     def pressed(self, now: float) -> bool:
         """Note that a connection finds no room, and return True if openings may be evicted.
@@ -299,6 +316,7 @@ class Admission:
         if opening is None:
             return None
         self._balance += outcome
+        self._release_ticket(opening)
         self._by_stage[opening.stage] -= 1
         self._by_host[opening.host] -= 1
         if self._by_host[opening.host] <= OPENINGS_PER_HOST:

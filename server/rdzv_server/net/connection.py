@@ -430,7 +430,8 @@ class Connection(FrameStream):
                 return
             if gate is not None:
                 self._challenge = gate.challenge(message, body)
-                self._host.admission.advanced(self, gate.stage(message))
+                ticket = message.ticket and (message.ticket.key, message.ticket.run)
+                self._host.admission.advanced(self, gate.stage(message), ticket)
                 self.send(self.codec.encode(request_id, self._challenge.message()))
                 return
             self._host.admission.advanced(self, Stage.CREDIBLE)

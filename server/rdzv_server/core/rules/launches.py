@@ -247,13 +247,15 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
     generation = run.live
     if generation is None or not generation.launches or not run.joins:
         return []
+    if _has_room(run, generation):
+        return []
     foreign = [
         (member, launch)
         for member in run.joins.values()
         if member.join and (launch := member.join.launch) and not launch.spare
         if not any(_possibly_same(launch, other) for other in generation.launches)
     ]
-    if not foreign or _may_have_place(run, generation):
+    if not foreign or _may_lose_a_node(run):
         return []
     advice = f"{_OWN_ID} If this node is a spare of that job, add --rdzv-conf=spare=yes."
     refused = []
@@ -264,12 +266,14 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
     return refused
 
 
-def _may_have_place(run: Run, generation: Generation) -> bool:
+def _has_room(run: Run, generation: Generation) -> bool:
     assert run.policy is not None, "a live run without a policy"
     largest = seats(run.policy, run.policy.max_nodes)
-    if len(generation.participants) < largest and not generation.finished:
-        return True
-    # A replacement often comes before the node that it replaces counts as lost.
+    return len(generation.participants) < largest and not generation.finished
+
+
+def _may_lose_a_node(run: Run) -> bool:
+    """A replacement often comes before the node that it replaces counts as lost."""
     return any(
         m.session.suspect and m.seat is not None and not m.finished for m in run.members.values()
     )

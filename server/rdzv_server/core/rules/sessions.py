@@ -37,6 +37,11 @@ GIVEN_UP_S = 7.5
 stall, the kernel may take as long again to deliver the close.
 """
 
+JOINS_SETTLED_AT_ONCE, SETTLE_AFTER_S = 256, 0.1
+"""Settling a run takes longer with each waiting join, and no run pays for hellos and disconnects.
+So a run with more joins is settled after a delay, for all nodes that came and went meanwhile.
+"""
+
 SOCKET_POLL_S = 0.001
 """The pause between the two phases of an expiry. It allows one more poll of the sockets."""
 
@@ -430,5 +435,9 @@ def _check_silence(tables: Tables) -> None:
 def _presence_changed(tables: Tables, run: Run, member: Member) -> None:
     """Recount a member that has lost or regained its connection."""
     recount(run, member)
-    if run.live is None or run.joins:  # Otherwise nothing depends on it, and thousands may follow.
+    if len(run.joins) > JOINS_SETTLED_AT_ONCE:
+        tables.deadlines.set_default(("run", run.id, 1), tables.t + SETTLE_AFTER_S)
+    elif (
+        run.live is None or run.joins
+    ):  # Otherwise nothing depends on it, and thousands may follow.
         tables.touch(run)

@@ -62,6 +62,7 @@ DeadlineKey = tuple[str, str | int, int]
 """One of ("session", id, 0), ("hello" or "idle", connection, 0), ("run" or "forget", run id, 0),
 ("wait", session, request), ("round", serial, 0), ("store", listener, 0), ("greet", store
 connection, 0), ("history", run id, 0) and ("nccl", run id, serial of an attempt).
+("run", run id, 1) settles a large run after disconnects.
 """
 
 

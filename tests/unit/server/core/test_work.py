@@ -249,3 +249,26 @@ def test_the_nodes_of_the_next_job_enter_in_portions() -> None:
         return lines
 
     assert 3 * first_step(10) < first_step(200)
+
+
+def test_a_standby_that_comes_and_goes_costs_the_same_among_any_number() -> None:
+    def lines(count: int) -> int:
+        lab = Lab()
+        lab.node("a", rules=policy(1)).join(launch=msg.Launch(script="s"))
+        standbys = [lab.node(f"n{n}", rules=policy(1)) for n in range(count)]
+        for node in standbys:
+            node.join(launch=msg.Launch(script="s"))
+        return lines_of(node.lose) + lines_of(node.resume)
+
+    assert lines(600) <= lines(300)
+
+
+def test_a_large_run_still_forms_when_its_last_node_reconnects() -> None:
+    lab, rules = Lab(), policy(300)
+    late = lab.node("late", rules=rules).join()
+    late.lose()
+    for number in range(299):
+        lab.node(f"n{number}", rules=rules).join()
+    late.resume()
+    lab.advance(0.2)
+    assert lab.status().phase == "live"

@@ -335,3 +335,18 @@ def test_handshakes_that_finish_late_and_never_prove_a_token_are_set_aside_too()
     for entry in slow:
         admission.advanced(entry, Stage.HANDSHAKE)
     assert (admission.set_aside(0), admission.set_aside(LATE)) == ([], slow)
+
+
+def test_t11_a_flood_with_one_ticket_leaves_half_of_the_places_to_others() -> None:
+    admission = Admission(1000, openings_max=8)
+    for number, ticket in enumerate("eeeeeeev"):
+        admission.opened(number, "host", 0.0, lambda: None)
+        admission.advanced(number, Stage.CREDIBLE, ticket)
+    for tenth in range(1, 13):
+        admission.pressed(tenth / 10)
+    while admission.evict(1.2):
+        pass
+    assert admission.openings == 4 + 1 + 1, "the last one is too few to count as the flood"
+    for number in range(8):
+        admission.closed(number)
+    assert not admission._by_ticket
