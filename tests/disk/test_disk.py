@@ -52,7 +52,8 @@ def test_s28_a_disk_error_is_never_acknowledged(error: str, lasting: bool) -> No
 
 def test_s28_a_disk_error_during_creation_leaves_a_database_that_starts() -> None:
     need(traced.available())
-    all_good(kills.faulty("a new database", "EIO", disk.QUICK_CALLS, PROCESSES, lasting=False))
+    step = 6  # The twelfth write switches to the write-ahead log.
+    all_good(kills.faulty("a new database", "EIO", step, PROCESSES, lasting=False))
 
 
 def test_s28_a_short_write_is_never_acknowledged() -> None:

@@ -422,9 +422,9 @@ def test_an_orphan_that_never_had_a_place_runs_no_cleanup(cluster: Cluster) -> N
 
 
 @slow
-@pytest.mark.parametrize("cancelled", [False, True])
+@pytest.mark.parametrize("cancelled", [None, signal.SIGTERM, signal.SIGINT])
 def test_a_node_that_returns_after_the_end_of_the_job_runs_no_cleanup(
-    cluster: Cluster, cancelled: bool
+    cluster: Cluster, cancelled: signal.Signals | None
 ) -> None:
     job = Job(cluster, "1:2")
     frozen, survivor = job.start(2)
@@ -432,7 +432,7 @@ def test_a_node_that_returns_after_the_end_of_the_job_runs_no_cleanup(
     job.trains([survivor])
     job.finish([survivor])
     if cancelled:
-        frozen.signal(signal.SIGTERM)
+        frozen.signal(cancelled)
     signal_host(frozen, signal.SIGCONT)
     frozen.wait(TIMEOUT_S)
     assert survivor.events("end")

@@ -100,8 +100,8 @@ def restored_attempt_without_ids(patch: Patch) -> None:
     """A restored attempt has no slots for its ids."""
     group = restoring._group
 
-    def grouped(tables: Tables, name: str, record: Any) -> Any:
-        restored = group(tables, name, record)
+    def grouped(tables: Tables, name: str, *parts: Any) -> Any:
+        restored = group(tables, name, *parts)
         for attempt in restored.attempts.values():
             attempt.digests = []
         return restored

@@ -188,7 +188,7 @@ class RdzvHandler(RendezvousHandler):
         if supervisor is None:
             return view.waiting
         self._exit_if_left()
-        if supervisor.takes_sigterm or self._warm_up_port is not None:
+        if supervisor.takes_sigterm or supervisor.in_charge or self._warm_up_port is not None:
             for number in signal.valid_signals():
                 if _may_replace(_terminate_process_handler, number):
                     signal.signal(number, self._on_signal)
@@ -339,6 +339,8 @@ class RdzvHandler(RendezvousHandler):
         if number == signal.SIGTERM and supervisor is not None and supervisor.takes_sigterm:
             supervisor.leave("it got SIGTERM")
         else:
+            if supervisor is not None:
+                supervisor.kill_if_left_behind()
             self._kill_unplaced_workers()
             _terminate_process_handler(number, frame)
 

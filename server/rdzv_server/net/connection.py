@@ -50,6 +50,9 @@ _NO_HTTP = (
 UNACKNOWLEDGED_MS_MIN = 5_000
 """However short the lease is, a few lost packets in a row must not end a connection."""
 
+WASTED_BYTES_MAX = 512
+"""A frame of this size costs no more to decode than a hello."""
+
 OPENING_FRAMES_MAX = 8
 """A client needs up to four frames to get in: hello and proof, and both again if its session is
 lost. New connections share their time, so more frames would delay members that reconnect.
@@ -370,13 +373,14 @@ class Connection(FrameStream):
         if not self._accepted:
             self._opening_frames += 1
             if self._opening_frames > OPENING_FRAMES_MAX:
-                text = f"more than {OPENING_FRAMES_MAX} frames arrived without an accepted hello"
+                text = "too many frames arrived without an accepted hello"
                 self._reject("malformed_request", ErrorCode.MALFORMED, text)
                 return
         try:
             request_id, message = self.codec.decode_request(body, agreed=self.greeted)
         except codec.MalformedError as error:
             self._malformed(error)
+            self._wasted(body)
             return
         if len(body) > limits.FRAME_BYTES_MAX_CONTROL and not message.carries_values:
             self._refuse(
@@ -399,6 +403,8 @@ class Connection(FrameStream):
             self._host.received(self, request_id, message)
         else:
             self._before_welcome(request_id, message, body)
+            if not isinstance(message, Hello | msg.Authenticate):
+                self._wasted(body)
 
     def take_postponed(self, body: bytes) -> None:
         self._host.received(self, *self.codec.decode_request(body))
@@ -471,6 +477,11 @@ class Connection(FrameStream):
             self.share = self._pace.share(payer)
             self.backlog = self._host.backlogs.of(payer, self.share)
             self._is_tool = isinstance(message, msg.HelloAdmin)
+
+    def _wasted(self, body: bytes) -> None:
+        """A large frame is slow to decode. A stranger may send only one that is of no use."""
+        if len(body) > WASTED_BYTES_MAX:
+            self._opening_frames = OPENING_FRAMES_MAX
 
     def _for_other_shard(self, hello: Hello) -> bool:
         """Give such a client to the redirector, so that the core never sees its run."""

@@ -130,6 +130,7 @@ class Supervisor:
         self._retries = 0
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
+        self._polling_since = math.inf
         self._started_at = self._paused_at = time.monotonic()
         self._outdated = self._restart = self._detached = self._completed = False
         self._over = self._closed = self._between_worlds = False
@@ -172,6 +173,11 @@ class Supervisor:
         """Leave the job after the current step. A signal handler may call this."""
         self._leave_asked = reason
         self._pool.wake()
+
+    def kill_if_left_behind(self) -> None:
+        """Call this before passing a signal on. It would make such workers save an old state."""
+        if self.in_charge and self._left_behind:
+            self._pool.kill()
 
     def close(self) -> None:
         self._closed = True
@@ -259,7 +265,13 @@ class Supervisor:
         # The server cannot tell us, or has not yet. After a lease, the others go on alone.
         engine = self._node.engine
         paused = self._between_worlds and now - self._paused_at > engine.lease_s
-        return now < self._woke_at + 2 * LEAVING_S or (paused and not engine.connected)
+        suspended = self._overslept or now < self._woke_at + 2 * LEAVING_S
+        return suspended or (paused and not engine.connected)
+
+    @property
+    def _overslept(self) -> bool:
+        """After a suspension, a signal handler may run before this thread has noticed it."""
+        return time.monotonic() - self._polling_since > CHECK_S + self._node.engine.lease_s
 
     def _await_workers(self) -> None:
         pool, in_charge = self._pool, self._in_charge
@@ -451,9 +463,11 @@ class Supervisor:
             now = time.monotonic()
             if now >= deadline:
                 return False
+            self._polling_since = now
             self._poll(min(deadline, self._enter_by, self._leave_by, now + CHECK_S))
-            if time.monotonic() - now > CHECK_S + self._node.engine.lease_s:
+            if self._overslept:
                 self._woke_at = time.monotonic()
+            self._polling_since = math.inf
 
     def _check(self) -> None:
         pool, now = self._pool, time.monotonic()

@@ -281,15 +281,17 @@ def _communicators(tables: Tables, by_kind: _ByKind) -> None:
     attempts = {key[1:]: one for key, one in _rows(by_kind, "nccl_attempt", records.StoredAttempt)}
     for key, attempt in attempts.items():
         groups[key[:-1]].attempts.append(attempt)
+    nexts = {key: list(record.next.items()) for key, record in groups.items()}
     for key, page in _rows(by_kind, "nccl_next", dict[int, int]):
-        groups[key[1:-1]].next.update(page)
+        nexts[key[1:-1]].extend(page.items())
     for key, page in _rows(by_kind, "nccl_holders", dict[int, int]):
         attempts[key[1:-1]].holders.extend((rank, session, "") for rank, session in page.items())
     for key, page in _rows(by_kind, "nccl_revoked", dict[int, int]):
         attempts[key[1:-1]].revoked.extend(page)
     for (run_id, name), record in groups.items():
         generation = _generation_of(tables, str(run_id))
-        generation.communicators.restore(str(name), _group(tables, str(name), record))
+        group = _group(tables, str(name), record, Paged(nexts[run_id, name]))
+        generation.communicators.restore(str(name), group)
         communicator_ends.save(tables, str(run_id), generation)
     for kind in records.NCCL:
         for key, _ in by_kind.get(kind, []):
@@ -297,12 +299,12 @@ def _communicators(tables: Tables, by_kind: _ByKind) -> None:
             tables.save(*key)
 
 
-def _group(tables: Tables, name: str, record: records.StoredGroup) -> Group:
+def _group(tables: Tables, name: str, record: records.StoredGroup, nexts: Paged) -> Group:
     """Restore a communicator. Ids are not stored, so an unfinished attempt has failed.
 
     Ranks that hold its ids learn this when they resume, and the others when they ask again.
     """
-    group = Group(next=Paged(record.next.items()), floor=record.floor)
+    group = Group(next=nexts, floor=record.floor)
     for old in record.attempts:
         shape = Shape(old.nranks, old.n_ids, old.minter)
         attempt = Attempt(name, old.attempt, 0, shape, old.by, tables.t, 0.0, since=tables.t)

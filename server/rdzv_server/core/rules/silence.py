@@ -21,6 +21,11 @@ RETURN_S = 15.0
 OUT_OF_REACH_S = 15.0
 """A leader that is cut off for this long steps down. A shorter outage is not worth a failover."""
 
+QUIET_S_MAX = 120.0
+"""A silent node with a long lease may be healthy, and puts a failover off. But the others give up
+after five minutes, so it may do that only for this long.
+"""
+
 CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
 
@@ -74,10 +79,11 @@ def cut_off_s(tables: Tables) -> float:
 
 
 def out_of_reach(tables: Tables) -> bool:
-    """Return True if a failover can only help. A silent node with a long lease may be healthy."""
-    return cut_off_s(tables) >= OUT_OF_REACH_S and all(
-        one.suspect for one in tables.sessions.values() if _is_witness(one)
-    )
+    """Return True if another server should try to serve the nodes."""
+    waited_s = cut_off_s(tables)
+    if not OUT_OF_REACH_S <= waited_s < QUIET_S_MAX:
+        return waited_s >= QUIET_S_MAX
+    return all(one.suspect for one in tables.sessions.values() if _is_witness(one))
 
 
 def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:

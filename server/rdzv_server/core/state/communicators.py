@@ -21,6 +21,7 @@ from msgspec import Struct
 from rdzv_proto import limits
 from rdzv_proto.addresses import host_port
 from rdzv_proto.errors import ErrorCode
+from rdzv_server.core.state.int_map import IntMap
 from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.paged import Paged
 from rdzv_server.core.state.quotas import BoundedTable, text_bytes
@@ -224,10 +225,10 @@ class Attempt:
     ids: list[bytes] = field(default_factory=list, repr=False)
     """An id that is not minted yet is empty. The list is cleared when the attempt ends."""
     digests: list[bytes] = field(default_factory=list, repr=False)
-    ranks: dict[int, Rank] = field(default_factory=dict)
+    ranks: IntMap[Rank] = field(default_factory=IntMap)
     of_session: dict[int, list[int]] = field(default_factory=dict)
     """Ranks by session id."""
-    gone: dict[int, str] = field(default_factory=dict)
+    gone: IntMap[str] = field(default_factory=IntMap)
     """Ranks whose process was lost before the ids were published."""
     hosts: Counter[str] = field(default_factory=Counter)
     """The number of known ranks on each host."""
@@ -277,9 +278,13 @@ class Attempt:
 
     def without(self, flag: str) -> tuple[list[int], int]:
         """Return the first ranks that are not `asked`, `fetched` or `ready`, and their total."""
-        have = {one for one, at in self.ranks.items() if flag == "asked" or getattr(at, flag)}
-        lack = (rank for rank in range(self.shape.nranks) if rank not in have)
-        return list(islice(lack, SHOWN_MAX)), self.shape.nranks - len(have)
+
+        def lacks(number: int) -> bool:
+            rank = self.ranks.get(number)
+            return rank is None or not (flag == "asked" or getattr(rank, flag))
+
+        nranks, have = self.shape.nranks, len(self.ranks) if flag == "asked" else self.count(flag)
+        return list(islice(filter(lacks, range(nranks)), SHOWN_MAX)), nranks - have
 
 
 class Group(Struct):

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from rdzv_server.core.state.int_map import IntMap
+
 PAGE_ROWS = 256
 """A page takes about 2 kB and 5 µs to encode. A table of 100,000 ranks has 400 of them."""
 
@@ -13,7 +15,7 @@ class Paged(Mapping[int, int]):
 
     def __init__(self, rows: Iterable[tuple[int, int]] = ()) -> None:
         self.pages: list[dict[int, int]] = []
-        self._page_of: dict[int, int] = {}
+        self._page_of = IntMap[int]()
         for key, value in rows:
             self.put(key, value)
 

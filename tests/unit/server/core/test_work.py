@@ -11,7 +11,7 @@ from rdzv_proto import messages as msg
 from rdzv_server.core.rules.communicator_ends import RESENT_MAX
 from rdzv_server.core.rules.quorum import Candidate, arrange
 from rdzv_server.core.settings import Settings
-from rdzv_server.core.state.paged import PAGE_ROWS
+from rdzv_server.core.state.paged import PAGE_ROWS, Paged
 from rdzv_server.core.state.runs import Seat
 from tests import lab as lab_module
 from tests.ids import Process, processes, unique_id
@@ -272,3 +272,12 @@ def test_a_large_run_still_forms_when_its_last_node_reconnects() -> None:
     late.resume()
     lab.advance(0.2)
     assert lab.status().phase == "live"
+
+
+def test_numbers_that_clients_choose_cannot_collide() -> None:
+    """Collisions cost no lines, so this looks at the hashes."""
+    numbers = [number * sys.hash_info.modulus for number in range(100)]
+    assert len(set(map(hash, numbers))) == 1
+    table = Paged((number, 1) for number in numbers)
+    assert list(table) == numbers
+    assert len(set(map(hash, table._page_of._rows))) == len(numbers)

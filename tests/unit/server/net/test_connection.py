@@ -195,6 +195,14 @@ async def test_a_connection_is_closed_after_a_few_frames_without_a_welcome(
     assert "without an accepted hello" in goodbye.message
 
 
+@pytest.mark.parametrize("last", [b"last", b"\0ast"], ids=["valid", "malformed"])
+async def test_a_stranger_gets_one_large_frame_decoded(rig: Rig, last: bytes) -> None:
+    join = msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1), expected_nodes=["last"] * 500)
+    peer = await rig.connect(PREAMBLE + codec.encode(1, join).replace(b"last", last) * 8)
+    await peer.until(msg.Goodbye)
+    assert rig.server.requests == 2
+
+
 async def test_requests_right_behind_the_proof_are_all_answered(rig: Rig) -> None:
     peer, body, challenge = await begin(rig)
     beats = b"".join(codec.encode(n, msg.Heartbeat()) for n in range(2, 50))

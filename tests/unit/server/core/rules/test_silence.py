@@ -122,10 +122,12 @@ def test_a_short_outage_is_no_reason_to_step_down(lab: Lab, nodes: list[Node]) -
     assert out_of_reach(lab.core.tables)
 
 
-def test_a_silent_run_cannot_depose_the_leader_of_a_quiet_one(lab: Lab, nodes: list[Node]) -> None:
+def test_a_long_lease_delays_a_failover_but_cannot_prevent_it(lab: Lab, nodes: list[Node]) -> None:
     lab.node("other", run="other", lease_s=600)
     lab.advance(100)
     assert not out_of_reach(lab.core.tables)
+    lab.advance(30)
+    assert out_of_reach(lab.core.tables)
 
 
 @pytest.mark.parametrize(("stall_s", "lost"), [(1, 1), (28, 0)])

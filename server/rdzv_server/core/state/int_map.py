@@ -1,0 +1,40 @@
+"""A dict for numbers that clients choose."""
+
+from collections.abc import Iterator, MutableMapping, ValuesView
+from typing import TypeVar
+
+V = TypeVar("V")
+
+
+class IntMap(MutableMapping[int, V]):
+    """Keeps its keys as texts, whose hashes are salted.
+
+    An int is its own hash. With ranks chosen to collide, each insertion into a plain dict can take
+    100,000 probes, also when the state is restored.
+    """
+
+    __slots__ = ("_rows",)
+
+    def __init__(self) -> None:
+        self._rows: dict[str, V] = {}
+
+    def __getitem__(self, key: int) -> V:
+        return self._rows[str(key)]
+
+    def __setitem__(self, key: int, value: V) -> None:
+        self._rows[str(key)] = value
+
+    def __delitem__(self, key: int) -> None:
+        del self._rows[str(key)]
+
+    def __contains__(self, key: object) -> bool:
+        return str(key) in self._rows
+
+    def __iter__(self) -> Iterator[int]:
+        return map(int, self._rows)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def values(self) -> ValuesView[V]:
+        return self._rows.values()
