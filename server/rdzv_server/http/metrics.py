@@ -24,7 +24,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from rdzv_server import log
 from rdzv_server.config import Config
-from rdzv_server.core.rules import history
+from rdzv_server.core.rules import history, silence
 from rdzv_server.core.state.histogram import Histogram
 from rdzv_server.core.state.runs import Phase
 from rdzv_server.core.state.tables import Tables
@@ -128,7 +128,7 @@ class Metrics:
         yield _gauges("rdzv_state", "1 for the server's current state.", "state", states)
         text = "1 while this server stands by and could not take over."
         yield _gauge("rdzv_cannot_lead", text, bool(self.health.cannot_lead))
-        deaf = tables.silence.since is not None
+        deaf = silence.cut_off_s(tables) >= silence.OUT_OF_REACH_S
         yield _gauge("rdzv_hears_nobody", "1 while all nodes are silent at once.", deaf)
         yield _histogram("rdzv_loop_lag_seconds", "How late the event loop ran a timer.", self.lag)
         yield _counter("rdzv_stalls_total", "Times that the whole server paused.", clock.stalls)

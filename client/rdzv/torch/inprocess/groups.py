@@ -9,6 +9,7 @@ import socket
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -93,6 +94,23 @@ def _is_gloos(sock: socket.socket) -> bool:
     receive = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16)
     send = sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, 16)
     return any(receive) and receive == send and not os.get_blocking(sock.fileno())
+
+
+def pin_checkpoints(group: dist.ProcessGroup | None) -> None:
+    """Tie every checkpoint that is being written on the default group to this one.
+
+    The thread of `async_save` looks the default group up for each collective. In the next world it
+    would wait for ranks that do not save, or mark a checkpoint as complete that lacks a shard.
+    """
+    utils = sys.modules.get("torch.distributed.checkpoint.utils")
+    if (wrapper := getattr(utils, "_DistWrapper", None)) is None:
+        return
+    for top in sys._current_frames().values():
+        for frame, _ in traceback.walk_stack(top):
+            if "/distributed/checkpoint/" in frame.f_code.co_filename:
+                for one in list(frame.f_locals.values()):
+                    if isinstance(one, wrapper) and one.group is None:
+                        one.group = group
 
 
 def open_store(stay: Stay, timeout: timedelta) -> dist.Store:
@@ -269,6 +287,8 @@ class Groups:
 
     def _abort(self, store_port: int = 0) -> None:
         self._retired += [one for one in list(c10d._world.pg_map) if one not in self._retired]
+        if dist.is_initialized():
+            pin_checkpoints(dist.group.WORLD)
         cut_connections(store_port)
         if self._nccl and dist.is_initialized():
             groups = list(c10d._world.pg_map)

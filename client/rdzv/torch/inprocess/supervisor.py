@@ -427,7 +427,9 @@ class Supervisor:
 
     def _went_on_without_us(self, joined: msg.Joined) -> bool:
         if self._generation is not None:  # A lower number means that the server has gone back.
-            return joined.fence.generation > self._generation.number + 1
+            # After a suspension, the job may have been started again on a server without state.
+            anew = self._woke_at > -math.inf and joined.fence.epoch != self._generation.fence.epoch
+            return joined.fence.generation > (0 if anew else self._generation.number) + 1
         if joined.idle_ms is None:
             return False
         return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S

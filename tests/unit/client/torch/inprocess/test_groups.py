@@ -1,9 +1,17 @@
-"""Which errors end only the world, and not the worker."""
+"""What ends with a world: some errors, and the checkpoints that are being written."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 
 from rdzv import errors
-from rdzv.torch.inprocess.groups import is_collective_error
+from rdzv.torch.inprocess.groups import is_collective_error, pin_checkpoints
 
 pytestmark = pytest.mark.torch
 
@@ -13,3 +21,30 @@ def test_the_loss_of_a_peer_is_told_from_a_mistake_of_the_script() -> None:
     assert is_collective_error(errors.BarrierBroken("rank 1 is gone"))
     assert not is_collective_error(errors.BarrierMismatch("the members differ"))
     assert not is_collective_error(RuntimeError("out of memory"))
+
+
+def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(tmp_path: Path) -> None:
+    writing, go_on = threading.Event(), threading.Event()
+
+    class SlowDisk(dcp.FileSystemWriter):
+        def write_data(self, *arguments: Any) -> Any:
+            writing.set()
+            assert go_on.wait(60)
+            return super().write_data(*arguments)
+
+    def new_world() -> None:
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+
+    new_world()
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            saved = thread.submit(dcp.save, {"w": torch.ones(1)}, storage_writer=SlowDisk(tmp_path))
+            assert writing.wait(60)
+            pin_checkpoints(dist.group.WORLD)
+            dist.destroy_process_group()
+            new_world()
+            go_on.set()
+        assert saved.exception() is not None
+    finally:
+        dist.destroy_process_group()
+    assert not (tmp_path / ".metadata").exists()
