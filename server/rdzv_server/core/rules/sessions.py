@@ -437,7 +437,5 @@ def _presence_changed(tables: Tables, run: Run, member: Member) -> None:
     recount(run, member)
     if len(run.joins) > JOINS_SETTLED_AT_ONCE:
         tables.deadlines.set_default(("run", run.id, 1), tables.t + SETTLE_AFTER_S)
-    elif (
-        run.live is None or run.joins
-    ):  # Otherwise nothing depends on it, and thousands may follow.
+    elif run.live is None or run.joins:  # Otherwise nothing depends on it.
         tables.touch(run)
