@@ -17,7 +17,7 @@ class ClientAccess:
     def __init__(self, credentials: Credentials, wanted: Grant) -> None:
         self._credentials, self._wanted = credentials, wanted
         self.tls = ClientTls(credentials) if credentials.tls else None
-        self._token = credentials.token(wanted)
+        self._load_token()
 
     def reload(self) -> str:
         """Read the files again, and return what is wrong with them. The last good ones stay."""

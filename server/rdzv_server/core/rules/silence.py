@@ -81,9 +81,10 @@ def cut_off_s(tables: Tables) -> float:
 def out_of_reach(tables: Tables) -> bool:
     """Return True if another server should try to serve the nodes."""
     waited_s = cut_off_s(tables)
-    if not OUT_OF_REACH_S <= waited_s < QUIET_S_MAX:
-        return waited_s >= QUIET_S_MAX
-    return all(one.suspect for one in tables.sessions.values() if _is_witness(one))
+    if waited_s < OUT_OF_REACH_S:
+        return False
+    witnesses = filter(_is_witness, tables.sessions.values())
+    return waited_s >= QUIET_S_MAX or all(one.suspect for one in witnesses)
 
 
 def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:
