@@ -45,7 +45,7 @@ def check(tables: Tables) -> list[Session]:
     overdue = [one for one in witnesses if not one.suspect and silent_s >= one.lease_s / 2]
     awaited = witnesses if tables.settings.leader and not state.reached else []
     absent = [one for one in awaited if _is_absent(tables, one, silent_s)]
-    several_hosts = len({one.peer_host for one in overdue}) > 1
+    several_hosts = _on_several_hosts(tables, overdue)
     overdue += absent
     if state.since is None and (absent or several_hosts):
         state.since = tables.t
@@ -85,6 +85,17 @@ def out_of_reach(tables: Tables) -> bool:
         return False
     witnesses = filter(_is_witness, tables.sessions.values())
     return waited_s >= QUIET_S_MAX or all(one.suspect for one in witnesses)
+
+
+def _on_several_hosts(tables: Tables, sessions: list[Session]) -> bool:
+    """Behind a proxy or NAT, only their names tell the hosts apart.
+
+    That is weaker evidence than addresses. It is enough for a leader, which can let another try.
+    """
+    if len({one.peer_host for one in sessions}) > 1:
+        return True
+    names = {one.name for one in sessions if one.member and one.peer_host != one.local_host}
+    return bool(tables.settings.leader) and len(names) > 1
 
 
 def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:

@@ -138,3 +138,15 @@ def test_s32_a_connection_that_was_given_up_during_a_stall_is_no_death(
     nodes[2].lose()
     beat_all(lab, nodes[:2], 3)
     assert len(lab.reported("node_lost")) == lost
+
+
+@pytest.mark.parametrize(("names", "steps_down"), [("ab", True), ("aa", False)])
+def test_l7_a_leader_tells_the_hosts_behind_a_proxy_by_their_names(
+    names: str, steps_down: bool
+) -> None:
+    lab = Lab(Settings(leader="10.0.0.1:29500"))
+    for n, name in enumerate(names):
+        lab.node(name, node_id=f"n{n}", peer="10.0.0.9", rules=policy(2)).join()
+    lab.advance(25)
+    assert out_of_reach(lab.core.tables) is steps_down
+    assert bool(lab.reported("node_lost")) is not steps_down
