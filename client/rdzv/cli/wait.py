@@ -19,8 +19,14 @@ from rdzv_proto.reasons import Reason
 PAUSE_MIN_S, PAUSE_MAX_S, PAUSE_GROWTH = 0.05, 1.0, 1.3
 """A short wait ends promptly, and a long one costs the server one request a second."""
 
-RETURN_MS = 300_000
-"""After a repair or a silence, nodes may come back for as long as they try to by default."""
+RETURN_MS = {
+    Reason.STATE_LOST.code: 300_000,
+    Reason.NODE_SILENT.code: 300_000,
+    Reason.NODE_LOST.code: 15_000,
+}
+"""How long a run that ended for this reason may come back. After a repair or a silence, that is as
+long as nodes try by default. A closed connection usually means a kill, but proxies restart too.
+"""
 
 
 class Sighting(NamedTuple):
@@ -48,7 +54,8 @@ def wait(target: Target, run: str, goal: str, timeout_s: float) -> None:
     exist yet. The exit code is 1 if it fails or is closed instead, and 124 after the timeout.
 
     A run has ended when it finished, failed or was closed. The output says which. If its last
-    node only fell silent, that node gets five minutes to come back.
+    node only fell silent, that node gets five minutes to come back. If only its connection
+    closed, it gets 15 s.
     """
     options.checked(run, "run id")
     code, text = _poll(target, run, goal, timeout_s)
@@ -107,9 +114,8 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
         if before.epoch != now.epoch or old is None or old.phase in ("ended", "idle"):
             return None
         return 0 if goal == "ended" else EXIT_FAILED
-    may_return = (Reason.STATE_LOST.code, Reason.NODE_SILENT.code)
-    lost = new.diagnosis is not None and new.diagnosis.code in may_return
-    if lost and new.phase == "ended" and new.phase_age_ms < RETURN_MS:
+    return_ms = 0 if new.diagnosis is None else RETURN_MS.get(new.diagnosis.code, 0)
+    if new.phase == "ended" and new.phase_age_ms < return_ms:
         return None
     if goal == "ended":
         return 0 if new.phase in ("ended", "closed") else None

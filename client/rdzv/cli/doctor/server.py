@@ -86,7 +86,7 @@ def refusal(error: RdzvError) -> Finding:
         check = "versions" if isinstance(error, Unsupported) else "protocol"
     _, _, cause = error.message.partition("last error: ")
     fix = "Compare the port and the TLS settings with the server's flags, and read its log."
-    if "store its state" in cause or "etcd" in cause:
+    if "store its state" in cause or "cannot take over" in cause:
         fix = "The port is right. Mend the server's storage; its log has the details."
     return Finding(check, "failed", cause or error.message, fix if cause else error.action)
 

@@ -29,8 +29,15 @@ REPAIRED = [
 ]
 SILENT = msg.Diagnosis(code="NodeSilent")
 CUT_OFF = Sighting(1, msg.RunStatus(run="r", phase="ended", diagnosis=SILENT))
+CLOSED = msg.Diagnosis(code="NodeLost")
+DROPPED = [
+    Sighting(1, msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms, diagnosis=CLOSED))
+    for age_ms in (3_000, 16_000)
+]
 
 COURSES = {
+    "returns after a proxy's restart": ("ended", [DROPPED[0], seen("live", 2)], None),
+    "is killed": ("ended", [seen("live"), *DROPPED], 0),
     "returns after a silence": ("ended", [seen("live"), CUT_OFF, seen("ended", 2)], 0),
     "does not return after a repair": ("ended", [seen("live"), *REPAIRED], 0),
     "nodes are not back yet": ("live", [IN_DOUBT, seen("live")], 0),
