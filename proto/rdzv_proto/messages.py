@@ -1256,6 +1256,7 @@ class Error(Reply, frozen=True, kw_only=True):
     action: str = ""
     """Advice for the person who reads the error."""
     retry_after_ms: Ms = 0
+    """With POLICY_MISMATCH: the other job may be dead. Repeat the join after this time."""
     same_launch: bool = False
     """With RUN_FINISHED: the launch that finished was certainly this node's own."""
     proof: Proof | None = None

@@ -104,6 +104,13 @@ class InFlight:
     def sent(self, request_id: int) -> None:
         self._unsent.discard(request_id)
 
+    def get(self, request_id: int) -> msg.AnyRequest | None:
+        return self._requests.get(request_id)
+
+    def amend(self, request_id: int, message: msg.AnyRequest) -> None:
+        """Change a request that the server has not applied, before it is sent again."""
+        self._requests[request_id] = message
+
     def take(self, request_id: int) -> msg.AnyRequest | None:
         """Remove and return a request, or return None if it is unknown."""
         message = self._requests.pop(request_id, None)

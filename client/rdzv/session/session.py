@@ -81,6 +81,8 @@ class ClientSession:
         self._resume: msg.Resume | None = None
         self._beats = Heartbeats()
         self._pause_s = 0.0
+        self._put_off: tuple[float, int] | None = None
+        """The time at which to repeat a join that the server has put off, and its request id."""
         self._stands_by = self._stood_by = 0
         """The size of the world that runs without this node, now and when the server forgot it."""
         self._stall: tuple[float, str] | None = None
@@ -142,7 +144,10 @@ class ClientSession:
 
     def next_deadline(self) -> float | None:
         if self.state is not SessionState.SUSPENDED:
-            return self._beats.next_at
+            beat_at = self._beats.next_at
+            if self._put_off is None or beat_at is None:
+                return beat_at
+            return min(beat_at, self._put_off[0])
         plan = self.reconnect
         times = (self._hello_until, plan.attempt_at, plan.warn_at, plan.give_up_at)
         return min(t for t in times if t is not None)
@@ -178,6 +183,7 @@ class ClientSession:
         unanswered, self._hello_until = self._hello_until is not None, None
         self._hello_failed = unanswered
         self._beats.stop()
+        self._put_off = None  # The next connection repeats all requests.
         self.wants_disconnect = False
         self._out.clear()
         if self.state is SessionState.OVER:
@@ -246,6 +252,10 @@ class ClientSession:
         return self.welcome.lease_ms / 1000 if self.welcome is not None else 15.0
 
     def _tick_connected(self, now: float) -> None:
+        if self._put_off is not None and now >= self._put_off[0]:
+            request_id, self._put_off = self._put_off[1], None
+            if (join := self._in_flight.get(request_id)) is not None:
+                self._send(request_id, join)
         beats = self._beats
         if beats.overdue_at is not None and now >= beats.overdue_at:
             self.last_error = f"no answer to a heartbeat for {beats.answer_s:.1f} s"
@@ -299,6 +309,8 @@ class ClientSession:
             case _ if self._beats.answered(request_id):
                 if self.reconnect.round_trip.measured(now - self._beats.asked_at):
                     self._beats.due_at = now
+            case msg.Error(code=ErrorCode.POLICY_MISMATCH) if message.retry_after_ms:
+                self._join_later(now, request_id, message)
             case _ if self._in_flight.take(request_id) is not None:
                 self._answered(now, request_id, message)
             case _:
@@ -345,6 +357,18 @@ class ClientSession:
             self._beat(now)
         if self.state is SessionState.CONNECTED:
             self._send_queued()
+
+    def _join_later(self, now: float, request_id: int, reply: msg.Error) -> None:
+        """Keep a join that met a dying job, and charge the pause to its timeout."""
+        join = self._in_flight.get(request_id)
+        if not isinstance(join, msg.Join):
+            return
+        if join.timeout_ms is not None:
+            left_ms = max(0, join.timeout_ms - reply.retry_after_ms)
+            self._in_flight.amend(request_id, replace(join, timeout_ms=left_ms))
+        self._put_off = (now + reply.retry_after_ms / 1000, request_id)
+        text = f"{reply.message}; no node of that job answers, so this node waits for its end"
+        self._events.append(msg.Notice(message=text))
 
     def _acknowledge(self) -> None:
         """Send an extra heartbeat and ignore its reply."""

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, Fence, Join, Launch, Notice, Policy
-from rdzv_server.core.rules import words
+from rdzv_server.core.rules import leases, words
 from rdzv_server.core.rules.quorum import seats
 from rdzv_server.core.state.first_agents import FirstAgents
-from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.refusal import Refused, RefusedUnread
 from rdzv_server.core.state.runs import Generation, Phase, Run
 from rdzv_server.core.state.sessions import Member, Session
 from rdzv_server.core.state.tables import Tables
@@ -25,6 +25,11 @@ LAUNCHES_KEPT_MAX = 16
 
 MUST_AGREE = ("min_nodes", "max_nodes", "node_unit", "worker_store")
 """All nodes of a job must agree on these fields of the policy."""
+
+ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX = 0.1, 5.0
+"""A join that is put off comes again when the old job should be gone. That job may also return or
+end early, which the join should learn within seconds.
+"""
 
 _OWN_ID = "Give each job its own --rdzv-id (or PET_RDZV_ID, if the launcher has no such flag)."
 
@@ -240,6 +245,28 @@ def check_exclusive(tables: Tables, run: Run, session: Session, launch: Launch |
         raise Refused(
             ErrorCode.POLICY_MISMATCH, _report(tables, run, session, launch, present), advice
         )
+
+
+def put_off(tables: Tables, run: Run, ask: Join, mismatch: Refused) -> Refused:
+    """Make a mismatch provisional if the job that it is about has probably died.
+
+    The client then repeats its join, until that job's nodes have expired or one of them is back.
+    """
+    sessions = (member.session for member in run.members.values() if not member.successor)
+    left_s = 0.0
+    for one in sessions:
+        if not one.suspect and tables.t - one.heard_at < one.lease_s / 2:
+            return mismatch
+        left_s = max(left_s, leases.expires_at(tables, one) - tables.t)
+    action = (
+        f"No node of that job answers, and they expire in {words.seconds(left_s)}. "
+        "Try again then, or use another run id."
+    )
+    timeout_ms = ask.policy.join_timeout_ms if ask.timeout_ms is None else ask.timeout_ms
+    pause_s = min(left_s + ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)
+    if timeout_ms / 1000 <= left_s + ASK_AGAIN_S_MIN:
+        return Refused(mismatch.code, mismatch.message, action)
+    return RefusedUnread(mismatch.code, mismatch.message, action, round(pause_s * 1000))
 
 
 def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:

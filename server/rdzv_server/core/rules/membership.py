@@ -31,11 +31,6 @@ DEFAULT_RUN_ID = "none"
 
 _MAY_DIFFER = ("join_timeout_ms", "last_call_timeout_ms", "below_min", "reconnect_grace_ms")
 
-_RETRY_LATER = (
-    "No node of that job is connected. Try again when their leases have expired, or use another "
-    "run id."
-)
-
 
 def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> msg.Joined | None:
     """Join the run's next generation.
@@ -60,8 +55,11 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
     _resize(tables, run, session, ask)
     if run.phase in (Phase.ENDED, Phase.CLOSED):
         launches.begin(tables, run, ask.launch)
-    _check_policy(tables, run, session, ask.policy)
-    launches.check_exclusive(tables, run, session, ask.launch)
+    try:
+        _check_policy(tables, run, session, ask.policy)
+        launches.check_exclusive(tables, run, session, ask.launch)
+    except Refused as mismatch:
+        raise launches.put_off(tables, run, ask, mismatch) from None
     live = run.live
     ahead = live is not None and _ahead_of_copy(tables, live.fence, ask.last)
     if live is not None and session.id in live.rank_of and not ahead:
@@ -259,7 +257,7 @@ def _replay(tables: Tables, member: Member) -> None:
     try:
         join(tables, session, pending.request_id, replace(member.deferred, timeout_ms=None))
     except Refused as refused:
-        tables.answer(session, pending.request_id, refused.reply(), keep=True)
+        tables.answer(session, pending.request_id, refused.reply(), keep=refused.recorded)
     if session.member is not None and session.member.join is not None:
         session.member.join.timeout_s = pending.timeout_s
 
@@ -298,10 +296,7 @@ def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy
             "policy_mismatch", level="warning", run=run.id, node=session.node_id,
             first=run.policy_from, reason=values,
         )  # fmt: skip
-        text = f"run {run.id!r}: {values}"
-        if all(member.session.suspect for member in run.members.values()):
-            raise Refused(ErrorCode.POLICY_MISMATCH, text, _RETRY_LATER)
-        raise Refused(ErrorCode.POLICY_MISMATCH, text)
+        raise Refused(ErrorCode.POLICY_MISMATCH, f"run {run.id!r}: {values}")
     differs = [name for name in _MAY_DIFFER if getattr(fixed, name) != getattr(policy, name)]
     if differs and (session.member is None or session.member.join is None):
         text = "; ".join(

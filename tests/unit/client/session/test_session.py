@@ -296,3 +296,33 @@ def test_only_a_slow_link_gets_more_time(
     assert not driver.sent()
     driver.drop()
     assert driver.session.reconnect.attempt_s == pytest.approx(attempt_s)
+
+
+PUT_OFF = msg.Error(code=ErrorCode.POLICY_MISMATCH, message="other size", retry_after_ms=200)
+
+
+def _joins(driver: Driver) -> list[tuple[int, msg.AnyRequest]]:
+    return [one for one in driver.sent() if isinstance(one[1], msg.Join)]
+
+
+def test_a_join_that_is_put_off_comes_again_with_the_rest_of_its_timeout(online: Driver) -> None:
+    request_id = online.ask(replace(JOIN, timeout_ms=1000))
+    online.sent()
+    online.receive(request_id, PUT_OFF)
+    assert online.answers() == {}
+    assert (online.session.next_deadline() or 0) <= online.now + 0.2
+    online.advance(0.1)
+    assert _joins(online) == []
+    online.advance(0.11)
+    assert _joins(online) == [(request_id, replace(JOIN, timeout_ms=800))]
+    online.receive(request_id, final := replace(PUT_OFF, retry_after_ms=0))
+    assert online.answers() == {request_id: final}
+
+
+def test_a_join_that_was_abandoned_while_it_was_put_off_stays_away(online: Driver) -> None:
+    request_id = online.ask()
+    online.sent()
+    online.receive(request_id, PUT_OFF)
+    online.session.forget(request_id)
+    online.advance(0.3)
+    assert _joins(online) == []

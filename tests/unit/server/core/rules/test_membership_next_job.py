@@ -3,9 +3,9 @@
 import pytest
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Allocation, Error, Join, KvAdd, KvCount, Launch
+from rdzv_proto.messages import Allocation, Error, Join, Joined, KvAdd, KvCount, Launch
 from rdzv_server.core.settings import Settings
-from tests.lab import RUN, Lab, Node, policy, some, value
+from tests.lab import RUN, Lab, Node, policy, refused, some, value
 
 
 def half_finished(lab: Lab) -> Node:
@@ -190,10 +190,36 @@ def test_a_declared_spare_is_not_taken_for_a_duplicate_agent(lab: Lab) -> None:
     assert not lab.node("other").join(launch=Launch(spare=True)).notices
 
 
-def test_a_job_that_meets_only_disconnected_nodes_is_advised_to_retry(lab: Lab) -> None:
+@pytest.mark.parametrize("restart", [True, False], ids=["disconnected", "silent"])
+def test_a_job_that_meets_a_dying_one_gets_in_with_the_same_request(
+    lab: Lab, restart: bool
+) -> None:
+    lab.world("a", "b")
+    if restart:
+        lab.restart()
+    lab.advance(3)
+    new, ask = lab.node("c"), Join(policy=policy(1))
+    put_off = refused(new.ask(ask, 900), ErrorCode.POLICY_MISMATCH)
+    assert "Try again" in put_off.action, "an older client does not repeat it"
+    assert 2000 <= put_off.retry_after_ms <= 2200
+    lab.advance(put_off.retry_after_ms / 1000)
+    new.ask(ask, 900)
+    assert isinstance(new.wire.replies(900)[-1], Joined)
+
+
+def test_a_mismatch_is_final_once_a_node_of_the_job_is_back(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
+    lab.restart()
+    a.resume()
+    assert not some(lab.node("c", rules=policy(1)).join().error).retry_after_ms
+
+
+def test_a_join_is_not_put_off_beyond_its_timeout(lab: Lab) -> None:
     lab.world("a", "b")
     lab.restart()
-    assert "Try again" in str(lab.node("c", rules=policy(1)).join().error)
+    error = some(lab.node("c", rules=policy(1)).join(timeout_ms=1000).error)
+    assert not error.retry_after_ms
+    assert "they expire in 5.0 s" in error.action
 
 
 AGENT = Launch(script="train", job="7")
