@@ -95,6 +95,23 @@ def test_a_node_whose_network_is_cut_is_left_out(cluster: Cluster) -> None:
 
 
 @slow
+@pytest.mark.parametrize("role", ["main", "stateless"])
+def test_a_newcomer_that_cannot_connect_fails_alone(cluster: Cluster, role: str) -> None:
+    job = Job(cluster, "1:2", conf={"pause_timeout": "5", "last_call_timeout": "0"}, restarts=0)
+    healthy = job.add(role)
+    job.trains([healthy])
+    newcomer = job.add("cut_off", conf={"elastic": "yes"}, environment={"CUT_OFF": role})
+    assert newcomer.wait() == 1
+    job.trains([healthy])
+    assert healthy.starts == 1
+    assert "the world could not start with the new node-1" in healthy.log
+    assert "node-1 restarted its workers" in job.server.rdzv("status", RUN).stdout
+    if role == "main":
+        assert "Look for a firewall" in newcomer.log
+        assert not job.wrong()
+
+
+@slow
 def test_only_the_node_with_a_failed_worker_restarts_and_keeps_its_rank(cluster: Cluster) -> None:
     job = Job(cluster, "2", nproc=2, restarts=1)
     healthy, broken = nodes = job.start(2)

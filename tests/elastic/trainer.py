@@ -333,6 +333,29 @@ def impatient(**_: object) -> None:
             dist.barrier()
 
 
+def stateless(**_: object) -> None:
+    """Train with objects that `elastic` does not know."""
+    report("start")
+    for world in elastic():
+        with world:
+            training = Training(0, "cpu", 8, False)
+            _train(world, training, DistributedDataParallel(training.model), "cpu")
+
+
+def cut_off(**options: Any) -> None:
+    """Run the role in CUT_OFF on a node whose connections are dropped, or else refused."""
+    from rdzv.torch.inprocess import groups
+
+    def open_store(*_: object) -> None:
+        if role is main:
+            threading.Event().wait()
+        raise dist.DistNetworkError("connection refused")
+
+    role = globals()[os.environ["CUT_OFF"]]
+    groups.open_store = open_store  # type: ignore[assignment]
+    role(**options)
+
+
 def catches_interrupt(**_: object) -> None:
     for world in elastic():
         with world, contextlib.suppress(KeyboardInterrupt):

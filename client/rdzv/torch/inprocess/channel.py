@@ -44,6 +44,8 @@ class Did(enum.Enum):
     ATTACH = "attach"
     ENTER = "enter"
     """It is free of the old world."""
+    CONNECT = "connect"
+    """It has the new process group. The state may take much longer."""
     RESTORE = "restore"
     """It has the training state."""
     HOLD = "hold"

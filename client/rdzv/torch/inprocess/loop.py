@@ -33,7 +33,7 @@ Load = Callable[[], object]
 
 RETRIES_MAX = 6
 """If collectives end this many worlds in a row although no node is lost, the fault will not go
-away. A worker without state gives up after half as many, in case it is the cause.
+away. A newcomer gives up after half as many, in case it is the cause.
 """
 
 _called = False
@@ -230,7 +230,11 @@ class _Trainer(_Ordinary):
         self._parts, self._load = parts, load
         self._gate = StepGate(link, device)
         self._state = TrainingState(Courier(device, self._gate.check))
-        self.mixed = False
+        self.mixed = self._connected = False
+        self._proven = False
+        """A world of this worker has ended without a fault. A script without state has no other
+        sign that it is not the newcomer.
+        """
         link.counts_steps = parts is not None and bool(parts.optimizers)
 
     def worlds(self) -> Iterator[World]:
@@ -329,7 +333,9 @@ class _Trainer(_Ordinary):
             stay = link.enter()
             if link.outdated:
                 self._state.version, link.outdated = min(self._state.version, OUTDATED), False
-        if stay.retries >= (RETRIES_MAX if self._state.version > BUILT else RETRIES_MAX // 2):
+        self._proven |= self._connected and not stay.retries
+        established = self._state.version > BUILT or (self._state.version == BUILT and self._proven)
+        if stay.retries >= (RETRIES_MAX if established else RETRIES_MAX // 2):
             raise RuntimeError(
                 f"{stay.retries} worlds in a row have failed although no node was lost. Check the "
                 f"network, and that all ranks call the same collectives. At last, {stay.reason}"
@@ -337,6 +343,8 @@ class _Trainer(_Ordinary):
         try:
             self._gate.check()
             self.mixed = not self._groups.open(stay)
+            self._connected = True
+            link.tell(Did.CONNECT)
             world = World(self, stay.reason)
             if self.mixed:
                 self._end(Did.DETACH, "some ranks run a script that does not use elastic()")

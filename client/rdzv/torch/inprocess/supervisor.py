@@ -9,7 +9,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -17,9 +17,10 @@ from rdzv import operations
 from rdzv.blocking import Generation
 from rdzv.engine.background import LazyThread
 from rdzv.engine.latch import Latch
-from rdzv.torch.inprocess.channel import Did, Do, Order
+from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.pool import Pool
+from rdzv.torch.inprocess.shapes import NodeShape, newcomers, ranks_of, retries_of
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.workers import Workers
 from rdzv_proto import limits
@@ -51,6 +52,11 @@ CHECK_S = 1.0
 STARTUP_S = 0.5
 """No worker reads a checkpoint sooner than this after its start, because it imports torch first."""
 
+UNREACHABLE = (
+    "this node is new, and the ranks did not connect in time since it joined. Look for a firewall "
+    "or a wrong interface between it and the others. If they are only slow, raise pause_timeout"
+)
+
 
 class _RestartError(Exception):
     """torchrun must restart the workers. This does not count against --max-restarts."""
@@ -66,34 +72,6 @@ class _DetachedError(Exception):
 
 class _ClosedError(Exception):
     """The agent has no more use for this supervisor."""
-
-
-class NodeShape(NamedTuple):
-    """What a node tells the others at the start of a generation."""
-
-    role: str
-    workers: int
-    survivor: bool = False
-    """Its workers were in the last generation."""
-    broke: bool = False
-    """One of them saw a collective fail there."""
-    trained: bool = False
-    """Before that, it had made `PROGRESS_STEPS` steps."""
-    busy: bool = False
-    """One of them never entered that world, so its failure says nothing new."""
-
-
-def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:
-    """Number a worker as torchrun does."""
-    role, before = shapes[group_rank].role, shapes[:group_rank]
-    return {
-        "RANK": sum(node.workers for node in before) + local_rank,
-        "WORLD_SIZE": sum(node.workers for node in shapes),
-        "GROUP_RANK": group_rank,
-        "GROUP_WORLD_SIZE": len(shapes),
-        "ROLE_RANK": sum(node.workers for node in before if node.role == role) + local_rank,
-        "ROLE_WORLD_SIZE": sum(node.workers for node in shapes if node.role == role),
-    }
 
 
 class Supervisor:
@@ -122,12 +100,13 @@ class Supervisor:
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
         self._leave_asked = ""
-        self._leave_by = self._enter_by = self._finish_by = math.inf
+        self._leave_by = self._enter_by = self._connect_by = self._finish_by = math.inf
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
         Workers that take longer may be waiting for it in a collective.
         """
         self._retries = 0
+        self._new, self._late, self._newcomers = True, False, ""
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
         self._polling_since = math.inf
@@ -299,12 +278,14 @@ class Supervisor:
         asked = self._ask(
             msg.KvGet(fence=generation.fence, key=PAUSE_KEY, timeout_ms=limits.DURATION_MS_MAX)
         )
+        entry: list[Latch[msg.AnyReply]] = []
         completion: list[Latch[msg.AnyReply]] = []
 
         def until(condition: Callable[[], object], timeout_s: float = math.inf) -> bool:
             """Wait while the world works. Return False if it breaks or the time is up."""
 
             def over() -> bool:
+                self._limit_connecting(generation, entry)
                 self._report_up(generation)
                 self._complete(generation, completion)
                 return bool(generation.over or pool.first(Did.BREAK))
@@ -326,6 +307,8 @@ class Supervisor:
             self._stop_at_one_step(generation, until, reason or generation.ended.reason)
         if not generation.over and (found := pool.first(Did.BREAK)):
             reason = f"a collective of {found[0]} failed: {found[1].text}"
+            if self._newcomers and self._up is not generation:
+                reason = f"the world could not start with the new {self._newcomers}: {reason}"
         return reason
 
     def _stop_at_one_step(
@@ -349,6 +332,28 @@ class Supervisor:
             if until(lambda: pool.first(Did.PAUSE)):
                 until(lambda: not pool.silent(Did.PAUSE), FOLLOW_S)
 
+    def _limit_connecting(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
+        """Break a world whose ranks do not connect. Behind a firewall they would only wait.
+
+        The time counts from when the last node has entered. It doubles with each failure, in case a
+        large world is only slow. In their first world, workers may still be starting.
+        """
+        pool = self._pool
+        if not pool.world or pool.silent(Did.ENTER):
+            return
+        if not meeting:
+            join_s = self._node.client.options.join_timeout_s
+            meeting.append(self._meet(generation, "entered", None, max(join_s, self._timeout_s)))
+        worker = pool.silent(Did.CONNECT, Did.RESTORE)
+        if worker is None or not meeting[0].is_set() or generation.over:
+            return
+        now, limit_s = time.monotonic(), self._timeout_s * 2**self._retries
+        self._connect_by = min(self._connect_by, now + limit_s)
+        if now >= self._connect_by:
+            text = f"it did not connect to all ranks within {limit_s:g} s (pause_timeout)"
+            worker.said.setdefault(Did.BREAK, Update(Did.BREAK, pool.world, text))
+            self._late = True
+
     def _report_up(self, generation: Generation) -> None:
         if self._up is not generation and not self._pool.silent(Did.RESTORE):
             self._ask(msg.WorkersUp(fence=generation.fence, elastic=True))
@@ -357,7 +362,7 @@ class Supervisor:
                 paused_s = time.monotonic() - self._paused_at
                 text = f"the workers go on without a restart, after a pause of {paused_s:.2f} s"
             self._log(logging.INFO, text)
-            self._up = generation
+            self._up, self._new = generation, False
 
     def _complete(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
         """End the loop on all nodes or on none. A node that finished cannot help the others."""
@@ -409,10 +414,11 @@ class Supervisor:
             self._wait(meeting.is_set)
             if isinstance(meeting.value, msg.Released):
                 shapes = _decode(meeting.value, NodeShape)
-                same = last and last.world_size == len(shapes) and all(s.survivor for s in shapes)
-                before = 0 if any(s.trained for s in shapes) else self._retries
-                retries = max(1, before + (not any(s.busy for s in shapes)))
-                self._retries = retries if same and any(s.broke for s in shapes) else 0
+                self._retries = retries_of(shapes, last.world_size if last else 0, self._retries)
+                self._newcomers = newcomers(shapes)
+                if self._new and self._newcomers and self._retries and any(s.late for s in shapes):
+                    self._pool.kill()  # Each further try would hold up the others for as long.
+                    raise _FailedError(UNREACHABLE)
                 self._enter(generation, shapes, why)
                 return generation
             reason = "the nodes did not exchange their ranks"
@@ -423,7 +429,11 @@ class Supervisor:
         trained = broken is not None and (broken[1].steps or 0) >= PROGRESS_STEPS
         survivor &= not self._outdated
         busy = survivor and self._pool.silent(Did.ENTER) is not None
-        return NodeShape(place.role, place.local_size, survivor, broken is not None, trained, busy)
+        self._new |= self._outdated
+        return NodeShape(
+            place.role, place.local_size, survivor, broken is not None, trained, busy, self._late,
+            self._node.client.options.node_id if self._new else "",
+        )  # fmt: skip
 
     def _went_on_without_us(self, joined: msg.Joined) -> bool:
         if self._generation is not None:  # A lower number means that the server has gone back.
@@ -450,8 +460,8 @@ class Supervisor:
             worker.channel.send(
                 Order(Do.ENTER, pool.world, why, 0, environment, self._outdated, self._retries)
             )
-        self._outdated = self._between_worlds = False
-        self._woke_at = -math.inf
+        self._outdated = self._between_worlds = self._late = False
+        self._woke_at, self._connect_by = -math.inf, math.inf
 
     # --- waiting ------------------------------------------------------------------------------
 

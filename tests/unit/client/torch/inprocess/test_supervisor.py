@@ -11,7 +11,8 @@ import pytest
 
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.supervisor import PAUSE_KEY, NodeShape, Supervisor, ranks_of
+from rdzv.torch.inprocess.shapes import NodeShape, ranks_of
+from rdzv.torch.inprocess.supervisor import PAUSE_KEY, Supervisor
 from rdzv.torch.node import Node
 from rdzv_proto.messages import Fence
 from tests.kit.cluster import Cluster
@@ -236,3 +237,24 @@ def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
     me: Any = SimpleNamespace(_generation=last, _woke_at=woke_at)
     joined: Any = SimpleNamespace(fence=Fence(2, number))
     assert Supervisor._went_on_without_us(me, joined) is outdated
+
+
+def test_the_time_to_connect_begins_when_all_have_entered_and_ends_before_the_state(
+    cluster: Cluster,
+) -> None:
+    hosts = a, b = pair(cluster)
+    a.say(Did.BREAK)
+    for host in hosts:
+        host.shuts()
+    b.gets(Do.ENTER)
+    b.say(Did.ENTER)
+    a.gets(Do.ENTER)
+    cluster.servers[0].wait_for_arrivals("job", "rdzv/elastic/entered", 1)
+    b.supervisor._timeout_s = 0.01
+    stays(lambda: not b.has_order, 1.5, "a is still busy")
+    b.say(Did.CONNECT)
+    a.say(Did.ENTER)
+    stays(lambda: not b.has_order, 1.5, "b waits for the state")
+    a.supervisor._timeout_s = 0.5
+    a.shuts()
+    assert "did not connect to all ranks within 1 s" in b.gets(Do.SHUT).text

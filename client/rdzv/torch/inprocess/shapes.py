@@ -1,0 +1,56 @@
+"""What the nodes of a new generation tell each other, and what all of them conclude from it."""
+
+from typing import NamedTuple
+
+NAMED_MAX = 4
+"""A reason is one sentence, however many nodes it is about."""
+
+
+class NodeShape(NamedTuple):
+    """What a node tells the others at the start of a generation."""
+
+    role: str
+    workers: int
+    survivor: bool = False
+    """Its workers were in the last generation."""
+    broke: bool = False
+    """One of them saw a collective fail there."""
+    trained: bool = False
+    """Before that, it had made `PROGRESS_STEPS` steps."""
+    busy: bool = False
+    """One of them never entered that world, so its failure says nothing new."""
+    late: bool = False
+    """They did not connect to the other ranks in time."""
+    new: str = ""
+    """Its node id, if its workers have yet to get the job's state."""
+
+
+def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:
+    """Number a worker as torchrun does."""
+    role, before = shapes[group_rank].role, shapes[:group_rank]
+    return {
+        "RANK": sum(node.workers for node in before) + local_rank,
+        "WORLD_SIZE": sum(node.workers for node in shapes),
+        "GROUP_RANK": group_rank,
+        "GROUP_WORLD_SIZE": len(shapes),
+        "ROLE_RANK": sum(node.workers for node in before if node.role == role) + local_rank,
+        "ROLE_WORLD_SIZE": sum(node.workers for node in shapes if node.role == role),
+    }
+
+
+def retries_of(shapes: list[NodeShape], last_size: int, before: int) -> int:
+    """Count the worlds in a row that have failed although all their nodes are still there."""
+    same = last_size == len(shapes) and all(node.survivor for node in shapes)
+    if not same or not any(node.broke for node in shapes):
+        return 0
+    before = 0 if any(node.trained for node in shapes) else before
+    return max(1, before + (not any(node.busy for node in shapes)))
+
+
+def newcomers(shapes: list[NodeShape]) -> str:
+    """Name the new nodes, unless all are new. They are the first suspects if a world fails."""
+    new = [node.new for node in shapes if node.new]
+    if len(new) == len(shapes):
+        return ""
+    more = f" and {len(new) - NAMED_MAX} more" if len(new) > NAMED_MAX else ""
+    return ", ".join(new[:NAMED_MAX]) + more
