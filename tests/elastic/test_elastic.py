@@ -160,6 +160,18 @@ def test_a_collective_that_fails_again_and_again_ends_the_job(cluster: Cluster) 
 
 
 @slow
+def test_the_steps_of_a_script_without_state_count_as_progress(cluster: Cluster) -> None:
+    job = Job(cluster, "1")
+    node = job.add("stateless")
+    fence = job.trains([node])
+    for _ in range(6):
+        until(lambda: node.last("step")["step"] >= 10, TIMEOUT_S, "ten good steps")
+        command(node, "break")
+        fence = job.trains([node], after=fence)
+    assert node.starts == 1
+
+
+@slow
 def test_a_scripts_own_exit_or_error_is_never_swallowed(cluster: Cluster) -> None:
     job = Job(cluster, "1:3")
     quitter, victim, last = job.start(3)

@@ -298,6 +298,7 @@ class StepGate:
         parts, name = self._parts, type(optimizer).__name__
         if not parts.optimizers:  # The body may create its own, and write checkpoints.
             self.check()
+            self._link.stay.own_steps += self._iterations.begins(optimizer)
         elif not (self._depth or optimizer in parts.optimizers or name in self._reported):
             trained = {one for group in optimizer.param_groups for one in group["params"]}
             inner = getattr(optimizer, "optimizer", None)

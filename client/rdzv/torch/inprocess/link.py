@@ -64,6 +64,8 @@ class Stay:
     """The reason why no further step may change the weights."""
     retries: int = 0
     steps: int = 0
+    own_steps: int = 0
+    """Those of optimizers that `elastic` was not given. They only show that the world works."""
     held: bool = False
     last: Order | None = None
     """The order that names the last step."""
@@ -163,7 +165,8 @@ class Link:
         with self.changed:
             if not stay.over:
                 self._shut(stay, reason)
-                self._channel.send(Update(Did.BREAK, stay.number, printable(reason), stay.steps))
+                steps = stay.steps + stay.own_steps
+                self._channel.send(Update(Did.BREAK, stay.number, printable(reason), steps))
 
     def pause(self, *, for_good: bool = False) -> None:
         """Wait until there is a newer world. From then on, the old one may be aborted."""
