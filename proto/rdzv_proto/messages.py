@@ -193,6 +193,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: Text = ""
     """One sentence about the waiting nodes, while the generation is live."""
     ended: Ended | None = None
+    draining: bool = False
+    """An operator wants a participant of the live generation to leave now."""
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -328,8 +328,9 @@ class Supervisor:
             last = max(_decode(meeting.value, int))
             pool.order(Do.STOP_AFTER, reason, last)
             # An evaluation may last hours. A hang ends with the timeout of a collective, and a node
-            # that is leaving has its own deadline.
-            if until(lambda: pool.first(Did.PAUSE)):
+            # that is leaving has its own deadline. An operator may drain a node because it hangs.
+            until(lambda: pool.first(Did.PAUSE) or self._node.engine.view.draining)
+            if until(lambda: pool.first(Did.PAUSE), self._timeout_s):
                 until(lambda: not pool.silent(Did.PAUSE), FOLLOW_S)
 
     def _limit_connecting(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:

@@ -151,7 +151,7 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     if ask.now and live is not None and live.elastic:
         return (
             f"the run forms again after its current step, with {words.nodes(size)}; "
-            "if a worker hangs, stop its torchrun"
+            "it waits for that step at most pause_timeout"
         )
     if ask.now:
         return f"the run forms again now, with {words.nodes(size)}"

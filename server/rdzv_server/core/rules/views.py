@@ -107,6 +107,7 @@ def _view(run: Run, generation: Generation) -> View:
     if generation.ended is None:
         reason = _drain_announcement(run) or (run.reason if run.announced else "")
         waiting = run.announced + run.drains_announced
-        return View(fence=generation.fence, waiting=waiting, reason=reason)
+        draining = run.drains_announced > 0
+        return View(fence=generation.fence, waiting=waiting, reason=reason, draining=draining)
     waiting = 0 if generation.ended.kind == "finished" else max(1, run.counts.ready)
     return View(fence=generation.fence, waiting=waiting, ended=generation.ended)

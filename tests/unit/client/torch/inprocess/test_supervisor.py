@@ -258,3 +258,17 @@ def test_the_time_to_connect_begins_when_all_have_entered_and_ends_before_the_st
     a.supervisor._timeout_s = 0.5
     a.shuts()
     assert "did not connect to all ranks within 1 s" in b.gets(Do.SHUT).text
+
+
+def test_a_drain_does_not_wait_for_the_step_of_a_worker_that_hangs(cluster: Cluster) -> None:
+    a, b = pair(cluster, timeout_s=3.0)
+    assert not cluster.servers[0].rdzv("drain", "b", "--run", "job", "--now", "--yes").returncode
+    for host in (a, b):
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD, steps=5)
+    for host in (a, b):
+        host.gets(Do.STOP_AFTER)
+    for host in (b, a):
+        host.shuts()
+    assert a.enters().environment["WORLD_SIZE"] == "1"
+    b.gets(Do.STAND_BY)
