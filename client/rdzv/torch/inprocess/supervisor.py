@@ -32,6 +32,9 @@ T = TypeVar("T")
 PAUSE_KEY = "rdzv/elastic/pause"
 """A node that wants to leave sets this key of the generation. All nodes wait for it."""
 
+STATE_KEY = "rdzv/elastic/state"
+"""A node sets this key of the generation once its workers have entered it with the state."""
+
 LEAVING_S = 20.0
 """A node waits this long for a step to end. Slurm and Kubernetes kill it 30 s after SIGTERM."""
 
@@ -106,6 +109,9 @@ class Supervisor:
         Workers that take longer may be waiting for it in a collective.
         """
         self._retries = 0
+        self._busy_since = math.inf
+        self._needed = False
+        """These workers have the state, and no others have brought it into the new world."""
         self._new, self._late, self._newcomers = True, False, ""
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
@@ -275,8 +281,9 @@ class Supervisor:
         pool = self._pool
         generation.lifetime.ended.then(pool.wake)
         generation.lifetime.over.then(pool.wake)
-        asked = self._ask(
-            msg.KvGet(fence=generation.fence, key=PAUSE_KEY, timeout_ms=limits.DURATION_MS_MAX)
+        asked, state = (
+            self._ask(msg.KvGet(fence=generation.fence, key=key, timeout_ms=limits.DURATION_MS_MAX))
+            for key in (PAUSE_KEY, STATE_KEY)
         )
         entry: list[Latch[msg.AnyReply]] = []
         completion: list[Latch[msg.AnyReply]] = []
@@ -285,7 +292,8 @@ class Supervisor:
             """Wait while the world works. Return False if it breaks or the time is up."""
 
             def over() -> bool:
-                self._limit_connecting(generation, entry)
+                self._needed &= not isinstance(state.value, msg.KvValue)
+                self._note_entry(generation, entry)
                 self._report_up(generation)
                 self._complete(generation, completion)
                 return bool(generation.over or pool.first(Did.BREAK))
@@ -333,7 +341,7 @@ class Supervisor:
             if until(lambda: pool.first(Did.PAUSE), self._timeout_s):
                 until(lambda: not pool.silent(Did.PAUSE), FOLLOW_S)
 
-    def _limit_connecting(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
+    def _note_entry(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
         """Break a world whose ranks do not connect. Behind a firewall they would only wait.
 
         The time counts from when the last node has entered. It doubles with each failure, in case a
@@ -343,8 +351,9 @@ class Supervisor:
         if not pool.world or pool.silent(Did.ENTER):
             return
         if not meeting:
-            join_s = self._node.client.options.join_timeout_s
-            meeting.append(self._meet(generation, "entered", None, max(join_s, self._timeout_s)))
+            meeting.append(self._meet(generation, "entered", None, self._patience_s))
+            if not self._new:
+                self._ask(operations.kv_set(generation.fence, STATE_KEY, b""))
         worker = pool.silent(Did.CONNECT, Did.RESTORE)
         if worker is None or not meeting[0].is_set() or generation.over:
             return
@@ -392,6 +401,7 @@ class Supervisor:
             self._paused_at = time.monotonic()
         self._pool.order(Do.SHUT, reason)
         self._between_worlds = True
+        self._needed |= not (self._new or self._retries)  # The other holders may be gone.
         if not self._wait(lambda: not self._pool.silent(Did.SHUT), self._timeout_s):
             worker = self._pool.silent(Did.SHUT)
             raise _RestartError(f"{worker} did not answer for {self._timeout_s:g} s")
@@ -452,10 +462,9 @@ class Supervisor:
         found = Workers({pid: one["RANK"] for pid, one in ranks.items()}, len(ranks), size)
         shared = self._publish(generation, found)
         pool.next_world()
-        # A busy worker, such as one that writes a checkpoint, holds up nobody if its node is alone.
-        alone = len(shapes) == 1 and not self._retries
-        limit_s = self._node.client.options.join_timeout_s if alone else self._timeout_s
-        self._enter_by = min(self._enter_by, time.monotonic() + limit_s)
+        # A restart of a busy worker, such as one that evaluates, must not cost the job its state.
+        self._needed = (len(shapes) == 1 or not self._new) and not self._retries
+        self._busy_since = min(self._busy_since, time.monotonic())
         for worker in pool.workers:
             environment = shared | {name: str(value) for name, value in ranks[worker.pid].items()}
             worker.channel.send(
@@ -507,19 +516,28 @@ class Supervisor:
         self._check_deadlines(now)
 
     def _check_deadlines(self, now: float) -> None:
+        limit = f"{self._timeout_s:g} s (pause_timeout)"
+        if self._needed:
+            self._enter_by = self._busy_since + self._patience_s
+            limit = f"{self._patience_s:g} s (join_timeout)"
+        elif self._busy_since < math.inf:
+            self._enter_by = min(self._enter_by, now + self._timeout_s)
         if (stuck := self._pool.silent(Did.ENTER)) is None:
-            self._enter_by = math.inf
+            self._enter_by = self._busy_since = math.inf
         elif now >= self._enter_by and self._retries:  # It may hang again, so this must count.
             self._pool.kill()
             raise _FailedError(f"{stuck} hangs, and has made a collective fail")
         elif now >= self._enter_by:
-            raise _RestartError(
-                f"{stuck} did not leave the old world within {self._timeout_s:g} s (pause_timeout)"
-            )
+            raise _RestartError(f"{stuck} did not leave the old world within {limit}")
         if leaving := self._leaving():
             self._leave_by = min(self._leave_by, now + LEAVING_S)
             if now >= self._leave_by:
                 raise _RestartError(leaving)
+
+    @property
+    def _patience_s(self) -> float:
+        """How long a world waits for busy workers that it cannot do without."""
+        return max(self._node.client.options.join_timeout_s, self._timeout_s)
 
     def _departure(self) -> str:
         """Return why the whole node wants to leave the job, if it does."""

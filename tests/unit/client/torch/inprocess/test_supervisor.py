@@ -272,3 +272,33 @@ def test_a_drain_does_not_wait_for_the_step_of_a_worker_that_hangs(cluster: Clus
         host.shuts()
     assert a.enters().environment["WORLD_SIZE"] == "1"
     b.gets(Do.STAND_BY)
+
+
+def test_a_busy_worker_with_the_only_state_is_waited_for(cluster: Cluster) -> None:
+    other, busy = pair(cluster, timeout_s=2.0)
+    until(lambda: busy.supervisor._up, TIMEOUT_S, "it has the state")
+    spare = Host(cluster, "c")
+    spare.gets(Do.STAND_BY)
+    other.sock.close()
+    busy.shuts()
+    busy.gets(Do.ENTER)
+    spare.gets(Do.ENTER)
+    spare.say(Did.ENTER)
+    stays(lambda: not busy.restarts, 3.5, "the evaluation goes on")
+    busy.node.client.options = dataclasses.replace(busy.node.client.options, join_timeout_s=0)
+    until(lambda: busy.restarts, TIMEOUT_S, "this wait has a deadline too")
+
+
+def test_a_busy_worker_is_restarted_once_another_has_brought_the_state(cluster: Cluster) -> None:
+    hosts = other, busy = pair(cluster, timeout_s=2.0)
+    other.node.client.generation.kv.set(PAUSE_KEY, "a test")  # type: ignore[union-attr]
+    for host in hosts:
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD)
+    for host in hosts:
+        host.shuts()
+    for host in hosts:
+        host.gets(Do.ENTER)
+    stays(lambda: not busy.restarts, 3.5, "both evaluate")
+    other.say(Did.ENTER)
+    until(lambda: busy.restarts, TIMEOUT_S, "the job can do without it")
