@@ -407,6 +407,22 @@ def test_no_signal_runs_the_handlers_of_a_node_that_warms_up(
 
 
 @slow
+def test_sigterm_for_a_worker_that_warms_up_ends_it_without_its_handler(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=0).add("saves_on_signal", conf={"elastic": "yes"})
+    node.wait_for("start")
+    kill(node.worker_pids()[0], signal.SIGTERM)
+    until(lambda: node.events("saved") or not node.worker_pids(), TIMEOUT_S, "it reacts")
+    assert not node.events("saved")
+
+
+@slow
+def test_a_handler_from_before_the_loop_runs_only_with_a_rank(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("prepares", conf={"elastic": "yes"})
+    succeed([node])
+    assert [one["placed"] for one in node.events("saved")] == [True]
+
+
+@slow
 def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", restarts=0)
     (first,) = job.start(1)

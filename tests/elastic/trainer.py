@@ -309,10 +309,24 @@ def virtual_ranks(**options: Any) -> None:
 
 def saves_on_signal(**_: object) -> None:
     """Prepare forever, with handlers that would write a checkpoint."""
-    for number in (signal.SIGINT, signal.SIGHUP):
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: report("saved"))
     report("start")
     threading.Event().wait()
+
+
+def prepares(**_: object) -> None:
+    """Have a handler before the loop and in it. SIGUSR1 arrives at both times."""
+
+    def save(*_: object) -> None:
+        report("saved", placed=bool(os.environ["RDZV_FENCE"]))
+
+    signal.signal(signal.SIGUSR1, save)
+    signal.raise_signal(signal.SIGUSR1)
+    for world in elastic():
+        with world:
+            assert signal.getsignal(signal.SIGUSR1) is save
+            signal.raise_signal(signal.SIGUSR1)
 
 
 def stale_future(**_: object) -> None:

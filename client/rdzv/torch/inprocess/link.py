@@ -28,16 +28,9 @@ from rdzv.torch.inprocess.channel import (
     new_socket,
     own_peer,
 )
+from rdzv.torch.inprocess.warm_up import WITHOUT_CLEANUP, stop_wrapping, unguarded
 
 TERMINATED = 128 + signal.SIGTERM
-
-WITHOUT_CLEANUP = {
-    **dict.fromkeys((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), signal.SIG_DFL),
-    **dict.fromkeys((signal.SIGUSR1, signal.SIGUSR2), signal.SIG_IGN),
-}
-"""The signal handlers of a worker outside the job. It may believe that it is rank 0, and the
-script's own handlers and `finally` blocks would save its useless state over the checkpoint.
-"""
 
 SIGNALLED_S = 10.0
 """A script that has handled SIGTERM waits this long for a world in which it can act on it. That
@@ -145,6 +138,7 @@ class Link:
 
     def attach(self) -> None:
         """Tell the agent that this worker is ready for a world."""
+        stop_wrapping()
         self._listen_for_signals()
         place = Attachment(
             int(os.environ["RANK"]),
@@ -243,7 +237,7 @@ class Link:
     def _mute(self) -> None:
         if not self._muted and threading.current_thread() is threading.main_thread():
             self._muted = {
-                one: signal.signal(one, how)
+                one: unguarded(signal.signal(one, how))
                 for one, how in WITHOUT_CLEANUP.items()
                 if how is signal.SIG_DFL or not _handled_in_c(one)
             }

@@ -26,6 +26,7 @@ from rdzv.torch.inprocess.link import Link, WorldEnded, exit_without_cleanup
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
+from rdzv.torch.inprocess.warm_up import guard_handlers
 
 log = logging.getLogger("rdzv")
 
@@ -37,6 +38,8 @@ away. A newcomer gives up after half as many, in case it is the cause.
 """
 
 _called = False
+
+guard_handlers()  # A script may load its data for minutes before it calls `elastic`.
 
 
 class World:
