@@ -236,7 +236,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             True,
             Retry.NO,
             "Nodes that cannot come back (failed or finished) leave fewer than the minimum.",
-            "Check the node that is named, fix it, and restart the job.",
+            "Check the node that failed, fix it, and restart the job.",
             _CLOSED,
         ),
         ErrorInfo(

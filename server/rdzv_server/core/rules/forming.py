@@ -44,6 +44,11 @@ RETURN_S = 5.0
 HURRY_S = 0.2
 """When a timeout cuts the last call short, this leaves time to open the store's port."""
 
+_ONLY_FINISHED = (
+    "Look for the first error in the output of the nodes that had not finished, and restart the "
+    "job. If a collective failed there, a node that finished may have ended too early."
+)
+
 
 def settle(tables: Tables, run: Run) -> None:
     """Do everything that is due for a run, and set its next deadline."""
@@ -262,11 +267,13 @@ def _refuse_if_too_few_left(tables: Tables, run: Run) -> None:
     )
     if run.drains:
         text += f". {drains.advice(run)}"
+    finished = 0 if run.generation is None else len(run.generation.finished)
+    action = _ONLY_FINISHED if len(run.departed) <= finished else ""
     for member in list(run.joins.values()):
         if member.order <= run.departed_order and not member.successor:
             member.gave_up = True
             run.failure = run.failure or text
-            refusal = Refused(ErrorCode.RUN_FAILED, run.failure).reply()
+            refusal = Refused(ErrorCode.RUN_FAILED, run.failure, action).reply()
             generations.refuse_join(tables, run, member, refusal)
 
 

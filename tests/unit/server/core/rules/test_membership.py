@@ -6,7 +6,7 @@ from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import CloseRun, Done, Error, Fence, Finished, Join, KvSet, Leave
 from rdzv_server.core.settings import Settings
-from tests.lab import EPOCH, RUN, Lab, beat_all, code, policy
+from tests.lab import EPOCH, RUN, Lab, beat_all, code, policy, refused
 
 # --- the policy of a run --------------------------------------------------------------------------
 
@@ -320,6 +320,15 @@ def test_a_rejoin_fails_at_once_if_the_other_node_has_finished(lab: Lab) -> None
     (woken,) = a.wire.replies(77)
     assert code(woken) is ErrorCode.STALE_GENERATION
     assert "a (group rank 0) finished" in b.refusal(ErrorCode.RUN_FAILED)
+
+
+@pytest.mark.parametrize(("fails", "action"), [(False, "Look for the first"), (True, "Check the")])
+def test_a_node_that_only_finished_is_not_blamed(lab: Lab, fails: bool, action: str) -> None:
+    a, b, c = lab.world("a", "b", "c")
+    b.finish()
+    if fails:
+        c.leave("failed", exit_code=7)
+    assert refused(a.join().answer, ErrorCode.RUN_FAILED).action.startswith(action)
 
 
 def test_a_rejoin_fails_when_the_other_node_finishes_afterward(lab: Lab) -> None:
