@@ -106,13 +106,12 @@ class Room:
         pace, share = self._pace, self._share
         try:
             while self._waiting and not self.exceeded:
-                began, left_s = pace.begin(), pace.left_s(share)
-                if left_s <= 0 or not self._waiting:
+                pace.begin()
+                if pace.left_s(share) <= 0 or not self._waiting:
                     break
                 step = next(iter(self._waiting))
                 del self._waiting[step]
-                step()
-                share.left_s = left_s - (pace.now() - began)
+                pace.spend(share, step)
         finally:
             self._scheduled = False
             self._changed()
@@ -182,6 +181,7 @@ class Backlog:
     """The limits for a run's sessions, its stores or its tools."""
 
     def __init__(self, pace: Pace, share: Share, bulk: Room) -> None:
+        self._pace, self._share = pace, share
         self.unsent = Room(pace, share, UNSENT_BYTES_MAX)
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
         self.pinned = Pinned()
@@ -205,7 +205,7 @@ class Backlog:
             del self._bulk_steps[step]
             if self._bulk_steps:
                 self.bulk.wait(self._next_bulk)
-            step()
+            self._pace.spend(self._share, step)
 
 
 class Backlogs:

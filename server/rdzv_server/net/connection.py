@@ -224,8 +224,11 @@ class Connection(FrameStream):
             return
         elif self.backlog and (self.backlog.unsent.full or self.counted_bytes > UNREAD_BYTES_MAX):
             self._postponed(self.backlog).add_answer(request_id, message)
-        else:
+        elif self._reading:
             self.send_counted(self.codec.encode(request_id, message))
+        else:  # Its request was charged long ago, if the answer waited for a commit.
+            encode = self.codec.encode
+            self._pace.spend(self.share, lambda: self.send_counted(encode(request_id, message)))
 
     def _is_small(self, message: msg.AnyReply | msg.AnyPush) -> bool:
         """One step can answer a thousand requests, so the connection's other output counts too."""

@@ -39,6 +39,11 @@ ALONE_S = 0.05
 LONG_S = 0.02
 """A request cannot be interrupted. One that takes this long, ten turns, puts its run into debt."""
 
+EXCESS_LASTS_S = 0.08
+"""A run pays with its next turns for what it used beyond its share. After this long the rest is
+forgiven, because its heartbeats wait too.
+"""
+
 DEBT_S_FREE, DEBT_S_MAX, DEBT_PAID = 1.0, 1.5, 0.25
 """A large job has a few long steps when it forms, and those are free. A run that goes on with them
 gets a quarter of the time. It rests for at most 2 s at once, because its heartbeats wait too.
@@ -117,16 +122,21 @@ class Share:
 
     __slots__ = (
         "__weakref__",
+        "excess_s",
+        "excess_until",
         "exhausted_in",
         "left_s",
+        "liable",
         "rests_until",
         "turn",
         "waiting",
         "waiting_since",
     )
 
-    def __init__(self) -> None:
-        self.left_s = self.waiting_since = 0.0
+    def __init__(self, *, liable: bool = False) -> None:
+        self.liable = liable
+        """It pays later for long requests. A share that all runs use must not."""
+        self.left_s = self.waiting_since = self.excess_s = self.excess_until = 0.0
         self.turn = self.exhausted_in = -1
         self.rests_until = -math.inf
         """If this is in the past, the distance shows how much of its free debt is left."""
@@ -188,7 +198,7 @@ class Pace:
         """Return a run's share. It lives as long as a connection refers to it."""
         share = self._shares.get(run)
         if share is None:
-            share = self._shares[run] = Share()
+            share = self._shares[run] = Share(liable=run != NO_RUN)
         return share
 
     def left_s(self, share: Share) -> float:
@@ -197,17 +207,33 @@ class Pace:
             if share.rests_until > self._time_set_at and share.rests_until > self.now():
                 share.left_s = 0.0
             else:
-                share.turn = self._turn
                 share.left_s = self._per_run_s if len(self._shares) > 1 else ALONE_S
+                if share.excess_s:
+                    unpaid_s = share.excess_s - share.left_s * (self._turn - share.turn - 1)
+                    if unpaid_s > 0 and self.now() < share.excess_until:
+                        share.left_s -= unpaid_s
+                    share.excess_s = max(0.0, -share.left_s)
+                share.turn = self._turn
         return share.left_s
 
     def charge(self, share: Share, spent_s: float) -> None:
         """Take time from a run's share. A pause of the whole process does not put it into debt."""
         share.left_s -= spent_s
-        if spent_s > LONG_S and len(self._shares) > 1 and share is not self._shares.get(NO_RUN):
-            now, spent_s = self.now(), min(spent_s, self.cpu() - self._cpu_at)
+        if share.left_s >= 0 or not share.liable or len(self._shares) == 1:
+            return
+        now, spent_s = self.now(), min(spent_s, self.cpu() - self._cpu_at)
+        if not share.excess_s:
+            share.excess_until = now + EXCESS_LASTS_S
+        share.excess_s = min(share.excess_s + spent_s, -share.left_s)
+        if spent_s > LONG_S:
             until = max(share.rests_until, now - DEBT_S_FREE / DEBT_PAID) + spent_s / DEBT_PAID
             share.rests_until = min(until, now + (DEBT_S_MAX - DEBT_S_FREE) / DEBT_PAID)
+
+    def spend(self, share: Share, step: Action) -> None:
+        """Run a step now, and charge the part of its time that it has not charged itself."""
+        began, left_s = self.now(), self.left_s(share)
+        step()
+        self.charge(share, self.now() - began - (left_s - share.left_s))
 
     def exhausted(self, share: Share) -> None:
         """Note that a run has more work than time. Such runs split the next turn."""
@@ -236,6 +262,7 @@ class Pace:
                 self._soon(self._serve)
 
     def _serve_shares(self) -> None:
+        self.begin()  # Turns must pass even if every run is still paying for an excess.
         spent_s = 0.0
         for share in list(self._queue):
             if spent_s >= SERVING_S:

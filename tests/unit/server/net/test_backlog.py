@@ -1,6 +1,7 @@
 """A run with too much unstored or unsent data waits, keeps its nodes, and loses nothing."""
 
 import asyncio
+import itertools
 import threading
 from collections.abc import AsyncIterator
 from functools import partial
@@ -122,6 +123,30 @@ def test_a_run_holds_one_place_in_the_queue_for_bulk_writes(loop: Loop) -> None:
         runs[run].wait_for_bulk(partial(served.append, run))
     loop.turn()
     assert served == list("ababa")
+
+
+@pytest.mark.parametrize("bulk", [False, True])
+def test_l10_a_request_that_waited_for_room_is_charged_to_its_run(loop: Loop, bulk: bool) -> None:
+    greedy, other, of_all = loop.pace.share("a"), loop.pace.share("b"), Share()
+    run = Backlog(loop.pace, greedy, Room(loop.pace, of_all, 0))
+
+    def step() -> None:
+        loop.time += pacing.DEBT_S_MAX
+
+    (run.wait_for_bulk if bulk else run.unstored.wait)(step)
+    loop.turn(3)
+    assert loop.pace.left_s(greedy) <= 0 < min(map(loop.pace.left_s, (other, of_all)))
+
+
+async def test_l10_an_answer_that_waited_for_a_commit_is_charged_to_its_run(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await rig.node("a", 60)
+    (end,), pace = rig.server._connections.values(), rig.server.pace
+    with monkeypatch.context() as patch:
+        patch.setattr(pace, "now", partial(next, itertools.count(pace.now())))
+        end.answer(7, msg.KvPage())
+    assert end.share.left_s < 0
 
 
 async def test_a_session_that_is_not_read_counts_as_alive(rig: Rig, disk: Mock) -> None:

@@ -13,6 +13,8 @@ from rdzv_proto import limits
 from rdzv_proto.framing import FrameTooLargeError
 from rdzv_server.net.pacing import (
     BURST,
+    EXCESS_LASTS_S,
+    NO_RUN,
     OUT_BYTES_MAX,
     PER_CONNECTION_S,
     PER_TURN_S,
@@ -224,6 +226,39 @@ def test_l10_expensive_requests_are_charged_their_time(loop: Loop, taker: Taker)
     assert len(taker.taken) == 2
     loop.turn(4)
     assert len(taker.taken) == 10
+
+
+@pytest.mark.parametrize(
+    ("run", "cost_s", "paused", "turns"),
+    [
+        ("a", 4.5 * PER_TURN_S, False, 4.5),
+        ("a", 4.5 * PER_TURN_S, True, 1),
+        (NO_RUN, 4.5 * PER_TURN_S, False, 1),
+    ],
+)
+def test_l10_a_run_pays_for_a_long_request_with_its_next_turns(
+    loop: Loop, run: str, cost_s: float, paused: bool, turns: float
+) -> None:
+    other, taker = Taker(loop).greeted_in("other"), Taker(loop).greeted_in(run)
+    taker.cost_s = cost_s
+    if paused:
+        loop.pace.cpu = lambda: 0.0
+    taker.feed(frames(11))
+    loop.turn(round(10 * turns) - 5)
+    assert len(taker.taken) < 11
+    loop.turn(10)
+    assert len(taker.taken) == 11
+    assert loop.pace.left_s(other.share) == PER_TURN_S
+
+
+def test_an_excess_is_forgiven_before_heartbeats_suffer(loop: Loop) -> None:
+    _other, taker = Taker(loop).greeted_in("other"), Taker(loop).greeted_in("a")
+    taker.cost_s = 0.5
+    taker.feed(frames(2))
+    loop.turn(9, EXCESS_LASTS_S / 10)
+    assert len(taker.taken) == 1
+    loop.turn(2, EXCESS_LASTS_S / 10)
+    assert len(taker.taken) == 2
 
 
 def test_l10_many_connections_of_a_run_have_no_more_than_its_share(loop: Loop) -> None:

@@ -9,7 +9,7 @@ class Loop:
         self.ready: list[Action] = []
         self.timers: list[tuple[float, Action]] = []
         self.pace = Pace(self.soon, self.later, lambda now: None, lambda: None)
-        self.pace.now = lambda: self.time
+        self.pace.now = self.pace.cpu = lambda: self.time
 
     def soon(self, action: Action) -> None:
         self.ready.append(action)
