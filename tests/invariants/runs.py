@@ -162,8 +162,10 @@ def _check_keys(tables: Tables, run: Run) -> None:
         for key, entry in space.entries():
             counted = entry.number is None or entry.value == b"%d" % entry.number
             assert counted, f"S23: {key!r} is {entry.value!r}, and {entry.number} was counted"
+        due = {wait.waiter for wait in space.due} if tables.waking.get(run.id) is space else ()
         for wait in space.waits():
-            assert space.find(wait.key) is None, f"S24: {wait.waiter} waits for a key that is there"
+            patient = space.find(wait.key) is None or wait.waiter in due
+            assert patient, f"S24: {wait.waiter} waits for a key that is there"
 
 
 def _check_generation_waits(tables: Tables, generation: Generation) -> None:

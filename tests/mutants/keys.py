@@ -1,6 +1,6 @@
 """Mutants of keys and recorded replies."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -100,8 +100,8 @@ def wake_up_lost(patch: Patch) -> None:
     """Only the first waiter for a key is woken."""
     wake = KeySpace._wake
 
-    def waking(space: KeySpace, key: str) -> Iterator[KeyWait]:
-        yield from list(wake(space, key))[:1]
+    def waking(space: KeySpace, names: Iterable[str]) -> list[KeyWait]:
+        return wake(space, names)[:1]
 
     patch(KeySpace, "_wake", waking)
 

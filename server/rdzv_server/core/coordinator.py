@@ -21,6 +21,7 @@ from rdzv_server.core.rules import (
     communicator_ends,
     forming,
     history,
+    keys,
     refused_nodes,
     rights,
     sessions,
@@ -294,8 +295,10 @@ def _on_process_event(tables: Tables, event: events.ProcessEvent) -> None:
             sessions.set_read_only(tables, reason)
         case events.ProcessHealth():
             tables.health = event
-        case events.TokensRemoved(keys):
-            rights.report_removed(tables, keys)
+        case events.TokensRemoved(removed):
+            rights.report_removed(tables, removed)
+        case events.WakeMore(run_id):
+            keys.wake_more(tables, run_id)
 
 
 def _on_connection_event(tables: Tables, event: events.ConnectionEvent) -> None:
@@ -340,6 +343,8 @@ def _on_deadline(tables: Tables, kind: str, name: str | int, number: int) -> Non
             communicator_ends.expire_attempt(tables, tables.runs[run_id], number)
         case "store", int(listener) if listener in tables.stores:
             tcpstore.linger_over(tables, listener)
+        case "wake", int(listener) if listener in tables.stores:
+            tcpstore.wake_more(tables, tables.stores[listener])
         case "greet", int(conn) if conn in tables.store_clients:
             tcpstore.hello_timed_out(tables, conn)
         case (("hello" | "idle"), int(conn)) if conn in tables.connections:

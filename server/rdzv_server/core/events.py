@@ -59,6 +59,16 @@ class TokensRemoved(Struct, frozen=True):
     keys: frozenset[str]
 
 
+class WakeMore(Struct, frozen=True):
+    """A run in `Tables.waking` has time for the next portion of its waits.
+
+    Until it has left that table, the caller must hold back all its requests but heartbeats. So the
+    portions together act like one step.
+    """
+
+    run: str
+
+
 class PeerActive(Struct, frozen=True):
     """A peer whose input is paused has read some output, which shows that it is alive."""
 
@@ -140,7 +150,7 @@ class StoreLost(Struct, frozen=True):
 
 
 ConnectionEvent = Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | Lost
-ProcessEvent = AcceptBacklog | StorageTrouble | ProcessHealth | TokensRemoved
+ProcessEvent = AcceptBacklog | StorageTrouble | ProcessHealth | TokensRemoved | WakeMore
 StoreEvent = StoreReceived | StoreOpened | StoreLost | ListenerOpened | ListenerFailed
 Event = Received | ConnectionEvent | ProcessEvent | StoreEvent
 

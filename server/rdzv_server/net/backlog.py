@@ -5,7 +5,7 @@ Nothing is refused, and heartbeats overtake the waiting requests, so the run kee
 """
 
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from rdzv_proto import messages as msg
 from rdzv_proto.limits import NCCL_ID_BYTES
@@ -186,8 +186,27 @@ class Backlog:
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
         self.pinned = Pinned()
         self.input_bytes = 0
+        self.held = False
+        """The core is in the middle of one of its requests, so all but heartbeats wait."""
         self.bulk = bulk
         self._bulk_steps: dict[Action, None] = {}
+
+    def hold(self, portion: Action, unfinished: Callable[[], bool]) -> None:
+        """Hold back the run's requests, and use its turns to finish some work in portions."""
+
+        def step() -> None:
+            try:
+                self._pace.spend(self._share, portion)
+            finally:  # A bug in one portion must not block the run forever.
+                self.held = unfinished()
+                if self.held:
+                    self._pace.defer(self._share, step)
+                else:
+                    self.unstored.add(-UNSTORED_BYTES_MAX - 1)
+
+        self.held = True
+        self.unstored.add(UNSTORED_BYTES_MAX + 1)
+        self._pace.defer(self._share, step)
 
     def wait_for_bulk(self, step: Action) -> None:
         """Queue a bulk write. A run holds one place in the shared queue, so runs take turns."""

@@ -415,6 +415,8 @@ class Connection(FrameStream):
 
     def _waits(self, backlog: Backlog, message: msg.AnyRequest) -> bool:
         """Return True if a request has to wait, now that one of its run's limits is reached."""
+        if backlog.held:
+            return not isinstance(message, msg.Heartbeat)
         if type(message) not in PACED:
             return self._too_urgent(backlog.unstored, message)
         if self._is_tool:  # It must be able to ask why the storage has failed.

@@ -104,7 +104,7 @@ class Postponed:
         self._handle()
 
     def _handle(self) -> None:
-        if not self._answers:
+        if not self._answers and not self._backlog.held:
             _, body, _ = self._requests.popleft()
             self.request_bytes -= ROW_BYTES + len(body)
             self._connection.take_postponed(body)

@@ -264,6 +264,14 @@ class Server:
                 commit.charge(connection.backlog.unstored, size)
                 if is_bulk(message):
                     commit.charge(connection.backlog.bulk, size)
+        if self.tables.waking:
+            self._wake_in_portions(connection)
+
+    def _wake_in_portions(self, connection: Connection) -> None:
+        run, backlog = self.core.run_of(connection.conn), connection.backlog
+        if run in self.tables.waking and backlog is not None and not backlog.held:
+            portion = partial(self.handle, events.WakeMore(run), connection)
+            backlog.hold(portion, lambda: run in self.tables.waking and not self._stopped)
 
     def handle(self, event: events.Event, cause: Stream | None = None) -> None:
         now, commit = time.monotonic(), self._group_commit

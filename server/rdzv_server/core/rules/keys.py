@@ -76,10 +76,21 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> None:
         spaces.append((generation.kv, generation.fence))
     for space, fence in spaces:
         wait = space.drop((session.id, request_id))
-        if wait is not None:
-            waited_s = wait.ask.timeout_ms / 1000
-            refusal = _timeout(run, fence, space.missing(keys_of(wait.ask)), waited_s)
+        if wait is None:
+            continue
+        if missing := space.missing(keys_of(wait.ask)):
+            refusal = _timeout(run, fence, missing, wait.ask.timeout_ms / 1000)
             tables.answer(session, request_id, refusal.reply(), keep=False)
+        else:  # Its keys came in time, and it was still due.
+            _answer_woken(tables, space, (wait,))
+
+
+def wake_more(tables: Tables, run_id: str) -> None:
+    """Check the next portion of the waits that a write has left due."""
+    space = tables.waking[run_id]
+    _answer_woken(tables, space, space.check_due())
+    if not space.due:
+        del tables.waking[run_id]
 
 
 def _space_to_read(
@@ -197,7 +208,7 @@ def put(tables: Tables, session: Session, _request_id: int, ask: msg.KvSet) -> m
         _of_run(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
     )
     woken = space.put(ask.key, ask.value)
-    if woken or tables.marks is not None:
+    if woken or space.due or tables.marks is not None:
         _written(tables, session, fence, space, (ask.key,), woken)
     return msg.Done(revision=space.revision)
 
@@ -208,7 +219,7 @@ def add(tables: Tables, session: Session, _request_id: int, ask: msg.KvAdd) -> m
         _of_run(tables, session) if fence is None else generation_of(tables, session, fence)[1].kv
     )
     total, woken = space.add(ask.key, ask.delta)
-    if woken or tables.marks is not None:
+    if woken or space.due or tables.marks is not None:
         _written(tables, session, fence, space, (ask.key,), woken)
     return msg.KvNumber(value=total, revision=space.revision)
 
@@ -298,6 +309,8 @@ def _written(
         tables.save("revision", session.run_id, scope)
     if woken:
         _answer_woken(tables, space, woken)
+    if space.due:
+        tables.waking[session.run_id] = space
 
 
 # --- the end of a job ---------------------------------------------------------------------------

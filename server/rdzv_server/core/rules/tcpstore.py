@@ -18,6 +18,7 @@ from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.tables import Tables
 from rdzv_server.core.state.tcpstore import (
     SHARED,
+    TICKED_PER_STEP,
     Store,
     StoreClient,
     StoreFullError,
@@ -31,6 +32,9 @@ LINGER_S = 5.0
 
 RETRY_S = 1.0
 """The pause after a port could not be opened. Ports become free when other generations end."""
+
+WAKE_PAUSE_S = 0.001
+"""The pause between two portions of waits lets the deadlines of other runs go first."""
 
 WORKER_STORES = ("rank0", "server")
 """The valid values of `Policy.worker_store`."""
@@ -209,11 +213,22 @@ def received(tables: Tables, event: events.StoreReceived) -> None:
     error = _execute(tables, client, answers)
     if answers:
         tables.effects.append(events.StoreSend(client.conn, b"".join(answers)))
+    if client.store.keys.due:
+        tables.deadlines.set_default(("wake", client.store.listener, 0), tables.t)
     if error:
         _refuse(tables, client, error)
         _forget(tables, client)
     elif client.parser.greeted and not greeted:
         tables.deadlines.cancel(("greet", client.conn, 0))
+
+
+def wake_more(tables: Tables, store: Store) -> None:
+    """Continue with the waits that were too many for the step of a write."""
+    store.keys.tick_off()
+    tables.cleaned_up += TICKED_PER_STEP  # One portion is enough for a tick.
+    tables.effects += [events.StoreSend(one.conn, tcpstore.YES) for one in store.keys.woken()]
+    if store.keys.due:
+        tables.deadlines.set(("wake", store.listener, 0), tables.t + WAKE_PAUSE_S)
 
 
 def lost(tables: Tables, event: events.StoreLost) -> None:
@@ -236,6 +251,7 @@ def discard(tables: Tables, store: Store) -> None:
     store.keys.clear()
     tables.stores.pop(store.listener, None)
     tables.deadlines.cancel(("store", store.listener, 0))
+    tables.deadlines.cancel(("wake", store.listener, 0))
 
 
 def _open_shared(tables: Tables) -> Store:

@@ -2,12 +2,14 @@
 
 A key space belongs to a generation or to a run. Every change raises its revision, and a key has the
 revision of its last change. A write returns the waits that it completes, so that they are answered
-in the same step. A call that would exceed a limit raises `Refused` and changes nothing.
+in the same step. If it concerns too many, the rest stay `due` for the next steps. A call that would
+exceed a limit raises `Refused` and changes nothing.
 """
 
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
 
@@ -26,6 +28,11 @@ _DECIMAL = re.compile(rb"-?[0-9]{1,19}")
 WAIT_BYTES = 1_100
 WAITED_KEY_BYTES = 80
 """Memory of a wait with its deadline, and of each key that it names without the characters."""
+
+CHECKED_KEYS_PER_STEP, KEYS_PER_WAIT = 16_384, 16
+"""A step checks waits until it has looked at this many keys, which takes up to 10 ms. A wait itself
+costs as much as a few keys. The quota for waits allows a hundred times as much.
+"""
 
 Waiter = tuple[int, int]
 """(session id, request id)."""
@@ -84,6 +91,7 @@ class KeySpace:
         "_quota",
         "_serial",
         "_waits",
+        "due",
         "revision",
     )
 
@@ -96,6 +104,8 @@ class KeySpace:
         self._waits: dict[Waiter, KeyWait] = {}
         self._by_key: dict[str, dict[Waiter, KeyWait]] = {}
         """Each wait under the one missing key that it watches."""
+        self.due: deque[KeyWait] = deque()
+        """Waits whose key has come, for `check_due`. A deletion before that could hide it."""
         self._serial = 0
         self._order: list[str] | None = None
         """The sorted keys as of the last listing. Writes skip this until the first one."""
@@ -158,7 +168,7 @@ class KeySpace:
             self._take(len(value) - len(old.value), 0)
         self.revision += 1
         self._entries[key] = Entry(value, self.revision, number)
-        return list(self._wake(key)) if self._waits else ()
+        return self._wake((key,)) if self._waits else ()
 
     def set(self, keys: Sequence[str], values: Sequence[bytes]) -> list[KeyWait]:
         """Set several keys in one change."""
@@ -177,7 +187,7 @@ class KeySpace:
         self.revision += 1
         for key, value in new.items():
             entries[key] = Entry(value, self.revision)
-        return [wait for key in new for wait in self._wake(key)] if self._waits else []
+        return self._wake(new) if self._waits else []
 
     def add(self, key: str, delta: int) -> tuple[int, Sequence[KeyWait]]:
         """Add to a decimal counter and return the sum. A missing key counts as 0."""
@@ -262,12 +272,28 @@ class KeySpace:
     def waits(self) -> list[KeyWait]:
         return list(self._waits.values())
 
-    def _wake(self, key: str) -> Iterator[KeyWait]:
-        waits = self._by_key.pop(key, None)
-        for wait in sorted(waits.values(), key=attrgetter("serial")) if waits else ():
-            if not self._watch(wait):
+    def check_due(self) -> list[KeyWait]:
+        """Check as many due waits as one step allows, and return those that are complete."""
+        complete, left = [], CHECKED_KEYS_PER_STEP
+        while self.due and left > 0:
+            wait = self.due.popleft()
+            left -= KEYS_PER_WAIT
+            if self._waits.get(wait.waiter) is not wait:
+                continue  # It was dropped meanwhile.
+            began, count = wait.at, len(keys_of(wait.ask))
+            if self._watch(wait):
+                left -= (wait.at - began) % count
+            else:
+                left -= count - 1
                 self.drop(wait.waiter)
-                yield wait
+                complete.append(wait)
+        return complete
+
+    def _wake(self, keys: Iterable[str]) -> list[KeyWait]:
+        for key in keys:
+            if waits := self._by_key.pop(key, None):
+                self.due += sorted(waits.values(), key=attrgetter("serial"))
+        return self.check_due()
 
     def _watch(self, wait: KeyWait) -> bool:
         """Let a wait watch its next missing key. Returns False if all keys are there."""

@@ -24,6 +24,7 @@ from rdzv_server.core.state.clock import Deadlines, RunClock
 from rdzv_server.core.state.communicators import SeenIds
 from rdzv_server.core.state.histogram import Histogram
 from rdzv_server.core.state.history import Histories
+from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.quotas import Account, BoundedTable
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.refused_nodes import RefusedNodes
@@ -60,8 +61,8 @@ RESTART_S = (
 
 DeadlineKey = tuple[str, str | int, int]
 """One of ("session", id, 0), ("hello" or "idle", connection, 0), ("run" or "forget", run id, 0),
-("wait", session, request), ("round", serial, 0), ("store", listener, 0), ("greet", store
-connection, 0), ("history", run id, 0) and ("nccl", run id, serial of an attempt).
+("wait", session, request), ("round", serial, 0), ("store" or "wake", listener, 0), ("greet",
+store connection, 0), ("history", run id, 0) and ("nccl", run id, serial of an attempt).
 ("run", run id, 1) settles a large run after disconnects.
 """
 
@@ -115,6 +116,7 @@ class Tables:
     __slots__ = (
         "__dict__", "accounts", "clock", "connections", "deadlines", "dirty", "effects", "identity",
         "marks", "nodes", "read_only", "runs", "sessions", "settings", "shutting_down", "t",
+        "waking",
     )  # fmt: skip
 
     health = events.ProcessHealth()
@@ -165,6 +167,8 @@ class Tables:
         self.deadlines: Deadlines[DeadlineKey] = Deadlines()
         self.rounds: dict[int, tuple[Run, Generation | None, BarrierRounds]] = {}
         """Open barrier rounds by serial number."""
+        self.waking: dict[str, KeySpace] = {}
+        """The runs whose last write has left waits due. See `events.WakeMore`."""
         self.dirty: dict[str, None] = {}
         self.effects: list[events.Effect] = []
         self.shutting_down = False

@@ -7,7 +7,7 @@ implementation, which tests/e2e/test_tcpstore_wire.py lists.
 import enum
 import re
 from collections import deque
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -38,6 +38,9 @@ _NUMBER_BYTES = 20
 WAITED_KEY_BYTES = 280
 WAITER_BYTES = 110
 """The memory of one key's table of waiters, and of each entry in it."""
+
+TICKED_PER_STEP = 4_096
+"""A step ticks off this many keys of waits, in a few milliseconds. The quota allows millions."""
 
 
 @dataclass(slots=True, eq=False)
@@ -74,6 +77,7 @@ class StoreKeys(Generic[C]):
         "_waiters",
         "_waits",
         "_woken",
+        "due",
     )
 
     def __init__(self, quota: Quota) -> None:
@@ -83,6 +87,8 @@ class StoreKeys(Generic[C]):
         self._waits: dict[C, StoreWait[C]] = {}
         self._waiters: dict[bytes, dict[StoreWait[C], None]] = {}
         """The waits for each key, oldest first."""
+        self.due: deque[tuple[bytes, Iterator[StoreWait[C]]]] = deque()
+        """Written keys, with the waits that `tick_off` has not told yet."""
         self._woken: list[C] = []
         self._bytes = self._keys = self._wait_bytes = 0
 
@@ -147,6 +153,19 @@ class StoreKeys(Generic[C]):
         self._account_waits(-wait.table_bytes)
         for key in wait.missing:
             self._unlist(wait, key)
+        wait.missing.clear()  # It may still be due.
+
+    def tick_off(self) -> None:
+        """Tell as many due waits of their keys as one step allows. Call `woken` afterwards."""
+        for _ in range(TICKED_PER_STEP):
+            if not self.due:
+                return
+            key, waits = self.due[0]
+            if (wait := next(waits, None)) is None:
+                self.due.popleft()
+                self._account_waits(-WAITED_KEY_BYTES)
+            elif key in wait.missing:
+                self._seen(wait, key)
 
     def clear(self) -> None:
         """Forget everything and give its quota back."""
@@ -157,6 +176,7 @@ class StoreKeys(Generic[C]):
         self._waits.clear()
         self._waiters.clear()
         self._woken.clear()
+        self.due.clear()
 
     # --- values ---------------------------------------------------------------------------------
 
@@ -183,8 +203,7 @@ class StoreKeys(Generic[C]):
     def _put(self, new: dict[bytes, bytes]) -> None:
         self._store(new)
         if self._waiters:
-            for key in new:
-                self._wake(key)
+            self._wake(new)
 
     def _store(self, new: dict[bytes, bytes]) -> None:
         """Set keys without waking their waiters."""
@@ -221,7 +240,7 @@ class StoreKeys(Generic[C]):
             old = self._values[key] = bytearray(old)
         old += value
         self._account(len(value), 0)
-        self._wake(key)
+        self._wake((key,))
 
     def _compare_set(self, ask: tcpstore.CompareSet) -> bytes:
         present = self._values.get(ask.key)
@@ -232,7 +251,7 @@ class StoreKeys(Generic[C]):
             return blob(ask.desired)
         else:
             answer = present
-        self._wake(ask.key)
+        self._wake((ask.key,))
         return blob(answer)
 
     def _delete(self, key: bytes) -> int:
@@ -310,10 +329,13 @@ class StoreKeys(Generic[C]):
         for key in missing:
             self._waiters.setdefault(key, {})[wait] = None
 
-    def _wake(self, key: bytes) -> None:
-        if key in self._waiters:
-            for wait in list(self._waiters[key]):
-                self._seen(wait, key)
+    def _wake(self, keys: Iterable[bytes]) -> None:
+        idle = not self.due  # Otherwise each request of a step would do a portion.
+        for key in keys:
+            if waiters := self._waiters.pop(key, None):
+                self.due.append((key, iter(waiters)))
+        if idle:
+            self.tick_off()
 
     def _seen(self, wait: StoreWait[C], key: bytes) -> bool:
         """Tick off a key, even if it is deleted later. Returns True if the wait is complete."""
@@ -326,7 +348,9 @@ class StoreKeys(Generic[C]):
         return True
 
     def _unlist(self, wait: StoreWait[C], key: bytes) -> None:
-        waiters = self._waiters[key]
+        waiters = self._waiters.get(key, {})
+        if wait not in waiters:
+            return  # The key is due.
         del waiters[wait]
         if not waiters:
             del self._waiters[key]

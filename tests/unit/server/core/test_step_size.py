@@ -3,9 +3,9 @@
 import pytest
 
 from rdzv_proto import messages as msg
-from rdzv_server.core import coordinator
+from rdzv_server.core import coordinator, events
 from rdzv_server.core.state.barriers import Terms
-from tests.lab import Lab
+from tests.lab import RUN, Lab, Node
 
 
 def test_l10_sessions_with_many_waits_expire_in_several_steps(
@@ -35,3 +35,40 @@ def test_l10_a_finish_costs_one_look_at_each_open_barrier(
     monkeypatch.setattr(Terms, "includes", lambda _, member: looks.append(member))
     lab.core.request(last.wire.conn, 99, msg.Finished(fence=last.live_fence()))
     assert looks == 5 * [last.rank]
+
+
+@pytest.fixture
+def waiter(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> Node:
+    """It has the waits 900 to 905 for "a", many other keys and "b". A step checks two of them."""
+    monkeypatch.setattr("rdzv_server.core.state.keys.CHECKED_KEYS_PER_STEP", 200)
+    (node,) = lab.world("a")
+    names = ["a", *map(str, range(100))]
+    node.ask(msg.KvMultiSet(keys=names, values=[b""] * len(names)))
+    for number in range(900, 906):
+        node.ask(msg.KvWait(keys=[*names, "b"], timeout_ms=100), number)
+    return node
+
+
+def ended(node: Node) -> list[type]:
+    return [type(reply) for number in range(900, 906) for reply in node.wire.replies(number)]
+
+
+@pytest.mark.parametrize(("deleted", "counts"), [("x", [2, 4, 6]), ("99", [0, 0, 0])])
+def test_l10_a_write_checks_long_waits_in_several_steps(
+    lab: Lab, waiter: Node, deleted: str, counts: list[int]
+) -> None:
+    waiter.ask(msg.KvDelete(keys=[deleted]))
+    waiter.ask(msg.KvSet(key="b", value=b""))
+    seen = [len(ended(waiter))]
+    while lab.core.tables.waking:
+        lab.handle(events.WakeMore(RUN))
+        seen.append(len(ended(waiter)))
+    assert seen == counts
+
+
+def test_s24_a_wait_whose_keys_came_in_time_does_not_time_out(lab: Lab, waiter: Node) -> None:
+    waiter.ask(msg.KvSet(key="b", value=b""))
+    lab.advance(0.2)
+    lab.handle(events.WakeMore(RUN))
+    assert ended(waiter) == [msg.Done] * 6
+    assert not lab.core.tables.waking

@@ -149,6 +149,40 @@ async def test_l10_an_answer_that_waited_for_a_commit_is_charged_to_its_run(
     assert end.share.left_s < 0
 
 
+@pytest.mark.parametrize("then", ["delete", "leave"])
+async def test_s24_no_request_overtakes_the_waits_that_a_write_ends_in_portions(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    monkeypatch.setattr("rdzv_server.core.state.keys.CHECKED_KEYS_PER_STEP", 1)
+    node = await (await serve()).node("a", 60)
+    fence = (await node.join_alone()).fence
+    waits = [node.send(msg.KvGet(fence=fence, key="k", timeout_ms=60_000)) for _ in range(50)]
+    await node.beat()
+    node.send(msg.KvSet(fence=fence, key="k", value=b"v"))
+    delete = msg.KvDelete(fence=fence, keys=["k"])
+    last = node.send(delete if then == "delete" else msg.Leave(kind="failed"))
+    answered = []
+    while (frame := await node.next_frame()) and frame[0] != last:
+        if isinstance(frame[1], msg.KvValue):
+            answered.append(frame[0])
+    assert answered == waits
+
+
+async def test_s24_a_queued_bulk_deletion_waits_for_those_portions_too(rig: Rig) -> None:
+    node = await rig.node("a", 60)
+    await node.ask(msg.KvSet(key="k", value=b""), msg.Done)
+    (end,), space = rig.server._connections.values(), rig.server.tables.runs["r"].kv
+    rig.server.backlogs.hold_bulk(True)
+    node.send(msg.KvDelete(keys=["k"] * (backlog.BULK_KEYS + 1)))
+    await until(lambda: end.backlog and end.backlog._bulk_steps)
+    assert end.backlog is not None
+    revisions: list[int] = []
+    end.backlog.hold(lambda: revisions.append(space.revision), lambda: len(revisions) < 20)
+    rig.server.backlogs.hold_bulk(False)
+    await node.expect(msg.KvNumber)
+    assert revisions == [1] * 20
+
+
 async def test_a_session_that_is_not_read_counts_as_alive(rig: Rig, disk: Mock) -> None:
     node = await rig.node("a", 60)
     (end,), (session,) = rig.server._connections.values(), rig.server.tables.sessions.values()

@@ -25,6 +25,7 @@ from tests.unit.proto.tcpstore_bytes import (
     append,
     blob,
     check,
+    delete,
     get,
     multi_get,
     number,
@@ -71,6 +72,26 @@ def test_a_wait_is_answered_by_another_clients_write(lab: Lab, port: int) -> Non
     assert a.send(wait(b"/k")) == b""
     assert b.send(set_(b"/k", b"v")) == b""
     assert a.read() == YES
+
+
+def test_l10_a_write_wakes_many_clients_in_several_steps(
+    lab: Lab, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv_server.core.state.tcpstore.TICKED_PER_STEP", 2)
+    writer, *wires = (lab.store(port) for _ in range(9))
+    for wire in wires:
+        wire.send(wait(b"/a", b"/b"))
+    writer.send(set_(b"/a", b"") + set_(b"/b", b"") + delete(b"/a"))
+    assert not any(wire.read() for wire in wires)
+    lost, cancelled, again = wires.pop(), wires.pop(), wires.pop()
+    lost.lose()
+    assert cancelled.send(CANCEL) == NO
+    again.send(CANCEL + wait(b"/a"))
+    lab.advance(0.1)
+    assert [wire.read() for wire in wires] == [YES] * 5
+    assert lost.read() == cancelled.read() == again.read() == b""
+    again.lose()
+    assert quota_of(lab).wait_bytes == 0
 
 
 def test_a_lost_client_is_not_answered(lab: Lab, port: int) -> None:

@@ -195,7 +195,10 @@ def test_the_rank_exchange_of_the_largest_world_fits() -> None:
     for i in nodes:
         run.kv.wait((i, 2), msg.KvGet(key=ranks[i], timeout_ms=HOUR_MS))
     assert sum(len(run.kv.put(key, b"role")) for key in roles) == 1
-    assert len(run.kv.set(ranks, [b"rank"] * len(nodes))) == len(nodes)
+    woken = run.kv.set(ranks, [b"rank"] * len(nodes))
+    while run.kv.due:
+        woken += run.kv.check_due()
+    assert len(woken) == len(nodes)
 
 
 def test_visitors_that_an_older_server_stored_are_dropped(lab: Lab) -> None:
