@@ -110,8 +110,8 @@ class Host(Protocol):
 class Connection(FrameStream):
     """The server's end of a connection that speaks the rdzv protocol."""
 
-    # This allows the largest frame, and some pushes beside it.
-    write_bytes_max = limits.FRAME_BYTES_MAX_CLIENT + (1 << 20)
+    # This allows the largest frame behind what may be unread, and some pushes beside it.
+    write_bytes_max = UNREAD_BYTES_MAX + limits.FRAME_BYTES_MAX_CLIENT + (1 << 20)
 
     def __init__(self, host: Host, conn: int) -> None:
         super().__init__(host.pace, host.report, conn)
@@ -133,6 +133,8 @@ class Connection(FrameStream):
         self._challenge: Challenge | None = None
         self.resuming = False
         """Its hello names a session from an earlier welcome."""
+        self.unread = False
+        """It was cut because it did not read. Its process may only be paused."""
         self._proof: bytes | None = None
         """The server's proof, which goes into the answer to the hello."""
 
@@ -290,6 +292,10 @@ class Connection(FrameStream):
         """A peer that reads its answers is alive, even while its own input is paused."""
         if self.greeted:
             self._host.handle(events.PeerActive(self.conn))
+
+    def cut(self, event: str, text: str) -> None:
+        self.unread = self.greeted and not self._is_tool and event == "slow_reader"
+        super().cut(event, text)
 
     def goodbye(self, goodbye: msg.Goodbye | None) -> None:
         """Send the goodbye and close. Without a goodbye, abort."""

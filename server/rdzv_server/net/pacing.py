@@ -101,6 +101,9 @@ The largest frame then needs 100 KiB/s.
 UNREAD_SWEEPS = 5
 """A full socket that takes no byte for this many sweeps has a stuck peer or a broken link."""
 
+PATIENT_SWEEPS = 300
+"""A peer that cannot ask again gets torch's own timeout for a store, since it may be paused."""
+
 
 Action = Callable[[], None]
 Soon = Callable[[Action], object]
@@ -112,6 +115,8 @@ class Peer(Protocol):
 
     @property
     def sent_bytes(self) -> int: ...
+    @property
+    def patient(self) -> bool: ...
     def flush(self) -> int: ...
     def made_progress(self) -> None: ...
     def cut(self, event: str, text: str) -> None: ...
@@ -445,7 +450,7 @@ class SlowPeers:
             else:
                 entry.sweeps, entry.sent_bytes = 0, sent_bytes
                 peer.made_progress()
-            if entry.sweeps >= UNREAD_SWEEPS:
-                peer.cut("slow_reader", f"it has read nothing for {UNREAD_SWEEPS} s")
+            if entry.sweeps >= (PATIENT_SWEEPS if peer.patient else UNREAD_SWEEPS):
+                peer.cut("slow_reader", f"it has read nothing for {entry.sweeps} s")
         if self._half or self._unread:
             self._arm()

@@ -234,7 +234,9 @@ class Server:
         self._streams.pop(stream.conn, None)
         if not self._streams:
             self._empty.set()
-        if (connection := self._connections.get(stream.conn)) is not None:
+        # A paused node must keep its lease, and not only its grace. So the core sees a dead link,
+        # which it closes when the session resumes or expires.
+        if (connection := self._connections.get(stream.conn)) is not None and not connection.unread:
             self._closed.add(partial(self.lost, connection, reason))
 
     def opened(self, connection: Connection) -> None:

@@ -4,6 +4,7 @@ Output leaves in one write per turn of the loop. A peer that does not read it is
 """
 
 import asyncio
+import contextlib
 import socket
 import sys
 from collections import deque
@@ -32,6 +33,11 @@ many connections, and are not copied.
 
 TLS_PIECE_BYTES = 64 * 1024
 """Encrypting makes a copy, so a large answer is encrypted in pieces as the peer reads it."""
+
+KERNEL_UNSENT_BYTES = 128 * 1024
+"""The kernel would take megabytes for a peer that does not read, and no quota would see them. Bytes
+in flight do not count here, so a long link stays full.
+"""
 
 CLOSE_S = 1.0
 """A closing connection is aborted after this long. `close()` would wait forever for a dead peer."""
@@ -80,6 +86,8 @@ class Stream(Abortable):
         sock = transport.get_extra_info("socket")
         if sock is not None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with contextlib.suppress(OSError, AttributeError):  # Some sandboxes lack the option.
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES)
         self.peer_host = host_of(transport.get_extra_info("peername"))
         self.local_host = host_of(transport.get_extra_info("sockname"))
         self.peer = shown(transport.get_extra_info("peername"))
@@ -111,6 +119,11 @@ class Stream(Abortable):
     def sent_bytes(self) -> int:
         """Bytes that the operating system has taken so far."""
         return self._written_bytes - self.unsent_bytes
+
+    @property
+    def patient(self) -> bool:
+        """True if `SlowPeers` should give it minutes instead of seconds."""
+        return False
 
     def send(self, data: bytes) -> None:
         """Queue bytes for the next flush."""

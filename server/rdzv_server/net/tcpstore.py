@@ -18,7 +18,7 @@ from rdzv_server.net.admission import Admission
 from rdzv_server.net.backlog import Room
 from rdzv_server.net.connection import Host
 from rdzv_server.net.listen import bind
-from rdzv_server.net.pacing import NO_RUN
+from rdzv_server.net.pacing import NO_RUN, UNREAD_BYTES_MAX
 from rdzv_server.net.stream import Stream
 
 SLICE_BYTES = 32 * 1024
@@ -78,6 +78,11 @@ class StoreConnection(Stream):
         if self._waits and not waited and self._transport is not None and not self._closing:
             self._transport.pause_reading()
             self._pace.defer(self.share, self.resume)
+
+    @property
+    def patient(self) -> bool:
+        """torch never reconnects, so a cut ends the worker."""
+        return self.unsent_bytes <= UNREAD_BYTES_MAX
 
     @property
     def _waits(self) -> bool:

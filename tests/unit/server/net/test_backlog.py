@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import socket
 import threading
 from collections.abc import AsyncIterator
 from functools import partial
@@ -183,6 +184,44 @@ async def test_s24_a_queued_bulk_deletion_waits_for_those_portions_too(rig: Rig)
     assert revisions == [1] * 20
 
 
+async def test_t13_unread_answers_are_counted_and_their_cut_leaves_a_node_its_lease(
+    rig: Rig, logged: Logged, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, other = await rig.node("a", 60), await rig.node("b", 600, "other")
+    await node.join_alone()
+    await node.ask(msg.KvSet(key="k", value=VALUE), msg.Done)
+    end, tables = next(iter(rig.server._connections.values())), rig.server.tables
+    node.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    node.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    node.send(msg.KvGet(key="k"))
+    await until(lambda: end.sent_bytes > stream.KERNEL_UNSENT_BYTES // 2)
+    assert end.counted_bytes > len(VALUE) // 2
+    monkeypatch.setattr(pacing, "UNREAD_SWEEPS", 1)
+    await until(lambda: end.conn not in rig.server._streams)
+    assert logged["slow_reader"]
+    assert not end.counted_bytes
+    await other.beat()
+    await other.beat()
+    assert tables.nodes["r", "a"].dropped_at is None
+    rig.skip(61)
+    await other.beat()
+    await until(lambda: end.conn not in rig.server._connections)
+    assert ("r", "a") not in tables.nodes
+
+
+async def test_a_paused_store_client_is_cut_early_only_if_it_holds_much(rig: Rig) -> None:
+    joined = await (await rig.node("a", 60)).join_alone(worker_store="server")
+    worker = await rig.connect(HELLO + set_(b"k", VALUE), joined.store_port)
+    worker.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    worker.writer.write(get(b"k") * COPIES)
+    await until(lambda: unsent(rig) > pacing.UNREAD_BYTES_MAX)
+    *_, end = rig.server._streams.values()
+    patient = [end.patient]
+    worker.writer.transport.resume_reading()  # type: ignore[attr-defined]
+    await worker.exchange(b"", blob(VALUE) * COPIES)
+    assert [*patient, end.patient] == [False, True]
+
+
 async def test_a_session_that_is_not_read_counts_as_alive(rig: Rig, disk: Mock) -> None:
     node = await rig.node("a", 60)
     (end,), (session,) = rig.server._connections.values(), rig.server.tables.sessions.values()
@@ -227,7 +266,7 @@ async def test_a_reader_is_cut_only_if_its_answers_keep_too_many_old_values_aliv
         writer.send(msg.KvSet(key=key, value=VALUE if key == "k" else b""))
         await writer.until(msg.Done)
     if overwritten:
-        await until(lambda: len(rig.server._connections) == 1)
+        await until(lambda: len(rig.server._streams) == 1)
     else:
         for _ in range(6):
             await reader.until(msg.KvValues)

@@ -10,6 +10,7 @@ from rdzv_server.net.pacing import (
     FLUSHES_PER_TURN,
     FRAME_SWEEPS,
     LOSSES_S,
+    PATIENT_SWEEPS,
     PER_RUN_S_MIN,
     PER_TURN_S,
     RATE_PER_S,
@@ -113,6 +114,8 @@ def test_t14_an_idle_session_saves_up_at_most_one_burst() -> None:
 
 
 class FakePeer:
+    patient = False
+
     def __init__(self, size: int = 100) -> None:
         self.size = size
         self.flushed = self.sent_bytes = self.read = 0
@@ -266,10 +269,13 @@ def test_a_complete_frame_is_no_longer_watched(loop: Loop, slow: SlowPeers, peer
     assert not loop.timers, "sweeps stop when no peer is slow"
 
 
-def test_t13_a_peer_that_reads_nothing_is_cut(loop: Loop, slow: SlowPeers, peer: FakePeer) -> None:
-    peer.sent_bytes = 500
+@pytest.mark.parametrize(("patient", "sweeps"), [(False, UNREAD_SWEEPS), (True, PATIENT_SWEEPS)])
+def test_t13_a_peer_that_reads_nothing_is_cut(
+    loop: Loop, slow: SlowPeers, peer: FakePeer, patient: bool, sweeps: int
+) -> None:
+    peer.sent_bytes, peer.patient = 500, patient
     slow.unread(peer)
-    loop.turn(UNREAD_SWEEPS - 1, SWEEP_S)
+    loop.turn(sweeps - 1, SWEEP_S)
     assert not peer.why
     loop.turn(1, SWEEP_S)
     assert peer.why == ["slow_reader"]
