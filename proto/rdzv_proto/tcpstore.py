@@ -233,6 +233,11 @@ class Parser:
         """The same, with the 56 bytes that Python takes for each item of a list."""
         return len(self) + 56 * len(self._items)
 
+    @property
+    def consumed_bytes(self) -> int:
+        """The parsed bytes that the buffer still holds besides that."""
+        return self._at
+
     def feed(self, data: bytes) -> None:
         self._buffer += data
 

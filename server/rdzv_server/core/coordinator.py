@@ -255,6 +255,14 @@ class Coordinator:
         client = self.tables.store_clients.get(conn)
         return client is not None and client.paused
 
+    def store_unfinished(self, conn: int) -> tuple[int, int]:
+        """Return the size of a TCPStore client's unhandled input, and its memory outside quotas."""
+        client = self.tables.store_clients.get(conn)
+        if client is None:
+            return 0, 0
+        parser = client.parser
+        return len(parser), parser.memory + parser.consumed_bytes - client.held_bytes
+
     def _finish(self) -> list[events.Effect]:
         """Settle the touched runs, and return the step's effects with `Persist` first."""
         tables = self.tables

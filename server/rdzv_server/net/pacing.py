@@ -441,8 +441,8 @@ class SlowPeers:
         self._armed = False
         for peer, sweeps in list(self._half.items()):
             self._half[peer] = sweeps + 1
-            if sweeps >= FRAME_SWEEPS:
-                peer.cut("half_frame", f"a frame stayed incomplete for {FRAME_SWEEPS} s")
+            if sweeps >= (PATIENT_SWEEPS if peer.patient else FRAME_SWEEPS):
+                peer.cut("half_frame", f"a frame stayed incomplete for {sweeps} s")
         for peer, entry in list(self._unread.items()):
             sent_bytes = peer.sent_bytes
             if sent_bytes == entry.sent_bytes:

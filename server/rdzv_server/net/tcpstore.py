@@ -50,6 +50,8 @@ class StoreConnection(Stream):
         """This input waits for its turn."""
         self._paused = False
         """The core has requests left, which come before `_rest`."""
+        self._parser_bytes = 0
+        """The memory of the input that the core holds for it."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -74,7 +76,7 @@ class StoreConnection(Stream):
             self._handle(data)
         else:
             self._rest += data
-            self.count_input(len(self._rest))
+            self.count_input(len(self._rest) + self._parser_bytes)
         if self._waits and not waited and self._transport is not None and not self._closing:
             self._transport.pause_reading()
             self._pace.defer(self.share, self.resume)
@@ -98,6 +100,7 @@ class StoreConnection(Stream):
             if not self.greeted:
                 self._handle(bytes([self._rest.pop(0)]))
         if self._waits:
+            self._pace.slow_peers.frame_complete(self)  # This wait is not the peer's fault.
             room.wait(self._has_room)
         else:
             self._slice()
@@ -123,7 +126,6 @@ class StoreConnection(Stream):
     def _slice(self) -> None:
         part = b"" if self._paused else bytes(self._rest[:SLICE_BYTES])
         del self._rest[: len(part)]
-        self.count_input(len(self._rest))
         if self._closing:
             self._rest.clear()
             return
@@ -138,6 +140,12 @@ class StoreConnection(Stream):
         began = pace.begin()
         host.handle(events.StoreReceived(self.conn, data), self)
         self._paused = host.core.store_paused(self.conn)
+        unfinished, self._parser_bytes = host.core.store_unfinished(self.conn)
+        if unfinished and not self._paused:
+            pace.slow_peers.half_frame(self, fresh=unfinished < len(data))
+        else:
+            pace.slow_peers.frame_complete(self)
+        self.count_input(len(self._rest) + self._parser_bytes)
         if not self.greeted and host.core.store_greeted(self.conn):
             self.greeted = True
             host.admission.greeted(self)

@@ -43,7 +43,9 @@ REFUSAL_LOG_INTERVAL_S = 1.0
 """A store logs at most one refusal in this time, so that a port scan cannot fill the disk."""
 
 HELD_FREE_BYTES = 64 * 1024
-"""An incomplete request of up to this size does not count against the quota."""
+"""An incomplete request of up to this size counts as the run's input, and not against the quota. So
+a full store can still be read.
+"""
 
 REQUESTS_PER_STEP = 512
 """This many take about 2 ms. A listing ends its step too, because it walks the whole store."""

@@ -438,6 +438,38 @@ async def test_t15_the_unhandled_input_of_a_run_is_limited(
     await until(lambda: not any(end.backlog and end.backlog.input_bytes for end in ends))
 
 
+async def test_t15_unfinished_requests_on_a_store_port_count_as_input(
+    rig: Rig, logged: Logged, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = set_(b"k", bytes(30_000)) + set_(b"k", VALUE)[:60_000]
+    monkeypatch.setattr(stream, "INPUT_BYTES_MAX", 5 * len(data) // 2)
+    port = (await (await rig.node("a", 60)).join_alone(worker_store="server")).store_port
+    for _ in range(3):
+        await rig.connect(HELLO + data, port)
+    await until(lambda: logged["input_quota"])
+    run = rig.server.backlogs._by_run["r", True]
+    await until(lambda: run.input_bytes == pytest.approx(2 * len(data), abs=100))
+    await rig.hang_up()
+    await until(lambda: not run.input_bytes)
+
+
+async def test_t11_each_request_on_a_store_port_has_a_deadline(rig: Rig, logged: Logged) -> None:
+    port = (await (await rig.node("a", 60)).join_alone(worker_store="server")).store_port
+    slow, request = rig.server.pace.slow_peers, get(b"key")
+    idle, stuck = [await rig.connect(HELLO + request[:5], port) for _ in range(2)]
+    await until(lambda: len(slow._half) == 2)
+    await idle.exchange(request[5:], blob(b""))
+    for rest in (request[5:] + request[:5], b""):
+        for _ in range(pacing.PATIENT_SWEEPS - 60):
+            slow._sweep()
+        await stuck.exchange(rest, rest and blob(b""))
+    assert not logged["half_frame"]
+    for _ in range(61):
+        slow._sweep()
+    await stuck.dropped()
+    await idle.exchange(request, blob(b""))
+
+
 async def test_l10_a_bundle_that_never_ends_does_not_starve_bulk_writes(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
