@@ -25,6 +25,14 @@ UNSTORED_BYTES_MAX = 4 << 20
 commit, and etcd needs about half a second for this much.
 """
 
+WRITE_BYTES_PER_S, WRITE_BURST_BYTES = 1 << 20, 128 << 20
+"""etcd keeps old versions for up to ten minutes with the advised compaction, and has room for 2 GiB
+by default. At this rate a run fills a third of that. The burst is twice what its keys can hold.
+"""
+
+WRITERS_KEPT = 4_096
+"""Beyond this many runs, those that owe nothing are forgotten. A server holds only 1,000."""
+
 INPUT_BYTES_MAX = 256 << 20
 """A run's requests that are incomplete or wait for their turn: four times what its keys can hold.
 Waiting for room would not help here, because half a frame frees its memory only by growing.
@@ -247,6 +255,31 @@ class Backlogs:
         if backlog is None:
             backlog = self._by_run[run, stores] = Backlog(self._pace, share, self._bulk)
         return backlog
+
+
+class WriteRate:
+    """Slows down a run that would fill a storage which keeps every version of a record."""
+
+    def __init__(self, pace: Pace) -> None:
+        self._pace = pace
+        self._paid_at: dict[str, float] = {}
+        """When each run's writes will have been paid off. A reconnect must not reset this."""
+
+    def charge(self, run: str, backlog: Backlog, effects: Iterable[Effect]) -> bool:
+        """Keep what is beyond the rate in the run's room until it is due. Return True if any is."""
+        changes = (one.changes for one in effects if isinstance(one, Persist))
+        size = sum(ROW_BYTES + len(k) + len(v or b"") for one in changes for k, v in one.items())
+        if not size:
+            return False
+        now = self._pace.now()
+        if len(self._paid_at) > WRITERS_KEPT:
+            self._paid_at = {one: at for one, at in self._paid_at.items() if at > now}
+        paid_at = max(self._paid_at.get(run, now), now) + size / WRITE_BYTES_PER_S
+        self._paid_at[run] = paid_at
+        if (early_s := paid_at - now - WRITE_BURST_BYTES / WRITE_BYTES_PER_S) > 0:
+            backlog.unstored.add(size)
+            self._pace.later(early_s, lambda: backlog.unstored.add(-size))
+        return early_s > 0
 
 
 def is_bulk(message: msg.AnyRequest) -> bool:

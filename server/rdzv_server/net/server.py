@@ -32,6 +32,7 @@ from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
     SMALL_BYTES_MAX,
     Backlogs,
+    WriteRate,
     is_bulk,
     weight,
 )
@@ -129,6 +130,7 @@ class Server:
         loop = asyncio.get_running_loop()
         self.pace = Pace(loop.call_soon, loop.call_later, self._begin, self._timer.arm)
         self.backlogs = Backlogs(self.pace)
+        self._write_rate = WriteRate(self.pace) if self.tables.settings.leader else None
         self.commits = CommitStats()
         store = None if stored is None else stored.store
         took = self.commits.latency.observe
@@ -259,6 +261,7 @@ class Server:
         elif effects := self.core.outcome():
             if not connection.greeted and self.tables.read_only:
                 self._bypass_storage(effects)
+            self._limit_writes(connection, effects)
             commit.take(effects)
             # A reply that merely waits for an earlier commit holds memory too.
             if not commit.clean and connection.backlog is not None:
@@ -268,6 +271,14 @@ class Server:
                     commit.charge(connection.backlog.bulk, size)
         if self.tables.waking:
             self._wake_in_portions(connection)
+
+    def _limit_writes(self, connection: Connection, effects: list[events.Effect]) -> None:
+        if self._write_rate is None or connection.backlog is None:
+            return
+        run = self.core.run_of(connection.conn)
+        if self._write_rate.charge(run, connection.backlog, effects):
+            text = "its requests wait, so that it does not fill etcd; keep large data elsewhere"
+            self.report("write_rate", "warning", {"run": run, "text": text})
 
     def _wake_in_portions(self, connection: Connection) -> None:
         run, backlog = self.core.run_of(connection.conn), connection.backlog

@@ -36,8 +36,9 @@ async def serve(logged: Logged, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(Delays, "next_s", lambda *_: 0.01)
     started: list[Rig] = []
 
-    async def start(hello_timeout_s: float = 5, **options: Any) -> Rig:
-        settings = Settings(hello_timeout_s=hello_timeout_s, guarded="gate" in options)
+    async def start(hello_timeout_s: float = 5, leader: str = "", **options: Any) -> Rig:
+        guarded = "gate" in options
+        settings = Settings(hello_timeout_s=hello_timeout_s, guarded=guarded, leader=leader)
         server = Server(load_core(settings, identity(), options.get("stored")), **options)
         accepting = await asyncio.get_running_loop().create_server(server.protocol, "127.0.0.1", 0)
         started.append(Rig(server, accepting.sockets[0].getsockname()[1], accepting))

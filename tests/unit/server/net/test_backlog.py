@@ -16,10 +16,11 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.core import events
 from rdzv_server.net import backlog, pacing, postponed, stream
-from rdzv_server.net.backlog import Backlog, Room
+from rdzv_server.net.backlog import Backlog, Backlogs, Room, WriteRate
 from rdzv_server.net.pacing import Share
 from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import Changes, StorageError, Stored
+from tests.lab import some
 from tests.unit.proto.tcpstore_bytes import HELLO, blob, get, set_
 from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import Rig
@@ -480,3 +481,35 @@ async def test_l10_a_bundle_that_never_ends_does_not_starve_bulk_writes(
         peer = await rig.node(run, 60, run)
         await peer.ask(msg.KvMultiSet(keys=keys, values=[b""] * len(keys)), msg.Done)
     rig.server._group_commit._bundle._slice_records = len(keys)
+
+
+def test_a_run_writes_a_burst_and_then_at_its_rate_even_if_it_reconnects() -> None:
+    loop = Loop()
+    rate, backlogs, written = WriteRate(loop.pace), Backlogs(loop.pace), 0
+    write = [events.Persist({b"key": VALUE})]
+    for _ in range(600):
+        while not (run := some(backlogs.of("r", Share()))).unstored.full:
+            rate.charge("r", run, write)
+            written += len(VALUE)
+        del run  # No connection refers to it.
+        loop.turn(after_s=1)
+    allowed = backlog.WRITE_BURST_BYTES + 600 * backlog.WRITE_BYTES_PER_S
+    assert written == pytest.approx(allowed, abs=2 * backlog.UNSTORED_BYTES_MAX)
+    assert not rate.charge("other", some(backlogs.of("other", Share())), write)
+
+
+@pytest.mark.parametrize(("leader", "writes"), [("10.0.0.1:29500", 1), ("", 2)])
+async def test_only_a_leader_holds_back_a_run_that_writes_too_fast(
+    serve: Serve, logged: Logged, monkeypatch: pytest.MonkeyPatch, leader: str, writes: int
+) -> None:
+    monkeypatch.setattr(backlog, "UNSTORED_BYTES_MAX", 20_000)
+    monkeypatch.setattr(backlog, "WRITE_BURST_BYTES", 10_000)
+    monkeypatch.setattr(backlog, "WRITE_BYTES_PER_S", 1)
+    rig = await serve(leader=leader, stored=Stored(Mock(), {}, "disk"))
+    node, other = await rig.node("a", 60), await rig.node("b", 60, "other")
+    await node.ask(msg.KvSet(key="k", value=VALUE), msg.Done)
+    node.send(msg.KvSet(key="k", value=b""))
+    await node.beat()
+    await other.ask(msg.KvSet(key="k", value=b""), msg.Done)
+    assert rig.server.tables.runs["r"].kv.revision == writes
+    assert bool(logged["write_rate"]) == bool(leader)
