@@ -187,24 +187,24 @@ class Stream(Abortable):
         return size
 
     def _write_pieces(self) -> None:
-        """Write until the transport is full, or everything if the connection is about to close."""
-        while self._pieces and self._transport is not None and (self._closing or not self._full):
+        """Write until the transport is full. Close it after the last piece, if that is due."""
+        while self._pieces and self._transport is not None and not self._full:
             piece = self._pieces.popleft()
             if len(piece) > TLS_PIECE_BYTES:
                 self._pieces.appendleft(piece[TLS_PIECE_BYTES:])
                 piece = piece[:TLS_PIECE_BYTES]
             self._pieces_bytes -= len(piece)
             self._transport.write(piece)
+        if self._closing and not self._pieces and self._transport is not None:
+            self._transport.close()
 
     def finish(self) -> None:
         """Send what is queued and close. Abort if that takes too long."""
-        transport = self._transport
         self._ignoring_input = True
         self.flush()
         self._closing = True
         self._write_pieces()
-        if transport is not None:
-            transport.close()
+        if self._transport is not None:
             self._pace.later(CLOSE_S, self.abort)
 
     def made_progress(self) -> None:

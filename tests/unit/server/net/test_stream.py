@@ -94,6 +94,15 @@ async def test_a_client_that_stops_reading_is_counted_and_cut(link: Link, read: 
     assert link.cut_after_a_while()
 
 
+async def test_a_closing_stream_copies_no_more_than_its_peer_reads(link: Link) -> None:
+    data = os.urandom(ANSWER_BYTES)
+    link.write(data)
+    link.peer.finish()
+    if link.peer._pieces is not None:  # Without TLS, nothing is copied.
+        assert link.peer._pieces_bytes > ANSWER_BYTES - BUFFERS_BYTES
+    assert await asyncio.wait_for(link.reader.read(), PATIENCE_S) == data
+
+
 # --- input, in virtual time ---------------------------------------------------------------------
 
 
