@@ -39,6 +39,9 @@ BUFFERS_BYTES = 2 << 20
 class Sender(Stream):
     write_bytes_max = 2 * ANSWER_BYTES
 
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._release()
+
 
 @dataclass
 class Link:
