@@ -36,7 +36,7 @@ one byte with the oldest protocol version that it speaks, three zeros. Frames fo
 
     u32 big-endian length | msgpack array [version, request_id, op, payload]
 
-- `request_id` is above 0 in requests, unique within the client's session, and returned in the reply.
+- `request_id` is from 1 to 2⁴⁰ in requests, unique within the client's session, and returned in the reply.
   Pushes have request id 0.
 - `payload` is a map from field names to values. A field that has its default may be left out;
   unknown fields are ignored; an unknown `op` is answered with `error` UNSUPPORTED.

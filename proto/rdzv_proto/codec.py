@@ -188,8 +188,8 @@ class Codec:
                 raise self._wrong_version(whole)
             if self._up and (up := self._up.get(whole.op)) is not None:
                 message = up(message)
-        if request_id <= 0:
-            raise MalformedError(f"request id {request_id} is not above 0")
+        if not 0 < request_id <= limits.REQUEST_ID_MAX:
+            raise MalformedError(f"request id {request_id} is not from 1 to 2^40")
         return request_id, message
 
     def decode_answer(

@@ -6,6 +6,11 @@ NAME_CHARS_MAX = 128
 PROTOCOL_VERSION_MAX = 255
 """A version of the protocol is one byte in the preamble."""
 
+REQUEST_ID_MAX = 1 << 40
+"""At its highest rate a session needs seven years for these. With ids of any size, clients could
+make the hashes of their waits equal, however those are salted.
+"""
+
 TEXT_CHARS_MAX = 1024
 """Free text, such as a reason or an error. It should fit in one paragraph on a screen."""
 

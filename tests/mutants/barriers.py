@@ -9,6 +9,7 @@ from rdzv_proto.messages import Error, Released
 from rdzv_server.core import coordinator
 from rdzv_server.core.rules import barriers, waits
 from rdzv_server.core.state.barriers import Arrival, BarrierRounds, Terms
+from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.tables import Tables
@@ -139,7 +140,7 @@ def lost_member_fails_no_round(patch: Patch) -> None:
         text = waits.stale_text(run, generation.fence)
         refusal = Refused(ErrorCode.STALE_GENERATION, text).reply()
         for session_id, request_id in generation.kv.waiters():
-            generation.kv.drop((session_id, request_id))
+            generation.kv.drop(Waiter(session_id, request_id))
             session = tables.sessions.get(session_id)
             if session is not None:
                 tables.answer(session, request_id, refusal, keep=False)

@@ -212,6 +212,12 @@ def test_a_bad_payload_keeps_its_request_id(payload: object) -> None:
     assert str(caught.value).startswith("bad kv_add: ")
 
 
+def test_a_request_id_is_too_small_to_steer_a_hash() -> None:
+    codec.decode_request(pack(limits.REQUEST_ID_MAX, "status", {}))
+    with pytest.raises(MalformedError):
+        codec.decode_request(pack(limits.REQUEST_ID_MAX + 1, "status", {}))
+
+
 @pytest.mark.parametrize("request_id", [0, -1, -(1 << 63)])
 def test_a_request_needs_an_id_above_zero(request_id: int) -> None:
     with pytest.raises(MalformedError) as caught:

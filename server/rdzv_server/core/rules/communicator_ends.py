@@ -13,6 +13,7 @@ from rdzv_proto.limits import TEXT_CHARS_MAX
 from rdzv_proto.messages import CommunicatorStatus, Error, NcclIds, NcclRevoked
 from rdzv_server.core.rules import words
 from rdzv_server.core.state.communicators import Attempt, AttemptState, IdWait
+from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Role, Session
@@ -44,7 +45,9 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
     run = tables.runs.get(session.run_id)
     generation = None if run is None else run.generation
     dropped = (
-        None if generation is None else generation.communicators.drop((session.id, request_id))
+        None
+        if generation is None
+        else generation.communicators.drop(Waiter(session.id, request_id))
     )
     if run is None or generation is None or dropped is None:
         return False
@@ -73,7 +76,7 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
         return
     tables.cleaned_up += sum(len(attempt.of_session[session.id]) for attempt in attempts)
     gone = f"{process_name(session)}: {why}"
-    waiters = {(session.id, request_id) for request_id in session.parked}
+    waiters = {Waiter(session.id, request_id) for request_id in session.parked}
     for attempt in attempts:
         numbers = attempt.of_session[session.id]
         who = f"rank {numbers[0]} ({process_name(session)})"

@@ -14,6 +14,7 @@ from rdzv_server.core.rules import communicator_ends, waits, words
 from rdzv_server.core.rules.communicator_ends import communicator_name, process_name, rank_name
 from rdzv_server.core.state import communicators
 from rdzv_server.core.state.communicators import Attempt, AttemptState, IdWait, Rank, Shape
+from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.records import StoredSeen
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
@@ -101,7 +102,7 @@ def _get(
         _check_reachable(tables, run, generation, attempt)
         ids.fetch(attempt, ask.rank)
         return _ids_reply(attempt)
-    wait = IdWait((session.id, request_id), ask.rank, ask.timeout_ms / 1000)
+    wait = IdWait(Waiter(session.id, request_id), ask.rank, ask.timeout_ms / 1000)
     if ask.timeout_ms == 0:
         raise communicator_ends.timeout_error(tables, run, generation, attempt, wait)
     waits.park(session, request_id, msg.NcclGet)

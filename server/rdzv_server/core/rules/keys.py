@@ -13,7 +13,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import waits, words
 from rdzv_server.core.rules.waits import generation_of
-from rdzv_server.core.state.keys import Entry, KeySpace, KeyWait, Read, keys_of
+from rdzv_server.core.state.keys import Entry, KeySpace, KeyWait, Read, Waiter, keys_of
 from rdzv_server.core.state.records import OF_GENERATION, OF_RUN
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Run, keys_of_space
@@ -75,7 +75,7 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> None:
     if generation is not None:
         spaces.append((generation.kv, generation.fence))
     for space, fence in spaces:
-        wait = space.drop((session.id, request_id))
+        wait = space.drop(Waiter(session.id, request_id))
         if wait is None:
             continue
         if missing := space.missing(keys_of(wait.ask)):
@@ -120,7 +120,7 @@ def _wait(
     if ask.timeout_ms == 0:
         raise _timeout(run, ask.fence, space.missing(keys_of(ask)), 0.0)
     waits.park(session, request_id, type(ask))
-    waiter = (session.id, request_id)
+    waiter = Waiter(session.id, request_id)
     try:
         space.wait(waiter, ask)
     except Refused:

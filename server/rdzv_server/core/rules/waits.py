@@ -8,6 +8,7 @@ from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyRequest, Error, Fence
 from rdzv_server.core.events import Send
+from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.records import OF_GENERATION
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_space
@@ -69,7 +70,7 @@ def fail_for_generation(tables: Tables, run: Run, generation: Generation) -> Non
     refusal = Refused(ErrorCode.STALE_GENERATION, stale_text(run, generation.fence)).reply()
     waiting = []
     for session_id, request_id in generation.kv.waiters():
-        generation.kv.drop((session_id, request_id))
+        generation.kv.drop(Waiter(session_id, request_id))
         session = tables.sessions.get(session_id)
         if session is not None:
             waiting.append((session, request_id))
@@ -87,10 +88,10 @@ def fail_for_session(tables: Tables, session: Session, answer: Error) -> None:
     run = tables.runs.get(session.run_id)
     for request_id in list(session.parked):
         if run is not None:
-            run.kv.drop((session.id, request_id))
+            run.kv.drop(Waiter(session.id, request_id))
             if run.generation is not None:
-                run.generation.kv.drop((session.id, request_id))
-                run.generation.communicators.drop((session.id, request_id))
+                run.generation.kv.drop(Waiter(session.id, request_id))
+                run.generation.communicators.drop(Waiter(session.id, request_id))
         tables.answer(session, request_id, answer, keep=False)
 
 

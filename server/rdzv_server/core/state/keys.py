@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
+from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -34,8 +35,16 @@ CHECKED_KEYS_PER_STEP, KEYS_PER_WAIT = 16_384, 16
 costs as much as a few keys. The quota for waits allows a hundred times as much.
 """
 
-Waiter = tuple[int, int]
-"""(session id, request id)."""
+
+class Waiter(NamedTuple):
+    """Identifies a request that waits. A plain tuple has another hash, so it finds no wait."""
+
+    session_id: int
+    request_id: int
+
+    def __hash__(self) -> int:
+        """A text salts the hash. Otherwise a client could choose request ids that collide."""
+        return hash(("wait", *self))
 
 
 Read = KvGet | KvWait | KvMultiGet

@@ -21,6 +21,7 @@ from rdzv_server.core.state.barriers import Barriers
 from rdzv_server.core.state.communicators import Communicators
 from rdzv_server.core.state.domains import Domains
 from rdzv_server.core.state.first_agents import FirstAgents
+from rdzv_server.core.state.int_map import IntMap
 from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.quotas import Quota
 from rdzv_server.core.state.records import OF_GENERATION, OF_RUN, Key, StoredParticipant
@@ -304,7 +305,7 @@ class Run:
     """Members by kind; kept in step by `roster.recount`."""
     domains: Domains = field(default_factory=Domains)
     """Kept in step in the same way."""
-    hints: dict[int, Member] = field(default_factory=dict)
+    hints: IntMap[Member] = field(default_factory=IntMap)
     """The holder of each rank hint."""
     rivals: dict[str, Member] = field(default_factory=dict)
     """Members whose rank hint a suspect holds."""

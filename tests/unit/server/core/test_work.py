@@ -1,5 +1,7 @@
 """The core's work, counted in executed lines, must not grow with the numbers that clients name."""
 
+import os
+import subprocess
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -281,3 +283,14 @@ def test_numbers_that_clients_choose_cannot_collide() -> None:
     table = Paged((number, 1) for number in numbers)
     assert list(table) == numbers
     assert len(set(map(hash, table._page_of._rows))) == len(numbers)
+
+
+def test_a_client_cannot_predict_the_hash_of_its_wait() -> None:
+    code = "from rdzv_server.core.state.keys import Waiter; print(hash(Waiter(1, 2)))"
+    hashes = {
+        subprocess.check_output(
+            [sys.executable, "-c", code], env={**os.environ, "PYTHONHASHSEED": seed}, timeout=60
+        )
+        for seed in "12"
+    }
+    assert len(hashes) == 2

@@ -21,6 +21,7 @@ from rdzv_server.core.state.communicators import (
     SeenIds,
     Shape,
 )
+from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.records import StoredSeen
 from rdzv_server.core.state.refusal import Refused
 from tests.ids import unique_id
@@ -136,11 +137,11 @@ def test_missing_ranks_are_counted_and_the_first_are_named(ids: Communicators) -
 
 def test_waits_end_with_their_attempt(ids: Communicators) -> None:
     one = opened(ids)
-    ids.wait(one, IdWait((1, 10), 0, 5.0))
-    ids.wait(one, IdWait((2, 20), 1, 5.0))
-    assert ids.drop((1, 10)) == (one, IdWait((1, 10), 0, 5.0))
-    assert ids.drop((1, 10)) is None
-    assert ids.close(one, AttemptState.FAILED, 1.0) == [IdWait((2, 20), 1, 5.0)]
+    ids.wait(one, IdWait(Waiter(1, 10), 0, 5.0))
+    ids.wait(one, IdWait(Waiter(2, 20), 1, 5.0))
+    assert ids.drop(Waiter(1, 10)) == (one, IdWait(Waiter(1, 10), 0, 5.0))
+    assert ids.drop(Waiter(1, 10)) is None
+    assert ids.close(one, AttemptState.FAILED, 1.0) == [IdWait(Waiter(2, 20), 1, 5.0)]
     assert ids.waiters() == []
 
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Fence, KvMultiGet, KvWait
-from rdzv_server.core.state.keys import KeySpace, keys_of
+from rdzv_server.core.state.keys import KeySpace, Waiter, keys_of
 from rdzv_server.core.state.quotas import Quota
 from rdzv_server.core.state.refusal import Refused
 
@@ -81,7 +81,7 @@ def test_a_counter_stays_within_64_bits(kv: KeySpace) -> None:
 
 
 def test_s24_a_wait_ends_with_the_write_that_completes_it(kv: KeySpace) -> None:
-    kv.wait((1, 7), wait_for("a", "b"))
+    kv.wait(Waiter(1, 7), wait_for("a", "b"))
     assert kv.set(("a",), (b"",)) == []
     (woken,) = kv.set(("b",), (b"",))
     assert woken.waiter == (1, 7)
@@ -89,23 +89,23 @@ def test_s24_a_wait_ends_with_the_write_that_completes_it(kv: KeySpace) -> None:
 
 
 def test_s24_one_write_of_several_keys_wakes_each_waiter_once(kv: KeySpace) -> None:
-    kv.wait((1, 1), wait_for("a", "b"))
-    kv.wait((2, 1), wait_for("b"))
+    kv.wait(Waiter(1, 1), wait_for("a", "b"))
+    kv.wait(Waiter(2, 1), wait_for("b"))
     woken = kv.set(("a", "b"), (b"", b""))
     assert sorted(w.waiter for w in woken) == [(1, 1), (2, 1)]
 
 
 def test_a_dropped_wait_is_never_woken(kv: KeySpace) -> None:
-    kv.wait((1, 1), wait_for("a", "b"))
-    dropped = kv.drop((1, 1))
+    kv.wait(Waiter(1, 1), wait_for("a", "b"))
+    dropped = kv.drop(Waiter(1, 1))
     assert dropped is not None
     assert kv.missing(keys_of(dropped.ask)) == ["a", "b"]
-    assert kv.drop((1, 1)) is None
+    assert kv.drop(Waiter(1, 1)) is None
     assert kv.set(("a", "b"), (b"", b"")) == []
 
 
 def test_the_same_key_twice_in_one_request_is_harmless(kv: KeySpace) -> None:
-    kv.wait((1, 1), KvMultiGet(fence=FENCE, keys=["a", "a"], timeout_ms=1))
+    kv.wait(Waiter(1, 1), KvMultiGet(fence=FENCE, keys=["a", "a"], timeout_ms=1))
     (woken,) = kv.set(("a",), (b"v",))
     assert values(kv, *keys_of(woken.ask)) == [b"v", b"v"]
 
@@ -141,7 +141,7 @@ def test_clearing_gives_the_room_back_and_keeps_the_waits() -> None:
     quota = Quota(10, 10)
     kv = KeySpace(quota)
     kv.set(("a",), (b"123456789",))
-    kv.wait((1, 1), wait_for("a", "b"))
+    kv.wait(Waiter(1, 1), wait_for("a", "b"))
     kv.clear()
     assert (quota.bytes_used, quota.keys_used, len(kv)) == (0, 0, 0)
     assert kv.set(("b",), (b"",)) == []
@@ -163,7 +163,7 @@ def test_appending_to_a_missing_key_creates_it(kv: KeySpace) -> None:
 
 
 def test_s24_a_key_that_is_deleted_before_the_others_come_is_waited_for_again(kv: KeySpace) -> None:
-    kv.wait((1, 1), wait_for("a", "b"))
+    kv.wait(Waiter(1, 1), wait_for("a", "b"))
     kv.set(("a",), (b"",))
     assert kv.delete(["a"]) == 1
     assert kv.set(("b",), (b"",)) == []

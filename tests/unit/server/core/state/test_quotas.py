@@ -13,6 +13,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.events import Received
 from rdzv_server.core.state import records, tables
+from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.quotas import Account, BoundedTable, Quota
 from rdzv_server.core.state.runs import Run
 from tests.invariants import core
@@ -191,9 +192,9 @@ def test_the_rank_exchange_of_the_largest_world_fits() -> None:
     run, nodes = Run("large", 0), range(limits.MEMBERS_PER_RUN_MAX)
     roles = [f"torchelastic/role_info/{i}" for i in nodes]
     ranks = [f"torchelastic/assigned_ranks/{i}" for i in nodes]
-    run.kv.wait((0, 1), msg.KvMultiGet(keys=roles, timeout_ms=HOUR_MS))
+    run.kv.wait(Waiter(0, 1), msg.KvMultiGet(keys=roles, timeout_ms=HOUR_MS))
     for i in nodes:
-        run.kv.wait((i, 2), msg.KvGet(key=ranks[i], timeout_ms=HOUR_MS))
+        run.kv.wait(Waiter(i, 2), msg.KvGet(key=ranks[i], timeout_ms=HOUR_MS))
     assert sum(len(run.kv.put(key, b"role")) for key in roles) == 1
     woken = run.kv.set(ranks, [b"rank"] * len(nodes))
     while run.kv.due:
