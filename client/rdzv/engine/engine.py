@@ -420,6 +420,8 @@ class Engine:
         elif self._connection is not None and not session.connected_now:
             reason = self._access.hint(reason, error)
         self._close_socket()
+        if isinstance(error, ConnectionRefusedError):
+            session.reconnect.refused()
         if isinstance(error, CertificateError) and self._servers.all_rejected():
             session.certificate_rejected(now, reason, tls.ACTION)
         else:

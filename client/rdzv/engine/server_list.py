@@ -10,6 +10,11 @@ from rdzv.session.reconnect import HELLO_S, Reconnect
 Address = tuple[str, int]
 """A numeric host and a port."""
 
+HASTY_TRIES = 3
+"""The only address may be a load balancer, which needs a few seconds to notice a frozen server. So
+this many handshakes after a silence get little time. Later ones wait for an overloaded server.
+"""
+
 
 class ServerList:
     """Rotates through a client's endpoints and follows redirects to the leader. It does no IO."""
@@ -68,6 +73,8 @@ class ServerList:
     @property
     def handshake_s_max(self) -> float:
         """A frozen server must not hold us for a whole lease, while another one is leading."""
+        if self._count == 1 and self._reached == self._fell_silent and self._misses <= HASTY_TRIES:
+            return HELLO_S
         if self._count == 1 or (self._named and not self.suspect):
             return self.share_s
         return min(self.share_s, max(HELLO_S, self._lease_s / 2))

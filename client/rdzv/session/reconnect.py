@@ -190,6 +190,10 @@ class Reconnect:
         self._failures += 1
         self._plan(now, GRACE_CAP_S if unanswered and self._had_contact else CAP_S)
 
+    def refused(self) -> None:
+        """Nothing listens there any more, but another proxy may still lead to the server."""
+        self._only_broke = False
+
     def hold_off(self, now: float, pause_s: float) -> None:
         """Pause as the server requested, plus up to 50 % jitter."""
         self._only_broke &= not pause_s

@@ -238,3 +238,30 @@ def test_l7_a_frozen_standby_cannot_use_up_a_lease(names: str, leader: str, limi
     servers.next(plan)
     servers.reached("10.0.0.2")
     assert servers.handshake_s_max == limit_s
+
+
+def test_l7_a_frozen_leader_behind_a_load_balancer_cannot_use_up_a_lease() -> None:
+    servers, plan = ServerList(parse("balancer")), ended()
+    servers.next(plan)
+    servers.reached("10.0.0.1")
+    servers.welcomed(15)
+    plan.welcomed()
+    plan.silent, limits_s = True, []
+    for _ in range(4):
+        servers.next(plan)
+        servers.reached("10.0.0.1")
+        limits_s.append(servers.handshake_s_max)
+    assert limits_s == [5, 5, 5, math.inf]
+
+
+def test_l7_the_quick_attempts_leave_an_address_that_refuses_them() -> None:
+    servers, plan = ServerList(parse("a,b")), ended()
+    servers.next(plan)
+    servers.welcomed()
+    plan.welcomed()
+    plan.broke(0.0)
+    assert order(servers, 1, plan) == ["a"]
+    plan.refused()
+    plan.failed(0.0)
+    assert order(servers, 1, plan) == ["b"]
+    assert plan.attempt_at == 0.1
