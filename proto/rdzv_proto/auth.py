@@ -38,6 +38,9 @@ from urllib.parse import quote, unquote
 SECRET_BYTES = 32
 """The size of an HMAC-SHA256, which is far too large to guess."""
 
+TLS_ENDS_EARLY = "the client's TLS connection ends at another program"
+"""A refusal with these words is not about the token, and `rdzv doctor` gives other advice."""
+
 NONCE_BYTES = 32
 """Long enough that a random nonce never repeats."""
 

@@ -157,15 +157,17 @@ class Gate:
             return Authentication(challenge.hello, grant, transcript.server_proof(secret))
         return None
 
-
-def wrong_proof(answer: Authenticate) -> Error:
-    """Build the refusal. It does not reveal if the key was unknown or the secret was wrong."""
-    run = f"run {answer.run!r}" if answer.run else "all runs"
-    return Error(
-        code=ErrorCode.UNAUTHENTICATED,
-        message=(
+    def wrong_proof(self, challenge: Challenge, answer: Authenticate) -> Error:
+        """Build the refusal. It does not reveal if the key was unknown or the secret was wrong."""
+        run = f"run {answer.run!r}" if answer.run else "all runs"
+        text = (
             f"the token with key id {answer.key.hex()} (scope {answer.scope!r}, {run}) "
             "is not valid on this server"
-        ),
-        action=ERRORS[ErrorCode.UNAUTHENTICATED].action,
-    )
+        )
+        if self.stage(challenge.hello) is Stage.CREDIBLE:  # The proof also covers the certificate.
+            text = (
+                f"the token is right, but {auth.TLS_ENDS_EARLY}. "
+                "A proxy or load balancer must pass TLS through, and not terminate it"
+            )
+        code = ErrorCode.UNAUTHENTICATED
+        return Error(code=code, message=text, action=ERRORS[code].action)

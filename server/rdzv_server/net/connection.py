@@ -21,7 +21,7 @@ from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.net import read_only
 from rdzv_server.net.accept import Reporter
 from rdzv_server.net.admission import Admission, Stage
-from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, wrong_proof
+from rdzv_server.net.auth import Challenge, Delays, Gate, Hello
 from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
     MOSTLY_SMALL,
@@ -462,8 +462,9 @@ class Connection(FrameStream):
             asked, self._challenge = self._challenge, None
             passed = gate.check(asked, message, tls.own_digest(ssl_object))
             if passed is None:
-                self._auth_failed(asked.hello, "wrong token")
-                self._deny(request_id, wrong_proof(message))
+                right = gate.stage(asked.hello) is Stage.CREDIBLE
+                self._auth_failed(asked.hello, "a proxy ends its TLS" if right else "wrong token")
+                self._deny(request_id, gate.wrong_proof(asked, message))
                 return
             self._proof = passed.proof
             self._host.admission.advanced(self, Stage.CREDIBLE)

@@ -34,7 +34,7 @@ from rdzv_server.health import Health
 from rdzv_server.log import log_migration
 from rdzv_server.net.accept import Abortable, Acceptor, Reporter
 from rdzv_server.net.admission import Admission
-from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook, wrong_proof
+from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.stream import CLOSE_S
 from rdzv_server.storage.base import Lead, Stored
@@ -298,7 +298,7 @@ class StandbyConnection(Abortable):
                 self._proof = passed.proof
                 self._greeted(passed.hello)
                 return
-            self._ignoring_input, why = True, wrong_proof(message)
+            self._ignoring_input, why = True, gate.wrong_proof(self._challenge, message)
             self._cancel_timer()
             delay_s = self._redirector.denied(transport.get_extra_info("peername"), why)
             self._timer = self._loop.call_later(delay_s, self._finish, request_id, why)

@@ -49,6 +49,14 @@ def test_t4_t6_t21_a_proof_covers_certificate_challenge_and_hello(gate: Gate) ->
     assert not passes(gate, body=BODY + b"!")
 
 
+@pytest.mark.parametrize(("token", "text"), [(MASTER, "pass TLS through"), (A, "is not valid")])
+def test_a_refusal_tells_a_proxy_from_a_wrong_token(gate: Gate, token: Token, text: str) -> None:
+    asked = gate.challenge(HelloAdmin(ticket=Prover(token).ticket()), BODY)
+    answer, _ = prove(BODY, asked.nonce, token, b"the proxy's certificate")
+    assert gate.check(asked, answer, CERTIFICATE) is None
+    assert text in gate.wrong_proof(asked, answer).message
+
+
 def test_t3_a_token_cannot_claim_another_grant(gate: Gate) -> None:
     token = MASTER.derive(JOIN)
     for grant in (Grant(Scope.ADMIN, "llama"), Grant(Scope.JOIN, "other"), EVERYTHING):
