@@ -434,7 +434,8 @@ class RdzvHandler(RendezvousHandler):
         kind = self._kind_after_signal()
         if self._reason_follows:
             kind = "failed"
-        self._end(kind, "the agent ended", None, LEAVE_S)
+        left = self._supervisor and self._supervisor.left
+        self._end(kind, left or "the agent ended", None, LEAVE_S)
 
     def _end(self, kind: LeaveKind, detail: str, exit_code: int | None, limit_s: float) -> None:
         self._stop_supervising()

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rdzv_proto import PROTOCOL_VERSION, codec
+from rdzv_proto import PROTOCOL_VERSION, codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import (
     SUPPORTED,

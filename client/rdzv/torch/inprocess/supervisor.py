@@ -110,6 +110,8 @@ class Supervisor:
         """
         self._retries = 0
         self._busy_since = math.inf
+        self._none_stays = False
+        """No node of the world will be left to carry its state on."""
         self._needed = False
         """These workers have the state, and no others have brought it into the new world."""
         self._new, self._late, self._newcomers = True, False, ""
@@ -228,7 +230,9 @@ class Supervisor:
             self._pool.order(Do.STAND_BY)
         if departure := self._departure():
             self._log(logging.WARNING, f"this node leaves the job: {departure}")
-            self._node.leave("drained", departure)
+            # Otherwise it leaves when its workers have exited. A spare must load what they save.
+            if not self._none_stays or self._join.stage is not None:
+                self._node.leave("drained", departure)
             self.left = departure
         elif not isinstance(self._join.reply, msg.Error):
             self._log(logging.WARNING, f"the workers of this node cannot go on: {reason}")
@@ -278,7 +282,7 @@ class Supervisor:
 
     def _train(self, generation: Generation) -> str:
         """Wait until the world must end. Return the reason, unless the server knows it."""
-        pool = self._pool
+        pool, self._none_stays = self._pool, generation.world_size == 1
         generation.lifetime.ended.then(pool.wake)
         generation.lifetime.over.then(pool.wake)
         asked, state = (
@@ -331,10 +335,12 @@ class Supervisor:
         if None in begun:
             return
         # One step in each world keeps the job going while changes follow each other.
-        meeting = self._meet(generation, "last-step", max([1, *filter(None, begun)]))
+        own = max([1, *filter(None, begun)]), bool(self._departure())
+        meeting = self._meet(generation, "last-step", own)
         if until(meeting.is_set, self._timeout_s) and isinstance(meeting.value, msg.Released):
-            last = max(_decode(meeting.value, int))
-            pool.order(Do.STOP_AFTER, reason, last)
+            said = _decode(meeting.value, tuple[int, bool])
+            self._none_stays = all(leaves for _, leaves in said)
+            pool.order(Do.STOP_AFTER, reason, max(step for step, _ in said))
             # An evaluation may last hours. A hang ends with the timeout of a collective, and a node
             # that is leaving has its own deadline. An operator may drain a node because it hangs.
             until(lambda: pool.first(Did.PAUSE) or self._node.engine.view.draining)

@@ -105,6 +105,24 @@ def test_l14_all_workers_stop_after_the_step_of_the_furthest(cluster: Cluster) -
     assert a.enters().environment["WORLD_SIZE"] == "1"
 
 
+def test_the_last_nodes_keep_their_places_while_their_workers_save(cluster: Cluster) -> None:
+    hosts = pair(cluster)
+    for host in hosts:
+        host.supervisor.leave("it got SIGTERM")
+    for host in hosts:
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD, steps=7)
+    for host in hosts:
+        host.gets(Do.STOP_AFTER)
+        host.say(Did.PAUSE)
+    for host in hosts:
+        host.shuts()
+        host.gets(Do.RELEASE)
+        assert host.supervisor.left
+    assert cluster.servers[0].status("job").participants == len(hosts)
+    assert not hosts[0].node.engine.view.ended
+
+
 def test_a_worker_that_does_not_answer_costs_only_its_own_node_a_restart(cluster: Cluster) -> None:
     a, b = pair(cluster, timeout_s=2.0)
     a.say(Did.BREAK)
