@@ -51,7 +51,7 @@ _SIGN_IN = "auth/authenticate"
 _OLD_TOKEN = ("revision of auth store is old", "revision in header is old", "invalid auth token")
 """A token expires, and with JWT it is also void after any change of etcd's users or roles."""
 
-_TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests")
+_TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests", "learner")
 
 Body = Mapping[str, Any]
 
@@ -119,12 +119,14 @@ class Gateway:
     async def call(self, path: str, body: Body, deadline_s: float) -> dict[str, Any]:
         """Try the members in turn. Raise `StorageError` on a refusal or after `deadline_s`.
 
+        A refusal counts once every member has had its turn, because one may be set up wrongly.
         The request must be idempotent: it can take effect more than once, even if the call fails.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + deadline_s
         failure, tried = "no attempt was made", 0
         unsupported: set[int] = set()
+        refusal: RefusedError | None = None
         while (left_s := until - loop.time()) > 0:
             if tried and tried % len(self._urls) == 0:
                 await pause(PAUSE_S)
@@ -138,15 +140,17 @@ class Gateway:
             except RefusedError as error:
                 if _cause(error) == "unsupported":
                     unsupported.add(member)
-                    final = len(unsupported) == len(self._urls)
-                else:
-                    final = not _is_transient(error)
-                if final:
-                    raise _translate(self._place, error) from None
+                    refusal = error if len(unsupported) == len(self._urls) else refusal
+                elif not _is_transient(error):
+                    refusal = error
                 failure = str(error)
             except (aiohttp.ClientError, OSError) as error:
                 failure = str(error) or type(error).__name__
             self._member = (member + 1) % len(self._urls)
+            if refusal is not None and tried >= len(self._urls):
+                break
+        if refusal is not None:
+            raise _translate(self._place, refusal)
         failure = visible(failure, TEXT_CHARS_MAX)
         raise StorageError(
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
@@ -234,8 +238,7 @@ class Gateway:
                 said = raw[:TEXT_CHARS_MAX].decode(errors="replace").strip() or "is it etcd?"
                 raise RefusedError(14, f"HTTP {response.status} and no JSON: {said}")
             if response.status != 200:
-                text = answer.get("message") or answer.get("error") or f"HTTP {response.status}"
-                raise RefusedError(int(answer.get("code", 0)), str(text))
+                raise _refusal(answer, response.status)
             self._note_term(answer)
             return answer
 
@@ -244,6 +247,13 @@ class Gateway:
         if 0 < self._raft_term < term:
             self.elected.set()
         self._raft_term = max(self._raft_term, term)
+
+
+def _refusal(answer: Body, status: int) -> RefusedError:
+    """A streaming call, such as the renewal of a lease, nests its error."""
+    error = nested if isinstance(nested := answer.get("error"), dict) else answer
+    text = error.get("message") or error.get("error") or f"HTTP {status}"
+    return RefusedError(int(error.get("code") or error.get("grpc_code") or 0), str(text))
 
 
 def _header(answer: Body) -> Body:

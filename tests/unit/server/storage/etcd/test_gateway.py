@@ -295,3 +295,24 @@ async def test_a_missing_gateway_is_final_only_if_no_member_has_one() -> None:
             await gateway.call("kv/range", {}, 5)
         assert caught.value.cause == "unsupported"
         assert [member for member, _ in made.asked] == [0, 1, 1, 0]
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        {"code": 9, "message": "etcdserver: rpc not supported for learner"},
+        {"code": 9, "message": "etcdserver: authentication is not enabled"},
+    ],
+)
+async def test_the_refusal_of_one_member_does_not_hide_the_others(said: dict[str, Any]) -> None:
+    async with members(2) as (made, gateway):
+        made.answer[0] = lambda request, body: web.json_response(said, status=400)
+        assert await gateway.call("kv/range", {}, 5) == {"ok": "yes"}
+
+
+async def test_a_streaming_call_outlasts_an_unavailable_member() -> None:
+    async with members(1) as (made, gateway):
+        said = {"error": {"grpc_code": 14, "message": "transport is closing"}}
+        answers = [web.json_response(said, status=503), web.json_response({"ok": "yes"})]
+        made.answer[0] = lambda request, body: answers.pop(0)
+        assert await gateway.call("lease/keepalive", {}, 5) == {"ok": "yes"}
