@@ -63,6 +63,9 @@ STEP_DOWNS_PER_HOUR = 10
 five minutes in which clients try to reconnect.
 """
 
+ALERT_S = 180.0
+"""A step-down shows in the metrics for this long. A term may be too short for the alert."""
+
 HOLD_BACK_S = 2.0
 """After stepping down, a server gives the standbys this long to win the election."""
 
@@ -117,6 +120,9 @@ class Process(Struct):
     last_shard: int | None = None
     owed_leases: set[str] = field(default_factory=set)
     stepped_down_at: list[float] = field(default_factory=list)
+
+    def just_stepped_down(self) -> bool:
+        return any(at > time.monotonic() - ALERT_S for at in self.stepped_down_at)
 
 
 class Term:
@@ -352,7 +358,7 @@ class Term:
         empty = Tables(config.settings(resources.state), identity)
         self._metrics = Metrics(
             config, empty, resources.admission, self._health, self._throttle.counts,
-            tls=self._process.access.tls,
+            tls=self._process.access.tls, just_stepped_down=self._process.just_stepped_down,
         )  # fmt: skip
         self._connect_metrics()
         server = HttpServer(self._metrics, self._throttle.report, resources.http_limit)

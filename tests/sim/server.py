@@ -238,7 +238,7 @@ class SimServer:
 
     def _opened(self, conn: int) -> None:
         if conn in self.peers:
-            self._apply(self.core.handle(self._clock.now, Opened(conn, "10.0.0.9", "10.0.0.1")))
+            self._apply(self.core.handle(self._clock.now, Opened(conn, "10.0.0.1", "10.0.0.1")))
 
     def _received(self, conn: int, data: bytes) -> None:
         peer = self.peers.get(conn)

@@ -72,6 +72,7 @@ class Metrics:
     commits: CommitStats | None = None
     damaged: Callable[[], bool] = lambda: False
     tls: ServerTls | None = None
+    just_stepped_down: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
         self.lag = Histogram(LAG_S)
@@ -128,8 +129,9 @@ class Metrics:
         yield _gauges("rdzv_state", "1 for the server's current state.", "state", states)
         text = "1 while this server stands by and could not take over."
         yield _gauge("rdzv_cannot_lead", text, bool(self.health.cannot_lead))
-        deaf = silence.cut_off_s(tables) >= silence.OUT_OF_REACH_S
-        yield _gauge("rdzv_hears_nobody", "1 while all nodes are silent at once.", deaf)
+        deaf = silence.cut_off_s(tables) >= silence.OUT_OF_REACH_S or self.just_stepped_down()
+        text = "1 while all nodes are silent at once, and shortly after stepping down for that."
+        yield _gauge("rdzv_hears_nobody", text, deaf)
         yield _histogram("rdzv_loop_lag_seconds", "How late the event loop ran a timer.", self.lag)
         yield _counter("rdzv_stalls_total", "Times that the whole server paused.", clock.stalls)
         yield _counter("rdzv_stalled_seconds_total", "Time lost in stalls.", clock.stalled_s)

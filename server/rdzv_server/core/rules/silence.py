@@ -42,10 +42,10 @@ def check(tables: Tables) -> list[Session]:
     if silent_s < 2 * CHECK_S:
         return []
     witnesses = [one for one in tables.sessions.values() if _is_witness(one) and not one.cut_off]
-    overdue = [one for one in witnesses if not one.suspect and silent_s >= one.lease_s / 2]
+    overdue = [one for one in witnesses if silent_s >= one.lease_s / 2 and _in_doubt(tables, one)]
     awaited = witnesses if tables.settings.leader and not state.reached else []
     absent = [one for one in awaited if _is_absent(tables, one, silent_s)]
-    several_hosts = _on_several_hosts(tables, overdue)
+    several_hosts = _on_several_hosts(overdue)
     overdue += absent
     if state.since is None and (absent or several_hosts):
         state.since = tables.t
@@ -59,7 +59,7 @@ def check(tables: Tables) -> list[Session]:
 def spare(tables: Tables, session: Session) -> None:
     """Keep a disconnected session until the server hears somebody again."""
     session.recover_until, session.expiring_since = tables.t + CUT_OFF_S_MAX, None
-    session.cut_off = True
+    session.cut_off = session.was_cut_off = True
     leases.arm(tables, session)
 
 
@@ -69,7 +69,7 @@ def arrived(tables: Tables, session: Session) -> None:
         tables.silence.reached = True
         if tables.silence.since is not None:
             _end(tables)
-    session.cut_off = False
+    session.cut_off = session.was_cut_off = False
 
 
 def cut_off_s(tables: Tables) -> float:
@@ -87,15 +87,17 @@ def out_of_reach(tables: Tables) -> bool:
     return waited_s >= QUIET_S_MAX or all(one.suspect for one in witnesses)
 
 
-def _on_several_hosts(tables: Tables, sessions: list[Session]) -> bool:
-    """Behind a proxy or NAT, only their names tell the hosts apart.
-
-    That is weaker evidence than addresses. It is enough for a leader, which can let another try.
-    """
-    if len({one.peer_host for one in sessions}) > 1:
+def _in_doubt(tables: Tables, session: Session) -> bool:
+    """A link may flap, and be up too briefly for all spared sessions to return."""
+    if session.dropped_at is None:
         return True
+    return session.was_cut_off and tables.t < session.dropped_at + CUT_OFF_S_MAX
+
+
+def _on_several_hosts(sessions: list[Session]) -> bool:
+    """Behind a proxy or NAT, only their names tell the hosts apart."""
     names = {one.name for one in sessions if one.member and one.peer_host != one.local_host}
-    return bool(tables.settings.leader) and len(names) > 1
+    return len(names) > 1 or len({one.peer_host for one in sessions}) > 1
 
 
 def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:

@@ -73,6 +73,8 @@ class Session:
     """Since then, its own process was refused for its credentials."""
     cut_off: bool = False
     """It is kept beyond its lease, because the server hears nobody at all."""
+    was_cut_off: bool = False
+    """It was kept in that way, and has not returned since."""
     stored_again_at: float = float("-inf")
     """The start of the extra lease that it got when the storage recovered."""
     round_trip_s: float = 0.0

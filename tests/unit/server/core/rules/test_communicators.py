@@ -12,7 +12,7 @@ from rdzv_server.core.rules.communicators import version_text
 from rdzv_server.core.state import communicators
 from rdzv_server.core.state.communicators import AttemptState
 from tests.ids import Process, processes, publish, unique_id, workers
-from tests.lab import Lab, policy, refused, some
+from tests.lab import Lab, beat_all, policy, refused, some
 
 ID = unique_id()
 
@@ -269,12 +269,12 @@ def test_a_late_rank_on_another_host_revokes_a_loopback_root(lab: Lab) -> None:
 
 
 def test_s18_a_spent_attempt_is_never_given_out_again(lab: Lab) -> None:
-    _, (a, b) = processes(lab)
+    nodes, (a, b) = processes(lab)
     publish([a, b])
     a.ready()
     refused(a.get(attempt=0), ErrorCode.ALREADY_USED)
     b.ready()
-    lab.advance(3)
+    beat_all(lab, nodes, 3)
     error = refused(b.get(attempt=0), ErrorCode.ALREADY_USED)
     assert "all 2 ranks were ready 3.0 s ago" in error.message
     assert b.ready() == Done(), "repeating it is fine"

@@ -536,8 +536,8 @@ ELASTIC = Policy(min_nodes=1, max_nodes=2)
 def test_each_join_ends_at_its_own_time(lab: Lab, of_the_run_ms: int) -> None:
     rules = replace(THREE, join_timeout_ms=of_the_run_ms)
     nodes = [
-        lab.node("a", rules=rules).join(timeout_ms=4000),
-        lab.node("b", rules=rules).join(timeout_ms=2000),
+        lab.node("a", rules=rules, lease_s=60).join(timeout_ms=4000),
+        lab.node("b", rules=rules, lease_s=60).join(timeout_ms=2000),
     ]
     late = ErrorCode.JOIN_TIMEOUT
     for step_s, codes in [(1.9, [None, None]), (0.2, [None, late]), (2, [late, late])]:

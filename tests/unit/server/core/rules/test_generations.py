@@ -4,7 +4,7 @@ import pytest
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Address, Error, Fence, KvGet, Welcome
-from tests.lab import EPOCH, Lab, policy, some
+from tests.lab import EPOCH, Lab, beat_all, policy, some
 
 
 def test_s1_ranks_are_0_to_w_minus_1_once_each_and_follow_the_names(lab: Lab) -> None:
@@ -118,10 +118,10 @@ def test_a_lost_session_gets_no_join_reply_and_can_join_again(lab: Lab) -> None:
 
 
 def test_a_wait_of_a_lost_session_ends_with_the_session(lab: Lab) -> None:
-    a, _ = lab.world("a", "b")
+    a, b = lab.world("a", "b")
     request_id = next(a.ids)
     a.ask(KvGet(fence=None, key="k", timeout_ms=60_000), request_id)
-    lab.advance(a.lease_s + 1)
+    beat_all(lab, [b], a.lease_s + 1)
     (reply,) = a.wire.replies(request_id)
     assert isinstance(reply, Error)
     assert reply.code == ErrorCode.SESSION_LOST

@@ -16,7 +16,7 @@ def test_one_node_reads_what_another_wrote(lab: Lab) -> None:
 
 
 def test_l3_a_read_waits_for_its_key_and_gets_it_with_the_write(lab: Lab) -> None:
-    a, b = lab.world("a", "b")
+    a, b = lab.world("a", "b", lease_s=60)
     assert b.get("k", 10, request_id=900) is None
     lab.advance(3)
     a.set("k", b"v")
@@ -24,7 +24,7 @@ def test_l3_a_read_waits_for_its_key_and_gets_it_with_the_write(lab: Lab) -> Non
 
 
 def test_l3_a_wait_ends_at_its_deadline_and_names_only_the_missing_keys(lab: Lab) -> None:
-    a, b = lab.world("a", "b")
+    a, b = lab.world("a", "b", lease_s=60)
     b.wait("k1", "k2", timeout_s=3, request_id=900)
     a.set("k1")
     lab.advance(2.9)

@@ -117,7 +117,7 @@ def test_b04_a_timeout_names_other_runs_only_with_the_right_to_see_them(lab: Lab
     lab.node("x", run="secret", rules=policy(2, join_timeout_s=90)).join()
     nodes = {}
     for name, grant in (("all", EVERYTHING), ("one", Grant(Scope.JOIN, "one"))):
-        node = nodes[name] = lab.node(name, run=name, rules=policy(2, join_timeout_s=5))
+        node = nodes[name] = lab.node(name, run=name, rules=policy(2, join_timeout_s=5), lease_s=60)
         node.session.grant = grant
         node.join()
     lab.advance(6)

@@ -141,12 +141,30 @@ def test_s32_a_connection_that_was_given_up_during_a_stall_is_no_death(
 
 
 @pytest.mark.parametrize(("names", "steps_down"), [("ab", True), ("aa", False)])
-def test_l7_a_leader_tells_the_hosts_behind_a_proxy_by_their_names(
+def test_l7_a_server_tells_the_hosts_behind_a_proxy_by_their_names(
     names: str, steps_down: bool
 ) -> None:
-    lab = Lab(Settings(leader="10.0.0.1:29500"))
+    lab = Lab()
     for n, name in enumerate(names):
         lab.node(name, node_id=f"n{n}", peer="10.0.0.9", rules=policy(2)).join()
     lab.advance(25)
     assert out_of_reach(lab.core.tables) is steps_down
     assert bool(lab.reported("node_lost")) is not steps_down
+
+
+def test_l7_a_job_outlives_a_link_that_flaps(lab: Lab, nodes: list[Node]) -> None:
+    lab.advance(20)
+    beat_all(lab, [nodes[0].resume()], 1)
+    lab.advance(20)
+    beat_all(lab, [node.resume() for node in nodes], 10)
+    assert not lab.reported("node_lost")
+
+
+def test_l2_a_client_that_comes_and_goes_cannot_keep_dead_nodes_forever(
+    lab: Lab, nodes: list[Node]
+) -> None:
+    for visit in range(7):
+        lab.advance(50)
+        lab.node(f"tool{visit}", run="other").lose()
+    lab.advance(10)
+    assert len(lab.reported("node_lost")) == len(nodes)

@@ -353,7 +353,7 @@ def test_a_stall_of_the_server_shortens_no_wait_for_a_port(lab: Lab) -> None:
 
 def test_a_join_timeout_explains_the_missing_port(lab: Lab) -> None:
     lab.port_failure = NO_PORT
-    a, b = lab.nodes("a", "b", rules=served(2, join_timeout_s=3))
+    a, b = lab.nodes("a", "b", rules=served(2, join_timeout_s=3), lease_s=60)
     a.join(), b.join()
     lab.advance(3.2)
     assert a.code is b.code is ErrorCode.JOIN_TIMEOUT
