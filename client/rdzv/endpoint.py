@@ -22,6 +22,8 @@ class Endpoint(NamedTuple):
     host: str
     port: int
     port_given: bool = True
+    address: str = ""
+    """If set, only this one of the host's numeric addresses is used."""
 
     def __str__(self) -> str:
         return host_port(self.host, self.port)

@@ -31,13 +31,14 @@ class Admin:
         scope: Scope = Scope.READ,
         run: str = "",
         shard: int = msg.ANY_SHARD,
+        address: str = "",
         **files: Any,
     ) -> None:
         credentials = Credentials.take(files)
         if files:
             raise TypeError(f"Admin takes no {', '.join(files)}")
         self.timeout_s = timeout_s = arguments.seconds(timeout_s, "timeout_s")
-        self.endpoints = endpoint.find(server)
+        self.endpoints = [to._replace(address=address) for to in endpoint.find(server)]
         user = f"{options.user_name()}@{options.host_name()}" if scope is Scope.ADMIN else ""
         user = bounds.cut(user, limits.NAME_CHARS_MAX)
         self._engine = Engine(

@@ -32,6 +32,8 @@ class Target:
     server: str | None
     timeout_s: float
     credentials: Credentials
+    address: str = ""
+    """The one address to use, of those behind the server's name."""
 
     def admin(self, run: str = "", scope: Scope = Scope.READ, shard: int = ANY_SHARD) -> Admin:
         return Admin(
@@ -40,6 +42,7 @@ class Target:
             scope=scope,
             run=run,
             shard=shard,
+            address=self.address,
             credentials=self.credentials,
         )
 

@@ -33,7 +33,7 @@ class Resolver:
             with contextlib.suppress(RuntimeError):  # No thread can be started, as during an exit.
                 thread.start()
                 thread.join(FRESH_S)
-        return self._known[name]
+        return [row for row in self._known[name] if to.address in ("", row[4][0])]
 
     def _ask(self, name: tuple[str, int]) -> None:
         self._known[name] = socket.getaddrinfo(*name, type=socket.SOCK_STREAM)

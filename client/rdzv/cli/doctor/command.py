@@ -70,13 +70,13 @@ def _examine(checklist: _Checklist, target: Target, run: str) -> int:
         return EXIT_FAILED
     with ExitStack() as stack:
         admins, code, shard = {}, EXIT_NO_SERVER, ANY_SHARD
-        for to in endpoint.find(target.server):
-            group = f"Server {to}"
+        for to in server.each_address(endpoint.find(target.server)):
+            group = f"Server {to} at {to.address}" if to.address else f"Server {to}"
             if not checklist.add(group, server.check_path(to, target)):
                 code = EXIT_FAILED if checklist.rows[-1]["check"] == "TLS" else code
                 continue
             try:
-                admin = replace(target, server=str(to)).admin(run, shard=shard)
+                admin = replace(target, server=str(to), address=to.address).admin(run, shard=shard)
                 stack.callback(admin.close)
                 shard = admin.welcome.shard  # Only the epochs of one shard can be compared.
                 checklist.add(group, server.check_server(admin, target))

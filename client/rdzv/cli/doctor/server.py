@@ -23,6 +23,21 @@ SKEW_S = 5.0
 """The server reports its time only to a second, and NTP keeps clocks far closer than this."""
 
 
+def each_address(listed: list[Endpoint]) -> Iterator[Endpoint]:
+    """One name may stand for all servers. One IPv4 and one IPv6 address are usually one of them."""
+    for to in listed:
+        try:
+            found = socket.getaddrinfo(to.host, to.port, type=socket.SOCK_STREAM)
+        except (OSError, ValueError):
+            found = []  # `check_path` explains it.
+        families = (
+            list(dict.fromkeys(str(row[4][0]) for row in found if row[0] == family))
+            for family in (socket.AF_INET, socket.AF_INET6)
+        )
+        hosts = max(families, key=len)
+        yield from [to._replace(address=host) for host in hosts] if len(hosts) > 1 else [to]
+
+
 def check_path(to: Endpoint, target: Target) -> Iterator[Finding]:
     """Check the name, TCP and TLS, up to the first failure."""
     try:
@@ -43,7 +58,7 @@ def check_path(to: Endpoint, target: Target) -> Iterator[Finding]:
                 "Check the host and the port, and that rdzv-server runs there. "
                 "Without --host it accepts only local clients."
             )
-        text = f"{to}: {transport.reason(error)}{_route(hosts[0], to.port)}"
+        text = f"{to}: {transport.reason(error)}{_route(to.address or hosts[0], to.port)}"
         yield Finding("TCP", "failed", text, fix)
         return
     with sock:

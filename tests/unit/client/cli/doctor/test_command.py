@@ -1,6 +1,7 @@
 """What `rdzv doctor` makes of a server's status and of this node's environment."""
 
 import json
+import socket
 from typing import Any
 
 import pytest
@@ -37,3 +38,21 @@ def test_one_fault_gives_one_finding_with_a_fix(
     assert (row["check"], row["result"]) == expected
     assert row["fix"]
     assert result.exit_code == (expected[1] == "failed")
+
+
+def test_each_server_behind_a_name_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    look_up = socket.getaddrinfo
+
+    def both(host: str, *more: Any, **options: Any) -> list[Any]:
+        hosts = ("127.0.0.1", "127.0.0.2") if host == "servers" else (host,)
+        return [row for one in hosts for row in look_up(one, *more, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", both)
+    with FakeServer() as server:
+        name = server.address.replace("127.0.0.1", "servers")
+        result = CliRunner().invoke(commands.command, f"--server {name} doctor -o json")
+    rows = json.loads(result.output)["checks"]
+    assert [(row["group"], row["result"]) for row in rows if row["check"] == "TCP"] == [
+        (f"Server {name} at 127.0.0.1", "ok"),
+        (f"Server {name} at 127.0.0.2", "failed"),
+    ]
