@@ -46,6 +46,9 @@ _UNAVAILABLE = frozenset((1, 2, 4, 10, 13, 14))
 describe a member, such as one that is stopping, and not the request. Another member may succeed.
 """
 
+_PRECONDITION = 9
+"""A member that is set up wrongly refuses with this code, so the others get their turn first."""
+
 _UNAUTHENTICATED = 16
 _SIGN_IN = "auth/authenticate"
 _OLD_TOKEN = ("revision of auth store is old", "revision in header is old", "invalid auth token")
@@ -119,7 +122,6 @@ class Gateway:
     async def call(self, path: str, body: Body, deadline_s: float) -> dict[str, Any]:
         """Try the members in turn. Raise `StorageError` on a refusal or after `deadline_s`.
 
-        A refusal counts once every member has had its turn, because one may be set up wrongly.
         The request must be idempotent: it can take effect more than once, even if the call fails.
         """
         loop = asyncio.get_running_loop()
@@ -147,7 +149,7 @@ class Gateway:
             except (aiohttp.ClientError, OSError) as error:
                 failure = str(error) or type(error).__name__
             self._member = (member + 1) % len(self._urls)
-            if refusal is not None and tried >= len(self._urls):
+            if refusal is not None and (refusal.code != _PRECONDITION or tried >= len(self._urls)):
                 break
         if refusal is not None:
             raise _translate(self._place, refusal)
