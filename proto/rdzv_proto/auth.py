@@ -39,7 +39,8 @@ SECRET_BYTES = 32
 """The size of an HMAC-SHA256, which is far too large to guess."""
 
 TLS_ENDS_EARLY = "the client's TLS connection ends at another program"
-"""A refusal with these words is not about the token, and `rdzv doctor` gives other advice."""
+PASS_TLS_THROUGH = "A proxy or load balancer must pass TLS through, and not terminate it."
+"""A refusal with the first words is not about the token, so the client gives this advice."""
 
 NONCE_BYTES = 32
 """Long enough that a random nonce never repeats."""

@@ -164,7 +164,8 @@ def test_s30_a_cut_off_leader_steps_down_before_failover(cluster: Cluster, store
 @pytest.mark.slow
 def test_a_leader_that_no_node_reaches_steps_down(cluster: Cluster, store: Etcd) -> None:
     good = server(cluster, store.state())
-    deaf = server(cluster, store.state(), "--advertise", f"127.0.0.1:{free_port()}")
+    nowhere = f"127.0.0.1:{free_port()}"
+    deaf = server(cluster, store.state(), "--advertise", nowhere, "--http-port", "0")
     with Client(good.endpoint, run="r", min_nodes=1, lease_s=3) as client:
         world = client.join(timeout=20)
         good.stop()
@@ -175,6 +176,8 @@ def test_a_leader_that_no_node_reaches_steps_down(cluster: Cluster, store: Etcd)
         assert world.kv.add("n", 1) == 1, "the write waits for the next leader"
         assert "no node reaches it" in deaf.logged("deposed")
         assert not world.ended
+    deaf.logged("standby", count=2)
+    assert "rdzv_hears_nobody 1.0" in page(deaf, "/metrics"), "the alert outlasts the term"
 
 
 def _stamp(line: str) -> str:

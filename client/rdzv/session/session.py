@@ -23,6 +23,7 @@ from rdzv.session.reconnect import Reconnect, hello_s
 from rdzv.session.view import ViewCache
 from rdzv.session.wire import Hello, Wire
 from rdzv_proto import messages as msg
+from rdzv_proto.auth import PASS_TLS_THROUGH, TLS_ENDS_EARLY
 from rdzv_proto.codec import MalformedError, SupportedVersions
 from rdzv_proto.errors import ErrorCode, Retry, info
 from rdzv_proto.framing import LENGTH_BYTES, FrameTooLargeError
@@ -333,7 +334,8 @@ class ClientSession:
             if prover.accepts(message.proof):
                 return True
             text = message.message[:QUOTED_CHARS_MAX]
-            refusal = msg.Error(code=message.code, message=text, action=info(message.code).action)
+            action = PASS_TLS_THROUGH if TLS_ENDS_EARLY in text else info(message.code).action
+            refusal = msg.Error(code=message.code, message=text, action=action)
             self._unproved(refusal, f"{self.where} sent an unauthenticated refusal: {text}")
         return False
 

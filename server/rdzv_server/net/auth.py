@@ -164,10 +164,8 @@ class Gate:
             f"the token with key id {answer.key.hex()} (scope {answer.scope!r}, {run}) "
             "is not valid on this server"
         )
-        if self.stage(challenge.hello) is Stage.CREDIBLE:  # The proof also covers the certificate.
-            text = (
-                f"the token is right, but {auth.TLS_ENDS_EARLY}. "
-                "A proxy or load balancer must pass TLS through, and not terminate it"
-            )
         code = ErrorCode.UNAUTHENTICATED
+        if self.stage(challenge.hello) is Stage.CREDIBLE:  # The proof also covers the certificate.
+            text = f"the token is right, but {auth.TLS_ENDS_EARLY}"
+            return Error(code=code, message=text, action=auth.PASS_TLS_THROUGH)
         return Error(code=code, message=text, action=ERRORS[code].action)

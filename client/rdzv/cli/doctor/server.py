@@ -13,7 +13,7 @@ from rdzv.cli.doctor.finding import Finding
 from rdzv.endpoint import Endpoint
 from rdzv.engine import tls, transport
 from rdzv.errors import RdzvError, Unauthenticated, Unsupported
-from rdzv_proto.auth import TLS_ENDS_EARLY
+from rdzv_proto.auth import PASS_TLS_THROUGH
 from rdzv_proto.messages import ServerStatus
 
 EXPIRY_DAYS = 7
@@ -96,10 +96,8 @@ def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> Finding:
 
 def refusal(error: RdzvError) -> Finding:
     """Explain why an open port gave no answer to a hello."""
-    if TLS_ENDS_EARLY in error.message:
-        return Finding("TLS", "failed", error.message, "Run the proxy in its TCP mode.")
     if isinstance(error, Unauthenticated):
-        check = "TLS" if error.action == tls.ACTION else "token"
+        check = "TLS" if error.action in (tls.ACTION, PASS_TLS_THROUGH) else "token"
     else:
         check = "versions" if isinstance(error, Unsupported) else "protocol"
     _, _, cause = error.message.partition("last error: ")

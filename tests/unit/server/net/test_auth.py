@@ -49,7 +49,7 @@ def test_t4_t6_t21_a_proof_covers_certificate_challenge_and_hello(gate: Gate) ->
     assert not passes(gate, body=BODY + b"!")
 
 
-@pytest.mark.parametrize(("token", "text"), [(MASTER, "pass TLS through"), (A, "is not valid")])
+@pytest.mark.parametrize(("token", "text"), [(MASTER, "the token is right"), (A, "is not valid")])
 def test_a_refusal_tells_a_proxy_from_a_wrong_token(gate: Gate, token: Token, text: str) -> None:
     asked = gate.challenge(HelloAdmin(ticket=Prover(token).ticket()), BODY)
     answer, _ = prove(BODY, asked.nonce, token, b"the proxy's certificate")
