@@ -165,7 +165,7 @@ def test_s30_a_cut_off_leader_steps_down_before_failover(cluster: Cluster, store
 def test_a_leader_that_no_node_reaches_steps_down(cluster: Cluster, store: Etcd) -> None:
     good = server(cluster, store.state())
     nowhere = f"127.0.0.1:{free_port()}"
-    deaf = server(cluster, store.state(), "--advertise", nowhere, "--http-port", "0")
+    deaf = server(cluster, store.state(), "--advertise", nowhere, "--http-port", str(free_port()))
     with Client(good.endpoint, run="r", min_nodes=1, lease_s=3) as client:
         world = client.join(timeout=20)
         good.stop()
