@@ -6,6 +6,7 @@ spared, so one run cannot keep the dead node of another.
 """
 
 import math
+from collections.abc import Iterator
 
 from rdzv_server.core.rules import leases
 from rdzv_server.core.state.runs import Phase
@@ -26,6 +27,9 @@ QUIET_S_MAX = 120.0
 after five minutes, so it may do that only for this long.
 """
 
+VISIT_S = 10.0
+"""A command such as `rdzv kv` is over by then. It may come from another network than the nodes."""
+
 CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
 
@@ -37,11 +41,12 @@ def check(tables: Tables) -> list[Session]:
         return []
     state.checked_at, heard_at = tables.t, _last_heard_at(tables)
     if state.since is not None and (heard_at >= state.since or math.isinf(heard_at)):
+        state.reached |= not math.isinf(heard_at)
         _end(tables)
     silent_s = tables.t - heard_at
     if silent_s < 2 * CHECK_S:
         return []
-    witnesses = [one for one in tables.sessions.values() if _is_witness(one) and not one.cut_off]
+    witnesses = [one for one in _witnesses(tables) if not one.cut_off]
     overdue = [one for one in witnesses if silent_s >= one.lease_s / 2 and _in_doubt(tables, one)]
     awaited = witnesses if tables.settings.leader and not state.reached else []
     absent = [one for one in awaited if _is_absent(tables, one, silent_s)]
@@ -65,7 +70,7 @@ def spare(tables: Tables, session: Session) -> None:
 
 def arrived(tables: Tables, session: Session) -> None:
     """Note that a session has a new connection."""
-    if _is_witness(session):
+    if _is_witness(tables, session):
         tables.silence.reached = True
         if tables.silence.since is not None:
             _end(tables)
@@ -83,8 +88,7 @@ def out_of_reach(tables: Tables) -> bool:
     waited_s = cut_off_s(tables)
     if waited_s < OUT_OF_REACH_S:
         return False
-    witnesses = filter(_is_witness, tables.sessions.values())
-    return waited_s >= QUIET_S_MAX or all(one.suspect for one in witnesses)
+    return waited_s >= QUIET_S_MAX or all(one.suspect for one in _witnesses(tables))
 
 
 def _in_doubt(tables: Tables, session: Session) -> bool:
@@ -110,17 +114,27 @@ def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:
 def _last_heard_at(tables: Tables) -> float:
     """Return when a witness was last heard. The search ends at the first that spoke just now."""
     heard_at = -math.inf
-    for one in filter(_is_witness, tables.sessions.values()):
+    for one in _witnesses(tables):
         heard_at = max(heard_at, one.heard_at)
         if tables.t - heard_at < 2 * CHECK_S:
             break
     return heard_at
 
 
-def _is_witness(session: Session) -> bool:
-    """A key client on the server's own host, such as an operator's, says nothing of the network."""
-    in_job = session.member is not None or session.role is Role.WORKER
-    return in_job or session.peer_host != session.local_host
+def _witnesses(tables: Tables) -> Iterator[Session]:
+    return (one for one in tables.sessions.values() if _is_witness(tables, one))
+
+
+def _is_witness(tables: Tables, session: Session) -> bool:
+    """A key client says nothing of the nodes' network if it is on the server's own host. Nor does
+    one that has just arrived while they are missing. Both may be an operator's.
+    """
+    if session.member is not None or session.role is Role.WORKER:
+        return True
+    state = tables.silence
+    missing = state.since is not None or (bool(tables.settings.leader) and not state.reached)
+    new = session.seen_since_start and tables.t < session.opened_at + VISIT_S
+    return session.peer_host != session.local_host and not (missing and new)
 
 
 def _end(tables: Tables) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from rdzv_proto.auth import EVERYTHING
 from rdzv_proto.messages import CloseRun
-from rdzv_server.core.rules.silence import CUT_OFF_S_MAX, OUT_OF_REACH_S, out_of_reach
+from rdzv_server.core.rules.silence import CUT_OFF_S_MAX, OUT_OF_REACH_S, VISIT_S, out_of_reach
 from rdzv_server.core.rules.status import server_status
 from rdzv_server.core.settings import Settings
 from tests.lab import RUN, Lab, Node, beat_all, policy
@@ -165,6 +165,32 @@ def test_l2_a_client_that_comes_and_goes_cannot_keep_dead_nodes_forever(
 ) -> None:
     for visit in range(7):
         lab.advance(50)
-        lab.node(f"tool{visit}", run="other").lose()
+        short = lab.node("short", run=f"run{visit}", rules=policy(1)).join()
+        beat_all(lab, [short], 1)
+        short.leave()
+        short.lose()
     lab.advance(10)
     assert len(lab.reported("node_lost")) == len(nodes)
+
+
+@pytest.mark.parametrize("after_s", [2, 12])
+def test_l7_an_operators_command_does_not_keep_a_leader_from_stepping_down(after_s: int) -> None:
+    lab, _ = _new_leader()
+    lab.advance(after_s)
+    lab.node("tool", run="other", peer="10.0.2.1").lose()
+    lab.advance(30)
+    assert out_of_reach(lab.core.tables)
+    assert not lab.reported("node_lost")
+
+
+def test_l2_a_client_that_stays_shows_that_the_nodes_are_dead() -> None:
+    lab, nodes = _new_leader()
+    lab.advance(20)
+    beat_all(lab, [lab.node("new", run="other", peer="10.0.2.1")], VISIT_S + 8)
+    assert len(lab.reported("node_lost")) == len(nodes)
+
+
+def test_the_first_clients_of_a_leader_without_jobs_are_not_cut_off() -> None:
+    lab = Lab(Settings(leader="10.0.0.1:29500"))
+    beat_all(lab, [lab.node(f"n{n}", peer=f"10.0.1.{n}") for n in range(2)], 2 * VISIT_S)
+    assert not lab.reported("all_nodes_silent")
