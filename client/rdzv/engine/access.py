@@ -5,10 +5,16 @@ import socket
 import ssl
 
 from rdzv.credentials import Credentials
+from rdzv.engine.background import Refresher
 from rdzv.engine.tls import CertificateError, ClientTls
 from rdzv.session.auth import Prover
 from rdzv_proto import auth
 from rdzv_proto.auth import Grant, Token
+
+READ_S = 0.25
+"""The files are often on a shared file system. If that hangs, the node must still reconnect within
+its grace.
+"""
 
 
 class ClientAccess:
@@ -18,16 +24,23 @@ class ClientAccess:
         self._credentials, self._wanted = credentials, wanted
         self.tls = ClientTls(credentials) if credentials.tls else None
         self._load_token()
+        self._trouble, self._reader = "", Refresher("rdzv-credentials", self._read)
 
     def reload(self) -> str:
         """Read the files again, and return what is wrong with them. The last good ones stay."""
+        if not (self.tls or self._credentials.token_file):
+            return ""
+        done = self._reader.run(READ_S)
+        return self._trouble if done else "reading the token and TLS files takes long"
+
+    def _read(self) -> None:
         troubles = []
         for load in (self._load_token, *([self.tls.reload] if self.tls else [])):
             try:
                 load()
             except ValueError as error:
                 troubles.append(str(error))
-        return "; ".join(troubles)
+        self._trouble = "; ".join(troubles)
 
     def _load_token(self) -> None:
         self._token = self._credentials.token(self._wanted)

@@ -15,6 +15,24 @@ LINES_MAX = 1_000
 """The backlog of a blocked log. At one line every few seconds, this covers an hour."""
 
 
+class Refresher:
+    """Renews something that the caller already has, from a source that may hang."""
+
+    def __init__(self, name: str, work: Callable[[], None]) -> None:
+        self._name, self._work = name, work
+        self._thread: threading.Thread | None = None
+
+    def run(self, wait_s: float) -> bool:
+        """Return False if the work is not done in time. While it hangs, it is not started again."""
+        if self._thread is not None and self._thread.is_alive():
+            return False
+        self._thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        with contextlib.suppress(RuntimeError):  # No thread can be started, as during an exit.
+            self._thread.start()
+            self._thread.join(wait_s)
+        return not self._thread.is_alive()
+
+
 class LazyThread:
     """A daemon thread that any thread may start, any number of times. It runs once."""
 

@@ -2,10 +2,10 @@
 
 import contextlib
 import socket
-import threading
 from typing import Any
 
 from rdzv.endpoint import Endpoint
+from rdzv.engine.background import Refresher
 
 FRESH_S = 0.25
 """A working name server answers within this time. One that is down takes 5 s or more, which is a
@@ -18,22 +18,25 @@ class Resolver:
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, int], list[Any]] = {}
-        self._asking: dict[tuple[str, int], threading.Thread] = {}
+        self._asking: dict[tuple[str, int], Refresher] = {}
 
-    def addresses(self, to: Endpoint, *, fresh: bool = True) -> list[Any]:
-        """Only the first lookup can fail or take long. A later one may finish in the background."""
+    def addresses(self, to: Endpoint, *, fresh: bool = True, optional: bool = False) -> list[Any]:
+        """Only the first lookup can fail or take long. A later one may finish in the background.
+
+        So may the first, if it is `optional` because the caller has other names to try.
+        """
         name = to[:2]
-        if not self._known.get(name):
+        known = self._known.get(name)
+        if not known and not optional:
             self._ask(name)
-        elif fresh and not (name in self._asking and self._asking[name].is_alive()):
-            thread = threading.Thread(
-                target=self._ask_again, args=[name], name="rdzv-lookup", daemon=True
-            )
-            self._asking[name] = thread
-            with contextlib.suppress(RuntimeError):  # No thread can be started, as during an exit.
-                thread.start()
-                thread.join(FRESH_S)
-        return [row for row in self._known[name] if to.address in ("", row[4][0])]
+        elif fresh or not known:
+            again = Refresher("rdzv-lookup", lambda: self._ask_again(name))
+            if not self._asking.setdefault(name, again).run(FRESH_S) and not known:
+                raise socket.gaierror(socket.EAI_AGAIN, "the name server is slow")
+            if not self._known.get(name):  # It fails promptly, and the caller needs the reason.
+                self._ask(name)
+        rows = self._known[name]
+        return [row for row in rows if row[4][0] == to.address] if to.address else rows
 
     def _ask(self, name: tuple[str, int]) -> None:
         self._known[name] = socket.getaddrinfo(*name, type=socket.SOCK_STREAM)

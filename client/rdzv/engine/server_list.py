@@ -71,6 +71,11 @@ class ServerList:
         return self._reached == self._fell_silent and self._count > 1
 
     @property
+    def redirected(self) -> bool:
+        """True if a running client follows a redirect. Its own list may lead there as well."""
+        return self._named and self._home is not None
+
+    @property
     def handshake_s_max(self) -> float:
         """A frozen server must not hold us for a whole lease, while another one is leading."""
         if self._count == 1 and self._reached == self._fell_silent and self._misses <= HASTY_TRIES:

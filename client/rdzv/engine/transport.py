@@ -37,7 +37,8 @@ def connect(
         ValueError: The host name is invalid.
     """
     fresh = servers is None or not servers.stays
-    found = (resolver or Resolver()).addresses(endpoint, fresh=fresh)
+    optional = servers is not None and servers.redirected
+    found = (resolver or Resolver()).addresses(endpoint, fresh=fresh, optional=optional)
     if servers is not None:
         order = servers.order([_host(row[4][0]) for row in found])
         found = [row for host in dict.fromkeys(order) for row in found if _host(row[4][0]) == host]

@@ -67,6 +67,8 @@ class ClientSession:
         self.failure: msg.Error | None = None
         """The error that ended the session."""
         self.wants_disconnect = False
+        self.local_host = ""
+        """This machine's address on the current connection, if the driver has set it."""
         self._in_flight = InFlight()
         self._out: list[bytes] = []
         self._events: list[Event] = []
@@ -440,9 +442,18 @@ class ClientSession:
                 self._send(request_id, message)
         self._send_queued()
 
+    def _current(self, join: msg.Join) -> msg.Join:
+        """Bring a join up to date. It may have been made for a connection to another server."""
+        if self._stood_by:
+            join = replace(join, stood_by=self._stood_by)
+        old = join.address
+        if old.host and not old.explicit and self.local_host not in ("", old.host):
+            join = replace(join, address=msg.Address(host=self.local_host, port=old.port))
+        return join
+
     def _send(self, request_id: int, message: msg.AnyRequest, payload: bytes = b"") -> None:
-        if self._stood_by and isinstance(message, msg.Join):
-            message, payload = replace(message, stood_by=self._stood_by), b""
+        if isinstance(message, msg.Join) and (current := self._current(message)) is not message:
+            message, payload = current, b""
         if (unsupported := self.wire.unsupported(message, self.where)) is None:
             self._in_flight.sent(request_id)
             self._out.append(self.wire.frame(request_id, message, payload))

@@ -1,6 +1,7 @@
 """The credentials for each connection attempt."""
 
 import socket
+import threading
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from rdzv.engine.access import ClientAccess
 from rdzv.engine.tls import CertificateError
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.messages import Welcome
+from tests.kit.wait import TIMEOUT_S, until
 from tests.unit.client.certificates import Authority
 
 WANTED = Grant(Scope.JOIN, "llama")
@@ -52,7 +54,21 @@ def test_each_connection_gets_nonces_of_its_own(given: Credentials) -> None:
     assert len(nonces) == 6
 
 
-def test_a_token_outlives_its_file_and_follows_a_new_one(given: Credentials) -> None:
+def test_a_file_that_hangs_holds_up_no_attempt(
+    given: Credentials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    access, answers = ClientAccess(given, WANTED), threading.Event()
+    monkeypatch.setattr(Credentials, "token", lambda *_: answers.wait(TIMEOUT_S) and TOKEN)
+    assert "takes long" in access.reload()
+    assert access.token() == TOKEN
+    answers.set()
+    until(lambda: not access.reload(), TIMEOUT_S, "the file answers")
+
+
+def test_a_token_outlives_its_file_and_follows_a_new_one(
+    given: Credentials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.engine.access.READ_S", TIMEOUT_S)
     access, path = ClientAccess(given, WANTED), Path(given.token_file)
     path.write_text("half a tok")
     assert str(path) in access.reload()

@@ -47,3 +47,16 @@ def test_a_lookup_that_hangs_is_neither_awaited_nor_repeated(
     answers.set()
     until(lambda: names.addresses(TO, fresh=False) == ["new"], TIMEOUT_S, "the late answer")
     assert lookup.call_count == 2
+
+
+def test_an_optional_name_is_not_awaited_and_is_known_later(
+    lookup: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names, answers = Resolver(), threading.Event()
+    monkeypatch.setattr(resolver, "FRESH_S", 0)
+    lookup.side_effect = lambda *_, **__: answers.wait(TIMEOUT_S) and ["new"]
+    with pytest.raises(socket.gaierror):
+        names.addresses(TO, optional=True)
+    answers.set()
+    until(lambda: names._known, TIMEOUT_S, "the late answer")
+    assert names.addresses(TO, fresh=False, optional=True) == ["new"]

@@ -326,3 +326,14 @@ def test_a_join_that_was_abandoned_while_it_was_put_off_stays_away(online: Drive
     online.session.forget(request_id)
     online.advance(0.3)
     assert _joins(online) == []
+
+
+@pytest.mark.parametrize(("explicit", "host"), [(False, "10.0.0.5"), (True, "127.0.0.1")])
+def test_a_join_that_waits_through_a_failover_names_its_new_address(
+    online: Driver, explicit: bool, host: str
+) -> None:
+    address = msg.Address(host="127.0.0.1", port=7, explicit=explicit)
+    request_id = online.ask(replace(JOIN, address=address))
+    online.drop()
+    online.session.local_host = "10.0.0.5"
+    assert (request_id, replace(JOIN, address=replace(address, host=host))) in online.welcome()
