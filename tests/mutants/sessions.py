@@ -58,7 +58,7 @@ def deadlines_are_dropped(patch: Patch) -> None:
     pop_due = Deadlines.pop_due
 
     def pop(deadlines: Any, now: float, most: int) -> Any:
-        return pop_due(deadlines, now, 1 << 30)[:most]
+        return list(pop_due(deadlines, now, 1 << 30))[:most]
 
     patch(Deadlines, "pop_due", pop)
 

@@ -40,8 +40,8 @@ switch fails and thousands of nodes expire, other runs are still served in betwe
 """
 
 CLEANED_UP_PER_STEP = 2_000
-"""A tick also ends after this many waits, replies and ranks of expired sessions. One session can
-have thousands, and each costs up to 30 µs.
+"""A tick also ends after this many waits, replies and ranks of what has expired. One session can
+have thousands, and each costs up to 30 µs. A timeout whose error is costly counts as several.
 """
 
 _QUERY_REPLIES = (
@@ -182,17 +182,19 @@ class Coordinator:
     def tick(self, now: float) -> list[events.Effect]:
         """Handle the deadlines that are due, at most `due_per_step` of them.
 
+        If that is too much for one tick, the runs take turns.
+
         Call this at `next_deadline`, and at least once every `TICK_S`.
         """
         self.begin(now)
         tables = self.tables
         tables.cleaned_up = 0
         sessions.listen(tables)
-        for key in tables.deadlines.pop_due(tables.t, self.due_per_step):
-            if tables.cleaned_up < CLEANED_UP_PER_STEP:
-                _on_deadline(tables, *key)
-            else:
-                tables.deadlines.set_default(key, tables.t)
+        for count, key in enumerate(tables.deadlines.pop_due(tables.t, self.due_per_step), 1):
+            _on_deadline(tables, *key)
+            if count >= DUE_PER_STEP or tables.cleaned_up >= CLEANED_UP_PER_STEP:
+                tables.deadlines.give_way(tables.t)
+                break
         return self._finish()
 
     def next_deadline(self) -> float | None:

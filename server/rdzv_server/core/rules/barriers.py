@@ -72,6 +72,7 @@ def expire_round(tables: Tables, serial: int) -> None:
     run, generation, barrier = place
     terms = barrier.terms
     assert terms is not None, "a deadline for a round that is not open"
+    tables.cleaned_up += len(barrier.arrivals) + len(terms.members or ())
     text = (
         f"{title(barrier)}: {len(barrier.arrivals)} of {terms.needed} arrived within "
         f"{words.seconds(tables.t - barrier.began_at)}."

@@ -27,6 +27,11 @@ RANKS_COMPARED_MAX = 32
 guess when it times out, so comparing all of them would take quadratic time.
 """
 
+CLEANUPS_PER_MINTER = 16
+"""A minter in a timeout's error counts as this many in `Tables.cleaned_up`. Describing one takes up
+to 40 µs, so a tick spends 5 ms on them.
+"""
+
 RESENT_MAX = 32
 """Repeating this many revocations costs about as much as a hello. A process rarely creates more
 than a few communicators at a time.
@@ -51,7 +56,9 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> bool:
     )
     if run is None or generation is None or dropped is None:
         return False
-    refusal = timeout_error(tables, run, generation, *dropped)
+    attempt, wait = dropped
+    tables.cleaned_up += CLEANUPS_PER_MINTER * min(attempt.shape.n_ids, words.NAMES_SHOWN_MAX)
+    refusal = timeout_error(tables, run, generation, attempt, wait)
     tables.answer(session, request_id, refusal.reply(), keep=False)
     return True
 
@@ -62,6 +69,7 @@ def expire_attempt(tables: Tables, run: Run, serial: int) -> None:
     attempt = None if generation is None else generation.communicators.by_serial(serial)
     if generation is None or attempt is None or attempt.state is not AttemptState.PUBLISHED:
         return
+    tables.cleaned_up += len(attempt.ranks)
     text = f"not all ranks were ready within {words.seconds(attempt.init_timeout_s)}; "
     fail(tables, run, generation, attempt, ErrorCode.ID_TIMEOUT, text + _progress(attempt))
 

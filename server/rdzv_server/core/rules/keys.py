@@ -28,6 +28,11 @@ Query = msg.KvCheck | msg.KvCount | msg.KvList
 
 _REPLY_BYTES_MAX = limits.FRAME_BYTES_MAX_CLIENT - limits.FRAME_BYTES_MAX_CONTROL
 
+KEYS_PER_CLEANUP = 8
+"""This many keys of a timeout count as one in `Tables.cleaned_up`. So a tick ends after one wait
+for the most keys, which takes a few milliseconds.
+"""
+
 
 # --- reads --------------------------------------------------------------------------------------
 
@@ -78,6 +83,7 @@ def expire_wait(tables: Tables, session: Session, request_id: int) -> None:
         wait = space.drop(Waiter(session.id, request_id))
         if wait is None:
             continue
+        tables.cleaned_up += len(keys_of(wait.ask)) // KEYS_PER_CLEANUP
         if missing := space.missing(keys_of(wait.ask)):
             refusal = _timeout(run, fence, missing, wait.ask.timeout_ms / 1000)
             tables.answer(session, request_id, refusal.reply(), keep=False)

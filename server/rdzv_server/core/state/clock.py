@@ -7,7 +7,8 @@ Redis Sentinel's TILT mode and etcd's lease extension serve the same purpose.
 """
 
 import heapq
-from collections.abc import Hashable
+import math
+from collections.abc import Callable, Hashable, Iterator
 from typing import Generic, TypeVar
 
 TICK_S = 0.1
@@ -24,7 +25,7 @@ WALL_STEP_S = 1.0
 K = TypeVar("K", bound=Hashable)
 
 STALE_MIN = 1_024
-"""The heap may always hold this many stale entries, so that a small heap is rarely rebuilt."""
+"""The heaps may always hold this many stale entries, so that small ones are rarely rebuilt."""
 
 
 class RunClock:
@@ -69,20 +70,40 @@ class RunClock:
         return max(0, round((self.monotonic(t) + self._wall_offset_s) * 1000))
 
 
+class _Lane(Generic[K]):
+    """The deadlines of one owner."""
+
+    __slots__ = ("front", "heap", "not_before", "owner")
+
+    def __init__(self, owner: str) -> None:
+        self.owner = owner
+        self.heap: list[tuple[float, int, K]] = []
+        self.not_before = -math.inf, 0
+        self.front: tuple[float, int, str] | None = None
+        """Its valid entry among the fronts: that of its head, unless it has given way."""
+
+
 class Deadlines(Generic[K]):
     """One deadline for each key, in running seconds.
 
-    Sessions postpone their deadlines all the time, so that must not touch the heap. The heap keeps
+    Sessions postpone their deadlines all the time, so that must not touch a heap. A heap keeps
     the earliest time that was set for a key, and the true time is looked up when that comes first.
+
+    Each owner has its own heap, and another orders their fronts. So an owner can `give_way` at
+    once, however many of its deadlines are due.
     """
 
-    __slots__ = ("_due", "_heap", "_queued", "_serial")
+    __slots__ = ("_due", "_entries", "_fronts", "_lanes", "_last", "_owner", "_queued", "_serial")
 
-    def __init__(self) -> None:
+    def __init__(self, owner: Callable[[K], str]) -> None:
+        self._owner = owner
         self._due: dict[K, float] = {}
-        self._queued: dict[K, tuple[float, int]] = {}
-        self._heap: list[tuple[float, int, K]] = []
-        self._serial = 0
+        self._queued: dict[K, tuple[float, int, K]] = {}
+        self._lanes: dict[str, _Lane[K]] = {}
+        self._fronts: list[tuple[float, int, str]] = []
+        self._entries = self._serial = 0
+        self._last = ""
+        """The owner of the last key that was due."""
 
     def __len__(self) -> int:
         return len(self._due)
@@ -92,8 +113,8 @@ class Deadlines(Generic[K]):
         self._due[key] = at
         queued = self._queued.get(key)
         if queued is None or at < queued[0]:
-            self._push(key, at)
-            if len(self._heap) > 2 * len(self._due) + STALE_MIN:
+            self._push(key, at, self._owner(key))
+            if max(self._entries, len(self._fronts)) > 2 * len(self._due) + STALE_MIN:
                 self._compact()
 
     def set_default(self, key: K, at: float) -> None:
@@ -104,49 +125,79 @@ class Deadlines(Generic[K]):
         self._due.pop(key, None)
 
     def next(self) -> float | None:
-        """The earliest deadline, or None."""
-        self._settle()
-        return self._heap[0][0] if self._heap else None
+        """The time of the next turn, or None. That is the earliest deadline unless one is due."""
+        return None if self._settle() is None else self._fronts[0][0]
 
     def none_before(self, at: float) -> bool:
-        """A cheap test that no deadline is before `at`. It may return False although none is."""
-        return not self._heap or self._heap[0][0] >= at
+        """A cheap test that no turn is before `at`. It may return False although none is."""
+        return not self._fronts or self._fronts[0][0] >= at
 
-    def pop_due(self, now: float, most: int) -> list[K]:
-        """Remove and return up to `most` keys that are due, earliest first."""
-        found: list[K] = []
-        while len(found) < most:
-            self._settle()
-            if not self._heap or self._heap[0][0] > now:
-                break
-            _, _, key = heapq.heappop(self._heap)
-            del self._queued[key]
-            del self._due[key]
-            found.append(key)
-        return found
+    def pop_due(self, now: float, most: int) -> Iterator[K]:
+        """Remove and yield up to `most` due keys, earliest first. The caller may stop early."""
+        for _ in range(most):
+            lane = self._settle()
+            if lane is None or self._fronts[0][0] > now:
+                return
+            key, self._last = self._pop(lane), lane.owner
+            del self._queued[key], self._due[key]
+            yield key
 
-    def _push(self, key: K, at: float) -> None:
+    def give_way(self, now: float) -> None:
+        """Put the owner of the last key from `pop_due` behind all others that are due by `now`."""
+        if (lane := self._lanes.get(self._last)) is not None:
+            self._serial += 1
+            lane.not_before = now, self._serial
+            self._line_up(lane)
+
+    def _push(self, key: K, at: float, owner: str) -> None:
         self._serial += 1
-        self._queued[key] = (at, self._serial)
-        heapq.heappush(self._heap, (at, self._serial, key))
+        self._entries += 1
+        entry = self._queued[key] = (at, self._serial, key)
+        if (lane := self._lanes.get(owner)) is None:
+            lane = self._lanes[owner] = _Lane(owner)
+        heapq.heappush(lane.heap, entry)
+        if lane.heap[0] is entry:
+            self._line_up(lane)
+
+    def _pop(self, lane: _Lane[K]) -> K:
+        """Remove the head of the first lane."""
+        self._entries -= 1
+        heapq.heappop(self._fronts)
+        _, _, key = heapq.heappop(lane.heap)
+        self._line_up(lane)
+        return key
+
+    def _line_up(self, lane: _Lane[K]) -> None:
+        if lane.heap:
+            lane.front = (*max(lane.heap[0][:2], lane.not_before), lane.owner)
+            heapq.heappush(self._fronts, lane.front)
+        else:
+            del self._lanes[lane.owner]
 
     def _compact(self) -> None:
         """Drop stale entries. Otherwise they leave only at the head, which may take years."""
-        self._queued = {key: self._queued[key] for key in self._due}
-        self._heap = [(at, serial, key) for key, (at, serial) in self._queued.items()]
-        heapq.heapify(self._heap)
+        queued = self._queued = {key: self._queued[key] for key in self._due}
+        self._entries, self._fronts = len(queued), []
+        for lane in list(self._lanes.values()):
+            lane.heap = [entry for entry in lane.heap if queued.get(entry[2]) is entry]
+            heapq.heapify(lane.heap)
+            self._line_up(lane)
 
-    def _settle(self) -> None:
-        """Bring the head of the heap in line with the true deadlines."""
-        while self._heap:
-            at, serial, key = self._heap[0]
-            if self._queued.get(key) != (at, serial):
-                heapq.heappop(self._heap)  # replaced by an earlier entry
+    def _settle(self) -> _Lane[K] | None:
+        """Return the first lane, after bringing its head in line with the true deadlines."""
+        while self._fronts:
+            lane = self._lanes.get(self._fronts[0][2])
+            if lane is None or lane.front is not self._fronts[0]:
+                heapq.heappop(self._fronts)
+                continue
+            at, _, key = entry = lane.heap[0]
+            if self._queued.get(key) is not entry:
+                self._pop(lane)  # replaced by an earlier entry
                 continue
             due = self._due.get(key)
             if due == at:
-                return
-            heapq.heappop(self._heap)
-            del self._queued[key]
+                return lane
+            del self._queued[self._pop(lane)]
             if due is not None:
-                self._push(key, due)
+                self._push(key, due, lane.owner)
+        return None

@@ -123,7 +123,7 @@ class Tables:
     """The health of the process, as last reported to the core."""
 
     cleaned_up = 0
-    """The waits, replies and ranks that sessions have left behind in this tick."""
+    """The work that the deadlines of this tick have caused. See `CLEANED_UP_PER_STEP`."""
     writable_at = float("-inf")
     """The time at which the storage last recovered."""
     thawing_until = 0.0
@@ -164,7 +164,7 @@ class Tables:
         self.stores: dict[int, Store] = {}
         """The stores of forming, live and just ended generations, by listener."""
         self.store_clients: dict[int, StoreClient] = {}
-        self.deadlines: Deadlines[DeadlineKey] = Deadlines()
+        self.deadlines: Deadlines[DeadlineKey] = Deadlines(self._run_of)
         self.rounds: dict[int, tuple[Run, Generation | None, BarrierRounds]] = {}
         """Open barrier rounds by serial number."""
         self.waking: dict[str, KeySpace] = {}
@@ -184,6 +184,17 @@ class Tables:
     @property
     def wall_ms(self) -> int:
         return self.clock.wall_ms(self.t)
+
+    def _run_of(self, key: DeadlineKey) -> str:
+        """Return the run whose turn a deadline uses. Those of connections belong to no run."""
+        kind, name, _ = key
+        if isinstance(name, str):
+            return name
+        if kind in ("wait", "session") and name in self.sessions:
+            return self.sessions[name].run_id
+        if kind in ("store", "wake") and name in self.stores:
+            return self.stores[name].run_id
+        return self.rounds[name][0].id if kind == "round" and name in self.rounds else ""
 
     # --- what survives a restart ----------------------------------------------------------------
 

@@ -1,11 +1,14 @@
 """No run can make one step of the core long by letting many things end together (L10)."""
 
+from collections.abc import Callable
+
 import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_server.core import coordinator, events
 from rdzv_server.core.state.barriers import Terms
-from tests.lab import RUN, Lab, Node
+from tests.ids import Process
+from tests.lab import RUN, Lab, Node, policy
 
 
 def test_l10_sessions_with_many_waits_expire_in_several_steps(
@@ -21,6 +24,65 @@ def test_l10_sessions_with_many_waits_expire_in_several_steps(
         lab.stall(0.05)
         counts.append(len(lab.core.tables.sessions))
     assert sorted(set(counts)) == [0, 2, 4]
+
+
+def short_wait(node: Node, _number: int) -> None:
+    node.ask(msg.KvGet(key="never", timeout_ms=10))
+
+
+def long_wait(node: Node, _number: int) -> None:
+    node.ask(msg.KvWait(keys=list(map(str, range(100))), timeout_ms=10))
+
+
+def wait_for_ids(node: Node, _number: int) -> None:
+    Process(node.lab, node.wire, node.live_fence(), 9).get(80, n_ids=8, timeout_s=0.01)
+
+
+def small_round(node: Node, number: int) -> None:
+    node.ask(msg.Barrier(name=f"b{number}", of="count", count=2, timeout_ms=10))
+
+
+def large_round(node: Node, number: int) -> None:
+    fence, ranks = node.live_fence(), list(range(10))
+    node.ask(msg.Barrier(fence=fence, name=f"b{number}", of="nodes", members=ranks, timeout_ms=10))
+
+
+@pytest.mark.parametrize("park", [long_wait, wait_for_ids, large_round])
+def test_l10_costly_timeouts_take_several_steps(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, park: Callable[[Node, int], None]
+) -> None:
+    monkeypatch.setattr(coordinator, "CLEANED_UP_PER_STEP", 10)
+    node = lab.world(*"abcdefghij")[0]
+    for number in range(3):
+        park(node, number)
+    left = []
+    for _ in range(3):
+        lab.stall(0.02)
+        left.append(len(node.session.parked))
+    assert left == [2, 1, 0]
+
+
+@pytest.mark.parametrize("park", [short_wait, long_wait, wait_for_ids, small_round])
+def test_l10_the_timeouts_of_one_run_do_not_hold_up_the_deadlines_of_others(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, park: Callable[[Node, int], None]
+) -> None:
+    monkeypatch.setattr(coordinator, "CLEANED_UP_PER_STEP", 10)
+    monkeypatch.setattr(coordinator, "DUE_PER_STEP", 4)
+    (greedy,) = lab.world("a")
+    for number in range(20):
+        park(greedy, number)
+    joining = lab.node("b", run="joins", rules=policy(1, 2, last_call_s=0.02)).join()
+    waiting = lab.node("c", run="waits")
+    lab.stall(0.001)
+    short_wait(waiting, 0)
+    small_round(waiting, 0)
+    lab.stall(0.03)
+    lab.stall(0.001)
+    assert joining.joined
+    assert not waiting.session.parked
+    assert greedy.session.parked
+    lab.advance(0.1)
+    assert not greedy.session.parked
 
 
 def test_l10_a_finish_costs_one_look_at_each_open_barrier(

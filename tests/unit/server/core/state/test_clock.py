@@ -1,5 +1,7 @@
 """Running time and deadlines (S31, S32)."""
 
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -47,6 +49,14 @@ def test_an_earlier_reading_does_not_turn_time_back() -> None:
 # --- deadlines ----------------------------------------------------------------------------------
 
 
+def owner(key: int) -> str:
+    return str(key % 3)
+
+
+def entries(deadlines: Deadlines[Any]) -> int:
+    return max(len(deadlines._fronts), sum(len(lane.heap) for lane in deadlines._lanes.values()))
+
+
 _STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("set"), st.integers(0, 5), st.integers(0, 20)),
@@ -59,7 +69,7 @@ _STEPS = st.lists(
 
 @given(_STEPS)
 def test_deadlines_behave_like_a_dict_of_times(steps: list[tuple[str, int, int]]) -> None:
-    deadlines: Deadlines[int] = Deadlines()
+    deadlines: Deadlines[int] = Deadlines(owner)
     plain: dict[int, int] = {}
     for action, key, at in steps:
         if action == "set":
@@ -70,7 +80,7 @@ def test_deadlines_behave_like_a_dict_of_times(steps: list[tuple[str, int, int]]
             plain.pop(key, None)
         else:
             most = key
-            popped = deadlines.pop_due(at, most)
+            popped = list(deadlines.pop_due(at, most))
             due = sorted(v for v in plain.values() if v <= at)
             assert len(set(popped)) == len(popped)
             assert [plain[k] for k in popped] == due[:most]
@@ -81,15 +91,15 @@ def test_deadlines_behave_like_a_dict_of_times(steps: list[tuple[str, int, int]]
 
 
 def test_moving_a_deadline_later_does_not_grow_the_heap() -> None:
-    deadlines: Deadlines[str] = Deadlines()
+    deadlines: Deadlines[str] = Deadlines(str)
     for at in range(1000):
         deadlines.set("lease", at)
-    assert len(deadlines._heap) == 1
+    assert entries(deadlines) == 1
     assert deadlines.next() == 999
 
 
 def test_none_before_is_conservative() -> None:
-    deadlines: Deadlines[str] = Deadlines()
+    deadlines: Deadlines[str] = Deadlines(str)
     assert deadlines.none_before(1e9)
     deadlines.set("a", 5.0)
     assert deadlines.none_before(5.0)
@@ -101,12 +111,37 @@ def test_none_before_is_conservative() -> None:
 
 
 def test_cancelled_deadlines_in_the_far_future_do_not_pile_up() -> None:
-    deadlines: Deadlines[int] = Deadlines()
+    deadlines: Deadlines[int] = Deadlines(owner)
     deadlines.set(-1, 1.0)
     deadlines.set(-2, 2.0)
     deadlines.set(-1, 3.0)
     for key in range(10_000):
         deadlines.set(key, 1e9)
         deadlines.cancel(key)
-    assert max(len(deadlines._heap), len(deadlines._queued)) < 2_000
-    assert deadlines.pop_due(2e9, 10) == [-2, -1]
+    assert max(entries(deadlines), len(deadlines._queued)) < 2_000
+    assert list(deadlines.pop_due(2e9, 10)) == [-2, -1]
+
+
+def test_an_owner_whose_first_deadline_keeps_changing_leaves_nothing_behind() -> None:
+    deadlines: Deadlines[int] = Deadlines(owner)
+    deadlines.set(0, 1e9)
+    deadlines.set(1, 1e8)
+    for now in range(5_000):
+        deadlines.set(3, now)
+        assert list(deadlines.pop_due(now, 10)) == [3]
+    assert entries(deadlines) < 2_000
+    assert list(deadlines.pop_due(1e9, 10)) == [1, 0]
+    assert (entries(deadlines), deadlines._lanes) == (0, {})
+
+
+def test_owners_that_give_way_take_turns_and_keep_their_own_order() -> None:
+    deadlines: Deadlines[int] = Deadlines(owner)
+    for at, key in enumerate([0, 3, 6, 1, 4, 7, 2]):
+        deadlines.set(key, at)
+    deadlines.set(5, 11)
+    order: list[int] = []
+    for _ in range(8):
+        order += deadlines.pop_due(10, 1)
+        deadlines.give_way(10)
+    assert order == [0, 1, 2, 3, 4, 6, 7]
+    assert deadlines.next() == 11
