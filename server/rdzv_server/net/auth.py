@@ -15,7 +15,15 @@ from msgspec import Struct
 from rdzv_proto import auth, files
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ERRORS, ErrorCode
-from rdzv_proto.messages import Authenticate, Error, HelloAdmin, HelloNode, HelloWorker, Welcome
+from rdzv_proto.messages import (
+    Authenticate,
+    Error,
+    HelloAdmin,
+    HelloNode,
+    HelloWorker,
+    Ticket,
+    Welcome,
+)
 from rdzv_server.net.admission import Stage
 
 
@@ -115,6 +123,11 @@ class Delays:
         while len(self._failures) > ADDRESSES_MAX:
             self._failures.popitem(last=False)
         return min(self._rng.uniform(*DELAY_S) * (1 + count / 8), DELAY_S_MAX)
+
+
+def holder(shown: Ticket | Authenticate | None) -> tuple[bytes, str] | None:
+    """Return whose places an opening uses. A key's tokens for one run count as one."""
+    return None if shown is None else (shown.key, shown.run)
 
 
 class Gate:

@@ -21,7 +21,7 @@ from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.net import read_only
 from rdzv_server.net.accept import Reporter
 from rdzv_server.net.admission import Admission, Stage
-from rdzv_server.net.auth import Challenge, Delays, Gate, Hello
+from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, holder
 from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
     MOSTLY_SMALL,
@@ -447,8 +447,7 @@ class Connection(FrameStream):
                 return
             if gate is not None:
                 self._challenge = gate.challenge(message, body)
-                ticket = message.ticket and (message.ticket.key, message.ticket.run)
-                self._host.admission.advanced(self, gate.stage(message), ticket)
+                self._host.admission.advanced(self, gate.stage(message), holder(message.ticket))
                 self.send(self.codec.encode(request_id, self._challenge.message()))
                 return
             self._host.admission.advanced(self, Stage.CREDIBLE)
@@ -467,7 +466,8 @@ class Connection(FrameStream):
                 self._deny(request_id, gate.wrong_proof(asked, message))
                 return
             self._proof = passed.proof
-            self._host.admission.advanced(self, Stage.CREDIBLE)
+            # Its hello may still be refused, so a proof protects no more places than a ticket.
+            self._host.admission.advanced(self, Stage.CREDIBLE, holder(message))
             self._host.handle(
                 events.Authenticated(
                     self.conn, passed.grant, tls.peer_names(ssl_object), message.key.hex()
@@ -486,6 +486,7 @@ class Connection(FrameStream):
         self._host.received(self, request_id, message)
         if (payer := self._host.core.payer(self.conn)) is not None:
             self._accepted = True
+            self._host.admission.advanced(self, Stage.CREDIBLE)  # It may wait for a commit.
             self.share = self._pace.share(payer)
             self.backlog = self._host.backlogs.of(payer, self.share)
             self._is_tool = isinstance(message, msg.HelloAdmin)

@@ -34,7 +34,7 @@ from rdzv_server.health import Health
 from rdzv_server.log import log_migration
 from rdzv_server.net.accept import Abortable, Acceptor, Reporter
 from rdzv_server.net.admission import Admission
-from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook
+from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook, holder
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.stream import CLOSE_S
 from rdzv_server.storage.base import Lead, Stored
@@ -290,7 +290,7 @@ class StandbyConnection(Abortable):
                 self._redirector.send_on(self)
                 return
             self._codec, self._challenge = agreed, gate.challenge(message, body)
-            self._redirector.admission.advanced(self, gate.stage(message))
+            self._redirector.admission.advanced(self, gate.stage(message), holder(message.ticket))
             transport.write(agreed.encode(request_id, self._challenge.message()))
         elif isinstance(message, Authenticate) and self._challenge is not None:
             certificate = tls.own_digest(transport.get_extra_info("ssl_object"))

@@ -8,10 +8,12 @@ from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE
 from rdzv_server.core.rules import descriptors
+from rdzv_server.net.admission import Admission, Stage
 from rdzv_server.net.auth import Delays, Gate
 from rdzv_server.net.pacing import NO_RUN
 from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import MASTER, M, Peer, Rig, hello_of, join_of, prove
+from tests.unit.server.net.waiting import until
 
 UNKNOWN = Token(EVERYTHING, b"w" * 32)
 WRONG = Token(EVERYTHING, b"w" * 32, MASTER.key)
@@ -229,3 +231,37 @@ async def test_a_connection_above_its_quota_gets_a_proved_refusal(
     assert reply.code == ErrorCode.SERVER_BUSY
     assert reply.proof
     assert await peer.next() is None
+
+
+@pytest.mark.parametrize("run", ["r", "other"])
+async def test_t11_the_refused_hellos_of_one_token_protect_only_half_of_the_places(
+    serve: Serve, gate: Gate, monkeypatch: pytest.MonkeyPatch, run: str
+) -> None:
+    monkeypatch.setattr(Delays, "next_s", lambda *_: 600)
+    rig = await serve(600, gate=gate, admission=Admission(100, 4))
+    token = MASTER.derive(Grant(Scope.JOIN, "r"))
+    hello = hello_of("n", run, resume=msg.Resume(1, 99, bytes(16)))
+    for _ in range(4):
+        await prove_in_a_place(rig, hello, token)
+    await prove_in_a_place(rig, hello, MASTER)
+    assert +rig.server.admission._by_stage == {Stage.CREDIBLE: 2 + 1, Stage.SPOKE: 2}
+
+
+async def test_an_accepted_hello_keeps_its_place_while_it_waits_for_the_storage(
+    serve: Serve, gate: Gate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = await serve(600, gate=gate, admission=Admission(100, 4))
+    with monkeypatch.context() as patch:
+        patch.setattr(rig.server._group_commit, "take", lambda effects: None)
+        for name in "abcd":
+            await prove_in_a_place(rig, hello_of(name), MASTER)
+    assert +rig.server.admission._by_stage == {Stage.CREDIBLE: 4}
+
+
+async def prove_in_a_place(rig: Rig, hello: msg.HelloNode, token: Token) -> None:
+    """Count the connection as the acceptor would, and wait until its proof has been checked."""
+    peer, body, challenge = await begin(rig, hello)
+    *_, connection = rig.server._connections.values()
+    rig.server.admission.opened(connection, "host", 0.0, connection.abort)
+    peer.send(prove(body, challenge, token)[0])
+    await until(lambda: connection._challenge is None)

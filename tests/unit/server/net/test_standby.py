@@ -5,14 +5,16 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from rdzv.session.auth import Prover
 from rdzv_proto import codec
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
-from rdzv_proto.messages import Goodbye, HelloAdmin
+from rdzv_proto.messages import Goodbye, HelloAdmin, Welcome
 from rdzv_server.net import standby
-from rdzv_server.net.admission import UNLIMITED, Admission
+from rdzv_server.net.admission import UNLIMITED, Admission, Stage
+from rdzv_server.net.auth import Gate
 from rdzv_server.net.standby import Redirector
-from tests.unit.server.net.peers import Dialer, Peer
+from tests.unit.server.net.peers import MASTER, Dialer, Peer
 from tests.unit.server.net.waiting import pause, until
 
 HELLO = PREAMBLE + codec.encode(1, HelloAdmin(client="test"))
@@ -152,3 +154,16 @@ async def test_another_version_is_sent_to_the_leader_too(
     redirector.set_leaders([(LEADER, True)])
     other = PREAMBLE[:4] + b"\x63" + PREAMBLE[5:]
     assert (await goodbye(await port.connect(other))).leader == LEADER
+
+
+async def test_t11_one_ticket_protects_only_half_of_the_places(
+    redirector: Redirector, port: Dialer, gate: Gate
+) -> None:
+    redirector.gate, redirector.admission = gate, Admission(100, 4)
+    clients = [await port.connect(PREAMBLE) for _ in range(4)]
+    await until(lambda: len(redirector._connections) == 4)
+    for connection in redirector._connections:
+        redirector.admission.opened(connection, "host", 0.0, connection.abort)
+    for client in clients:
+        await client.ask(HelloAdmin(ticket=Prover(MASTER).ticket()), Welcome)
+    assert +redirector.admission._by_stage == {Stage.CREDIBLE: 2, Stage.SPOKE: 2}
