@@ -21,6 +21,7 @@ HANDSHAKES = "\thandshakes"
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The protocol of a plain socket, and after the handshake the transport of `protocol`.
 
+    The socket must hold the peer's whole first record. See `accept.Peek`.
     `share` returns the share that pays for records, or None for that of the handshakes.
     """
 
@@ -41,7 +42,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         """This keeps their share alive. It is None once the protocol is connected."""
         self._shaken = asyncio.Event()
         self._error: OSError | None = None
-        self._paused = self._deferred = False
+        self._paused = self._deferred = self._answered = False
         self._reading = True
         self._ended = False
         """The peer has closed. The socket follows when the protocol has handled all data."""
@@ -159,9 +160,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                 if not parts[-1] or self._pace.now() >= until:
                     break
         except ssl.SSLWantReadError:
-            pass
+            # A handshake keeps its place in a flood. Bytes that begin none must not earn that.
+            if not (self._answered or self._outgoing.pending):
+                self._fail(OSError("its first TLS record is not a whole ClientHello"))
         except ssl.SSLError as error:
             self._fail(error)
+        self._answered = True
         self._send()
         return parts
 

@@ -402,6 +402,10 @@ async def test_a_connection_under_tls_is_one_opening_from_its_handshake_to_its_h
     [
         (b"GET / HTTP/1.1\r\n\r\n", "http request"),
         (b"\x00\xce\xf7\x85\x3c\x0d\x01\x00\x00\x00", ""),
+        pytest.param(b"\x16\3\1\0\1\1", "not a whole ClientHello", id="one byte of a hello"),
+        pytest.param(b"\x16\3\1\0\0", "not a whole ClientHello", id="an empty record"),
+        pytest.param(b"\x17\3\3\0\x20", "", id="the header of another record"),
+        pytest.param(b"\x16\3\1\x20\0".ljust(PEEK_BYTES, b"\1"), "", id="most of a long record"),
     ],
 )
 async def test_a_peer_without_tls_is_closed_and_reported_once(
