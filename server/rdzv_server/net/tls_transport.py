@@ -17,6 +17,13 @@ from rdzv_server.tls import RECORD_BYTES_MAX
 HANDSHAKES = "\thandshakes"
 """The name of their share. A run id cannot contain a tab."""
 
+INCOMING_BYTES_MAX = RECORD_BYTES_MAX + 512
+"""OpenSSL's buffers never shrink, so they get about one record at a time, with its overhead. An
+idle connection would otherwise keep the size of its largest read and write.
+"""
+
+_NOTHING = memoryview(b"")
+
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The protocol of a plain socket, and after the handshake the transport of `protocol`.
@@ -37,6 +44,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         super().__init__()
         self._protocol, self._pace, self._share = protocol, pace, share
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._rest = _NOTHING
+        """The input that does not fit into `_incoming` yet."""
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._handshakes: Share | None = pace.share(HANDSHAKES)
         """This keeps their share alive. It is None once the protocol is connected."""
@@ -68,7 +77,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._socket = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        self._incoming.write(data)
+        self._rest = memoryview(bytes(self._rest) + data)
         if not self._deferred:
             self._work()
 
@@ -91,11 +100,15 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
         if data and not self.is_closing():
+            records: list[bytes] = []
             try:
-                self._tls.write(data)
+                for at in range(0, len(data), RECORD_BYTES_MAX):
+                    self._tls.write(data[at : at + RECORD_BYTES_MAX])
+                    records.append(self._outgoing.read())
             except ssl.SSLError as error:
                 self._fail(error)
-            self._send()
+            else:
+                self._socket.write(b"".join(records))
 
     def pause_reading(self) -> None:
         self._paused = True
@@ -151,11 +164,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         parts: list[bytes] = []
         try:
             if self._handshakes is not None:
+                self._fill()
                 self._tls.do_handshake()
                 self._handshakes = None
                 self._shaken.set()
                 self._protocol.connection_made(self)
-            while self._incoming.pending:
+            while self._fill():
                 parts.append(self._tls.read(RECORD_BYTES_MAX))
                 if not parts[-1] or self._pace.now() >= until:
                     break
@@ -169,13 +183,20 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._send()
         return parts
 
+    def _fill(self) -> bool:
+        """Top up the input of OpenSSL, and return True if it has any."""
+        if self._rest:
+            taken = self._incoming.write(self._rest[: INCOMING_BYTES_MAX - self._incoming.pending])
+            self._rest = self._rest[taken:] or _NOTHING  # An empty view would keep all its bytes.
+        return self._incoming.pending > 0
+
     def _schedule(self) -> None:
         """Queue the input that is left, and read the socket only if there is none."""
         if self._ended and not self._paused:
             self.close()
         if self.is_closing():
             return
-        if self._incoming.pending and not self._paused and not self._deferred:
+        if self._fill() and not self._paused and not self._deferred:
             self._deferred = True
             self._pace.defer(self._payer(), self._resume)
         reading = not (self._paused or self._deferred)

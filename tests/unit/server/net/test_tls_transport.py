@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import os
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -17,6 +18,8 @@ from rdzv_proto.framing import PREAMBLE
 from rdzv_server.net.accept import Acceptor
 from rdzv_server.net.listen import listeners
 from rdzv_server.net.pacing import ALONE_S
+from rdzv_server.net.tls_transport import TlsTransport
+from rdzv_server.tls import RECORD_BYTES_MAX
 from tests.unit.server.net.conftest import Contexts, Serve
 from tests.unit.server.net.peers import Peer, Rig, hello_of
 from tests.unit.server.net.waiting import PATIENCE_S, until
@@ -151,3 +154,29 @@ async def test_a_forged_record_closes_only_its_connection(rig: Rig, certificates
     bad, _ = await members(rig, certificates, 2)
     bad.peer.writer.write(b"\x17\3\3\0\x20" + bytes(32))
     await until(lambda: len(rig.server._streams) == 1)
+
+
+async def test_large_messages_do_not_grow_the_buffers_that_a_connection_keeps(
+    rig: Rig, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = await rig.connect(ssl=certificates[1])
+    await peer.hello()
+    (stream,) = rig.server._streams.values()
+    transport, held = stream._transport, []
+    assert isinstance(transport, TlsTransport)
+
+    def watched(real: Any) -> Any:
+        def call(*args: Any) -> Any:
+            result = real(*args)
+            held.append(max(transport._incoming.pending, transport._outgoing.pending))
+            return result
+
+        return call
+
+    for name in ("read", "write"):
+        monkeypatch.setattr(ssl.SSLObject, name, watched(getattr(ssl.SSLObject, name)))
+    value = os.urandom(500_000)
+    await peer.ask(msg.KvSet(key="k", value=value), msg.Done)
+    assert (await peer.ask(msg.KvGet(key="k"), msg.KvValue)).value == value
+    assert max(held) < 2 * RECORD_BYTES_MAX
+    assert transport._rest.obj == b""
