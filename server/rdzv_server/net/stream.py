@@ -31,8 +31,8 @@ JOINED_BYTES_MAX = 64 * 1024
 many connections, and are not copied.
 """
 
-TLS_PIECE_BYTES = 64 * 1024
-"""Encrypting makes a copy, so a large answer is encrypted in pieces as the peer reads it."""
+PIECE_BYTES = 64 * 1024
+"""TLS and asyncio's own loop copy what they get. So they get it in pieces as the peer reads it."""
 
 KERNEL_UNSENT_BYTES = 128 * 1024
 """The kernel would take megabytes for a peer that does not read, and no quota would see them. Bytes
@@ -65,7 +65,7 @@ class Stream(Abortable):
         self._out: list[bytes] = []
         self._out_bytes = self._written_bytes = self._input_bytes = 0
         self._pieces: deque[memoryview] | None = None
-        """Under TLS, flushed output waits here for room in the transport."""
+        """If the transport copies, flushed output waits here for room in it."""
         self._pieces_bytes = 0
         self._full = False
         """The socket did not take everything."""
@@ -77,12 +77,12 @@ class Stream(Abortable):
         """Its input is being handled, so output is an answer and joins `Outbox.answered` later."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are not subclasses of asyncio's.
+        # uvloop's transports are not subclasses of asyncio's. They alone make no copy.
+        if isinstance(transport, asyncio.Transport):
+            self._pieces = deque()
         self._transport = transport = cast("asyncio.Transport", transport)
         # `SlowPeers` must learn of every byte that the socket does not take at once.
         transport.set_write_buffer_limits(high=0)
-        if transport.get_extra_info("ssl_object") is not None:
-            self._pieces = deque()
         sock = transport.get_extra_info("socket")
         if sock is not None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -94,7 +94,7 @@ class Stream(Abortable):
 
     def eof_received(self) -> bool:
         if self._transport is not None:
-            self._pace.hang_ups.add(self._transport.close)
+            self._pace.hang_ups.add(self.finish if self._pieces else self._transport.close)
         return True  # Otherwise the loop would close it at once.
 
     def pause_writing(self) -> None:
@@ -190,9 +190,9 @@ class Stream(Abortable):
         """Write until the transport is full. Close it after the last piece, if that is due."""
         while self._pieces and self._transport is not None and not self._full:
             piece = self._pieces.popleft()
-            if len(piece) > TLS_PIECE_BYTES:
-                self._pieces.appendleft(piece[TLS_PIECE_BYTES:])
-                piece = piece[:TLS_PIECE_BYTES]
+            if len(piece) > PIECE_BYTES:
+                self._pieces.appendleft(piece[PIECE_BYTES:])
+                piece = piece[:PIECE_BYTES]
             self._pieces_bytes -= len(piece)
             self._transport.write(piece)
         if self._closing and not self._pieces and self._transport is not None:

@@ -101,8 +101,16 @@ async def test_a_closing_stream_copies_no_more_than_its_peer_reads(link: Link) -
     data = os.urandom(ANSWER_BYTES)
     link.write(data)
     link.peer.finish()
-    if link.peer._pieces is not None:  # Without TLS, nothing is copied.
+    if isinstance(link.peer._transport, asyncio.Transport):  # Plain uvloop copies nothing.
         assert link.peer._pieces_bytes > ANSWER_BYTES - BUFFERS_BYTES
+    assert await asyncio.wait_for(link.reader.read(), PATIENCE_S) == data
+
+
+@pytest.mark.parametrize("link", ["plain"], indirect=True)
+async def test_a_peer_that_has_closed_its_half_still_gets_its_answer(link: Link) -> None:
+    data = os.urandom(ANSWER_BYTES)
+    link.write(data)
+    link.peer.eof_received()
     assert await asyncio.wait_for(link.reader.read(), PATIENCE_S) == data
 
 
