@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import asyncio
 
 
-class Waiter:
+class BlockedCall:
     """Blocks one thread until its reply arrives. Signals can interrupt the wait.
 
     It uses a bare lock, because an Event costs a second lock and often a second thread switch.
@@ -52,7 +52,7 @@ class Calls:
     ) -> R:
         """Return the reply, or raise an RdzvError. For `slack_s`, see `_overtime_s`."""
         self.engine.check_may_block()
-        waiter = Waiter()
+        waiter = BlockedCall()
         call = self.engine.submit(message, waiter.take)
         try:
             answered = waiter.wait(timeout_s)

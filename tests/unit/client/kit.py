@@ -16,7 +16,7 @@ from rdzv import AsyncClient, AsyncGeneration, AsyncKv, Client
 from rdzv.credentials import Credentials
 from rdzv.endpoint import parse
 from rdzv.engine.access import ClientAccess
-from rdzv.engine.calls import Waiter
+from rdzv.engine.calls import BlockedCall
 from rdzv.engine.engine import Engine
 from rdzv.nccl import AsyncNcclComm, AsyncUniqueIds
 from rdzv_proto.auth import Grant, Scope
@@ -139,13 +139,13 @@ def signal_in_join(monkeypatch: pytest.MonkeyPatch, server: FakeServer, number: 
 
     The waiting thread raises it. A signal that came just before it blocks would not wake it.
     """
-    wait, signals = Waiter.wait, [number]
+    wait, signals = BlockedCall.wait, [number]
 
-    def interrupted(waiter: Waiter, timeout_s: float | None) -> bool:
+    def interrupted(waiter: BlockedCall, timeout_s: float | None) -> bool:
         if signals:
             server.wait_for(Join)
             signal.raise_signal(signals.pop())
         return wait(waiter, timeout_s)
 
     server.on(Join, None)
-    monkeypatch.setattr(Waiter, "wait", interrupted)
+    monkeypatch.setattr(BlockedCall, "wait", interrupted)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv.engine.calls import Calls, Waiter
+from rdzv.engine.calls import BlockedCall, Calls
 from rdzv.engine.engine import Engine
 from rdzv.errors import RequestTimeout
 from rdzv_proto.messages import Done, KvGet, KvValue
@@ -20,13 +20,13 @@ def test_a_call_that_timed_out_is_forgotten(engine: Engine, server: FakeServer) 
 
 
 def test_an_early_reply_is_returned_at_once() -> None:
-    waiter = Waiter()
+    waiter = BlockedCall()
     waiter.take(Done())
     assert waiter.wait(0.0)
     assert waiter.reply == Done()
 
 
 def test_a_waiter_gives_up_at_its_deadline() -> None:
-    waiter = Waiter()
+    waiter = BlockedCall()
     assert not waiter.wait(0.0)
     assert waiter.reply is None
