@@ -216,6 +216,21 @@ def test_a_script_that_leaves_from_its_own_handler_runs_its_cleanup(cluster: Clu
 
 
 @slow
+@pytest.mark.parametrize("place", ["evaluation", "evaluation with a handler", "step", "load"])
+def test_sigterm_during_long_work_runs_the_cleanup_if_the_state_is_whole(
+    cluster: Cluster, place: str
+) -> None:
+    node = Job(cluster, "1").add("busy", environment={"BUSY": place})
+    node.wait_for("busy")
+    if "handler" not in place:  # That script leaves by itself, and ignores torchrun's signal.
+        node.signal(signal.SIGTERM)
+    node.error()
+    whole = "evaluation" in place
+    assert bool(node.events("saved")) is whole
+    assert ("exits without cleanup" in node.log) is not whole
+
+
+@slow
 def test_a_late_handler_gets_the_signal_and_its_script_is_not_left_waiting(
     cluster: Cluster,
 ) -> None:

@@ -379,6 +379,34 @@ def catches_interrupt(**_: object) -> None:
     report("end")
 
 
+def busy(**_: object) -> None:
+    """Stay for good at the place that BUSY names."""
+    place = os.environ["BUSY"]
+
+    def stay(here: str) -> None:
+        if here in place:
+            report("busy")
+            threading.Event().wait()
+
+    class Slow(torch.optim.SGD):
+        def step(self) -> None:
+            stay("step")
+
+    model = torch.nn.Linear(1, 1)
+    optimizer = Slow(model.parameters())
+    if "handler" in place:
+        signal.signal(signal.SIGTERM, lambda *_: None)
+    try:
+        for world in elastic(model, optimizer, load=lambda: stay("load")):
+            with world:
+                optimizer.step()
+                if "handler" in place:
+                    world.leave()
+                stay("evaluation")
+    finally:
+        report("saved")
+
+
 def orphan(**_: object) -> None:
     """Reach the loop as a node that warms up, after its agent has died."""
     os.environ.update(RDZV_AGENT_SOCKET="gone", RDZV_FENCE="")

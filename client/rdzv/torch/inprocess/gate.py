@@ -184,11 +184,11 @@ def _autograd_nodes() -> int:
     return int(torch._C._autograd._get_sequence_nr())
 
 
-def _inside_another_step() -> bool:
+def steps_under_way() -> int:
     """Each call of `step` has a frame of torch's wrapper, which calls the hooks."""
     codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
     file = sys.modules[torch.optim.Optimizer.__module__].__file__
-    return sum(code.co_filename == file and "wrapper" in code.co_name for code in codes) > 1
+    return sum(code.co_filename == file and "wrapper" in code.co_name for code in codes)
 
 
 class StepGate:
@@ -330,7 +330,7 @@ class StepGate:
     def _before(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if torch._C._current_graph_task_id() != -1:
             raise ValueError("elastic() cannot undo an optimizer that steps inside backward()")
-        if self._depth and not _inside_another_step():
+        if self._depth and steps_under_way() <= 1:
             self._depth = 0  # The last step raised, and the script went on.
         if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
             self._on_device = False

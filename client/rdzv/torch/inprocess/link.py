@@ -10,6 +10,7 @@ import os
 import select
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -38,7 +39,12 @@ leaves it 20 s for its cleanup before torchrun kills it.
 """
 
 UNWIND_S = 2.0
-"""After SIGTERM, a main thread that takes longer to leave its world is stuck in a collective."""
+"""After SIGTERM, the main thread has this long to leave its world, and as long again to react to an
+interruption. One that takes longer is stuck in a collective.
+"""
+
+INTERRUPT = signal.SIGURG
+"""Gets the main thread out of long work. SIGTERM may belong to the script, and this one is free."""
 
 
 class WorldEnded(BaseException):
@@ -124,7 +130,9 @@ class Link:
         """The job has gone on without this worker. The main thread resets it."""
         self.counts_steps = False
         self.on_shut: Callable[[], None] = lambda: None
-        self.paused = self.closed = self._exiting = False
+        self.is_whole: Callable[[], bool] = lambda: False
+        """True if the script could save its state now. Only the main thread may ask."""
+        self.paused = self.closed = self._exiting = self._overdue = False
         self._finished = self._released = self._terminated = self._hears_signals = False
         self.signalled = False
         """SIGTERM has arrived, whoever handles it."""
@@ -263,6 +271,8 @@ class Link:
         )
         if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
             signal.signal(signal.SIGTERM, _ignore)
+        if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
+            signal.signal(INTERRUPT, self._on_interrupt)
 
     def _stop_listening(self, *, keep_handler: bool) -> None:
         if self._hears_signals:
@@ -270,6 +280,8 @@ class Link:
             signal.set_wakeup_fd(-1)
             if not keep_handler and signal.getsignal(signal.SIGTERM) is _ignore:
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            if signal.getsignal(INTERRUPT) == self._on_interrupt:
+                signal.signal(INTERRUPT, signal.SIG_DFL)
         self._signals_in.close()
         self._signals_out.close()
 
@@ -286,12 +298,36 @@ class Link:
                     self._on_signals(self._signals_out.recv(4096))
                 self.changed.notify_all()
                 if self._released and self._terminated:
-                    self._shut(self.stay, "the worker got SIGTERM")
-                    if not self.changed.wait_for(lambda: self._exiting or self.closed, UNWIND_S):
-                        if self.stay is not self.newest:
-                            _last_words("it is stuck here:")
-                            faulthandler.dump_traceback(2)
-                        os._exit(TERMINATED)
+                    self._terminate()
+
+    def _terminate(self) -> None:
+        """Make the main thread run the script's cleanup. If it cannot, end the process."""
+
+        def unwinds() -> bool:
+            return self.changed.wait_for(lambda: self._exiting or self.closed, UNWIND_S)
+
+        self._shut(self.stay, "the worker got SIGTERM")
+        if unwinds():
+            return
+        if self.stay is not self.newest:  # The job goes on, and a late save could undo a newer one.
+            _last_words("it is stuck here:")
+            faulthandler.dump_traceback(2)
+        elif self._stands_by:
+            _last_words("the job may have gone on without it")
+        else:
+            if signal.getsignal(INTERRUPT) == self._on_interrupt:
+                self._overdue = True
+                signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
+                if unwinds():
+                    return
+            _last_words("SIGTERM found it in a collective, in a step, or without its state")
+        os._exit(TERMINATED)
+
+    def _on_interrupt(self, number: int, frame: object) -> None:
+        if self._overdue and not (self._exiting or self.closed) and self.is_whole():
+            self._exiting = True
+            if not isinstance(sys.exc_info()[1], WorldEnded):  # Otherwise its cleanup has begun.
+                raise SystemExit(TERMINATED)
 
     def _on_signals(self, numbers: bytes) -> None:
         self.interrupted |= signal.SIGINT in numbers

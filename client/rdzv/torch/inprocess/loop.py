@@ -20,9 +20,9 @@ from rdzv.exits import is_success
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
-from rdzv.torch.inprocess.gate import StepGate
+from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, is_collective_error
-from rdzv.torch.inprocess.link import Link, WorldEnded, exit_without_cleanup
+from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_cleanup
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
@@ -238,7 +238,9 @@ class _Trainer(_Ordinary):
         """A world of this worker has ended without a fault. A script without state has no other
         sign that it is not the newcomer.
         """
+        self._restored_in: Stay | None = None
         link.counts_steps = parts is not None and bool(parts.optimizers)
+        link.is_whole = self._is_whole
 
     def worlds(self) -> Iterator[World]:
         link = self._link
@@ -269,6 +271,7 @@ class _Trainer(_Ordinary):
         if has_trained and source == "checkpoint" and dist.get_rank() == 0:
             log.warning("rdzv: no rank has the newest state, so the job returns to its checkpoint")
         self._gate.guard(parts)
+        self._restored_in = self._link.stay
         self._link.tell(Did.RESTORE)
         return source
 
@@ -309,6 +312,12 @@ class _Trainer(_Ordinary):
         else:
             self._end(Did.FAIL, _describe(error))
         return not link.closed
+
+    def _is_whole(self) -> bool:
+        """A script that loads its own state shows with a step that it has done so."""
+        link = self._link
+        has_state = self._restored_in is link.stay or link.stay.own_steps > 0
+        return has_state and not link.paused and not steps_under_way()
 
     def _is_old(self, error: BaseException) -> bool:
         """A future raises the same object each time, and would end one world after another."""
