@@ -340,7 +340,7 @@ class RdzvHandler(RendezvousHandler):
             supervisor.leave("it got SIGTERM")
         else:
             if supervisor is not None:
-                supervisor.kill_if_left_behind()
+                supervisor.note_signal()
             self._kill_unplaced_workers()
             _terminate_process_handler(number, frame)
 

@@ -120,7 +120,7 @@ class Supervisor:
         self._polling_since = math.inf
         self._started_at = self._paused_at = time.monotonic()
         self._outdated = self._restart = self._detached = self._completed = False
-        self._over = self._closed = self._between_worlds = False
+        self._over = self._closed = self._between_worlds = self._signalled = False
         self._up: Generation | None = None
         if generation is None:
             self._in_charge.set(True)
@@ -161,8 +161,9 @@ class Supervisor:
         self._leave_asked = reason
         self._pool.wake()
 
-    def kill_if_left_behind(self) -> None:
-        """Call this before passing a signal on. It would make such workers save an old state."""
+    def note_signal(self) -> None:
+        """Call this before passing a signal on. Workers that were left behind must not get it."""
+        self._signalled = True
         if self.in_charge and self._left_behind:
             self._pool.kill()
 
@@ -183,6 +184,8 @@ class Supervisor:
                 self._let_workers_finish()
             while not self._closed:
                 self.left = self.left or self._leave_asked
+                if self.left or self._signalled:  # torchrun has its own deadline for those.
+                    kill_at = math.inf
                 if time.monotonic() >= kill_at:
                     self._log(logging.WARNING, "killing the workers, which have not exited since")
                     self._pool.kill()
@@ -213,7 +216,8 @@ class Supervisor:
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
         except _FailedError as failure:
             self._step_aside(str(failure))
-            return time.monotonic() + self._timeout_s
+            only_state = self._none_stays or self._needed  # A `finally` block may be saving it.
+            return time.monotonic() + (self._patience_s if only_state else self._timeout_s)
         except _RestartError as restart:
             self._step_aside(str(restart))
             self._restart = True

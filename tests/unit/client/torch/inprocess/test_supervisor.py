@@ -123,6 +123,30 @@ def test_the_last_nodes_keep_their_places_while_their_workers_save(cluster: Clus
     assert not hosts[0].node.engine.view.ended
 
 
+@pytest.mark.parametrize("case", ["alone", "signalled", "leaving", "replaceable"])
+def test_a_failed_worker_is_killed_soon_only_if_the_job_has_its_state(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    host, other = pair(cluster)
+    if case == "alone":
+        other.sock.close()
+        host.shuts()
+        host.enters()
+    killed: list[bool] = []
+    monkeypatch.setattr(host.supervisor._pool, "kill", lambda: killed.append(True))
+    host.supervisor._timeout_s = 0.01
+    if case == "signalled":
+        host.supervisor.note_signal()
+    elif case == "leaving":
+        host.supervisor._leave_asked = "it got SIGTERM"
+    host.say(Did.FAIL, "a bad shard")
+    until(lambda: host.supervisor._over, TIMEOUT_S, "the failure is known")
+    if case == "replaceable":
+        until(lambda: killed, TIMEOUT_S, "the worker is killed")
+    else:
+        stays(lambda: not killed, 0.5, "the worker saves")
+
+
 def test_a_worker_that_does_not_answer_costs_only_its_own_node_a_restart(cluster: Cluster) -> None:
     a, b = pair(cluster, timeout_s=2.0)
     a.say(Did.BREAK)
