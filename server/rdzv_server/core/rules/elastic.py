@@ -1,7 +1,7 @@
 """The rules for elastic jobs, whose workers keep running from one generation to the next.
 
-The server learns from the nodes that a command is elastic. From then on, a node with that command
-starts its workers first and gets a rank only when they are ready, so the others never wait for it.
+The server learns from the nodes that a command is elastic. While one of those remains, a node with
+that command starts its workers first and gets a rank only when they are ready, so nobody waits.
 A node with any other command is never told to do so: an ordinary script would train alone.
 """
 
@@ -32,7 +32,18 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
         _learn(tables, run, [join.launch])
     elif not member.warm:
         history.workers_failed(tables, run, member, reason)
+        if join is not None and join.workers == "stopped":
+            _forget_without_witness(tables, run)
         _ask_to_warm_up(tables, run, member)
+
+
+def _forget_without_witness(tables: Tables, run: Run) -> None:
+    """Nodes that only warm up prove nothing. The script may have been edited since."""
+    elastic = run.generation is not None and run.generation.elastic
+    witnesses = (m.warm or (elastic and m.seat is not None) for m in run.members.values())
+    if run.elastic_launches and not any(witnesses):
+        run.elastic_launches = ()
+        tables.save("run", run.id)
 
 
 def _learn(tables: Tables, run: Run, found: Iterable[msg.Launch]) -> None:

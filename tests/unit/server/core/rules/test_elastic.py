@@ -34,6 +34,25 @@ def test_s37_the_next_job_under_the_id_is_not_taken_for_elastic(lab: Lab) -> Non
     assert not lab.status().elastic
 
 
+@pytest.mark.parametrize("witness", ["trains", "restarts", "stands by", "is gone"])
+def test_s37_a_command_is_elastic_only_while_a_node_that_showed_it_remains(
+    lab: Lab, witness: str
+) -> None:
+    rules = policy(2)
+    a, b = training(lab, rules, "a", "b")
+    join(lab.node("c", rules=rules), workers="starting")
+    if witness == "stands by":
+        join(lab.node("spare", rules=rules))
+    a.leave("drained")
+    if witness == "restarts":
+        join(b, workers="starting")
+    elif witness != "trains":
+        b.leave("drained")
+    new = lab.node("d", rules=rules)
+    join(new, workers="stopped")
+    assert new.code is (None if witness == "is gone" else ErrorCode.WARM_UP_FIRST)
+
+
 def test_a_node_that_warms_up_learns_that_the_job_has_finished(lab: Lab) -> None:
     (only,) = training(lab, policy(1), "a")
     late = lab.node("b", rules=policy(1))
