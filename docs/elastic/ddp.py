@@ -48,3 +48,5 @@ for world in elastic(model, optimizer, progress, load=load):
             if world.rank == 0 and progress["step"] % 100 == 0:
                 print(f"step {progress['step']}: loss {loss:.4f}")
                 save()
+        if world.rank == 0:  # If this node is lost now, the block runs again without a step.
+            save()

@@ -53,9 +53,13 @@ def train(world: World) -> None:
         optimizer.step()
         progress["step"] += 1
         if progress["step"] % 100 == 0:
-            dcp.save(state(), checkpoint_id=FOLDER / str(progress["step"]))
+            if progress["step"] < STEPS:
+                dcp.save(state(), checkpoint_id=FOLDER / str(progress["step"]))
             if world.rank == 0:
                 print(f"step {progress['step']}: loss {loss:.4f}")
+    # If a node is lost during this save, the next world repeats it without a step.
+    if not (FOLDER / str(progress["step"]) / ".metadata").exists():
+        dcp.save(state(), checkpoint_id=FOLDER / str(progress["step"]))
 
 
 for world in elastic():

@@ -45,3 +45,15 @@ def test_the_example_goes_on_in_the_same_process(cluster: Cluster, name: str) ->
     if name in ("ddp", "hsdp"):  # These have checkpoints.
         second.kill()
         assert first_step(start(), 1) >= 100
+
+
+@pytest.mark.parametrize("name", ["ddp", "hsdp"])
+def test_the_example_saves_its_result_in_a_world_without_steps(cluster: Cluster, name: str) -> None:
+    """Such a world follows when a node is lost during the last save."""
+    if name == "hsdp":
+        need_sharding()
+    saved = cluster.folder / "saved"
+    command = [str(ROOT / f"docs/elastic/{name}.py"), "0", str(saved)]
+    node = cluster.agent(cluster.server(), RUN, "1", command=command)
+    assert node.wait(2 * TIMEOUT_S) == 0, node.log
+    assert (saved / "0/.metadata" if name == "hsdp" else saved).exists()
