@@ -191,6 +191,15 @@ def steps_under_way() -> int:
     return sum(code.co_filename == file and "wrapper" in code.co_name for code in codes)
 
 
+def _only_creates_state() -> bool:
+    """torch's `get_state_dict` and `set_state_dict` take a step with zeros, also for `lr`.
+
+    That step uses no collective's result, and an exception in it would leave `lr` at 0.
+    """
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in frames)
+
+
 class StepGate:
     """Hooks into the optimizers. `device` is a GPU if the collectives use NCCL."""
 
@@ -295,6 +304,8 @@ class StepGate:
 
     @torch.compiler.disable
     def _before_any(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if _only_creates_state():
+            return
         parts, name = self._parts, type(optimizer).__name__
         if not parts.optimizers:  # The body may create its own, and write checkpoints.
             self.check()
@@ -328,6 +339,8 @@ class StepGate:
 
     @torch.compiler.disable
     def _before(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if _only_creates_state():
+            return
         if torch._C._current_graph_task_id() != -1:
             raise ValueError("elastic() cannot undo an optimizer that steps inside backward()")
         if self._depth and steps_under_way() <= 1:
@@ -372,6 +385,9 @@ class StepGate:
 
     @torch.compiler.disable
     def _after(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if _only_creates_state():
+            self.steps += bool(optimizer.state)  # Ranks that did not get this far must receive it.
+            return
         if self._depth == 1 and self._flag is not None:
             if self._on_device:
                 if not hasattr(optimizer, "grad_scale"):  # A scaler removes both itself.

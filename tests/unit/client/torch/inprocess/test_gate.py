@@ -256,3 +256,24 @@ def test_no_iteration_begins_between_optimizers_that_share_a_pass(turns: str, be
         else:
             found += str(int(iterations.begins(optimizers[int(turn)]))) if turn.isdigit() else turn
     assert found == begins
+
+
+@pytest.mark.parametrize(("kind", "steps"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1)])
+def test_s39_the_step_with_which_torch_creates_a_state_dict_is_never_interrupted(
+    kind: Any, steps: int
+) -> None:
+    from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+
+    model = torch.nn.Linear(2, 2)
+    optimizer = kind(model.parameters(), lr=0.5)
+    stay = Stay(1, "", over="a node was lost")
+    link: Any = SimpleNamespace(begin_step=lambda: "a pause", stay=stay)
+    gate = StepGate(link, torch.device("cpu"))
+    gate.guard(Parts((model, optimizer)))
+    try:
+        get_optimizer_state_dict(model, optimizer)
+        with pytest.raises(WorldEnded):
+            optimizer.step()
+    finally:
+        counted = gate.roll_back()
+    assert (optimizer.param_groups[0]["lr"], counted) == (0.5, steps)
