@@ -37,6 +37,17 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
         _ask_to_warm_up(tables, run, member)
 
 
+def companions(run: Run, ask: msg.Join) -> list[str]:
+    """Return the nodes to expect if a world returns after all of it was lost.
+
+    A short break of a shared proxy does that. The job begins anew, but needs no last call.
+    """
+    last = run.generation
+    if run.formed or run.expected or last is None or ask.workers != "ready":
+        return []
+    return [one.node_id for one in last.participants] if ask.last == last.fence else []
+
+
 def _forget_without_witness(tables: Tables, run: Run) -> None:
     """Nodes that only warm up prove nothing. The script may have been edited since."""
     elastic = run.generation is not None and run.generation.elastic

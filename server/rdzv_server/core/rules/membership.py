@@ -474,7 +474,7 @@ def _park(
     if ask.stood_by or roster.is_unused_spare(member):
         member.join.stood_by = ask.stood_by
         run.spares[member.node_id] = member
-    _remember(tables, run, member.node_id, ask.expected_nodes)
+    _remember(tables, run, member.node_id, ask.expected_nodes or elastic.companions(run, ask))
     missing.note_allocation(run, member, ask.allocation)
     if ask.last is None:
         refused_nodes.admitted(tables, session)

@@ -156,3 +156,18 @@ def test_former_standbys_go_on_alone_if_nobody_returns(lab: Lab) -> None:
     assert standby.answer is None
     beat_all(lab, [standby], 2)
     assert standby.rank == 0
+
+
+def test_a_world_that_was_cut_off_as_a_whole_returns_without_a_last_call(lab: Lab) -> None:
+    rules = policy(1, 4)
+    old = lab.nodes("a", "b", rules=rules)
+    join(*old)
+    beat_all(lab, old, rules.last_call_timeout_ms / 1000 + 1)
+    fence = old[0].assignment.fence
+    for node in old:
+        node.lose()
+    lab.advance(1)
+    a, b = lab.nodes("a", "b", rules=rules)
+    assert a.join(last=fence, workers="ready", launch=TRAIN).answer is None
+    b.join(last=fence, workers="ready", launch=TRAIN)
+    assert (a.rank, b.rank) == (0, 1)
