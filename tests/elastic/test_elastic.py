@@ -151,6 +151,18 @@ def test_a_worker_that_hangs_for_many_timeouts_does_not_fail_the_others(cluster:
 
 
 @slow
+def test_s39_ranks_at_the_same_step_with_different_weights_are_made_equal(cluster: Cluster) -> None:
+    job = Job(cluster, "2", style="kept-ddp")
+    _, second = nodes = job.start(2)
+    for action in ("break", "stray"):
+        fence = job.trains(nodes)
+        command(second, action)
+        job.trains(nodes, after=fence)
+    assert sources(second) == ["checkpoint", "memory", "peer"]
+    assert not job.wrong()
+
+
+@slow
 def test_a_collective_that_fails_again_and_again_ends_the_job(cluster: Cluster) -> None:
     (node,) = Job(cluster, "1").start(1)
     for _ in range(6):

@@ -138,6 +138,12 @@ def _start_children() -> None:
         child.join()
 
 
+def _stray(world: World, training: Training) -> None:
+    """Change the weights between two steps, as if the other ranks had not got that far."""
+    training.model.layers[0].detach().mul_(0.9)
+    raise dist.DistNetworkError(f"a link of rank {world.rank} went down")
+
+
 def _obey(world: World, training: Training) -> None:
     """Carry out the test's command for this node."""
     from rdzv.torch.inprocess import groups, packing
@@ -159,6 +165,7 @@ def _obey(world: World, training: Training) -> None:
     actions: dict[str, Callable[[], object]] = {
         "exit": sys.exit,
         "keep-an-object": lambda: training.progress.update(odd=cast("int", object())),
+        "stray": lambda: _stray(world, training),
         "start-children": _start_children,
         "barrier": _wait_at_a_barrier,
         "handle-sigterm": lambda: signal.signal(signal.SIGTERM, lambda *_: report("handled")),

@@ -52,7 +52,7 @@ class World:
         self.reason = reason
         """Why this world has replaced the last one."""
         self.restored_from = ""
-        """`memory` for a survivor, `peer` for a rank that was behind, or else `checkpoint`."""
+        """`memory` for a survivor, `peer` if it was behind or differed, or else `checkpoint`."""
         self._trainer = trainer
         self._entered = False
 

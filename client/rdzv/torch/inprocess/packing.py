@@ -3,6 +3,7 @@
 It does not use pickle, so a peer's data can never run code.
 """
 
+import hashlib
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
@@ -15,6 +16,9 @@ import torch.distributed as dist
 
 CHUNK_BYTES = 64 * 1024 * 1024
 """One broadcast. It is large enough to fill a link, and small enough for a full GPU."""
+
+ROW_BYTES = 32 * 1024
+"""A checksum folds a chunk into rows this long. That leaves the host only a few thousand sums."""
 
 _COLLECTIONS = {kind.__name__: kind for kind in (torch.Size, list, tuple, set, frozenset)}
 _MAPPINGS = {kind.__name__: kind for kind in (Counter, OrderedDict, dict)}
@@ -195,6 +199,16 @@ class Courier:
         dist.all_gather(rows, mine)
         self._check()
         return torch.stack(rows).tolist()
+
+    def checksum(self, values: list[Packed]) -> int:
+        """Sum up rows and columns on the device. A hash of all bytes is slower than a send."""
+        digest = hashlib.sha256(b"".join(one.tree for one in values))
+        for pieces in _chunks(values):
+            padding = torch.zeros(-sum(map(len, pieces)) % ROW_BYTES, dtype=torch.uint8)
+            data = torch.cat([piece.to(self._device) for piece in (*pieces, padding)])
+            rows = data.view(-1, ROW_BYTES).view(torch.int64)
+            digest.update(msgspec.msgpack.encode([rows.sum(dim).tolist() for dim in (0, 1)]))
+        return int.from_bytes(digest.digest()[:7], "big")
 
     def send(self, values: list[Packed]) -> None:
         rank = dist.get_rank()

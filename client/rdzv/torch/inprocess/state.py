@@ -32,6 +32,7 @@ class Offer(NamedTuple):
     needs: int
     by_hand: int = 0
     """1 if it names its shard, as a stage of a pipeline does."""
+    checksum: int = 0
 
 
 class Handover(NamedTuple):
@@ -44,6 +45,15 @@ class Handover(NamedTuple):
         if self.version == BUILT:
             return rank != self.sources[offer.needs]
         return (offer.version, offer.has) != (self.version, offer.needs)
+
+
+def without_strays(offers: Sequence[Offer]) -> list[Offer]:
+    """Let the first holder of each version define it.
+
+    A script may change its weights between two steps, and the world may end before all ranks have.
+    """
+    first = {one[:2]: one.checksum for one in reversed(offers)}
+    return [one if one.checksum == first[one[:2]] else one._replace(version=TORN) for one in offers]
 
 
 def choose(offers: Sequence[Offer]) -> Handover | None:
@@ -99,8 +109,11 @@ class TrainingState:
         return ("peer" if received else "memory") if live else "checkpoint"
 
     def _gather(self, has: int, parts: Parts) -> list[Offer]:
-        mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand))
-        return [Offer(*row) for row in self._courier.gather(mine)]
+        assert self._capture is not None, "an offer without this rank's state"
+        compares = self.version > BUILT and dist.get_world_size() > 1
+        checksum = self._courier.checksum(self._capture.weights) if compares else 0
+        mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand), checksum)
+        return without_strays([Offer(*row) for row in self._courier.gather(mine)])
 
     def _hand_over(
         self, parts: Parts, offers: list[Offer], handover: Handover, rebuilt: bool

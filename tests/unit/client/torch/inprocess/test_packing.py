@@ -93,3 +93,17 @@ def test_the_momentum_of_a_sparse_embedding_is_sent(monkeypatch: pytest.MonkeyPa
     assert torch.equal(
         sent(layer.weight.grad, monkeypatch).to_dense(), layer.weight.grad.to_dense()
     )
+
+
+def test_a_checksum_shows_a_changed_bit_and_a_changed_order() -> None:
+    def of(*tensors: torch.Tensor) -> int:
+        state = [torch.ones(3, dtype=torch.bool), torch.empty(0), *tensors]
+        return packing.Courier(torch.device("cpu"), lambda: None).checksum(
+            [packing.pack(state, "")]
+        )
+
+    weights = torch.arange(50_001.0)
+    changed = weights.clone()
+    changed[-1] = changed[-1].nextafter(changed[0])
+    assert of(weights) == of(weights.clone())
+    assert len({of(one) for one in (weights, changed, weights.roll(2), -weights)}) == 4
