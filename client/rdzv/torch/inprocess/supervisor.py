@@ -208,7 +208,7 @@ class Supervisor:
             while True:
                 reason = self._train(generation)
                 why = reason or generation.ended.reason
-                self._shut(why)
+                self._shut(generation, why)
                 generation = self._rejoin(reason, why)
         except _DetachedError as detached:
             self._detached = True
@@ -406,15 +406,22 @@ class Supervisor:
             self._pool.order(Do.FINISH)
             raise _DetachedError
 
-    def _shut(self, reason: str) -> None:
+    def _shut(self, generation: Generation, reason: str) -> None:
         if self._up is self._generation:
             self._paused_at = time.monotonic()
         self._pool.order(Do.SHUT, reason)
         self._between_worlds = True
         self._needed |= not (self._new or self._retries)  # The other holders may be gone.
-        if not self._wait(lambda: not self._pool.silent(Did.SHUT), self._timeout_s):
-            worker = self._pool.silent(Did.SHUT)
-            raise _RestartError(f"{worker} did not answer for {self._timeout_s:g} s")
+        began, limit_s = time.monotonic(), self._timeout_s
+        self._wait(lambda: not self._pool.silent(Did.SHUT), limit_s)
+        others = (
+            generation.world_size - 1 - (generation.ended.kind in ("lost", "failed", "drained"))
+        )
+        if self._needed and others <= 0:  # A long call may hold the GIL of the only state.
+            limit_s = self._patience_s
+        self._wait(lambda: not self._pool.silent(Did.SHUT), began + limit_s - time.monotonic())
+        if worker := self._pool.silent(Did.SHUT):
+            raise _RestartError(f"{worker} did not answer for {limit_s:g} s")
 
     def _rejoin(self, reason: str, why: str) -> Generation:
         """Join until a generation lasts long enough to hand out ranks."""

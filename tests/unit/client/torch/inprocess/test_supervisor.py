@@ -156,6 +156,16 @@ def test_a_worker_that_does_not_answer_costs_only_its_own_node_a_restart(cluster
     assert not a.restarts
 
 
+def test_a_worker_with_the_only_state_may_take_long_to_answer(cluster: Cluster) -> None:
+    other, busy = pair(cluster, timeout_s=2.0)
+    until(lambda: busy.supervisor._up, TIMEOUT_S, "it has the state")
+    other.node.leave("failed", "")
+    busy.gets(Do.SHUT)
+    stays(lambda: not busy.restarts, 3.5, "a call holds the GIL")
+    busy.say(Did.SHUT)
+    assert not busy.enters().outdated
+
+
 def test_the_loop_completes_on_all_nodes_or_on_none(cluster: Cluster) -> None:
     a, b = pair(cluster)
     a.say(Did.COMPLETE)
