@@ -486,6 +486,14 @@ def test_a_script_that_catches_ctrl_c_does_not_wait_for_the_other_nodes(cluster:
 
 
 @slow
+def test_a_second_elastic_script_of_one_worker_is_told_why_it_cannot_run(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=0).add("two_scripts")
+    node.error()
+    assert "has already had an elastic loop" in node.log
+    assert "agent is gone" not in node.log
+
+
+@slow
 def test_an_orphan_that_never_had_a_place_runs_no_cleanup(cluster: Cluster) -> None:
     worker = cluster.start(f"{TRAINER}:orphan")
     assert worker.wait(TIMEOUT_S) == 1

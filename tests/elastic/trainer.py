@@ -10,6 +10,7 @@ import hashlib
 import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -412,6 +413,13 @@ def busy(**_: object) -> None:
                 stay("evaluation")
     finally:
         report("saved")
+
+
+def two_scripts(**_: object) -> None:
+    """Run two elastic scripts in turn, as a shell script might."""
+    script = "from rdzv.torch import elastic\nfor world in elastic():\n with world: pass"
+    for _stage in range(2):
+        subprocess.run([sys.executable, "-c", script], check=True)
 
 
 def orphan(**_: object) -> None:

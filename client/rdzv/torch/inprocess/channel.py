@@ -36,6 +36,8 @@ class Do(enum.Enum):
     """All workers have completed the loop."""
     RELEASE = "release"
     """No further world will come, so exit on SIGTERM."""
+    REFUSE = "refuse"
+    """Another process has attached in this worker's place."""
 
 
 class Did(enum.Enum):

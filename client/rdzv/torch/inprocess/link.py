@@ -365,6 +365,11 @@ class Link:
             case Do.FINISH:
                 self._finished = True
                 stay.held, stay.last = False, None
+            case Do.REFUSE:
+                exit_without_cleanup(
+                    "another process of this worker has already had an elastic loop. Give each "
+                    "script its own torchrun command, or use --rdzv-conf=elastic=no"
+                )
             case Do.RELEASE:
                 self._released = True
                 if not self._finished:  # The others will abort without asking this worker.

@@ -118,10 +118,12 @@ class Pool:
 
     def _attach(self, channel: Channel[Update], pid: int) -> None:
         update = channel.receive()
-        place = None if update is None else update.attachment
-        taken = {worker.place.first_rank for worker in self.workers}
-        if place is None or place.first_rank in taken or self.complete:
+        if update is None:
             self._drop(channel.sock)
+            return
+        place, taken = update.attachment, {worker.place.first_rank for worker in self.workers}
+        if place is None or place.first_rank in taken or self.complete:
+            channel.send(Order(Do.REFUSE, self.world))  # A closed socket would mean a dead agent.
             return
         self.workers.append(LocalWorker(channel, pid, place))
         self._selector.modify(channel.sock, selectors.EVENT_READ, self.workers[-1])
