@@ -234,7 +234,8 @@ class Gateway:
             answer: Any = None
             with contextlib.suppress(ValueError):
                 answer = json.loads(raw)
-            if response.status == 404:
+            # An expired lease is a 404 too, but one with its own text.
+            if response.status == 404 and b"lease not found" not in raw:
                 raise RefusedError(0, "it has no JSON gateway (etcd's --enable-grpc-gateway)")
             if not isinstance(answer, dict):
                 said = raw[:TEXT_CHARS_MAX].decode(errors="replace").strip() or "is it etcd?"

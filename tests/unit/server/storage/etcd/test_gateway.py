@@ -316,3 +316,11 @@ async def test_a_streaming_call_outlasts_an_unavailable_member() -> None:
         answers = [web.json_response(said, status=503), web.json_response({"ok": "yes"})]
         made.answer[0] = lambda request, body: answers.pop(0)
         assert await gateway.call("lease/keepalive", {}, 5) == {"ok": "yes"}
+
+
+async def test_an_expired_lease_is_not_taken_for_a_missing_gateway() -> None:
+    async with members(2) as (made, gateway):
+        said = {"code": 5, "message": "etcdserver: requested lease not found"}
+        made.answer[0] = lambda request, body: web.json_response(said, status=404)
+        with pytest.raises(StorageError, match="lease not found"):
+            await gateway.call("lease/revoke", {}, 5)
