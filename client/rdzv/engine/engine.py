@@ -465,7 +465,7 @@ class Engine:
         self._interest = selectors.EVENT_READ
         self._selector.register(sock, self._interest)
         self.local_host, self.remote_host = transport.hosts(sock)
-        self.session.local_host = self.local_host
+        self.session.bound_to(self.local_host)
         prover = self._access.prover(self._access.token(), sock)
         suspect = self._servers.suspect
         self.session.connected(

@@ -67,8 +67,9 @@ class ClientSession:
         self.failure: msg.Error | None = None
         """The error that ended the session."""
         self.wants_disconnect = False
-        self.local_host = ""
-        """This machine's address on the current connection, if the driver has set it."""
+        self._local_host = ""
+        self._former_hosts: set[str] = set()
+        """This machine's addresses on earlier connections."""
         self._in_flight = InFlight()
         self._out: list[bytes] = []
         self._events: list[Event] = []
@@ -160,6 +161,11 @@ class ClientSession:
     def connecting(self) -> None:
         self.reconnect.attempt_at = None
         self.wants_disconnect = False
+
+    def bound_to(self, local_host: str) -> None:
+        """Note this machine's address on the new connection."""
+        self._former_hosts = (self._former_hosts | {self._local_host}) - {local_host, ""}
+        self._local_host = local_host
 
     def connected(
         self,
@@ -447,8 +453,8 @@ class ClientSession:
         if self._stood_by:
             join = replace(join, stood_by=self._stood_by)
         old = join.address
-        if old.host and not old.explicit and self.local_host not in ("", old.host):
-            join = replace(join, address=msg.Address(host=self.local_host, port=old.port))
+        if old.host in self._former_hosts and not old.explicit:
+            join = replace(join, address=msg.Address(host=self._local_host, port=old.port))
         return join
 
     def _send(self, request_id: int, message: msg.AnyRequest, payload: bytes = b"") -> None:

@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from msgspec import inspect
 
-from rdzv_proto import codec
+from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -38,7 +38,7 @@ def request_ids(kind: type[msg.Message]) -> st.SearchStrategy[int]:
     """Ids that a message of this kind may carry."""
     if kind.op in msg.PUSHES:
         return st.just(0)
-    return st.integers(1, (1 << 63) - 1)
+    return st.integers(1, limits.REQUEST_ID_MAX)
 
 
 def decode(

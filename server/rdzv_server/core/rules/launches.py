@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, Fence, Join, Launch, Notice, Policy
-from rdzv_server.core.rules import leases, words
+from rdzv_server.core.rules import leases, silence, words
 from rdzv_server.core.rules.quorum import seats
 from rdzv_server.core.state.first_agents import FirstAgents
 from rdzv_server.core.state.refusal import Refused, RefusedUnread
@@ -257,7 +257,9 @@ def put_off(tables: Tables, run: Run, ask: Join, mismatch: Refused) -> Refused:
     for one in sessions:
         if not one.suspect and tables.t - one.heard_at < one.lease_s / 2:
             return mismatch
-        left_s = max(left_s, leases.expires_at(tables, one) - tables.t)
+        # A server that is cut off stops sparing them once it has heard the new node for a while.
+        spared_s = silence.VISIT_S + one.lease_s
+        left_s = max(left_s, spared_s if one.cut_off else leases.expires_at(tables, one) - tables.t)
     action = (
         f"No node of that job answers, and they expire in {words.seconds(left_s)}. "
         "Try again then, or use another run id."

@@ -332,8 +332,9 @@ def test_a_join_that_was_abandoned_while_it_was_put_off_stays_away(online: Drive
 def test_a_join_that_waits_through_a_failover_names_its_new_address(
     online: Driver, explicit: bool, host: str
 ) -> None:
+    online.session.bound_to("127.0.0.1")
     address = msg.Address(host="127.0.0.1", port=7, explicit=explicit)
     request_id = online.ask(replace(JOIN, address=address))
     online.drop()
-    online.session.local_host = "10.0.0.5"
+    online.session.bound_to("10.0.0.5")
     assert (request_id, replace(JOIN, address=replace(address, host=host))) in online.welcome()

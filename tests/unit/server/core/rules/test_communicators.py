@@ -423,7 +423,7 @@ class Play:
             for process in self.processes:
                 if not process.wire.closed:
                     self.lab.send(process.wire, next(process.request_ids), Heartbeat())
-            self.lab.advance(min(3.0, ends_at - self.lab.now))
+            self.lab.advance(min(2.0, ends_at - self.lab.now))
 
 
 @settings(max_examples=150, deadline=None)

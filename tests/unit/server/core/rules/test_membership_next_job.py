@@ -5,7 +5,7 @@ import pytest
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Allocation, Error, Join, Joined, KvAdd, KvCount, Launch
 from rdzv_server.core.settings import Settings
-from tests.lab import RUN, Lab, Node, policy, refused, some, value
+from tests.lab import RUN, Lab, Node, beat_all, policy, some, value
 
 
 def half_finished(lab: Lab) -> Node:
@@ -190,21 +190,28 @@ def test_a_declared_spare_is_not_taken_for_a_duplicate_agent(lab: Lab) -> None:
     assert not lab.node("other").join(launch=Launch(spare=True)).notices
 
 
-@pytest.mark.parametrize("restart", [True, False], ids=["disconnected", "silent"])
+@pytest.mark.parametrize(
+    ("hosts", "restart", "waits_s"),
+    [("ab", True, 2), ("aa", False, 2), ("ab", False, 15)],
+    ids=["disconnected", "silent", "kept by a server that hears nobody"],
+)
 def test_a_job_that_meets_a_dying_one_gets_in_with_the_same_request(
-    lab: Lab, restart: bool
+    lab: Lab, hosts: str, restart: bool, waits_s: float
 ) -> None:
-    lab.world("a", "b")
+    for number, host in enumerate(hosts):
+        lab.node(host, node_id=f"n{number}", rules=policy(2)).join()
     if restart:
         lab.restart()
     lab.advance(3)
-    new, ask = lab.node("c"), Join(policy=policy(1))
-    put_off = refused(new.ask(ask, 900), ErrorCode.POLICY_MISMATCH)
-    assert "Try again" in put_off.action, "an older client does not repeat it"
-    assert 2000 <= put_off.retry_after_ms <= 2200
-    lab.advance(put_off.retry_after_ms / 1000)
+    new, ask, began = lab.node("c", lease_s=15), Join(policy=policy(1), timeout_ms=60_000), lab.now
     new.ask(ask, 900)
-    assert isinstance(new.wire.replies(900)[-1], Joined)
+    while isinstance(reply := new.wire.replies(900)[-1], Error):
+        assert "Try again" in reply.action, "an older client does not repeat it"
+        assert reply.retry_after_ms
+        beat_all(lab, [new], reply.retry_after_ms / 1000, every=reply.retry_after_ms / 2000)
+        new.ask(ask, 900)
+    assert isinstance(reply, Joined)
+    assert lab.now - began == pytest.approx(waits_s, abs=1)
 
 
 def test_a_mismatch_is_final_once_a_node_of_the_job_is_back(lab: Lab) -> None:
