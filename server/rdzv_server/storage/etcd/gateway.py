@@ -49,7 +49,7 @@ describe a member, such as one that is stopping, and not the request. Another me
 _PRECONDITION = 9
 """A member that is set up wrongly refuses with this code, so the others get their turn first."""
 
-_UNAUTHENTICATED = 16
+_TIMEOUT, _UNAUTHENTICATED = 4, 16
 _SIGN_IN = "auth/authenticate"
 _OLD_TOKEN = ("revision of auth store is old", "revision in header is old", "invalid auth token")
 """A token expires, and with JWT it is also void after any change of etcd's users or roles."""
@@ -145,7 +145,9 @@ class Gateway:
                     refusal = error if len(unsupported) == len(self._urls) else refusal
                 elif not _is_transient(error):
                     refusal = error
-                failure = str(error)
+                # An attempt that the deadline cut short says less than the one before it.
+                cut_short = tried > 1 and error.code == _TIMEOUT and left_s < self._attempt_s
+                failure = failure if cut_short else str(error)
             except (aiohttp.ClientError, OSError) as error:
                 failure = str(error) or type(error).__name__
             self._member = (member + 1) % len(self._urls)
@@ -214,7 +216,7 @@ class Gateway:
             if wait_s >= SLOW_ATTEMPT_S:  # After a restore, etcd never answers a newer token.
                 self._token = ""
             what = " to the sign-in" if path == _SIGN_IN else ""
-            raise RefusedError(4, f"no answer{what} within {timeout_s:.1f} s") from None
+            raise RefusedError(_TIMEOUT, f"no answer{what} within {timeout_s:.1f} s") from None
         # Only this member's growth counts. If another one was silent, it may still be.
         self._waits_s = {key: s for key, s in self._waits_s.items() if key[1] != path}
         self._waits_s[url, path] = self._attempt_s + loop.time() - began

@@ -324,3 +324,17 @@ async def test_an_expired_lease_is_not_taken_for_a_missing_gateway() -> None:
         made.answer[0] = lambda request, body: web.json_response(said, status=404)
         with pytest.raises(StorageError, match="lease not found"):
             await gateway.call("lease/revoke", {}, 5)
+
+
+async def test_an_attempt_that_is_cut_short_does_not_hide_the_cause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    errors = iter([module.RefusedError(14, "no leader")])
+
+    async def post(*_: object) -> None:
+        raise next(errors, asyncio.TimeoutError())
+
+    async with members(1) as (_, gateway):
+        monkeypatch.setattr(gateway, "_post", post)
+        with pytest.raises(StorageError, match="last: no leader"):
+            await gateway.call("kv/range", {}, 0.5)
