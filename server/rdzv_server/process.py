@@ -20,11 +20,13 @@ from rdzv_proto.messages import Goodbye
 from rdzv_server import log
 from rdzv_server.config import Config
 from rdzv_server.core.durable.restoring import UnreadableError
+from rdzv_server.core.rules import silence
 from rdzv_server.core.settings import Identity
 from rdzv_server.core.state.tables import Tables
 from rdzv_server.first_of import first_of
 from rdzv_server.health import Health
 from rdzv_server.log import Throttle
+from rdzv_server.net import own_address
 from rdzv_server.net.accept import Acceptor, first_connection
 from rdzv_server.net.auth import Gate
 from rdzv_server.net.server import Loaded, Server, load_core
@@ -222,11 +224,11 @@ class Term:
         self._announce(identity.epoch)
         if self._cluster is not None:
             cluster, self._process.last_shard = self._cluster, self._cluster.shard
-            server.out_of_reach = lambda: self._step_down(lead)
+            server.out_of_reach = lambda: self._step_down(lead, "its network and its firewall")
             log.event("leading", address=cluster.address, epoch=identity.epoch, shard=cluster.shard)
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.freeze()  # these objects are permanent, so full collections can skip them
-        await first_of(self._stop.wait(), self._while_leading(lead))
+        await first_of(self._stop.wait(), self._while_leading(lead), self._watch(server, lead))
         if self.stopped:
             self._stopping()
             await acceptor.close()
@@ -237,13 +239,23 @@ class Term:
             await acceptor.close()
             await server.abandon()
 
-    def _step_down(self, lead: Lead) -> None:
+    def _step_down(self, lead: Lead, suspect: str) -> None:
         """Give up leadership, because no node reaches this server. They may reach another."""
         process, now = self._process, time.monotonic()
         recent = [at for at in process.stepped_down_at if at > now - 3600]
         if len(recent) < STEP_DOWNS_PER_HOUR and not lead.over.is_set():
             process.stepped_down_at = [*recent, now]
-            lead.end("no node reaches it; check its network and its firewall")
+            lead.end(f"no node reaches it; check {suspect}")
+
+    async def _watch(self, server: Server, lead: Lead) -> None:
+        """Step down if all nodes are disconnected because a proxy in front of this server died."""
+        cluster = self._cluster
+        while cluster is not None and self._config.advertise and not lead.over.is_set():
+            if silence.deserted(server.tables) and await own_address.refuses(cluster.address):
+                self._step_down(lead, f"why {cluster.address} (--advertise) refuses connections")
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(lead.over.wait(), own_address.CHECK_S)
+        await lead.over.wait()
 
     async def _while_leading(self, lead: Lead) -> None:
         """Wait until leadership is lost. Meanwhile, keep track of the other shards' leaders."""

@@ -3,6 +3,7 @@
 import json
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.kit.checkup import page
 from tests.kit.cluster import Cluster
 from tests.kit.etcd import Etcd
 from tests.kit.keys import Keys
+from tests.kit.proxy import Proxy
 from tests.kit.server import Server, refusal
 from tests.kit.wait import until
 from tests.ports import free_port
@@ -178,6 +180,34 @@ def test_a_leader_that_no_node_reaches_steps_down(cluster: Cluster, store: Etcd)
         assert not world.ended
     deaf.logged("standby", count=2)
     assert "rdzv_hears_nobody 1.0" in page(deaf, "/metrics"), "the alert outlasts the term"
+
+
+def test_a_leader_whose_proxy_dies_steps_down(cluster: Cluster, store: Etcd) -> None:
+    port = free_port()
+    proxy = Proxy(port)
+    try:
+        first = cluster.server("--state", store.state(), "--advertise", proxy.endpoint, port=port)
+        second = server(cluster, store.state())
+        second.logged("standby")
+        nodes = [cluster.client(second, "r", min_nodes=2) for _ in range(2)]
+        with ThreadPoolExecutor() as pool:
+            worlds = list(pool.map(lambda node: node.join(timeout=PATIENCE_S), nodes))
+    finally:
+        proxy.close()
+    assert f"{proxy.endpoint} (--advertise) refuses" in first.logged("deposed")
+    assert [world.kv.add("n", 1) for world in worlds] == [1, 2]
+    assert not any(world.ended for world in worlds)
+
+
+def test_a_leader_behind_a_working_proxy_stays_if_its_last_node_dies(
+    cluster: Cluster, store: Etcd
+) -> None:
+    proxy = cluster.proxy(port := free_port())
+    leader = cluster.server("--state", store.state(), "--advertise", proxy.endpoint, port=port)
+    (node,) = cluster.world(proxy, "r", 1)
+    node.kill()
+    leader.logged("node_lost")
+    assert not leader.log_lines("deposed")
 
 
 def _stamp(line: str) -> str:

@@ -91,6 +91,16 @@ def out_of_reach(tables: Tables) -> bool:
     return waited_s >= QUIET_S_MAX or all(one.suspect for one in _witnesses(tables))
 
 
+def deserted(tables: Tables) -> bool:
+    """Return True if nodes have reached this server, and all have lost their connections."""
+    came = False
+    for one in _witnesses(tables):
+        if not one.suspect:
+            return False
+        came |= one.seen_since_start
+    return came
+
+
 def _in_doubt(tables: Tables, session: Session) -> bool:
     """A link may flap, and be up too briefly for all spared sessions to return."""
     if session.dropped_at is None:
