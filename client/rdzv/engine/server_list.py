@@ -33,6 +33,8 @@ class ServerList:
         self._first: Endpoint | None = None
         """An endpoint to try before the rotation continues."""
         self._reached: Address = ("", 0)
+        self._guessed = False
+        """This is the first try of an address that no standby has named."""
         self._fell_silent: Address | None = None
         """The server that stopped answering, until the next welcome."""
         self._route: set[tuple[str, int]] = set()
@@ -64,11 +66,13 @@ class ServerList:
 
     @property
     def suspect(self) -> bool:
-        """True if we have reached the server that stopped answering, and there are others.
+        """True if a silence has used up half of the lease, and this server may waste the rest.
 
-        A standby may not have noticed that its leader is frozen, so do not wait long.
+        That is the one that stopped answering: a standby may not have noticed that its leader is
+        frozen. It is also the first try of any other, since only the connection may have failed.
         """
-        return self._reached == self._fell_silent and self._count > 1
+        silent = self._fell_silent
+        return silent is not None and self._count > 1 and (self._reached == silent or self._guessed)
 
     @property
     def redirected(self) -> bool:
@@ -117,11 +121,11 @@ class ServerList:
         `host` is numeric, because a redirect may use a different name than the user did.
         """
         self._reached = host, self._at.port
-        guessed = self._misses > 0 and self._reached not in self._used
+        self._guessed = self._misses > 0 and self._reached not in self._used
         self._used = [*(one for one in self._used if one != self._reached), self._reached]
         self._good = None
         possible_leaders = self._count - (self._home is not None)
-        return self.suspect or (guessed and possible_leaders > 1)
+        return self.suspect or (self._guessed and possible_leaders > 1)
 
     def all_rejected(self) -> bool:
         """Note a rejected certificate. Return True once every other server has had its turn."""

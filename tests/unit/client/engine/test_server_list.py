@@ -87,7 +87,7 @@ def test_a_redirect_to_the_silent_server_is_suspect() -> None:
     servers = ServerList(parse("a,b"))
     assert reached(servers) == ("a", True)
     servers.welcomed()
-    assert reached(servers, ended(silent=True)) == ("b", False)
+    assert reached(servers, ended(silent=True)) == ("b", True)
     assert reached(servers, ended(leader="a.example:29500")) == ("a.example", True)
     assert reached(servers, ended(leader="a.example:29501")) == ("a.example", False)
     assert reached(servers, ended(leader="b")) == ("b", False)
@@ -265,3 +265,13 @@ def test_l7_the_quick_attempts_leave_an_address_that_refuses_them() -> None:
     plan.failed(0.0)
     assert order(servers, 1, plan) == ["b"]
     assert plan.attempt_at == 0.1
+
+
+def test_l7_a_frozen_standby_leaves_time_to_return_after_a_dropped_connection() -> None:
+    servers = ServerList(parse("a,b"))
+    reached(servers)
+    servers.welcomed(15)
+    tries = []
+    for silent in (True, False, False):
+        tries.append((reached(servers, ended(silent=silent))[0], servers.suspect))
+    assert tries == [("b", True), ("a", True), ("b", False)]
