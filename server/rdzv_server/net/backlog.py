@@ -25,6 +25,16 @@ UNSTORED_BYTES_MAX = 4 << 20
 commit, and etcd needs about half a second for this much.
 """
 
+OVERDRAWN_BYTES = 16 << 20
+"""Beyond this much unstored, a run gets no new sessions and its urgent requests wait too. Otherwise
+it could write without limit through new connections. This leaves room for thousands of joins.
+"""
+
+PILED_BYTES_MAX = 64 << 20
+"""Pushes and small answers never wait, so they pile up behind full sockets. A run may have this
+much, which is a few pushes of the longest texts for each node of the largest world.
+"""
+
 WRITE_BYTES_PER_S, WRITE_BURST_BYTES = 1 << 20, 128 << 20
 """etcd keeps old versions for up to ten minutes with the advised compaction, and has room for 2 GiB
 by default. At this rate a run fills a third of that. The burst is twice what its keys can hold.
@@ -193,11 +203,15 @@ class Backlog:
         self.unsent = Room(pace, share, UNSENT_BYTES_MAX)
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
         self.pinned = Pinned()
-        self.input_bytes = 0
+        self.input_bytes = self.piled_bytes = 0
         self.held = False
         """The core is in the middle of one of its requests, so all but heartbeats wait."""
         self.bulk = bulk
         self._bulk_steps: dict[Action, None] = {}
+
+    @property
+    def overdrawn(self) -> bool:
+        return self.unstored.used > OVERDRAWN_BYTES
 
     def hold(self, portion: Action, unfinished: Callable[[], bool]) -> None:
         """Hold back the run's requests, and use its turns to finish some work in portions."""
@@ -255,6 +269,10 @@ class Backlogs:
         if backlog is None:
             backlog = self._by_run[run, stores] = Backlog(self._pace, share, self._bulk)
         return backlog
+
+    def overdrawn(self, run: str) -> bool:
+        backlog = self._by_run.get((run, False))
+        return backlog is not None and backlog.overdrawn
 
 
 class WriteRate:

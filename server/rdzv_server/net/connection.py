@@ -31,7 +31,6 @@ from rdzv_server.net.backlog import (
     URGENT_MAX,
     Backlog,
     Backlogs,
-    Room,
     carried_bytes,
     is_bulk,
 )
@@ -424,17 +423,18 @@ class Connection(FrameStream):
         if backlog.held:
             return not isinstance(message, msg.Heartbeat)
         if type(message) not in PACED:
-            return self._too_urgent(backlog.unstored, message)
+            return self._too_urgent(backlog, message)
         if self._is_tool:  # It must be able to ask why the storage has failed.
             return backlog.unsent.full or not self._host.core.tables.read_only
         return backlog.unstored.full or self._full
 
-    def _too_urgent(self, room: Room, message: msg.AnyRequest) -> bool:
+    def _too_urgent(self, backlog: Backlog, message: msg.AnyRequest) -> bool:
+        room = backlog.unstored
         if not room.full or isinstance(message, msg.Heartbeat):
             return False
         when, count = self._urgent
         self._urgent = room.times_full, count + 1 if when == room.times_full else 1
-        return self._urgent[1] > URGENT_MAX
+        return self._urgent[1] > URGENT_MAX or backlog.overdrawn
 
     def _before_welcome(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         """Pass a hello on to the core once its sender has given any proof that is required."""
@@ -480,8 +480,8 @@ class Connection(FrameStream):
                 return
         if isinstance(message, msg.HelloNode | msg.HelloWorker):
             self.resuming = message.resume is not None
-            if not self.resuming and (why := self._host.core.tables.read_only):
-                self.send(self.codec.encode(request_id, self._with_proof(read_only.refusal(why))))
+            if not self.resuming and (refusal := self._cannot_store(message.run)):
+                self.send(self.codec.encode(request_id, self._with_proof(refusal)))
                 return
         self._host.received(self, request_id, message)
         if (payer := self._host.core.payer(self.conn)) is not None:
@@ -490,6 +490,18 @@ class Connection(FrameStream):
             self.share = self._pace.share(payer)
             self.backlog = self._host.backlogs.of(payer, self.share)
             self._is_tool = isinstance(message, msg.HelloAdmin)
+
+    def _cannot_store(self, run: str) -> msg.Error | None:
+        """Return the refusal for a new session of this run, if its record would have to wait."""
+        tables = self._host.core.tables
+        if tables.read_only:
+            return read_only.refusal(tables.read_only)
+        state = tables.connections.get(self.conn)
+        if self._host.backlogs.overdrawn(run) and state and state.grant.covers(run):
+            text = f"run {run!r} writes faster than the server may store it, so new clients wait"
+            action = "Keep large data elsewhere, and reuse clients."
+            return replace(read_only.refusal(text), message=text, action=action)
+        return None
 
     def _wasted(self, body: bytes) -> None:
         """A large frame is slow to decode. A stranger may send only one that is of no use."""

@@ -19,6 +19,7 @@ from rdzv_proto.codec import Codec
 from rdzv_server import log
 from rdzv_server.core import events
 from rdzv_server.core.coordinator import Coordinator
+from rdzv_server.core.durable.saving import by_run
 from rdzv_server.core.rules import silence
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.tcpstore import SHARED
@@ -261,22 +262,23 @@ class Server:
         elif effects := self.core.outcome():
             if not connection.greeted and self.tables.read_only:
                 self._bypass_storage(effects)
-            self._limit_writes(connection, effects)
+            payer = self.core.payer(connection.conn)
             commit.take(effects)
             # A reply that merely waits for an earlier commit holds memory too.
-            if not commit.clean and connection.backlog is not None:
-                size = weight(effects)
-                commit.charge(connection.backlog.unstored, size)
-                if is_bulk(message):
-                    commit.charge(connection.backlog.bulk, size)
+            if not commit.clean and payer is not None:
+                self._charge(payer, effects, bulk=is_bulk(message))
         if self.tables.waking:
             self._wake_in_portions(connection)
 
-    def _limit_writes(self, connection: Connection, effects: list[events.Effect]) -> None:
-        if self._write_rate is None or connection.backlog is None:
+    def _charge(self, run: str, effects: list[events.Effect], *, bulk: bool = False) -> None:
+        """Charge a run for effects that wait for a commit, and for the room that they take."""
+        backlog, size = self.backlogs.of(run, self.pace.share(run)), weight(effects)
+        if backlog is None:
             return
-        run = self.core.run_of(connection.conn)
-        if self._write_rate.charge(run, connection.backlog, effects):
+        self._group_commit.charge(backlog.unstored, size)
+        if bulk:
+            self._group_commit.charge(backlog.bulk, size)
+        if self._write_rate is not None and self._write_rate.charge(run, backlog, effects):
             text = "its requests wait, so that it does not fill etcd; keep large data elsewhere"
             self.report("write_rate", "warning", {"run": run, "text": text})
 
@@ -310,6 +312,9 @@ class Server:
         _read_wall_clock(self.core)
         if effects := self.core.tick(now):
             self._group_commit.take(effects)
+            if isinstance(written := effects[0], events.Persist):
+                for run, changes in by_run(self.tables, written.changes).items():
+                    self._charge(run, [events.Persist(changes)])
         self._report_backlog()  # An expiry takes two ticks, so this is early enough.
         self._starvation.check(now)
         self._crowds.flush(now)
@@ -414,7 +419,7 @@ class Server:
                 connection.send(codec.frame(request_id, tail))
             else:
                 connection.send(codec.head(request_id, tail))
-                connection.send(tail)
+                connection.send_shared(tail)
 
     def _broadcast(self, push: msg.AnyPush, conns: Iterable[int]) -> None:
         """Send a push, encoded once for each protocol version that has it."""

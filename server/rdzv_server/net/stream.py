@@ -13,7 +13,13 @@ from typing import ClassVar, cast
 from rdzv_proto import limits
 from rdzv_proto.framing import FrameBuffer, FrameTooLargeError
 from rdzv_server.net.accept import Abortable, Reporter
-from rdzv_server.net.backlog import INPUT_BYTES_MAX, INPUT_FREE_BYTES, Backlog
+from rdzv_server.net.backlog import (
+    INPUT_BYTES_MAX,
+    INPUT_FREE_BYTES,
+    PILED_BYTES_MAX,
+    ROW_BYTES,
+    Backlog,
+)
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.pacing import (
     NO_RUN,
@@ -49,8 +55,8 @@ class Stream(Abortable):
     # Python's fast access to attributes ends at 30 of them, and a connection has more.
     __slots__ = (
         "_closing", "_full", "_ignoring_input", "_input_bytes", "_out", "_out_bytes", "_pace",
-        "_pieces", "_pieces_bytes", "_reading", "_report", "_transport", "_written_bytes",
-        "backlog", "conn", "counted_bytes", "local_host", "peer", "peer_host",
+        "_pieces", "_pieces_bytes", "_piled_bytes", "_reading", "_report", "_transport",
+        "_written_bytes", "backlog", "conn", "counted_bytes", "local_host", "peer", "peer_host",
     )  # fmt: skip
 
     write_bytes_max: ClassVar[int]
@@ -69,6 +75,8 @@ class Stream(Abortable):
         self._pieces_bytes = 0
         self._full = False
         """The socket did not take everything."""
+        self._piled_bytes = 0
+        """The small output that has been queued since then."""
         self.backlog: Backlog | None = None
         """The backlog of its run, if it belongs to one."""
         self.counted_bytes = 0
@@ -106,6 +114,7 @@ class Stream(Abortable):
         self._write_pieces()
         if not self._full:
             self._pace.slow_peers.drained(self)
+            self._pile(-self._piled_bytes)
             self._count(self._out_bytes)
 
     @property
@@ -126,7 +135,13 @@ class Stream(Abortable):
         return False
 
     def send(self, data: bytes) -> None:
-        """Queue bytes for the next flush."""
+        """Queue a push or a small answer for the next flush."""
+        if self._full and not self._closing:
+            self._pile(ROW_BYTES + len(data))
+        self.send_shared(data)
+
+    def send_shared(self, data: bytes) -> None:
+        """Queue bytes that are no copy, or that another limit covers."""
         if not self._closing:
             if not self._out and not self._reading:
                 self._pace.outbox.notified[self.backlog].append(self)
@@ -136,8 +151,13 @@ class Stream(Abortable):
     def send_counted(self, data: bytes) -> None:
         """Queue large output and charge it at once, since much may be queued before any flush."""
         if not self._closing:
-            self.send(data)
+            self.send_shared(data)
             self._count(self.counted_bytes + len(data))
+
+    def _pile(self, size: int) -> None:
+        if self.backlog is not None:
+            self._piled_bytes += size
+            self.backlog.piled_bytes += size
 
     def _count(self, size: int) -> None:
         if self.backlog is not None and size != self.counted_bytes:
@@ -182,6 +202,9 @@ class Stream(Abortable):
             self._count(self.unsent_bytes)
             if self.unsent_bytes > self.write_bytes_max:
                 self.cut("slow_reader", f"more than {self.write_bytes_max} bytes are unread")
+            elif self._piled_bytes and self.backlog and self.backlog.piled_bytes > PILED_BYTES_MAX:
+                text = f"its run leaves more than {PILED_BYTES_MAX} bytes of small messages unread"
+                self.cut("slow_reader", text)
         elif self.counted_bytes:
             self._count(0)
         return size
@@ -236,6 +259,7 @@ class Stream(Abortable):
     def _drop_unsent(self) -> None:
         self._out, self._out_bytes = [], 0
         self._pieces, self._pieces_bytes = None, 0
+        self._pile(-self._piled_bytes)
 
 
 class FrameStream(Stream):

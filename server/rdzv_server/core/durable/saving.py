@@ -80,6 +80,26 @@ def _content(tables: Tables, key: Key, pointer: bytes) -> dict[bytes, bytes]:
     return {records.key_bytes(contents.target(pointer)): codec.encode_tail(reply)}
 
 
+def by_run(
+    tables: Tables, changes: dict[bytes, bytes | None]
+) -> dict[str, dict[bytes, bytes | None]]:
+    """Sort the records that a step writes by their run. Deletions follow from earlier writes."""
+    found: dict[str, dict[bytes, bytes | None]] = {}
+    run = ""
+    for name, record in reversed(changes.items()):
+        match None if record is None else records.key_of(name):
+            case ("content", _):
+                pass  # It belongs to the reply after it.
+            case ("session" | "reply", int(number), *_) if number in tables.sessions:
+                run = tables.sessions[number].run_id
+            case (_, str(run), *_):
+                pass
+            case _:
+                continue
+        found.setdefault(run, {})[name] = record
+    return found
+
+
 def image(tables: Tables) -> dict[bytes, bytes]:
     """Build all records of the current state."""
     found = {}

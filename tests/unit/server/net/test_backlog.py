@@ -23,7 +23,7 @@ from rdzv_server.storage.base import Changes, StorageError, Stored
 from tests.lab import some
 from tests.unit.proto.tcpstore_bytes import HELLO, blob, get, set_
 from tests.unit.server.net.conftest import Logged, Serve
-from tests.unit.server.net.peers import Rig
+from tests.unit.server.net.peers import Rig, hello_of, join_of
 from tests.unit.server.net.turns import Loop
 from tests.unit.server.net.waiting import until
 
@@ -513,3 +513,61 @@ async def test_only_a_leader_holds_back_a_run_that_writes_too_fast(
     await other.ask(msg.KvSet(key="k", value=b""), msg.Done)
     assert rig.server.tables.runs["r"].kv.revision == writes
     assert bool(logged["write_rate"]) == bool(leader)
+
+
+async def test_an_overdrawn_run_gets_no_new_session_and_no_join(
+    rig: Rig, disk: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "OVERDRAWN_BYTES", 100_000)
+    monkeypatch.setattr(group_commit, "HANG_S", 600)
+    writer, joiner = await rig.node("a", 60), await rig.node("b", 60)
+    stored = threading.Event()
+    disk.commit.side_effect = lambda *_: stored.wait(60)
+    try:
+        writer.send(msg.KvSet(key="k", value=VALUE))
+        await writer.beat()
+        joiner.send(join_of(2))
+        await joiner.beat()
+        assert not rig.server.tables.runs["r"].joins
+        late = await rig.connect(PREAMBLE)
+        refusal = await late.ask(hello_of("c"), msg.Error)
+        assert refusal.code == ErrorCode.SERVER_BUSY
+        assert "writes faster" in refusal.message
+    finally:
+        stored.set()
+    await until(lambda: rig.server.tables.runs["r"].joins)
+    await rig.node("c", 60)
+
+
+async def test_hellos_and_deadlines_count_against_their_run(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "WRITE_BURST_BYTES", 0)
+    monkeypatch.setattr(backlog, "WRITE_BYTES_PER_S", 1)
+    rig = await serve(leader="10.0.0.1:29500", stored=Stored(Mock(), {}, "disk"))
+    node, other = await rig.node("a", 60), await rig.node("b", 60, "other")
+    rooms = [some(rig.server.backlogs.of(run, Share())).unstored for run in ("r", "other")]
+    before = [room.used for room in rooms]
+    assert all(before)
+    await node.ask(msg.Barrier(name="b", of="count", count=2, timeout_ms=1), msg.Error)
+    await other.beat()
+    assert rooms[0].used > before[0] + 2 * backlog.ROW_BYTES
+    assert rooms[1].used == before[1]
+
+
+async def test_pushes_cannot_pile_up_behind_a_full_socket(
+    rig: Rig, logged: Logged, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "PILED_BYTES_MAX", 10_000)
+    node = await rig.node("a", 60)
+    await node.ask(msg.KvSet(key="k", value=VALUE), msg.Done)
+    (end,) = rig.server._connections.values()
+    node.send(msg.KvMultiGet(keys=["k"] * COPIES))
+    await until(lambda: end.unsent_bytes)
+    push = events.Broadcast((end.conn,), msg.Notice(message="x" * 1_000))
+    rig.server._execute([push] * 5)
+    await until(lambda: not end._out)
+    assert not logged["slow_reader"]
+    rig.server._execute([push] * 5)
+    await until(lambda: logged["slow_reader"])
+    assert some(end.backlog).piled_bytes == 0
