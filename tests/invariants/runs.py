@@ -58,8 +58,9 @@ def _check_members(tables: Tables, run: Run) -> None:
     for hint, holder in run.hints.items():
         assert holder.hint == hint, "a rank hint without its holder"
         assert run.members.get(holder.node_id) is holder, "a rank hint of a node that is gone"
-    for member in run.rivals.values():
-        assert member.rival is not None, "a rival without a rival"
+    for member in run.members.values():
+        assert all(heir.rival is member for heir in member.heirs), "an heir of somebody else"
+        assert member.rival is None or member in member.rival.heirs, "an heir that is not listed"
 
 
 def _check_drains(run: Run) -> None:

@@ -67,7 +67,8 @@ def check_restored(tables: Tables, stored: Mapping[bytes, bytes], settings: Sett
     again = Coordinator(settings, tables.identity, durable=True)
     again.resume(1.0, stored)
     core.check(again.tables)
-    if not any(run.rivals for run in tables.runs.values()):  # Waiting for a hint is not stored.
+    members = (member for run in tables.runs.values() for member in run.members.values())
+    if not any(member.rival for member in members):  # Waiting for a hint is not stored.
         orphans = (key for key in tables.marks.deferred if key[1] not in tables.sessions)
         found, wanted = image(again.tables), _with_changes(tables, stored, orphans)
         meta = key_bytes(("meta",))

@@ -106,7 +106,7 @@ def _apply(tables: Tables, run: Run, nodes: Collection[str]) -> None:
     tables.save_all(("drain", run.id, node) for node in nodes)
     for member in _covered(run, nodes):
         member.drain = run.drain_of(member)
-        tables.save_hints(run, member)
+        tables.save_hints(member)
         if member.drain is not None:
             member.admitted_at = None  # If its host is shut down now, that is no crash loop.
         hint = member.drained_hint if member.hint is None else member.hint

@@ -279,9 +279,9 @@ def _refuse_if_too_few_left(tables: Tables, run: Run) -> None:
 
 def _settle_rivals(tables: Tables, run: Run) -> None:
     """Refuse joins that wait for the rank hint of a node that has since reconnected."""
-    for member in list(run.rivals.values()):
-        rival = member.rival
-        if rival is not None and not rival.session.suspect:
+    while run.contested:
+        _, rival = run.contested.popitem()
+        for member in () if rival.session.suspect else rival.heirs:
             refusal = membership.duplicate_rank(run, member, rival, member.hint)
             generations.refuse_join(tables, run, member, refusal.reply())
 

@@ -287,7 +287,7 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
     member.finished = True
     generation.finished.add(member.session.id)
     tables.save("end", run.id)
-    tables.save_hints(run, member)
+    tables.save_hints(member)
     roster.release_hint(run, member)
     roster.recount(run, member)
     rank = generation.rank_of.get(member.session.id)
@@ -319,7 +319,7 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     join, member.join = member.join, None
     if generation is not None:
         join = generation.unanswered.pop(session.id, join)
-    tables.save_hints(run, member)
+    tables.save_hints(member)
     roster.leave(run, member)
     session.member = None
     note_flap(tables, run, member)
@@ -422,7 +422,7 @@ def refuse_joins(tables: Tables, run: Run, code: ErrorCode, text: str) -> None:
 def refuse_join(tables: Tables, run: Run, member: Member, refusal: Error) -> None:
     join, member.join = member.join, None
     run.joins.pop(member.node_id, None)
-    tables.save_hints(run, member)
+    tables.save_hints(member)
     roster.release_hint(run, member)
     roster.recount(run, member)
     if join is not None:

@@ -31,6 +31,11 @@ DEFAULT_RUN_ID = "none"
 
 _MAY_DIFFER = ("join_timeout_ms", "last_call_timeout_ms", "below_min", "reconnect_grace_ms")
 
+HEIRS_MAX = 8
+"""So many joins may wait for the rank hint of a disconnected node. Only one can get it, and a few
+more come from a replacement that crashes.
+"""
+
 
 def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> msg.Joined | None:
     """Join the run's next generation.
@@ -394,10 +399,10 @@ def _rank_rival(tables: Tables, run: Run, member: Member, hint: int | None) -> M
     holder = None if hint is None else run.hints.get(hint)
     if holder is None or holder is member or member.drain is not None:
         return None
-    if holder.session.suspect:
+    if holder.session.suspect and (len(holder.heirs) < HEIRS_MAX or member.rival is holder):
         return holder
     if member.join is None and member.seat is None:
-        tables.save_hints(run, member)
+        tables.save_hints(member)
         generations.turn_away(tables, run, member)
     raise duplicate_rank(run, member, holder, hint)
 
@@ -466,7 +471,7 @@ def _park(
     if ask.timeout_ms is not None:
         member.join.timeout_s = ask.timeout_ms / 1000
         tables.deadlines.set(("wait", session.id, request_id), tables.t + member.join.timeout_s)
-    tables.save_hints(run, member)
+    tables.save_hints(member)
     roster.take_hint(run, member, ask.rank_hint, rival)
     if run.live is not None:
         run.newcomer_last_at = tables.t

@@ -48,6 +48,8 @@ def _note_suspect(run: Run, member: Member) -> None:
         run.suspects[member.node_id] = member
     else:
         run.suspects.pop(member.node_id, None)
+    if member.heirs and not member.session.suspect:
+        run.contested[member.node_id] = member
 
 
 def seated(run: Run, members: Sequence[Member], others: Iterable[Member]) -> None:
@@ -104,26 +106,27 @@ def take_hint(run: Run, member: Member, hint: int | None, rival: Member | None) 
         return
     member.hint, member.rival = hint, rival
     if rival is not None:
-        run.rivals[member.node_id] = member
+        rival.heirs += (member,)
     elif hint is not None:
         run.hints[hint] = member
 
 
 def release_hint(run: Run, member: Member) -> None:
     """Give up a member's rank hint, and pass it to the first member that waits for it."""
-    run.rivals.pop(member.node_id, None)
+    if (rival := member.rival) is not None:
+        rival.heirs = tuple(one for one in rival.heirs if one is not member)
     member.rival = member.drained_hint = None
     hint, member.hint = member.hint, None
     if hint is None or run.hints.get(hint) is not member:
         return
     del run.hints[hint]
-    heir = run.heir_of(member)
-    if heir is not None:
+    if member.heirs:
+        heir = member.heirs[0]
         take_hint(run, heir, hint, None)
-        recount(run, heir)
-    for other in run.rivals.values():
-        if other.rival is member:
+        heir.heirs, member.heirs = member.heirs, ()
+        for other in heir.heirs:
             other.rival = heir
+        recount(run, heir)
 
 
 def expected_missing(run: Run) -> list[str]:

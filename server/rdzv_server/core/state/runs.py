@@ -307,8 +307,8 @@ class Run:
     """Kept in step in the same way."""
     hints: IntMap[Member] = field(default_factory=IntMap)
     """The holder of each rank hint."""
-    rivals: dict[str, Member] = field(default_factory=dict)
-    """Members whose rank hint a suspect holds."""
+    contested: dict[str, Member] = field(default_factory=dict)
+    """Members that have returned while others waited for their rank hint."""
     ready_names: dict[str, int] = field(default_factory=dict)
     """The number of ready members with each name or node id."""
     expected_ready: int = 0
@@ -478,12 +478,6 @@ class Run:
     def seats(self) -> tuple[Seat, ...]:
         """The seats of the current job's last generation."""
         return self.generation.seats if self.generation is not None and self.formed else ()
-
-    def heir_of(self, member: Member) -> Member | None:
-        """Return the first member that waits for this one's rank hint."""
-        if member.rival is not None:
-            return None
-        return next((one for one in self.rivals.values() if one.rival is member), None)
 
 
 def keys_of_run(run: Run) -> Iterator[Key]:

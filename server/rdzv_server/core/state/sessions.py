@@ -207,6 +207,8 @@ class Member:
     """A drained member does not hold its hint, but gets it back when it is undrained."""
     rival: "Member | None" = None
     """A suspect that holds the same hint; the join waits until that is settled."""
+    heirs: "tuple[Member, ...]" = ()
+    """The members whose rival it is, in their order."""
     finished: bool = False
     kind: Kind = Kind.ASIDE
     gave_up: bool = False

@@ -213,12 +213,12 @@ class Tables:
             for key in keys:
                 self.marks.deferred[key] = None
 
-    def save_hints(self, run: Run, member: Member) -> None:
+    def save_hints(self, member: Member) -> None:
         """Mark a member as changed, and the one that would inherit its rank hint."""
         if self.marks is not None:
             self.save("session", member.session.id)
-            if member.hint is not None and (heir := run.heir_of(member)) is not None:
-                self.save("session", heir.session.id)
+            if member.heirs:
+                self.save("session", member.heirs[0].session.id)
 
     # --- sessions -------------------------------------------------------------------------------
 

@@ -10,7 +10,9 @@ import pytest
 
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
+from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules.communicator_ends import RESENT_MAX
+from rdzv_server.core.rules.membership import HEIRS_MAX
 from rdzv_server.core.rules.quorum import Candidate, arrange
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state.paged import PAGE_ROWS, Paged
@@ -294,3 +296,25 @@ def test_a_client_cannot_predict_the_hash_of_its_wait() -> None:
         for seed in "12"
     }
     assert len(hashes) == 2
+
+
+def test_joins_that_wait_for_rank_hints_cost_the_same_in_a_larger_run() -> None:
+    def lines_each(size: int) -> tuple[float, float]:
+        lab, rules = Lab(), policy(4 * size)
+        for hint in range(size):
+            lab.node(f"old{hint}", rules=rules, hint=hint).join().lose()
+        new = [lab.node(f"new{hint}", rules=rules, hint=hint) for hint in range(size)]
+        joins = lines_of(lambda: [node.join() for node in new])
+        assert all(node.answer is None for node in new)
+        return joins / size, lines_of(lambda: new[0].ask(msg.CloseRun(run=RUN))) / size
+
+    small, large = lines_each(40), lines_each(200)
+    assert all(many < 1.2 * few for few, many in zip(small, large, strict=True))
+
+
+def test_only_a_few_joins_wait_for_one_rank_hint() -> None:
+    lab, rules = Lab(), policy(100)
+    lab.node("old", rules=rules, hint=0).join().lose()
+    *waiting, last = (lab.node(f"n{n}", rules=rules, hint=0).join() for n in range(HEIRS_MAX + 1))
+    assert all(node.answer is None for node in waiting)
+    assert last.code == ErrorCode.DUPLICATE_RANK

@@ -872,7 +872,7 @@ def test_a_rival_gets_the_hint_when_its_holder_does_not_come_back(lab: Lab) -> N
     a.join()
     a.lose()
     b.join()
-    assert lab.run().rivals
+    assert lab.run().members["a"].heirs
     restart(lab, b, c)
     retry_join(b)
     c.join()
