@@ -30,6 +30,11 @@ OVERDRAWN_BYTES = 16 << 20
 it could write without limit through new connections. This leaves room for thousands of joins.
 """
 
+UNSTORED_HELLOS_MAX = 256
+"""A run may have this many hellos that wait for a commit. The server has no more places for them,
+so only clients that hang up without their welcome get beyond it.
+"""
+
 PILED_BYTES_MAX = 64 << 20
 """Pushes and small answers never wait, so they pile up behind full sockets. A run may have this
 much, which is a few pushes of the longest texts for each node of the largest world.
@@ -202,6 +207,8 @@ class Backlog:
         self._pace, self._share = pace, share
         self.unsent = Room(pace, share, UNSENT_BYTES_MAX)
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
+        self.hellos = Room(pace, share, UNSTORED_HELLOS_MAX)
+        """This counts hellos instead of bytes."""
         self.pinned = Pinned()
         self.input_bytes = self.piled_bytes = 0
         self.held = False
@@ -212,6 +219,10 @@ class Backlog:
     @property
     def overdrawn(self) -> bool:
         return self.unstored.used > OVERDRAWN_BYTES
+
+    def add(self, size: int) -> None:
+        """Count unstored bytes. Whoever will give them back keeps this backlog alive."""
+        self.unstored.add(size)
 
     def hold(self, portion: Action, unfinished: Callable[[], bool]) -> None:
         """Hold back the run's requests, and use its turns to finish some work in portions."""
@@ -270,9 +281,9 @@ class Backlogs:
             backlog = self._by_run[run, stores] = Backlog(self._pace, share, self._bulk)
         return backlog
 
-    def overdrawn(self, run: str) -> bool:
+    def takes_sessions(self, run: str) -> bool:
         backlog = self._by_run.get((run, False))
-        return backlog is not None and backlog.overdrawn
+        return backlog is None or not (backlog.overdrawn or backlog.hellos.exceeded)
 
 
 class WriteRate:

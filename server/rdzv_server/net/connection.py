@@ -497,7 +497,7 @@ class Connection(FrameStream):
         if tables.read_only:
             return read_only.refusal(tables.read_only)
         state = tables.connections.get(self.conn)
-        if self._host.backlogs.overdrawn(run) and state and state.grant.covers(run):
+        if not self._host.backlogs.takes_sessions(run) and state and state.grant.covers(run):
             text = f"run {run!r} writes faster than the server may store it, so new clients wait"
             action = "Keep large data elsewhere, and reuse clients."
             return replace(read_only.refusal(text), message=text, action=action)

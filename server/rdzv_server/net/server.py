@@ -266,18 +266,22 @@ class Server:
             commit.take(effects)
             # A reply that merely waits for an earlier commit holds memory too.
             if not commit.clean and payer is not None:
-                self._charge(payer, effects, bulk=is_bulk(message))
+                self._charge(payer, effects, message)
         if self.tables.waking:
             self._wake_in_portions(connection)
 
-    def _charge(self, run: str, effects: list[events.Effect], *, bulk: bool = False) -> None:
+    def _charge(
+        self, run: str, effects: list[events.Effect], cause: msg.AnyRequest | None = None
+    ) -> None:
         """Charge a run for effects that wait for a commit, and for the room that they take."""
         backlog, size = self.backlogs.of(run, self.pace.share(run)), weight(effects)
         if backlog is None:
             return
-        self._group_commit.charge(backlog.unstored, size)
-        if bulk:
+        self._group_commit.charge(backlog, size)
+        if cause is not None and is_bulk(cause):
             self._group_commit.charge(backlog.bulk, size)
+        elif isinstance(cause, msg.HelloNode | msg.HelloWorker) and cause.resume is None:
+            self._group_commit.charge(backlog.hellos, 1)
         if self._write_rate is not None and self._write_rate.charge(run, backlog, effects):
             text = "its requests wait, so that it does not fill etcd; keep large data elsewhere"
             self.report("write_rate", "warning", {"run": run, "text": text})

@@ -571,3 +571,22 @@ async def test_pushes_cannot_pile_up_behind_a_full_socket(
     rig.server._execute([push] * 5)
     await until(lambda: logged["slow_reader"])
     assert some(end.backlog).piled_bytes == 0
+
+
+async def test_hellos_of_clients_that_hang_up_cannot_pile_up(
+    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "UNSTORED_HELLOS_MAX", 2)
+    monkeypatch.setattr(group_commit, "HANG_S", 600)
+    rig, stored = await serve(stored=Stored(disk, {}, "disk")), threading.Event()
+    disk.commit.side_effect = lambda *_: stored.wait(60)
+    try:
+        for name in "abc":
+            (await rig.connect(PREAMBLE)).send(hello_of(name))
+        await until(lambda: len(rig.server.tables.sessions) == 3)
+        refusal = await (await rig.connect(PREAMBLE)).ask(hello_of("d"), msg.Error)
+        assert refusal.code == ErrorCode.SERVER_BUSY
+        (await rig.connect(PREAMBLE)).send(hello_of("e", "other"))
+        await until(lambda: len(rig.server.tables.sessions) == 4)
+    finally:
+        stored.set()
