@@ -248,7 +248,8 @@ def _spaces(tables: Tables, by_kind: _ByKind) -> None:
         _owner(tables, key).kv.revision = _unpack(key, data, int)
     for key, record in _rows(by_kind, "barrier", records.StoredBarrier):
         name = str(key[3])
-        had = {} if key[2] == OF_RUN else dict(record.had)  # older servers stored every session
+        # Older servers stored every session of a run's barrier.
+        had = {} if key[2] == OF_RUN else {str(rank): n for rank, n in record.had.items()}
         if had != record.had:
             tables.save(*key)
         _owner(tables, key).barriers.add(
@@ -265,7 +266,7 @@ def _decision(
 ) -> None:
     reply = codec.decode_tail(record.reply)
     assert isinstance(reply, Released | Error), f"not a barrier decision: {reply!r}"
-    members = None if record.members is None else frozenset(record.members)
+    members = None if record.members is None else tuple(record.members)
     answered = tuple((session, request) for session, request in record.answered)
     terms = Terms(record.of, record.needed, members)
     barrier.keep(RoundResult(number, terms, reply, answered))

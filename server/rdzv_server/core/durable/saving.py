@@ -204,7 +204,7 @@ def _of_space(owner: Run | Generation, kind: str, rest: list[str | int]) -> byte
             if decision is None:
                 return None
             terms = decision.terms
-            members = None if terms.members is None else sorted(terms.members)
+            members = None if terms.members is None else list(terms.members)
             reply = codec.encode_tail(decision.reply)
             return pack(
                 records.StoredDecision(

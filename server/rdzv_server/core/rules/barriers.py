@@ -8,6 +8,7 @@ nothing for the others. When a generation ends, `waits` fails its open rounds.
 
 import re
 from functools import lru_cache
+from itertools import groupby
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
@@ -144,7 +145,7 @@ def _resolve(
                 ErrorCode.MALFORMED,
                 f"group rank {max(ask.members)} is outside the world of {world}",
             )
-        members = frozenset(ask.members)
+        members = tuple(rank for rank, _ in groupby(sorted(ask.members)))
         terms = Terms(ask.of, len(members), members)
     elif world:
         terms = _all_of(ask.of, world)
@@ -175,7 +176,7 @@ def _known_decision(barrier: BarrierRounds, member: int, number: int | None) -> 
         decision = barrier.decision(number)
         if decision is None or not decision.terms.includes(member):
             raise _bad_round(barrier, number)
-    barrier.note_had((member,), max(barrier.had.get(member, 0), decision.round))
+    barrier.note_had((member,), max(barrier.had.get(str(member), 0), decision.round))
     return decision.reply
 
 

@@ -5,6 +5,7 @@ for members that arrive too late. After a member has received a decision, its ne
 for the next round, however slow the others are.
 """
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -32,18 +33,21 @@ class Terms(Struct, frozen=True):
     of: str
     """`nodes`, `workers` or `count`."""
     needed: int
-    members: frozenset[int] | None = None
-    """None means all ranks below `needed`, or any clients with `count`."""
+    members: tuple[int, ...] | None = None
+    """None means all ranks below `needed`, or any clients with `count`. They are sorted, and not a
+    set, because a client could choose ranks that collide in it.
+    """
 
     def includes(self, member: int) -> bool:
         if self.members is not None:
-            return member in self.members
+            at = bisect_left(self.members, member)
+            return self.members[at : at + 1] == (member,)
         return self.of == "count" or member < self.needed
 
     def ranks(self) -> Iterator[int]:
         """Yield the ranks that take part. A `count` barrier has none."""
         if self.members is not None:
-            yield from sorted(self.members)
+            yield from self.members
         elif self.of != "count":
             yield from range(self.needed)
 
@@ -54,9 +58,7 @@ class Terms(Struct, frozen=True):
     def __str__(self) -> str:
         if self.of == "count":
             return f"any {self.needed}"
-        return (
-            f"{self.of} {sorted(self.members)}" if self.members else f"all {self.needed} {self.of}"
-        )
+        return f"{self.of} {list(self.members)}" if self.members else f"all {self.needed} {self.of}"
 
 
 class Arrival(msgspec.Struct, frozen=True):
@@ -117,8 +119,10 @@ class BarrierRounds(Struct, eq=False):
     decisions: deque[RoundResult] = msgspec.field(
         default_factory=lambda: deque(maxlen=limits.BARRIER_ROUNDS_KEPT)
     )
-    had: dict[int, int] = msgspec.field(default_factory=dict)
-    """The last round whose decision each member has received. It stays empty with `count`."""
+    had: dict[str, int] = msgspec.field(default_factory=dict)
+    """The last round whose decision each member has received. It stays empty with `count`.
+    The ranks are texts, for the reason given in `IntMap`.
+    """
     usage: Usage = msgspec.field(default_factory=Usage)
     """`Barriers.add` replaces this with the counter that all barriers of its owner share."""
 
@@ -133,7 +137,7 @@ class BarrierRounds(Struct, eq=False):
 
     def owed(self, member: int) -> RoundResult | None:
         """Return the oldest decision that includes this member and that it has not received."""
-        decisions, had = self.decisions, self.had.get(member, 0)
+        decisions, had = self.decisions, self.had.get(str(member), 0)
         if not decisions or decisions[-1].round <= had:
             return None  # the common case
         for decision in decisions:
@@ -165,7 +169,7 @@ class BarrierRounds(Struct, eq=False):
     def note_had(self, members: Iterable[int], number: int) -> None:
         """Record that these members have received the decision on round `number`."""
         before = len(self.had)
-        self.had.update(dict.fromkeys(members, number))
+        self.had.update(dict.fromkeys(map(str, members), number))
         self.usage.history_bytes += MEMBER_BYTES * (len(self.had) - before)
 
     def forget_oldest(self) -> RoundResult:

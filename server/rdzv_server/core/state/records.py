@@ -140,7 +140,8 @@ class StoredBarrier(_Stored, frozen=True):
 
     where: str
     round: int
-    had: dict[int, int]
+    had: dict[Any, int]
+    """The ranks are texts. Older servers stored numbers."""
 
 
 class StoredDecision(_Stored, frozen=True):

@@ -295,7 +295,7 @@ class Run:
     """The node that set the policy. A refusal names it."""
     members: dict[str, Member] = field(default_factory=dict)
     workers: dict[int, Session] = field(default_factory=dict)
-    workers_by_rank: dict[tuple[msg.Fence | None, int], dict[int, Session]] = field(
+    workers_by_rank: dict[tuple[msg.Fence | None, str], dict[int, Session]] = field(
         default_factory=dict
     )
     """The same sessions by generation and rank, oldest first. Timeouts use it to name ranks."""
@@ -428,15 +428,17 @@ class Run:
 
     def worker(self, rank: int, fence: msg.Fence | None) -> Session | None:
         """Return the oldest session of the worker with this global rank, if there is one."""
-        return next(iter(self.workers_by_rank.get((fence, rank), {}).values()), None)
+        return next(iter(self.workers_by_rank.get((fence, str(rank)), {}).values()), None)
 
     def add_worker(self, session: Session) -> None:
         self.workers[session.id] = session
-        self.workers_by_rank.setdefault((session.fence, session.rank), {})[session.id] = session
+        self.workers_by_rank.setdefault((session.fence, str(session.rank)), {})[session.id] = (
+            session
+        )
 
     def drop_worker(self, session: Session) -> None:
         if self.workers.pop(session.id, None) is not None:
-            key = (session.fence, session.rank)
+            key = (session.fence, str(session.rank))
             del self.workers_by_rank[key][session.id]
             if not self.workers_by_rank[key]:
                 del self.workers_by_rank[key]

@@ -19,7 +19,7 @@ from rdzv_server.core.state.paged import PAGE_ROWS, Paged
 from rdzv_server.core.state.runs import Seat
 from tests import lab as lab_module
 from tests.ids import Process, processes, unique_id
-from tests.lab import RUN, Lab, Wire, policy
+from tests.lab import RUN, Lab, Wire, policy, some
 
 
 @pytest.fixture(autouse=True)
@@ -318,3 +318,14 @@ def test_only_a_few_joins_wait_for_one_rank_hint() -> None:
     *waiting, last = (lab.node(f"n{n}", rules=rules, hint=0).join() for n in range(HEIRS_MAX + 1))
     assert all(node.answer is None for node in waiting)
     assert last.code == ErrorCode.DUPLICATE_RANK
+
+
+def test_no_table_of_a_barrier_hashes_a_rank_that_a_client_chose() -> None:
+    lab = Lab(durable=True)
+    (node,) = lab.world("a")
+    fence = node.assignment.fence
+    node.ask(msg.Barrier(fence=fence, name="b", members=[0, 0], timeout_ms=100))
+    lab.restart()
+    rounds = some(some(lab.run().generation).barriers.find("b"))
+    assert rounds.had == {"0": 1}
+    assert rounds.decisions[0].terms.members == (0,)

@@ -29,7 +29,7 @@ def opened(terms: Terms, *members: int) -> BarrierRounds:
     ("terms", "inside", "outside", "ranks", "text"),
     [
         (Terms("nodes", 3), [0, 2], [3], [0, 1, 2], "all 3 nodes"),
-        (Terms("workers", 2, frozenset({7, 1})), [1, 7], [0], [1, 7], "workers [1, 7]"),
+        (Terms("workers", 2, (1, 7)), [1, 7], [0], [1, 7], "workers [1, 7]"),
         (Terms("count", 2), [0, 99], [], [], "any 2"),
     ],
 )
@@ -51,7 +51,7 @@ def test_s13_a_round_is_complete_when_as_many_members_as_needed_are_there() -> N
 
 
 def test_s14_a_decision_is_owed_only_to_absent_members() -> None:
-    barrier = opened(Terms("nodes", 3, frozenset({0, 1})), 0)
+    barrier = opened(Terms("nodes", 3, (0, 1)), 0)
     reply = Released(round=1)
     assert [a.member for a in barrier.decide(reply)] == [0]
     assert barrier.owed(0) is None
