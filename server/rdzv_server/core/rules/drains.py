@@ -244,6 +244,14 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
             f"no node that has the training state of run {run.id!r} would remain",
             "With `--force`, the spares continue from the last checkpoint.",
         )
+    sending = run.live is not None and not run.live.trained
+    holders = {member for member in run.members.values() if member.has_state} if sending else None
+    if holders and holders.isdisjoint(staying):
+        raise Refused(
+            ErrorCode.DRAIN_REFUSED,
+            f"the other nodes of run {run.id!r} are still receiving the training state",
+            "Try again when they train. With `--force`, they continue from the last checkpoint.",
+        )
 
 
 def _check_ranks_free(run: Run, members: list[Member]) -> None:

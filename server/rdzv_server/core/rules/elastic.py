@@ -31,6 +31,7 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
     if join is not None and join.workers == "ready" and join.launch is not None:
         _learn(tables, run, [join.launch])
     elif not member.warm:
+        member.has_state = False
         history.workers_failed(tables, run, member, reason)
         if join is not None and join.workers == "stopped":
             _forget_without_witness(tables, run)

@@ -95,6 +95,8 @@ def workers_connected(tables: Tables, session: Session, report: WorkersUp) -> Do
     run, generation = waits.generation_of(tables, session, report.fence)
     if report.elastic:
         elastic.note_training(tables, run, generation)
+        if session.member is not None:
+            session.member.has_state = True
     if report.elastic or not generation.elastic:  # Elastic workers connect before they get state.
         history.workers_up(tables, run, session)
     return Done()

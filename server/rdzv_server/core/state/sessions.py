@@ -209,6 +209,8 @@ class Member:
     """A suspect that holds the same hint; the join waits until that is settled."""
     heirs: "tuple[Member, ...]" = ()
     """The members whose rival it is, in their order."""
+    has_state: bool = False
+    """Its elastic workers have reported the training state since they and this server started."""
     finished: bool = False
     kind: Kind = Kind.ASIDE
     gave_up: bool = False

@@ -275,6 +275,17 @@ def test_the_last_holder_of_an_elastic_jobs_state_is_drained_only_by_force(lab: 
     assert "with 1 node" in effect(drain(lab, "holder", now=True, force=True))
 
 
+def test_the_holder_is_protected_until_a_newcomer_has_received_the_state(lab: Lab) -> None:
+    rules = policy(1, 2, last_call_s=0)
+    old = lab.node("old", rules=rules).join(workers="ready")
+    old.ask(msg.WorkersUp(fence=old.assignment.fence, elastic=True))
+    new = lab.node("new", rules=rules).join(workers="ready")
+    old.join(workers="ready")
+    assert "still receiving" in refused(drain(lab, "old", now=True)).message
+    new.ask(msg.WorkersUp(fence=new.assignment.fence, elastic=True))
+    assert "with 1 node" in effect(drain(lab, "old", now=True))
+
+
 def test_the_last_holder_is_protected_between_two_generations_too(lab: Lab) -> None:
     _, b, _, _ = (lab.node(name).join(workers="ready") for name in "abcd")
     b.leave("drained")
