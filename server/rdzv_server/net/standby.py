@@ -84,6 +84,8 @@ class _Shard(Struct):
     """The reason why this server cannot take over."""
     leaderless: bool = False
     """See `Goodbye.leaderless`."""
+    twin: bool = False
+    """The leader has the address of this server."""
     waiting: set[Visitor] = field(default_factory=set)
 
 
@@ -125,7 +127,7 @@ class Redirector:
         """Note the leaders. `trouble` is the reason why this server has failed to take over."""
         for number, (leader, alive) in enumerate(leaders):
             if leader == self._address:  # an earlier process whose lease is still valid
-                shard = _Shard(hold=True)
+                shard = _Shard(hold=True, twin=True)
             elif leader:
                 shard = _Shard(leader, hold=not alive)
             elif trouble:
@@ -219,6 +221,8 @@ class Redirector:
         text = f"{shard.leader} leads" if shard.leader else "there is no leader at the moment"
         if shard.trouble and trusted:
             text = f"it knows no leader and cannot take over: {shard.trouble}"
+        elif shard.twin:
+            text = "the leader has its address. If that lasts, give each server its own --advertise"
         elif shard.leaderless and self.own is not None:
             text = "no server does; start another one, or read the log of one that stands by"
         role = "stands by" if self.shards == 1 else f"does not lead shard {number}"

@@ -26,6 +26,7 @@ from rdzv_server.storage.etcd.gateway import (
     pause,
     value_of,
 )
+from rdzv_server.storage.etcd.owner import TIMEOUT_S
 from rdzv_server.storage.etcd.place import Place
 
 POLL_S = 0.1
@@ -109,7 +110,7 @@ class Election:
             vacant: list[int] = []
             try:
                 for lease in list(self._owed):
-                    await self._revoke(lease)
+                    await self._revoke(lease, self._lease_s)
                 leaders = await self.leaders()
                 vacant = [shard for shard, (leader, _) in enumerate(leaders) if not leader]
                 self.leaderless &= bool(vacant)
@@ -130,9 +131,7 @@ class Election:
     async def _campaign(self, shard: int) -> tuple[Claim, Lead] | None:
         """Try to take the vacant leader key."""
         asked_at = time.monotonic()
-        grant = await self._gateway.call(
-            "lease/grant", {"TTL": str(int(self._lease_s))}, self._lease_s
-        )
+        grant = await self._gateway.call("lease/grant", {"TTL": str(int(self._lease_s))}, TIMEOUT_S)
         lease = str(grant["ID"])
         self._lease_s = float(grant.get("TTL", self._lease_s))
         key = encoded(self._keys[shard])
@@ -142,14 +141,26 @@ class Election:
             "success": [{"request_put": put}, {"request_range": {"key": key}}],
             "failure": [{"request_range": {"key": key}}],
         }
-        answer = await self._gateway.call("kv/txn", body, self._lease_s)
+        lead = Lead(asked_at + self._safe_s)
+        write = asyncio.create_task(self._gateway.call("kv/txn", body, TIMEOUT_S))
+        await first_of(write, self._renew_meanwhile(lease, lead))
+        answer = write.result()
         found = first(answer["responses"][-1].get("response_range", {}))
         # If the reply to a first attempt was lost, the retry finds our own key.
         if found is None or str(found.get("lease", "")) != lease:
             await self._revoke(lease)
             return None
-        lead = Lead(asked_at + self._safe_s)
         return Claim(int(found["create_revision"]), lease, shard), lead
+
+    async def _renew_meanwhile(self, lease: str, lead: Lead) -> None:
+        """On a slow disk, a campaign's two writes outlast the lease. A renewal needs no write."""
+        while True:
+            await pause(max(POLL_S, lead.until - time.monotonic() - 2 * self._safe_s / 3))
+            asked_at = time.monotonic()
+            with contextlib.suppress(StorageError):
+                answer = await self._gateway.call("lease/keepalive", {"ID": lease}, self._lease_s)
+                if int(answer.get("result", {}).get("TTL", 0)) > 0:
+                    lead.extend(asked_at + self._safe_s)
 
     async def keep(self, claim: Claim, lead: Lead) -> None:
         """Keep renewing the lease, and end the leadership if that fails.
@@ -197,10 +208,10 @@ class Election:
     async def resign(self, claim: Claim) -> None:
         await self._revoke(claim.lease)
 
-    async def _revoke(self, lease: str) -> None:
+    async def _revoke(self, lease: str, deadline_s: float = 1.0) -> None:
         self._owed.add(lease)
         try:
-            await self._gateway.call("lease/revoke", {"ID": lease}, 1.0)
+            await self._gateway.call("lease/revoke", {"ID": lease}, deadline_s)
         except StorageError as error:
             if "not found" not in str(error):
                 return  # try again later, unless it expires first

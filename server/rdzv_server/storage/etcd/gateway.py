@@ -51,8 +51,14 @@ _PRECONDITION = 9
 
 _TIMEOUT, _UNAUTHENTICATED = 4, 16
 _SIGN_IN = "auth/authenticate"
-_OLD_TOKEN = ("revision of auth store is old", "revision in header is old", "invalid auth token")
-"""A token expires, and with JWT it is also void after any change of etcd's users or roles."""
+_NO_AUTH = "authentication is not enabled"
+_OLD_TOKEN = (
+    "revision of auth store is old", "revision in header is old", "invalid auth token",
+    "user name is empty", _NO_AUTH,
+)  # fmt: skip
+"""A token expires, and with JWT it is also void after any change of etcd's users or roles. An
+operator may also turn authentication off and on.
+"""
 
 _TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests", "learner")
 
@@ -105,7 +111,9 @@ class Gateway:
         self._place = place
         self._member = 0
         """The member that answered last."""
-        self._token = self._cluster = ""
+        self._token: str | None = None
+        """None until the next sign-in. It is empty if etcd has its authentication turned off."""
+        self._cluster = ""
         self.elected = asyncio.Event()
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
@@ -189,7 +197,7 @@ class Gateway:
         return next((one for one, count in votes.items() if 2 * count > voters), "")
 
     async def _ask(self, url: str, path: str, body: Body, left_s: float) -> dict[str, Any]:
-        if self._credentials.user and not self._token:
+        if self._credentials.user and self._token is None:
             await self._sign_in(url, left_s)
         try:
             return await self._attempt(url, path, body, left_s)
@@ -197,13 +205,18 @@ class Gateway:
             old = error.code == _UNAUTHENTICATED or any(text in str(error) for text in _OLD_TOKEN)
             if not (old and self._credentials.user):
                 raise
-        self._token = ""
+        self._token = None
         await self._sign_in(url, left_s)
         return await self._attempt(url, path, body, left_s)
 
     async def _sign_in(self, url: str, left_s: float) -> None:
         body = {"name": self._credentials.user, "password": self._credentials.password()}
-        self._token = str((await self._attempt(url, _SIGN_IN, body, left_s)).get("token", ""))
+        try:
+            self._token = str((await self._attempt(url, _SIGN_IN, body, left_s)).get("token", ""))
+        except RefusedError as error:
+            if _NO_AUTH not in str(error):
+                raise
+            self._token = ""
 
     async def _attempt(self, url: str, path: str, body: Body, left_s: float) -> dict[str, Any]:
         """Ask one member, and adapt the next wait to how long it took."""
@@ -214,7 +227,7 @@ class Gateway:
         except asyncio.TimeoutError:
             self._waits_s[url, path] = min(2 * wait_s, SLOW_ATTEMPT_S)
             if wait_s >= SLOW_ATTEMPT_S:  # After a restore, etcd never answers a newer token.
-                self._token = ""
+                self._token = None
             what = " to the sign-in" if path == _SIGN_IN else ""
             raise RefusedError(_TIMEOUT, f"no answer{what} within {timeout_s:.1f} s") from None
         # Only this member's growth counts. If another one was silent, it may still be.

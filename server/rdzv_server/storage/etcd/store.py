@@ -45,6 +45,11 @@ PAGE_BYTES_MAX = 4 << 20
 PAGE_S = 2.0
 """A page that takes longer is retried with fewer rows, because 500 rows can be half a gigabyte."""
 
+FAILING_S_MAX = 60.0
+"""A leader that renews its lease but cannot write for this long steps down. Only its own way to
+etcd may be broken, as when that drops large packets.
+"""
+
 SCHEMA = b"\xc1schema"
 """The key of the schema version. No other key begins with this byte, which msgpack never uses."""
 
@@ -88,6 +93,7 @@ class EtcdStore:
         self._names = itertools.count(1)
         self._unfinished = False
         """A large commit may be valid but not applied yet."""
+        self._failing_since: float | None = None
         self._chunks: dict[bytes, int] = {}
         """How many chunks of a record may be in etcd, counting writes whose answer was lost."""
 
@@ -109,6 +115,18 @@ class EtcdStore:
         return records
 
     def commit(self, changes: Changes) -> None:
+        began = time.monotonic() if self._failing_since is None else self._failing_since
+        self._failing_since = None
+        try:
+            self._commit(changes)
+        except StorageError as error:
+            if error.cause == "io":  # A full etcd would refuse the next leader too.
+                self._failing_since = began
+                if time.monotonic() - began >= FAILING_S_MAX:
+                    self._deposed(f"no write has succeeded for {FAILING_S_MAX:g} s")
+            raise
+
+    def _commit(self, changes: Changes) -> None:
         if self._unfinished:
             self._write([])  # this fences off writes that are still in flight
             self._finish()

@@ -121,6 +121,7 @@ async def test_the_lease_of_an_earlier_process_at_this_address_is_ignored(
     await port.connect(HELLO)
     await until(lambda: redirector._shards[0].waiting)
     assert redirector._shards[0].leader == ""
+    assert "its own --advertise" in redirector._goodbye(0).message
 
 
 @pytest.mark.parametrize(

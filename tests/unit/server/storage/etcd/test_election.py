@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from typing import cast
+from typing import Any, cast
 
 from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.election import MARGIN, Claim, Election
@@ -189,3 +189,18 @@ async def test_s30_a_leader_whose_key_was_deleted_steps_down_without_a_write() -
     await win(candidate(etcd, "b:1"))
     await asyncio.wait_for(election.keep(term, lead), PATIENCE_S)
     assert lead.why == "its leader key was deleted in etcd"
+
+
+async def test_the_lease_is_renewed_while_a_slow_etcd_writes_the_leader_key() -> None:
+    etcd = FakeGateway()
+    call = etcd.call
+
+    async def slow(path: str, body: Any, deadline_s: float) -> dict[str, Any]:
+        if path == "kv/txn":
+            await until(lambda: etcd.renewals)
+        return await call(path, body, deadline_s)
+
+    etcd.call = slow  # type: ignore[method-assign]
+    began = time.monotonic()
+    _, lead = await win(candidate(etcd, "a:1"))
+    assert lead.until > began + 3 * (1 - MARGIN) + 0.5

@@ -338,3 +338,26 @@ async def test_an_attempt_that_is_cut_short_does_not_hide_the_cause(
         monkeypatch.setattr(gateway, "_post", post)
         with pytest.raises(StorageError, match="last: no leader"):
             await gateway.call("kv/range", {}, 0.5)
+
+
+async def test_it_follows_authentication_that_is_turned_off_and_on(tmp_path: Path) -> None:
+    enabled = True
+
+    def answer(request: web.Request, body: dict[str, Any]) -> web.Response:
+        signs_in, token = (
+            request.path.endswith("authenticate"),
+            request.headers.get("Authorization"),
+        )
+        if not enabled and (signs_in or token):
+            text = "etcdserver: authentication is not enabled"
+            return web.json_response({"code": 9, "message": text}, status=400)
+        if enabled and not (signs_in or token):
+            text = "etcdserver: user name is empty"
+            return web.json_response({"code": 3, "message": text}, status=400)
+        return web.json_response({"token": "t"} if signs_in else {"ok": "yes"})
+
+    async with members(1, with_password(tmp_path)) as (made, gateway):
+        made.answer[0] = answer
+        for _ in range(3):
+            assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
+            enabled = not enabled

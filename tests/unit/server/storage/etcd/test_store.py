@@ -1,6 +1,7 @@
 """Writes to etcd are atomic, ordered, and fenced against deposed servers (S26, S30)."""
 
 import asyncio
+import contextlib
 import hashlib
 import itertools
 import os
@@ -18,6 +19,7 @@ from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import Place
 from rdzv_server.storage.etcd.store import OPERATIONS_MAX, EtcdStore
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
+from tests.lab import some
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
 
 PLACE = Place(("h:1",), "p")
@@ -390,3 +392,21 @@ async def test_a_large_state_is_read_in_few_pages(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(cluster.etcd, "_range", read)
     assert len((await cluster.loaded())[1]) == 60_000
     assert sum(int(call.args[0].get("limit", 0)) > 1 for call in read.call_args_list) < 12
+
+
+async def test_a_leader_steps_down_if_its_writes_keep_failing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Cluster()
+    store, _ = await cluster.loaded()
+    lead = some(cluster.lead)
+    cluster.etcd.faults.extend(["refused", "", "refused", "refused"])
+    for works in (False, True, False):
+        with contextlib.suppress(StorageError):
+            await off(store.commit, {b"a": b"1"})
+        assert (store._failing_since is None) == works
+    assert not lead.over.is_set()
+    monkeypatch.setattr("rdzv_server.storage.etcd.store.FAILING_S_MAX", 0)
+    with pytest.raises(StorageError, match="no write has succeeded"):
+        await off(store.commit, {b"a": b"1"})
+    assert lead.over.is_set()
