@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
-from rdzv_proto.auth import EVERYTHING
+from rdzv_proto.auth import EVERYTHING, PASS_TLS_THROUGH
 from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.framing import MAGIC, PREAMBLE_BYTES, FrameTooLargeError, Opening, sniff
 from rdzv_server import log, tls
@@ -461,9 +461,10 @@ class Connection(FrameStream):
             asked, self._challenge = self._challenge, None
             passed = gate.check(asked, message, tls.own_digest(ssl_object))
             if passed is None:
-                right = gate.stage(asked.hello) is Stage.CREDIBLE
-                self._auth_failed(asked.hello, "a proxy ends its TLS" if right else "wrong token")
-                self._deny(request_id, gate.wrong_proof(asked, message))
+                error = gate.wrong_proof(asked, message)
+                proxy = error.action == PASS_TLS_THROUGH
+                self._auth_failed(asked.hello, "a proxy ends its TLS" if proxy else "wrong token")
+                self._deny(request_id, error)
                 return
             self._proof = passed.proof
             # Its hello may still be refused, so a proof protects no more places than a ticket.
