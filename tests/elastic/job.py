@@ -59,9 +59,10 @@ class Job:
     def add(self, role: str = "main", conf: Mapping[str, str] | None = None, **more: Any) -> Agent:
         name = f"node-{len(self.nodes)}"
         environment = {**ONE_GPU, "NCCL_HOSTID": name, **more.pop("environment", {})}
+        usual = roles.command(f"{TRAINER}:{role}", style=self._style, **self._model)[1:]
         node = self.cluster.agent(
             self.server, RUN, self._nnodes, name=name, environment=environment,
-            command=roles.command(f"{TRAINER}:{role}", style=self._style, **self._model)[1:],
+            command=more.pop("command", usual),
             conf={**self._conf, "node_id": name, **(conf or {})}, **self._options | more,
         )  # fmt: skip
         self.nodes.append(node)

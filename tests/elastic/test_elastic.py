@@ -27,6 +27,13 @@ def last_step(node: Agent, fence: str) -> int:
     return max(step["step"] for step in node.events("step") if step["fence"] == fence)
 
 
+def script(cluster: Cluster, name: str, role: str = "main", more: str = "") -> str:
+    path = cluster.folder / name
+    call = f"trainer.{role}('cpu', 8, False, 'ddp')"
+    path.write_text(f"from tests.elastic import trainer\n{call}\n{more}")
+    return str(path)
+
+
 def test_the_survivor_of_rank_0_goes_on_and_hands_its_state_to_a_newcomer(cluster: Cluster) -> None:
     job = Job(cluster, "1:3")
     first, survivor = job.start(2)
@@ -517,3 +524,31 @@ def test_a_node_that_returns_after_the_end_of_the_job_runs_no_cleanup(
     frozen.wait(TIMEOUT_S)
     assert survivor.events("end")
     assert not frozen.events("end")
+
+
+@slow
+def test_each_node_of_a_new_command_is_told_whose_state_it_gets(cluster: Cluster) -> None:
+    job, path = Job(cluster, "1:2", conf={"elastic": "yes"}), script(cluster, "train.py")
+    old = job.add(command=[path, "--lr=1"])
+    job.trains([old])
+    first = job.add(command=[path, "--lr=2"])
+    job.trains([old, first])
+    old.kill()
+    job.trains([first])
+    second = job.add(command=[path, "--lr=2"])
+    job.trains([first, second])
+    for node in (first, second):
+        assert node.log.count("the state of train.py with other arguments") == 1
+    assert "gets the state of" not in old.log
+
+
+@slow
+def test_the_state_of_another_script_is_not_loaded(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0"})
+    old = job.add(command=[script(cluster, "pretrain.py")])
+    job.trains([old])
+    new = job.add(command=[script(cluster, "tune.py")])
+    new.logs("runs tune.py, but the job's state is that of pretrain.py", 2 * TIMEOUT_S)
+    assert new.wait() == 1
+    assert not new.events("world")
+    job.trains([old])

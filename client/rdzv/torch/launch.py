@@ -1,5 +1,6 @@
 """Chooses the run id, and describes the launch (user, script, job) that a node belongs to."""
 
+import contextlib
 import hashlib
 import inspect
 import json
@@ -24,6 +25,9 @@ NO_RUN_ID = "none"
 
 DIGEST_ROUNDS = 20_000
 """Arguments may hold a password. This many rounds make each guess cost several milliseconds."""
+
+SCRIPT_BYTES_MAX = 1024 * 1024
+"""No script is longer than this, but a program may be."""
 
 _PLAIN = (str, int, float, os.PathLike)
 
@@ -52,7 +56,7 @@ def find_command() -> Command:
     given = _launch_agent_locals()
     if given.get("entrypoint") and "args" in given:
         return of_entrypoint(given["entrypoint"], given["args"])
-    return _of_this_process()._replace(opaque=True)
+    return of_this_process()._replace(opaque=True)
 
 
 def given_run_id(run_id: str) -> str:
@@ -79,7 +83,7 @@ def of_entrypoint(entrypoint: Callable[..., object] | str, args: Sequence[object
     name = getattr(entrypoint, "__qualname__", type(entrypoint).__name__)
     if name == "run_script_path" and words:  # torchrun --run-path
         return Command(os.path.abspath(words[0]), words[1:])
-    process = _of_this_process()
+    process = of_this_process()
     # A function also depends on its closure and on global variables.
     return Command(f"{process.script}:{name}", [*process.arguments, *words], opaque=True)
 
@@ -99,7 +103,7 @@ def _of_program(program: str, words: list[str]) -> Command:
     return Command(os.path.abspath(shutil.which(program) or program), words)
 
 
-def _of_this_process() -> Command:
+def of_this_process() -> Command:
     script = getattr(sys.modules.get("__main__"), "__file__", None)
     if script is None:  # The command line of a notebook says nothing about the job.
         return Command(os.path.abspath("<interactive>"), [])
@@ -123,11 +127,10 @@ def identify(
     if chosen:
         run_id = _choose_run_id(job, alone=max_nodes == 1)
     folder = _folder()
-    arguments = json.dumps(list(command.arguments)).encode()
     return run_id, Launch(
         user=_name(user_name()),
         script=_name(command.script),
-        arguments=hashlib.pbkdf2_hmac("sha256", arguments, os.fsencode(run_id), DIGEST_ROUNDS, 8),
+        arguments=digest(command.arguments, run_id),
         job=_name(job.id) if job else "",
         step=_name(job.step) if job else "",
         spare=spare,
@@ -135,6 +138,21 @@ def identify(
         folder=_name(folder),
         opaque=command.opaque or not folder,
     )
+
+
+def digest(arguments: Sequence[str], run_id: str) -> bytes:
+    """Return a digest by which nodes can compare their arguments without showing them."""
+    text = json.dumps(list(arguments)).encode()
+    return hashlib.pbkdf2_hmac("sha256", text, os.fsencode(run_id), DIGEST_ROUNDS, 8)
+
+
+def text_of(script: str) -> bytes:
+    """Return the contents of a script, or nothing if it is no readable file."""
+    with contextlib.suppress(OSError):
+        if os.path.isfile(script):  # Reading a pipe would empty it.
+            with open(script, "rb") as file:
+                return file.read(SCRIPT_BYTES_MAX)
+    return b""
 
 
 def _choose_run_id(job: Job | None, *, alone: bool) -> str:

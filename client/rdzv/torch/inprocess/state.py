@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
-from rdzv.torch.inprocess.packing import Courier, Packed
+from rdzv.torch.inprocess.origin import Origin, check_origin, own_origin
+from rdzv.torch.inprocess.packing import Courier, Packed, pack, unpack
 from rdzv.torch.inprocess.parts import Capture, Parts
 
 BUILT = 0
@@ -75,6 +76,7 @@ class TrainingState:
     def __init__(self, courier: Courier) -> None:
         self._courier = courier
         self.version = BUILT
+        self._own = self._origin = own_origin()
         self._parts: Parts | None = None
         self._capture: Capture | None = None
 
@@ -97,6 +99,7 @@ class TrainingState:
             after = TORN if self.version == TORN and not rebuilt else BUILT
             self.version, self._capture = TORN, None
             load()
+            self._origin = self._own
             self._capture, self.version, rebuilt = parts.capture(), after, False
             offers = self._gather(parts.shard, parts)
             handover = choose(offers)
@@ -129,7 +132,10 @@ class TrainingState:
         sources = list(handover.sources.values())
         if not any(one.by_hand for one in offers):  # A stage has its own settings and averages.
             sources = [mine := min(sources)]
-        rest = self._broadcast(rest, sources, mine)
+        *rest, origin = self._broadcast([*rest, pack(self._origin, "origin")], sources, mine)
+        if (found := Origin(*unpack(origin, {}, to_gpu=False))) != self._origin:
+            check_origin(self._own, found)
+            self._origin = found
         self._capture, self.version = None, TORN
         if receives or rebuilt:
             parts.load_weights(weights)

@@ -1,0 +1,56 @@
+"""Tells a worker if the state that it gets began with another command.
+
+A user who restarts the nodes of a job in turn may expect a fresh start. But the state lives on, and
+passes from node to node. So it carries its origin, also when no node has that command any more.
+"""
+
+import hashlib
+import logging
+import os
+from typing import NamedTuple
+
+from rdzv import worker
+from rdzv.torch import launch
+
+log = logging.getLogger("rdzv")
+
+START_ANEW = "To start anew, stop all nodes before you start the first one, or use a new --rdzv-id"
+
+
+class Origin(NamedTuple):
+    """The command of the worker that built or loaded a state."""
+
+    script: str
+    """The file's name. Its folder may differ from node to node."""
+    text: bytes
+    """A digest of the file."""
+    arguments: bytes
+    """A digest of the arguments."""
+
+
+def own_origin() -> Origin:
+    command = launch.of_this_process()
+    # torch.distributed.launch gives each worker its own.
+    shared = [w for w in command.arguments if not w.startswith(("--local-rank=", "--local_rank="))]
+    return Origin(
+        os.fsencode(os.path.basename(command.script)).decode(errors="replace"),
+        hashlib.sha256(launch.text_of(command.script)).digest(),
+        launch.digest(shared, os.environ.get(worker.RUN, "")),
+    )
+
+
+def check_origin(own: Origin, state: Origin) -> None:
+    """Refuse the state of another script. A replacement may have a fix or other arguments."""
+    if own.script != state.script:
+        raise ValueError(
+            f"this worker runs {own.script}, but the job's state is that of {state.script}, so it "
+            f"was not loaded. {START_ANEW}. To go on with that state, give the scripts one name"
+        )
+    if own != state and os.environ.get("LOCAL_RANK", "0") == "0":
+        version = "another version of " if own.text != state.text else ""
+        arguments = " with other arguments" if own.arguments != state.arguments else ""
+        log.warning(
+            "rdzv: this node gets the state of %s. It goes on with the weights, the step and the "
+            "learning rate of that command, whatever its own says. %s",
+            version + state.script + arguments, START_ANEW,
+        )  # fmt: skip
