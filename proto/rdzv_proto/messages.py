@@ -152,6 +152,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The working directory, which gives relative paths their meaning."""
     opaque: bool = False
     """The command has parts that cannot be compared, such as a function or a dictionary."""
+    calls_elastic: bool = False
+    """The script's own text calls `elastic()`. If that changes, the script has been edited."""
 
 
 class Allocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -552,3 +552,12 @@ def test_the_state_of_another_script_is_not_loaded(cluster: Cluster) -> None:
     assert new.wait() == 1
     assert not new.events("world")
     job.trains([old])
+
+
+@slow
+def test_a_script_that_has_stopped_using_elastic_does_not_train_alone(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0"})
+    old = job.add(command=[script(cluster, "train.py", more="lambda: elastic()")])
+    job.trains([old])
+    new = job.add(command=[script(cluster, "train.py", "ordinary", "# lambda: elastic()")])
+    assert new.wait_for("step", timeout_s=2 * TIMEOUT_S)["size"] == 2

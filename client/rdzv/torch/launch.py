@@ -29,6 +29,8 @@ DIGEST_ROUNDS = 20_000
 SCRIPT_BYTES_MAX = 1024 * 1024
 """No script is longer than this, but a program may be."""
 
+_CALLS_ELASTIC = re.compile(rb"(?m)^[^#\n]*\belastic\(")
+
 _PLAIN = (str, int, float, os.PathLike)
 
 _random_run_ids: set[str] = set()
@@ -137,6 +139,7 @@ def identify(
         exclusive=chosen,
         folder=_name(folder),
         opaque=command.opaque or not folder,
+        calls_elastic=bool(_CALLS_ELASTIC.search(text_of(command.script))),
     )
 
 

@@ -77,4 +77,8 @@ def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
 
 
 def _is_elastic(run: Run, launch: msg.Launch) -> bool:
-    return any(launches.same_command(launch, known) for known in run.elastic_launches)
+    """An edited script is still known, or a replacement would cost the job its state."""
+    return any(
+        launches.same_command(launch, known) and launch.calls_elastic == known.calls_elastic
+        for known in run.elastic_launches
+    )

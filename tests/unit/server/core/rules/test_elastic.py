@@ -171,3 +171,15 @@ def test_a_world_that_was_cut_off_as_a_whole_returns_without_a_last_call(lab: La
     assert a.join(last=fence, workers="ready", launch=TRAIN).answer is None
     b.join(last=fence, workers="ready", launch=TRAIN)
     assert (a.rank, b.rank) == (0, 1)
+
+
+@pytest.mark.parametrize("still_calls", [True, False])
+def test_s37_a_script_that_no_longer_calls_elastic_is_not_told_to_warm_up(
+    lab: Lab, still_calls: bool
+) -> None:
+    rules = policy(1, 2)
+    old = lab.node("a", rules=rules)
+    old.join(workers="ready", launch=msg.Launch(script="train.py", calls_elastic=True))
+    new = lab.node("b", rules=rules)
+    new.join(workers="stopped", launch=msg.Launch(script="train.py", calls_elastic=still_calls))
+    assert new.code is (ErrorCode.WARM_UP_FIRST if still_calls else None)
