@@ -40,6 +40,10 @@ class Reason(enum.Enum):
         "Workers were started, but have not connected to their store in `init_process_group`.",
         "Look at what these workers are doing, rank 0 first: the others cannot connect before it.",
     )
+    NEWCOMERS_CONNECTING = (
+        "An elastic run pauses until its new nodes have connected to the others and got the state.",
+        "If the state is small, look for a firewall or a wrong interface on the new nodes.",
+    )
     MASTER_UNREACHABLE = (
         "Nodes cannot connect to MASTER_ADDR and MASTER_PORT, so their workers hang.",
         "Look for a firewall. If the address is on the wrong network, set --local-addr on rank 0.",

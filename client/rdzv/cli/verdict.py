@@ -37,6 +37,7 @@ _ENDS = {
 }
 _LIVE = {
     Reason.WORKERS_STARTING: "starting",
+    Reason.NEWCOMERS_CONNECTING: "paused",
     Reason.MASTER_UNREACHABLE: "stuck",
     Reason.STOPPING_WORKERS: "restarting",
 }
@@ -161,6 +162,8 @@ def _cause(run: msg.RunStatus, reason: Reason | None) -> str:
             return f"{late} lost the connection to the server"
         case Reason.WORKERS_STARTING:
             return f"the workers of {late} have not reached init_process_group"
+        case Reason.NEWCOMERS_CONNECTING:
+            return f"it waits for the new {late} to connect and get the state"
         case Reason.MASTER_UNREACHABLE:
             return f"{late} cannot reach MASTER_ADDR"
         case Reason.RESTARTS_OFTEN if found.change is not None:
@@ -205,6 +208,7 @@ def _late_state(run: msg.RunStatus, reason: Reason | None) -> str:
         Reason.NODE_DISCONNECTED: "disconnected",
         Reason.WARMING_UP: "warming",
         Reason.WORKERS_STARTING: "starting",
+        Reason.NEWCOMERS_CONNECTING: "starting",
         Reason.MASTER_UNREACHABLE: "cut off",
         None: "late",
     }.get(reason, "pausing" if change is not None and change.pause else "stopping")

@@ -98,6 +98,8 @@ def _while_live(
     cut_off = {one for one, probe in live.probes.items() if probe.error and not probe.refused}
     if names := [label(member) for member in working if member.session.id in cut_off]:
         return Reason.MASTER_UNREACHABLE, names
+    if names := [label(member) for member in working if member.connecting]:
+        return Reason.NEWCOMERS_CONNECTING, names
     if launches.mixture(live):
         return Reason.MIXED_LAUNCHES, []
     if recent_restarts >= RESTARTS_OFTEN:

@@ -33,6 +33,9 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
     elif not member.warm:
         member.has_state = False
         history.workers_failed(tables, run, member, reason)
+        if member.connecting:  # The others have paused in vain, and would do so at each try.
+            member.connecting = False
+            generations.count_flap(tables, run, member)
         if join is not None and join.workers == "stopped":
             _forget_without_witness(tables, run)
         _ask_to_warm_up(tables, run, member)

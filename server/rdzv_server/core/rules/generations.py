@@ -59,9 +59,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
     elastic = all(member.warm for member in members)
     if not elastic:  # All workers restart, and show again what they are.
         run.elastic_launches = ()
-    for member in members if run.formed and not elastic else ():
-        if member.seat is None:
-            member.admitted_at = tables.t
+    _note_newcomers(tables, run, members, elastic=elastic)
     participants = tuple(map(_participant, members))
     master, master_reason = _master(members)
     generation = Generation(
@@ -105,6 +103,15 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
         _release_restarted_hosts(tables, run, old)
 
 
+def _note_newcomers(tables: Tables, run: Run, members: Sequence[Member], *, elastic: bool) -> None:
+    """Mark the nodes that the others restart or pause for."""
+    pauses = elastic and any(m.seat is not None and not m.connecting for m in members)
+    for member in members if run.formed else ():
+        member.connecting = pauses and (member.connecting or member.seat is None)
+        if member.seat is None and not elastic:
+            member.admitted_at = tables.t
+
+
 def _seat(tables: Tables, run: Run, generation: Generation, members: Sequence[Member]) -> None:
     """Give out the seats. A participant's own record can wait, since the generation's has them."""
     for rank, member in enumerate(members):
@@ -117,7 +124,7 @@ def _seat(tables: Tables, run: Run, generation: Generation, members: Sequence[Me
     run.joins = {name: m for name, m in run.joins.items() if m.join} if others else {}
     for member in others:
         if member.seat is not None:
-            member.seat = None
+            member.seat, member.connecting = None, False
             tables.save("session", member.session.id)
     roster.seated(run, members, others)
 
@@ -351,7 +358,12 @@ def note_flap(tables: Tables, run: Run, member: Member) -> None:
     for other in run.members.values():  # One admission restarted the job once, so it counts once.
         if other.admitted_at == admitted_at:
             other.admitted_at = None
-    if run.flaps.note(now, window_s, run.number, words.node(member)):
+    count_flap(tables, run, member)
+
+
+def count_flap(tables: Tables, run: Run, member: Member) -> None:
+    now = tables.t
+    if run.flaps.note(now, tables.settings.flap_window_s, run.number, words.node(member)):
         tables.report(
             "newcomers_held_back", level="warning", run=run.id, node=member.node_id,
             fence=run.fence, hold_s=run.flaps.hold_s, text=run.flaps.explain(now),

@@ -356,6 +356,7 @@ def _begin_job(tables: Tables, run: Run, session: Session, policy: msg.Policy) -
     run.warned.clear()
     for member in run.members.values():
         member.seat = member.admitted_at = None
+        member.connecting = False
         roster.recount(run, member)
         tables.save("session", member.session.id)
     move(tables, run, Cause.JOINED)

@@ -96,7 +96,7 @@ def workers_connected(tables: Tables, session: Session, report: WorkersUp) -> Do
     if report.elastic:
         elastic.note_training(tables, run, generation)
         if session.member is not None:
-            session.member.has_state = True
+            session.member.has_state, session.member.connecting = True, False
     if report.elastic or not generation.elastic:  # Elastic workers connect before they get state.
         history.workers_up(tables, run, session)
     return Done()

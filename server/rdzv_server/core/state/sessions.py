@@ -217,6 +217,8 @@ class Member:
     """Its join reached its own timeout, or its job failed. It counts again when it rejoins."""
     admitted_at: float | None = None
     """The time at which it was announced or admitted as a newcomer. None in the first world."""
+    connecting: bool = False
+    """An elastic job has paused for it, and its workers do not have the state yet."""
     successor: bool = False
     """It belongs to the next job under this run id, and waits for the current one to end."""
     listed_as: str = ""

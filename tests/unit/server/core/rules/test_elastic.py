@@ -183,3 +183,48 @@ def test_s37_a_script_that_no_longer_calls_elastic_is_not_told_to_warm_up(
     new = lab.node("b", rules=rules)
     new.join(workers="stopped", launch=msg.Launch(script="train.py", calls_elastic=still_calls))
     assert new.code is (ErrorCode.WARM_UP_FIRST if still_calls else None)
+
+
+def admit(old: Node, new: Node) -> None:
+    join(new, old)
+    assert (old.rank, new.rank) == (0, 1)
+
+
+def is_up(*nodes: Node) -> None:
+    for node in nodes:
+        node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+
+
+def test_the_status_names_the_newcomer_that_a_job_pauses_for(lab: Lab) -> None:
+    old, first = training(lab, policy(1, 2), "a", "b")
+    first.leave("drained")
+    admit(old, new := lab.node("c", rules=policy(1, 2)))
+    for _ in range(2):
+        found = some(lab.status().diagnosis)
+        assert (found.code, found.late) == ("NewcomersConnecting", ["c"])
+        join(old, new)
+    is_up(old, new)
+    assert some(lab.status().diagnosis).code != "NewcomersConnecting"
+
+
+@pytest.mark.parametrize("connects", [False, True])
+@pytest.mark.parametrize("leaves", [False, True])
+def test_a_newcomer_that_never_connects_is_held_back_after_three_tries(
+    lab: Lab, connects: bool, leaves: bool
+) -> None:
+    rules = policy(1, 2)
+    old, new = training(lab, rules, "a", "b")
+    join(new, workers="starting")
+    join(old)
+    for number in range(3):
+        admit(old, new)
+        if connects:
+            is_up(old, new)
+        join(new, workers="starting")
+        if leaves:
+            new.leave("failed")
+            new = lab.node(f"b{number}", rules=rules)
+        join(old)
+    join(new, old)
+    assert (new.joined is not None) is connects
+    assert ("held back" in lab.status().reason and "last b" in lab.status().reason) is not connects
