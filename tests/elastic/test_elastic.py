@@ -250,6 +250,16 @@ def test_sigterm_during_long_work_runs_the_cleanup_if_the_state_is_whole(
 
 
 @slow
+def test_sigterm_lets_a_save_end_and_interrupts_the_work_after_it(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("saves_slowly")
+    node.wait_for("busy")
+    node.signal(signal.SIGTERM)
+    node.error()
+    assert node.events("renamed")
+    assert node.events("end")
+
+
+@slow
 def test_a_late_handler_gets_the_signal_and_its_script_is_not_left_waiting(
     cluster: Cluster,
 ) -> None:

@@ -415,6 +415,34 @@ def busy(**_: object) -> None:
         report("saved")
 
 
+def saves_slowly(**_: object) -> None:
+    """Be in a periodic save from before SIGTERM until the link has looked at it several times."""
+    from rdzv.torch.inprocess import link
+
+    looks, shut = threading.Semaphore(0), link.Link._shut
+
+    def counted(self: link.Link, stay: link.Stay, reason: str) -> None:
+        shut(self, stay, reason)
+        if "worker got SIGTERM" in reason:
+            looks.release()
+
+    def save_checkpoint() -> None:
+        report("busy")
+        for _look in range(3):
+            looks.acquire()
+
+    link.Link._shut = counted  # type: ignore[method-assign]
+    model = torch.nn.Linear(1, 1)
+    try:
+        for world in elastic(model, torch.optim.SGD(model.parameters())):
+            with world:
+                save_checkpoint()
+                report("renamed")
+                threading.Event().wait()
+    finally:
+        report("end")
+
+
 def two_scripts(**_: object) -> None:
     """Run two elastic scripts in turn, as a shell script might."""
     script = "from rdzv.torch import elastic\nfor world in elastic():\n with world: pass"

@@ -12,6 +12,7 @@ import signal
 import socket
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
@@ -82,6 +83,13 @@ def _handled_in_c(number: int) -> bool:
         caught = next((int(one.split()[1], 16) for one in status if one.startswith(b"SigCgt:")), 0)
         return bool(caught >> (number - 1) & 1) and not callable(signal.getsignal(number))
     return False
+
+
+def _is_saving() -> bool:
+    """Recognize `torch.save`, `save_pretrained` and the script's own `save_checkpoint` by name."""
+    top = sys._current_frames()[threading.main_thread().ident or 0]
+    names = (frame.f_code.co_name for frame, _ in traceback.walk_stack(top))
+    return any(name.lstrip("_").partition("_")[0] == "save" for name in names)
 
 
 def _last_words(reason: str) -> None:
@@ -307,6 +315,7 @@ class Link:
             return self.changed.wait_for(lambda: self._exiting or self.closed, UNWIND_S)
 
         self._shut(self.stay, "the worker got SIGTERM")
+        was_saving = _is_saving()  # The script may have yet to give the file its name.
         if unwinds():
             return
         if self.stay is not self.newest:  # The job goes on, and a late save could undo a newer one.
@@ -314,6 +323,9 @@ class Link:
             faulthandler.dump_traceback(2)
         elif self._stands_by:
             _last_words("the job may have gone on without it")
+        elif was_saving or _is_saving():  # torchrun's shutdown timeout ends this wait.
+            self._signals_in.send(b"\0")  # Look again, but first notice if the agent is gone.
+            return
         else:
             if signal.getsignal(INTERRUPT) == self._on_interrupt:
                 self._overdue = True
