@@ -92,7 +92,7 @@ def read(config: Mapping[str, object], environ: Mapping[str, str]) -> Conf:
         endpoint=re.sub(r"[;+\s]+", ",", values.get("endpoint", "")),
         spare=_choice(values, "spare", ("no", "yes")) == "yes",
         elastic=_choice(values, "elastic", ("auto", "yes", "no")),
-        pause_timeout_s=_number(values, "pause_timeout", 30.0),
+        pause_timeout_s=_pause_timeout_s(values),
         warnings=tuple(
             f"--rdzv-conf {key} belongs to the c10d backend and has no effect here"
             for key in warned
@@ -133,6 +133,15 @@ def _lease_s(values: Mapping[str, str]) -> float:
                 "long a node may be silent"
             )
     return interval_s * attempts
+
+
+def _pause_timeout_s(values: Mapping[str, str]) -> float:
+    if not (timeout_s := _number(values, "pause_timeout", 30.0)):
+        raise ValueError(
+            f"--rdzv-conf pause_timeout={values['pause_timeout']}: must be above 0, because no "
+            "worker reacts in no time. To restart the workers at every change, set elastic=no"
+        )
+    return timeout_s
 
 
 def _unknown(key: str) -> str:

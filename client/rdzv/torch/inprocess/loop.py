@@ -37,6 +37,9 @@ RETRIES_MAX = 6
 away. A newcomer gives up after half as many, in case it is the cause.
 """
 
+TIMEOUT_MIN = timedelta(milliseconds=1)
+"""torch counts in milliseconds. With 0, some of its waits fail at once and others never end."""
+
 _called = False
 
 guard_handlers()  # A script may load its data for minutes before it calls `elastic`.
@@ -113,6 +116,10 @@ def elastic(
     parts.capture()  # State that cannot be sent must fail now, not at the first fault.
     if load is not None:
         arguments.function(load, "load")
+    if backend is not None:  # torch ignores the case.
+        backend = arguments.instance(backend, str, "backend").lower()
+    if timeout is not None and arguments.instance(timeout, timedelta, "timeout") < TIMEOUT_MIN:
+        raise ValueError(f"timeout must be at least 1 ms, not {timeout.total_seconds():g} s")
     gpus = [one.device for one in parts.parameters if one.is_cuda]
     if backend is None and dist.is_initialized() and dist.get_backend() != "undefined":
         backend = dist.get_backend()
@@ -124,7 +131,6 @@ def elastic(
         torch.cuda.set_device(device)
     if timeout is None:
         timeout = _default_timeout(backend, device)
-    arguments.instance(timeout, timedelta, "timeout")
     return _worlds(parts if state or load else None, load, backend, device, timeout)
 
 

@@ -186,3 +186,8 @@ def test_every_key_is_explained() -> None:
     assert set(EXAMPLES) == set(KEYS), "a new key needs an example here"
     assert all(text for text in KEYS.values())
     assert not set(KEYS) & (conf.IGNORED | conf.C10D_ONLY)
+
+
+def test_a_pause_timeout_that_no_worker_can_meet_is_refused() -> None:
+    with pytest.raises(ValueError, match="pause_timeout=0: must be above 0"):
+        read({"pause_timeout": "0"}, {})

@@ -2,6 +2,7 @@
 
 import copy
 from collections import Counter, deque
+from datetime import timedelta
 from typing import Any
 
 import numpy
@@ -35,6 +36,23 @@ def test_a_mistake_in_the_arguments_is_reported_before_the_first_world() -> None
     ):
         with pytest.raises((TypeError, ValueError), match=text):
             elastic(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("timeout", timedelta(0)),
+        ("timeout", timedelta(seconds=-1)),
+        ("timeout", timedelta(microseconds=600)),
+        ("timeout", 600),
+        ("backend", 0),
+        ("backend", ["gloo"]),
+        ("load", "fit.pt"),
+    ],
+)
+def test_a_senseless_option_is_named_before_the_first_world(name: str, value: Any) -> None:
+    with pytest.raises((TypeError, ValueError), match=f"^{name} must be"):
+        elastic(**{name: value})
 
 
 @pytest.mark.parametrize("kind", [list, deque, set, Counter, torch.tensor, numpy.array])
