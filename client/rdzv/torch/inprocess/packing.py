@@ -20,6 +20,10 @@ CHUNK_BYTES = 64 * 1024 * 1024
 ROW_BYTES = 32 * 1024
 """A checksum folds a chunk into rows this long. That leaves the host only a few thousand sums."""
 
+INT_BITS_MAX = 63
+"""MessagePack has no larger integers."""
+
+_PLAIN = {type(None), bool, float, str, bytes}
 _COLLECTIONS = {kind.__name__: kind for kind in (torch.Size, list, tuple, set, frozenset)}
 _MAPPINGS = {kind.__name__: kind for kind in (Counter, OrderedDict, dict)}
 _FACTORIES = {str(kind): kind for kind in (int, float, list, set, dict, deque, Counter)}
@@ -59,7 +63,10 @@ def pack(value: object, where: str) -> Packed:
 
 
 def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
-    def inner(item: object, key: object) -> object:
+    def inner(item: Any, key: object) -> object:
+        kind = type(item)  # A history may have a million plain values, and none needs its name.
+        if kind in _PLAIN or (kind is int and item.bit_length() <= INT_BITS_MAX):
+            return item
         return _encode(item, tensors, f"{where}[{key!r}]")
 
     if isinstance(value, torch.Tensor) and value.layout in (torch.strided, torch.sparse_coo):
@@ -99,9 +106,9 @@ def _encode_tensor(value: Any, tensors: list[torch.Tensor]) -> object:
 
 def _encode_leaf(value: Any, where: str) -> object:
     kind = type(value)
-    if kind is int and value.bit_length() > 63:
+    if kind is int and value.bit_length() > INT_BITS_MAX:
         return ["int", str(value)]
-    if value is None or kind in (bool, int, float, str, bytes):
+    if kind is int or kind in _PLAIN:
         return value
     if isinstance(value, Path | torch.dtype):
         return ["path" if isinstance(value, Path) else "dtype", str(value)]
