@@ -18,7 +18,10 @@ CHUNK_BYTES = 64 * 1024 * 1024
 """One broadcast. It is large enough to fill a link, and small enough for a full GPU."""
 
 ROW_BYTES = 32 * 1024
-"""A checksum folds a chunk into rows this long. That leaves the host only a few thousand sums."""
+"""A checksum folds the state into rows this long. That leaves the host 32,768 sums for each GiB."""
+
+CACHED_BYTES = 1024 * 1024
+"""A CPU sums up this much at a time. It stays in the cache between the copy and the sums."""
 
 INT_BITS_MAX = 63
 """MessagePack has no larger integers."""
@@ -209,12 +212,19 @@ class Courier:
 
     def checksum(self, values: list[Packed]) -> int:
         """Sum up rows and columns on the device. A hash of all bytes is slower than a send."""
-        digest = hashlib.sha256(b"".join(one.tree for one in values))
-        for pieces in _chunks(values):
-            padding = torch.zeros(-sum(map(len, pieces)) % ROW_BYTES, dtype=torch.uint8)
-            data = torch.cat([piece.to(self._device) for piece in (*pieces, padding)])
+        zeros = torch.zeros(ROW_BYTES, dtype=torch.uint8, device=self._device)
+        sums = [columns := zeros.clone().view(torch.int64)]
+        room = zeros.new_empty(CHUNK_BYTES if zeros.is_cuda else CACHED_BYTES)
+        for pieces in _chunks(values, len(room)):
+            size = sum(map(len, pieces))
+            padding = zeros[: -size % ROW_BYTES]
+            data = room[: size + len(padding)]
+            torch.cat([piece.to(self._device) for piece in (*pieces, padding)], out=data)
             rows = data.view(-1, ROW_BYTES).view(torch.int64)
-            digest.update(msgspec.msgpack.encode([rows.sum(dim).tolist() for dim in (0, 1)]))
+            columns += rows.sum(0)
+            sums.append(rows.sum(1))
+        digest = hashlib.sha256(b"".join(one.tree for one in values))
+        digest.update(msgspec.msgpack.encode(torch.cat(sums).tolist()))
         return int.from_bytes(digest.digest()[:7], "big")
 
     def send(self, values: list[Packed]) -> None:
@@ -226,7 +236,7 @@ class Courier:
         dist.broadcast(torch.tensor([len(header)], device=self._device).view(torch.uint8), rank)
         data = torch.frombuffer(bytearray(header), dtype=torch.uint8)
         dist.broadcast(data.to(self._device), rank)
-        for pieces in _chunks(values):
+        for pieces in _chunks(values, CHUNK_BYTES):
             dist.broadcast(torch.cat([piece.to(self._device) for piece in pieces]), rank)
 
     def receive(self, source: int, *, keep: bool) -> list[Packed]:
@@ -239,7 +249,7 @@ class Courier:
         if keep:
             size = sum(tensor.nbytes for one in values for tensor in one.tensors)
             values = _allocate(contents, "cpu", self._device if self._has_room(size) else "cpu")
-        for pieces in _chunks(values):
+        for pieces in _chunks(values, CHUNK_BYTES):
             sizes = [len(piece) for piece in pieces]
             chunk = self._take(sum(sizes), source)
             if keep:
@@ -269,13 +279,13 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
-def _chunks(values: list[Packed]) -> Iterator[list[torch.Tensor]]:
-    """Cut the bytes of all tensors into pieces, and group these into broadcasts."""
+def _chunks(values: list[Packed], bytes_max: int) -> Iterator[list[torch.Tensor]]:
+    """Cut the bytes of all tensors into pieces, and group these into chunks."""
     pieces: list[torch.Tensor] = []
     size = 0
     for tensor in (tensor for one in values for tensor in one.tensors if tensor.numel()):
-        for piece in bytes_of(tensor).split(CHUNK_BYTES):
-            if size + len(piece) > CHUNK_BYTES:
+        for piece in bytes_of(tensor).split(bytes_max):
+            if size + len(piece) > bytes_max:
                 yield pieces
                 pieces, size = [], 0
             pieces.append(piece)

@@ -107,3 +107,14 @@ def test_a_checksum_shows_a_changed_bit_and_a_changed_order() -> None:
     changed[-1] = changed[-1].nextafter(changed[0])
     assert of(weights) == of(weights.clone())
     assert len({of(one) for one in (weights, changed, weights.roll(2), -weights)}) == 4
+
+
+def test_a_checksum_shows_a_change_in_any_chunk_and_a_swap_of_two() -> None:
+    def of(tensor: torch.Tensor) -> int:
+        courier = packing.Courier(torch.device("cpu"), lambda: None)
+        return courier.checksum([packing.pack(tensor, "")])
+
+    size = packing.CACHED_BYTES // 4
+    weights = torch.arange(3.0 * size)
+    changed = [weights.index_fill(0, torch.tensor(at * size), -1) for at in range(3)]
+    assert len({of(one) for one in (weights, weights.roll(size), *changed)}) == 5
