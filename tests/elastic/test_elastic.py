@@ -170,6 +170,15 @@ def test_s39_ranks_at_the_same_step_with_different_weights_are_made_equal(cluste
 
 
 @slow
+def test_s39_a_batch_norm_is_made_equal_without_sending_the_weights(cluster: Cluster) -> None:
+    node = Job(cluster, "1", nproc=2).add("batch_norm")
+    succeed([node])
+    one, other = [world for world in node.events("world") if world["number"] == 1]
+    assert one["state"] == other["state"]
+    assert (one["source"], other["source"]) == ("memory", "memory")
+
+
+@slow
 def test_a_collective_that_fails_again_and_again_ends_the_job(cluster: Cluster) -> None:
     (node,) = Job(cluster, "1").start(1)
     for _ in range(6):

@@ -315,6 +315,22 @@ def virtual_ranks(**options: Any) -> None:
     stages(**options)
 
 
+def batch_norm(**_: object) -> None:
+    """Each rank sees other data, so its running statistics differ when the first world ends."""
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for number, world in enumerate(elastic(model, optimizer)):
+        with world:
+            state = [one.tolist() for one in model.state_dict().values()]
+            report("world", number=number, source=world.restored_from, state=state)
+            if number == 0:
+                ddp = DistributedDataParallel(model)
+                ddp(torch.randn(4, 2) + world.rank).square().sum().backward()
+                optimizer.step()
+                dist.barrier()
+                raise dist.DistNetworkError("a link went down")
+
+
 def saves_on_signal(**_: object) -> None:
     """Prepare forever, with handlers that would write a checkpoint."""
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):

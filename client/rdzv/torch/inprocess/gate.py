@@ -23,17 +23,14 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
-from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.parts import STATISTICS, Parts
 
 log = logging.getLogger("rdzv")
 
 SAMPLE_VALUES = 256
 """A swap changes nearly all weights, so a few of them show it."""
 
-FORWARD_BUFFERS = {
-    *("running_mean", "running_var", "num_batches_tracked"),
-    *("_u", "_v", "weight_u", "weight_v"),
-}
+FORWARD_BUFFERS = {*STATISTICS, "_u", "_v", "weight_u", "weight_v"}
 """torch's batch and spectral norms update these in the forward pass, which is repeated."""
 
 SELF_TEST_CYCLES = 50_000_000

@@ -17,6 +17,9 @@ from rdzv.torch.inprocess.packing import Packed, is_sharded, layout_of, pack, un
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
 """Their ranks hold different data in plain tensors, so a copy from another rank would be wrong."""
 
+STATISTICS = {"running_mean", "running_var", "num_batches_tracked"}
+"""A batch norm updates these with the data of its own rank."""
+
 
 class Capture(NamedTuple):
     """One rank's state. It refers to the live tensors."""
@@ -26,6 +29,12 @@ class Capture(NamedTuple):
     """The modules and optimizers. They are equal on ranks with the same shard and step."""
     rest: list[Packed]
     """Learning rates, counters and the like. A rank can be interrupted before it updates them."""
+    statistics: list[torch.Tensor]
+    """Those tensors of `weights` that usually differ all the same."""
+
+    def without_statistics(self) -> list[Packed]:
+        apart = set(self.statistics)
+        return [Packed(tree, [t for t in own if t not in apart]) for tree, own in self.weights]
 
 
 class Parts:
@@ -136,7 +145,19 @@ class Parts:
         modes = [one.training for one in self.all_modules]
         weights.append(pack((loose, trains, sorted(self.freezing.brief), modes), "parameters"))
         rest = [pack(settings, "param_groups"), self._dicts.capture(self._others)]
-        return Capture(self.shard, weights, [*rest, *map(_read, self._objects)])
+        rest += map(_read, self._objects)
+        return Capture(self.shard, weights, rest, self._statistics(weights[: len(self.modules)]))
+
+    def _statistics(self, modules: list[Packed]) -> list[torch.Tensor]:
+        """A state dict has new tensor objects, so only their memory shows what they are."""
+        places = {
+            (one.device, one.data_ptr())
+            for module in self.all_modules
+            for name, one in module._buffers.items()
+            if name in STATISTICS and type(one) is torch.Tensor and one.numel()
+        }
+        plain = (one for packed in modules for one in packed.tensors if type(one) is torch.Tensor)
+        return [one for one in plain if (one.device, one.data_ptr()) in places]
 
     def load_weights(self, values: list[Packed]) -> None:
         *states, parameters = values

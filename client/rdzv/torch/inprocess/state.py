@@ -34,6 +34,8 @@ class Offer(NamedTuple):
     by_hand: int = 0
     """1 if it names its shard, as a stage of a pipeline does."""
     checksum: int = 0
+    statistics: int = 0
+    """The checksum of its batch norms. If only they differ, only they are sent."""
 
 
 class Handover(NamedTuple):
@@ -46,6 +48,12 @@ class Handover(NamedTuple):
         if self.version == BUILT:
             return rank != self.sources[offer.needs]
         return (offer.version, offer.has) != (self.version, offer.needs)
+
+    def sources_of_statistics(self, offers: Sequence[Offer]) -> list[int]:
+        """Return the sources of the ranks that need nothing but their batch norms."""
+        whole = (one for rank, one in enumerate(offers) if not self.receives(rank, one))
+        pairs = ((one, self.sources[one.needs]) for one in whole)
+        return sorted({rank for one, rank in pairs if one.statistics != offers[rank].statistics})
 
 
 def without_strays(offers: Sequence[Offer]) -> list[Offer]:
@@ -114,8 +122,9 @@ class TrainingState:
     def _gather(self, has: int, parts: Parts) -> list[Offer]:
         assert self._capture is not None, "an offer without this rank's state"
         compares = self.version > BUILT and dist.get_world_size() > 1
-        checksum = self._courier.checksum(self._capture.weights) if compares else 0
-        mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand), checksum)
+        values = self._capture.without_statistics(), [Packed(b"", self._capture.statistics)]
+        checksums = map(self._courier.checksum, values) if compares else ()
+        mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand), *checksums)
         return without_strays([Offer(*row) for row in self._courier.gather(mine)])
 
     def _hand_over(
@@ -123,12 +132,14 @@ class TrainingState:
     ) -> bool:
         assert self._capture is not None, "a handover without this rank's state"
         me = dist.get_rank()
-        _, weights, rest = self._capture
+        _, weights, rest, statistics = self._capture
         wanted = {one.needs for rank, one in enumerate(offers) if handover.receives(rank, one)}
         receives = handover.receives(me, offers[me])
         mine = handover.sources[offers[me].needs]
         sources = [handover.sources[shard] for shard in sorted(wanted)]
         weights = self._broadcast(weights, sources, mine if receives else None)
+        sources = handover.sources_of_statistics(offers)
+        (sent,) = self._broadcast([Packed(b"", statistics)], sources, None if receives else mine)
         sources = list(handover.sources.values())
         if not any(one.by_hand for one in offers):  # A stage has its own settings and averages.
             sources = [mine := min(sources)]
@@ -137,6 +148,9 @@ class TrainingState:
             check_origin(self._own, found)
             self._origin = found
         self._capture, self.version = None, TORN
+        if sent.tensors is not statistics:
+            for own, theirs in zip(statistics, sent.tensors, strict=True):
+                own.copy_(theirs)
         if receives or rebuilt:
             parts.load_weights(weights)
         parts.load_rest(rest)

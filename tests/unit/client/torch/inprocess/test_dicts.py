@@ -116,7 +116,7 @@ def test_s39_a_restored_rank_goes_on_like_an_undisturbed_one(steps: int) -> None
     for seed in range(100):
         undisturbed, second, third = Script(seed, 4), Script(seed, steps), Script(seed, 0)
         for sender, receiver in ((undisturbed, second), (second, third)):
-            _, weights, rest = sender.parts.capture()
+            _, weights, rest, _ = sender.parts.capture()
             receiver.parts.load_weights(sent(weights))
             receiver.parts.load_rest(sent(rest))
         second.parts.load_rest(second.parts.capture().rest)

@@ -33,3 +33,11 @@ def test_only_ranks_that_are_behind_receive() -> None:
 def test_ranks_that_have_only_built_their_state_all_take_that_of_one() -> None:
     handover = Handover(BUILT, {0: 0})
     assert [handover.receives(rank, Offer(BUILT, 0, 0)) for rank in (0, 1)] == [False, True]
+
+
+def test_statistics_are_sent_alone_only_to_a_replica_that_has_the_rest() -> None:
+    offers = [
+        Offer(version, shard, shard, statistics=statistics)
+        for version, shard, statistics in ((7, 0, 1), (7, 1, 2), (7, 0, 1), (7, 1, 3), (6, 0, 4))
+    ]
+    assert Handover(7, {0: 0, 1: 1}).sources_of_statistics(offers) == [1]
