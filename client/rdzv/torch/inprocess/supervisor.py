@@ -395,7 +395,9 @@ class Supervisor:
         late = isinstance(reply, msg.Error) and reply.code == ErrorCode.BARRIER_TIMEOUT
         # A loss breaks the barrier too. But it also ends the generation, well before this deadline.
         futile = reply is not None or not self._node.engine.connected
-        late |= futile and time.monotonic() > self._finish_by and not generation.over
+        # A server that cannot store its state sends no answer at all, not even the timeout.
+        finish_by = self._finish_by + (0 if futile else COMPLETE_S)
+        late |= time.monotonic() > finish_by and not generation.over
         if isinstance(reply, msg.Released) or late or not self._pool.silent(Did.EXIT):
             self._completed = True
             if late:

@@ -64,6 +64,8 @@ def outdated(tables: Tables, session: Session, recorded: AnyReply) -> bool:
     if not isinstance(recorded, Joined) or (live is not None and live.fence == recorded.fence):
         return False
     for request_id in [k for k, v in session.replies.items() if v is recorded]:
+        if request_id not in session.transient:
+            tables.save_later([("reply", session.id, request_id)])
         session.transient.discard(request_id)
         del session.replies[request_id]
     return True

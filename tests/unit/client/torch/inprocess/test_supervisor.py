@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.shapes import NodeShape, ranks_of
@@ -174,6 +175,17 @@ def test_the_loop_completes_on_all_nodes_or_on_none(cluster: Cluster) -> None:
     a.shuts()
     a.enters()
     assert not b.restarts, "torchrun must see the failure itself, and count it"
+    a.say(Did.COMPLETE)
+    a.gets(Do.FINISH)
+
+
+def test_the_loop_ends_although_the_server_never_answers(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, _ = pair(cluster)
+    monkeypatch.setattr("rdzv.torch.inprocess.supervisor.COMPLETE_S", 0)
+    monkeypatch.setattr(a.supervisor, "_timeout_s", 0)
+    monkeypatch.setattr(a.supervisor, "_meet", lambda *_: Latch())
     a.say(Did.COMPLETE)
     a.gets(Do.FINISH)
 

@@ -15,6 +15,7 @@ from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.durable import restoring
+from rdzv_server.core.rules import replies
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state import communicators, tables
 from rdzv_server.core.state.communicators import digest
@@ -862,6 +863,15 @@ def test_rank_hints_are_kept(lab: Lab) -> None:
     assert twin.code == ErrorCode.DUPLICATE_RANK
     b = lab.node("b", rules=rules, hint=0).join()
     assert (a.rank, b.rank) == (1, 0)
+
+
+def test_a_stored_answer_to_a_join_is_deleted_when_it_is_outdated(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    joined, tables = a.assignment, lab.core.tables
+    b.leave("failed")
+    a.session.replies[999] = joined
+    assert replies.outdated(tables, a.session, joined)
+    assert ("reply", a.session.id, 999) in some(tables.marks).deferred
 
 
 def test_a_rival_gets_the_hint_when_its_holder_does_not_come_back(lab: Lab) -> None:
