@@ -410,8 +410,9 @@ class Connection(FrameStream):
         if self._accepted:
             self._host.received(self, request_id, message)
         else:
+            useful = Hello if self._challenge is None else msg.Authenticate
             self._before_welcome(request_id, message, body)
-            if not isinstance(message, Hello | msg.Authenticate):
+            if not isinstance(message, useful):
                 self._wasted(body)
 
     def take_postponed(self, body: bytes) -> None:

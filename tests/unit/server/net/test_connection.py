@@ -265,3 +265,11 @@ async def prove_in_a_place(rig: Rig, hello: msg.HelloNode, token: Token) -> None
     rig.server.admission.opened(connection, "host", 0.0, connection.abort)
     peer.send(prove(body, challenge, token)[0])
     await until(lambda: connection._challenge is None)
+
+
+async def test_a_stranger_cannot_repeat_a_large_hello(rig: Rig) -> None:
+    long = "\U0001f600" * 128
+    peer = await rig.connect(PREAMBLE + codec.encode(1, hello_of("n", long)) * 8)
+    for _ in range(2):
+        await peer.expect(msg.Welcome)
+    await peer.expect(msg.Goodbye)
