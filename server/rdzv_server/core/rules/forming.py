@@ -303,6 +303,8 @@ def _announce(tables: Tables, run: Run) -> float | None:
         return run.flaps.held_until if admissible else None
     if run.newcomer_at is None:
         run.newcomer_at = tables.t
+    if run.participant_away and not run.announced:
+        return None
     delay = _scale_up_delay(tables, run)
     longest = max(tables.settings.scale_up_wait_s_max, delay)
     at = min(run.newcomer_last_at + delay, run.newcomer_at + longest)

@@ -140,7 +140,7 @@ class StoredBarrier(_Stored, frozen=True):
 
     where: str
     round: int
-    had: dict[Any, int]
+    had: dict[str | int, int]
     """The ranks are texts. Older servers stored numbers."""
 
 

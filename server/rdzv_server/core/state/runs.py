@@ -444,6 +444,13 @@ class Run:
                 del self.workers_by_rank[key]
 
     @property
+    def participant_away(self) -> bool:
+        """True if a participant would miss a request to rejoin. Its workers would then crash when
+        the others stop theirs, and that counts against torchrun's --max-restarts.
+        """
+        return any(member.seat is not None for member in self.suspects.values())
+
+    @property
     def has_waiters(self) -> bool:
         """True if a request waits for a key or at a barrier, in the run or in its generation."""
         generation = self.generation

@@ -114,6 +114,10 @@ class Gateway:
         self._token: str | None = None
         """None until the next sign-in. It is empty if etcd has its authentication turned off."""
         self._cluster = ""
+        self._refused = False
+        """The last answer was a refusal. One name may stand for several members, and only a new
+        connection reaches another.
+        """
         self.elected = asyncio.Event()
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
@@ -238,6 +242,8 @@ class Gateway:
     async def _post(self, url: str, path: str, body: Body, timeout_s: float) -> dict[str, Any]:
         headers = {"Authorization": self._token} if self._token else {}
         headers["Content-Type"] = "application/json"
+        if self._refused:
+            headers["Connection"] = "close"
         sent = json.dumps(body).encode()
         data = io.BytesIO(sent) if len(sent) > AT_ONCE_BYTES_MAX else sent
         timeout = aiohttp.ClientTimeout(total=timeout_s)
@@ -245,7 +251,7 @@ class Gateway:
         async with self._session.post(
             f"{url}/v3/{path}", data=data, headers=headers, timeout=timeout, ssl=tls
         ) as response:
-            raw = await response.read()
+            raw, self._refused = await response.read(), response.status != 200
             answer: Any = None
             with contextlib.suppress(ValueError):
                 answer = json.loads(raw)

@@ -874,6 +874,16 @@ def test_a_stored_answer_to_a_join_is_deleted_when_it_is_outdated(lab: Lab) -> N
     assert ("reply", a.session.id, 999) in some(tables.marks).deferred
 
 
+def test_a_newcomer_is_announced_only_when_all_participants_are_back(lab: Lab) -> None:
+    rules = policy(2, 3, last_call_s=0)
+    a, b = lab.world("a", "b", rules=rules)
+    restart(lab, a)
+    lab.node("c", rules=rules).join()
+    assert not a.waiting
+    b.resume()
+    assert (a.waiting, b.waiting) == (1, 1)
+
+
 def test_a_rival_gets_the_hint_when_its_holder_does_not_come_back(lab: Lab) -> None:
     rules = policy(2)
     a = lab.node("a", rules=rules, hint=0)

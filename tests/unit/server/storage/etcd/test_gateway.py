@@ -361,3 +361,18 @@ async def test_it_follows_authentication_that_is_turned_off_and_on(tmp_path: Pat
         for _ in range(3):
             assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
             enabled = not enabled
+
+
+async def test_a_connection_that_refuses_is_not_kept() -> None:
+    learner: list[object] = []
+
+    def answer(request: web.Request, body: dict[str, Any]) -> web.Response:
+        learner.append(request.transport)
+        if request.transport is learner[0]:
+            said = {"code": 14, "message": "etcdserver: rpc not supported for learner"}
+            return web.json_response(said, status=503)
+        return web.json_response({"ok": "yes"})
+
+    async with members(1) as (made, gateway):
+        made.answer[0] = answer
+        assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
