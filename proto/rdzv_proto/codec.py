@@ -20,6 +20,9 @@ from rdzv_proto.framing import LENGTH_BYTES
 from rdzv_proto.versions import NEWEST, Version
 
 # Deep nesting in a skipped field raises RecursionError. A false length raises MemoryError.
+_PAYLOAD = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw, msgspec.Raw]).decode
+_FIELDS = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+
 _BAD_INPUT = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, MemoryError)
 
 
@@ -318,6 +321,28 @@ class SupportedVersions:
         """Return the codec of the newest common version, if there is one."""
         common = min(newest, self.newest.version)
         return self._by_number.get(common) if common >= oldest else None
+
+
+def repeats_a_field(body: bytes) -> bool:
+    """Return True if a hello names a field twice. Decoding would check each of its values."""
+    try:
+        fields = _distinct_fields(_PAYLOAD(body)[3])
+        return fields is None or None in map(_distinct_fields, fields)
+    except _BAD_INPUT:
+        return False  # The decoder will say what is wrong.
+
+
+def _distinct_fields(data: msgspec.Raw) -> list[msgspec.Raw] | None:
+    """Return the values of a map, or None if a key repeats. Anything but a map has no values."""
+    first, *size = memoryview(data)[:5]
+    if 0x80 <= first <= 0x8F:
+        count = first - 0x80
+    elif first in (0xDE, 0xDF):
+        count = int.from_bytes(size[: 2 if first == 0xDE else 4], "big")
+    else:
+        return []
+    fields = _FIELDS(data)
+    return list(fields.values()) if len(fields) == count else None
 
 
 def announced(

@@ -74,6 +74,8 @@ class Stage(enum.IntEnum):
     """It has shown a ticket or a proof, or needs none. A flood does not evict it early."""
     HANDSHAKE = 3
     """It has begun TLS but sent no hello. A flood does not evict it, but it can be set aside."""
+    QUEUED = 4
+    """Its first bytes wait for the server. They may be a member's hello, so a flood spares it."""
 
 
 FLOOD_EVICT_AFTER_S = {Stage.SILENT: 0.02, Stage.SPOKE: 0.06}
@@ -163,6 +165,12 @@ class Admission:
         self._by_stage[opening.stage] -= 1
         self._by_stage[stage] += 1
         opening.stage = stage
+
+    def queued(self, entry: object, waits: bool) -> None:
+        """Note whether the first input of an opening is waiting for its turn."""
+        before, after = (Stage.SILENT, Stage.QUEUED) if waits else (Stage.QUEUED, Stage.SILENT)
+        if (opening := self._openings.get(entry)) is not None and opening.stage is before:
+            self.advanced(entry, after)
 
     def _release_ticket(self, opening: _Opening) -> None:
         ticket, opening.ticket = opening.ticket, None

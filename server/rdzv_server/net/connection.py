@@ -52,6 +52,9 @@ UNACKNOWLEDGED_MS_MIN = 5_000
 WASTED_BYTES_MAX = 512
 """A frame of this size costs no more to decode than a hello."""
 
+PROOF_BYTES_MAX = 1_024
+"""A proof for the longest run id is smaller. A larger frame in its place is not even decoded."""
+
 OPENING_FRAMES_MAX = 8
 """A client needs up to four frames to get in: hello and proof, and both again if its session is
 lost. New connections share their time, so more frames would delay members that reconnect.
@@ -156,6 +159,8 @@ class Connection(FrameStream):
             if not self._open:
                 return
         self.feed(data)
+        if self._paused and not self._opening_frames:
+            self._host.admission.queued(self, True)
         if self._input_bytes or self.postponed is not None or len(self._frames):
             self._recount_input()
         if (
@@ -174,6 +179,8 @@ class Connection(FrameStream):
             self._host.handle(events.PeerActive(self.conn))
         else:
             super().resume()
+            if not self._accepted and (self._opening_frames or not self._paused):
+                self._host.admission.queued(self, False)
             self._recount_input()
 
     def _recount_input(self) -> None:
@@ -380,8 +387,7 @@ class Connection(FrameStream):
         """Decode one frame, and pass on, postpone or refuse its request."""
         if not self._accepted:
             self._opening_frames += 1
-            if self._opening_frames > OPENING_FRAMES_MAX:
-                text = "too many frames arrived without an accepted hello"
+            if text := self._too_costly(body):
                 self._reject("malformed_request", ErrorCode.MALFORMED, text)
                 return
         try:
@@ -414,6 +420,16 @@ class Connection(FrameStream):
             self._before_welcome(request_id, message, body)
             if not isinstance(message, useful):
                 self._wasted(body)
+
+    def _too_costly(self, body: bytes) -> str:
+        """Return why a stranger's frame is not worth decoding, if it is not."""
+        if self._opening_frames > OPENING_FRAMES_MAX:
+            return "too many frames arrived without an accepted hello"
+        if self._challenge is not None and len(body) > PROOF_BYTES_MAX:
+            return "a frame is too large for a proof"
+        if len(body) > WASTED_BYTES_MAX and codec.repeats_a_field(body):
+            return "a frame repeats a field"
+        return ""
 
     def take_postponed(self, body: bytes) -> None:
         self._host.received(self, *self.codec.decode_request(body))

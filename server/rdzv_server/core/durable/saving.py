@@ -197,7 +197,9 @@ def _of_space(owner: Run | Generation, kind: str, rest: list[str | int]) -> byte
             barrier = owner.barriers.find(name)
             if barrier is None:
                 return None
-            return pack(records.StoredBarrier(barrier.where, barrier.round, dict(barrier.had.items())))
+            return pack(
+                records.StoredBarrier(barrier.where, barrier.round, dict(barrier.had.items()))
+            )
         case "decision", [_, str(name), int(number)]:
             barrier = owner.barriers.find(name)
             decision = None if barrier is None else barrier.decision(number)

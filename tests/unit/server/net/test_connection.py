@@ -1,5 +1,8 @@
 """Hello, challenge and proof on real sockets."""
 
+import math
+
+import msgspec
 import pytest
 
 from rdzv_proto import codec, limits
@@ -273,3 +276,32 @@ async def test_a_stranger_cannot_repeat_a_large_hello(rig: Rig) -> None:
     for _ in range(2):
         await peer.expect(msg.Welcome)
     await peer.expect(msg.Goodbye)
+    peer = await rig.connect(PREAMBLE + codec.encode(1, hello_of("n", long, client=long)) * 8)
+    await peer.expect(msg.Welcome)
+    await peer.expect(msg.Goodbye)
+
+
+async def test_a_hello_that_waits_for_its_turn_does_not_count_as_silent(rig: Rig) -> None:
+    share = rig.server.pace.share(NO_RUN)
+    share.rests_until = math.inf
+    peers = [await rig.connect() for _ in range(2)]
+    await until(lambda: len(rig.server._streams) == 2)
+    for end in rig.server._streams.values():
+        rig.server.admission.opened(end, "host", 0.0, end.abort)
+    for peer, data in zip(peers, (codec.encode(1, NODE), b"\0"), strict=True):
+        peer.writer.write(PREAMBLE + data)
+    openings = rig.server.admission._openings.values()
+    await until(lambda: [one.stage for one in openings] == [Stage.QUEUED] * 2)
+    share.rests_until = -math.inf
+    await until(lambda: [one.stage for one in openings] == [Stage.SPOKE, Stage.SILENT])
+
+
+@pytest.mark.parametrize("before", [b"", b"\x81\xa6ticket"], ids=["top", "nested"])
+@pytest.mark.parametrize("size", [b"\xde\x01\x00", b"\xdf\x00\x00\x01\x00"], ids=["16", "32"])
+async def test_a_hello_that_repeats_a_field_is_not_decoded(
+    rig: Rig, before: bytes, size: bytes
+) -> None:
+    payload = msgspec.Raw(before + size + b"\xa3run\xa1r" * 256)
+    body = msgspec.msgpack.encode((1, 1, "hello_admin", payload))
+    peer = await rig.connect(PREAMBLE + len(body).to_bytes(LENGTH_BYTES, "big") + body)
+    assert "repeats a field" in (await peer.expect(msg.Goodbye)).message
