@@ -3,7 +3,7 @@
 import gc
 import hashlib
 import sys
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -37,6 +37,33 @@ class Capture(NamedTuple):
         return [Packed(tree, [t for t in own if t not in apart]) for tree, own in self.weights]
 
 
+class _Settings:
+    """Treats the parameter groups like the script's dicts. It may update a tensor `lr` in place."""
+
+    def __init__(self, groups: Callable[[], list[dict[str, Any]]]) -> None:
+        self._groups = groups
+        self._values: dict[tuple[str, int, str], Any] = {}
+        self._read()
+        self._dicts = Dicts([self._values])
+
+    def _read(self) -> None:
+        self._values.clear()
+        for number, group in enumerate(self._groups()):
+            for key in (key for key in group if key != "params"):
+                self._values["param_groups", number, key] = group[key]
+
+    def capture(self) -> Packed:
+        self._read()
+        return self._dicts.capture(dict)
+
+    def load(self, packed: Packed) -> None:
+        self._read()
+        self._dicts.load(packed, dict)
+        groups = self._groups()
+        for (_, number, key), value in self._values.items():
+            groups[number][key] = value
+
+
 class Parts:
     """Sorts the objects by kind. `shard` names this rank's piece of a model split by hand."""
 
@@ -67,7 +94,7 @@ class Parts:
                     f"elastic() takes dicts and objects with state_dict() and load_state_dict(), "
                     f"but got a {type(one).__qualname__}. Put plain values into a dict"
                 )
-        self._dicts = Dicts(dicts)
+        self._dicts, self._settings = Dicts(dicts), _Settings(self._groups)
         self.scalers = [one for one in self._objects if isinstance(one, torch.amp.GradScaler)]
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
@@ -135,16 +162,12 @@ class Parts:
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
 
     def capture(self) -> Capture:
-        settings = [
-            {key: value for key, value in group.items() if key != "params"}
-            for group in self._groups()
-        ]
         weights = [_read(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
         modes = [one.training for one in self.all_modules]
         weights.append(pack((loose, trains, sorted(self.freezing.brief), modes), "parameters"))
-        rest = [pack(settings, "param_groups"), self._dicts.capture(self._others)]
+        rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest += map(_read, self._objects)
         return Capture(self.shard, weights, rest, self._statistics(weights[: len(self.modules)]))
 
@@ -190,8 +213,7 @@ class Parts:
 
     def load_rest(self, values: list[Packed]) -> None:
         settings, dicts, *states = values
-        for group, setting in _pairs(self._groups(), unpack(settings, {}, to_gpu=True)):
-            group.update(setting)
+        self._settings.load(settings)
         for one, state in _pairs(self._objects, states):
             one.load_state_dict(unpack(state, {}, to_gpu=True))
         self._dicts.load(dicts, self._others)

@@ -146,6 +146,29 @@ def test_the_script_can_keep_a_parameter_group() -> None:
     assert group["lr"] == 2
 
 
+@pytest.mark.parametrize("behind", [True, False])
+@pytest.mark.parametrize("replaced", [True, False])
+def test_s39_a_setting_is_the_scripts_own_tensor_exactly_where_the_senders_is(
+    behind: bool, replaced: bool
+) -> None:
+    def build() -> tuple[Parts, torch.Tensor, list[dict[str, Any]]]:
+        model, rate = torch.nn.Linear(1, 1), torch.tensor(1.0)
+        optimizer = torch.optim.SGD([{"params": [one]} for one in model.parameters()], rate)
+        return Parts([model, optimizer]), rate, optimizer.param_groups
+
+    sender, other = build(), build()
+    sender[1].fill_(2)
+    if replaced:
+        sender[2][1]["lr"] = torch.tensor(5.0)
+    sent = sender[0].capture()
+    if behind:
+        other[0].load_weights(sent.weights)
+    for (parts, rate, groups), rest in ((other, copy.deepcopy(sent.rest)), (sender, sent.rest)):
+        parts.load_rest(rest)
+        rate.add_(1)
+        assert [group["lr"] for group in groups] == [3, 5 if replaced else 3]
+
+
 @pytest.mark.parametrize("early", [True, False])
 def test_a_layer_that_was_frozen_after_wrapping_stays_in_the_reducer(early: bool) -> None:
     model = torch.nn.Sequential(*(torch.nn.Linear(1, 1, bias=False) for _ in range(3)))
