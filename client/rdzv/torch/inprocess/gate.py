@@ -357,6 +357,7 @@ class StepGate:
         if reason := self._link.begin_step():
             self.check()  # Once these gradients are whole, every rank has done the last step.
             raise WorldEnded(reason)
+        self._parts.gradients.check()
         self._buffers.copy()
         flag = self._flag
         if self._shard_groups:

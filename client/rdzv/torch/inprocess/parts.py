@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rdzv.torch.inprocess.dicts import Dicts
 from rdzv.torch.inprocess.freezing import Freezing
+from rdzv.torch.inprocess.gradients import Gradients
 from rdzv.torch.inprocess.packing import Packed, is_sharded, layout_of, pack, unpack
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
@@ -101,6 +102,7 @@ class Parts:
         self._reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.parameters = [one for module in self.modules for one in module.parameters()]
         self.freezing = Freezing(self.parameters, self.optimizers)
+        self.gradients = Gradients(lambda: [*self.parameters, *self._loose()])
         self.examples = {layout_of(one): one for one in self.parameters if is_sharded(one)}
         self._check({type(one).__name__ for one in (*inner, *self.optimizers)})
         if not (self._objects or dicts) and self._loose():
@@ -168,6 +170,7 @@ class Parts:
         modes = [one.training for one in self.all_modules]
         weights.append(pack((loose, trains, sorted(self.freezing.brief), modes), "parameters"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
+        rest.append(pack(self.gradients.present(), "gradients"))
         rest += map(_read, self._objects)
         return Capture(self.shard, weights, rest, self._statistics(weights[: len(self.modules)]))
 
@@ -212,8 +215,9 @@ class Parts:
             one.detach().copy_(value)
 
     def load_rest(self, values: list[Packed]) -> None:
-        settings, dicts, *states = values
+        settings, dicts, gradients, *states = values
         self._settings.load(settings)
+        self.gradients.clear(unpack(gradients, {}, to_gpu=False))
         for one, state in _pairs(self._objects, states):
             one.load_state_dict(unpack(state, {}, to_gpu=True))
         self._dicts.load(dicts, self._others)
@@ -230,8 +234,7 @@ class Parts:
 
     def forget_iteration(self) -> None:
         """Drop what an interrupted iteration has left, so that the next does not add to it."""
-        for parameter in (*self.parameters, *self._optimized()):
-            parameter.grad = None
+        self.gradients.clear()
         self.freezing.thaw()
         for optimizer in self.optimizers:
             for name in ("found_inf", "grad_scale"):
