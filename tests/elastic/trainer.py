@@ -27,6 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rdzv import Client
 from rdzv.torch import World, elastic, reconfigure_needed, reconfigure_store, rendezvous_reconfigure
+from tests.kit.processes import alive
 from tests.kit.roles import EVENTS, report
 
 SAMPLES, MICRO_BATCHES, LAYERS = 12, 2, 4
@@ -457,6 +458,31 @@ def saves_slowly(**_: object) -> None:
                 threading.Event().wait()
     finally:
         report("end")
+
+
+def saves_at_the_end(**_: object) -> None:
+    """Train beside two data loaders. The save lasts until they are dead and the test lets it end."""
+    if "handler" in os.environ.get("SAVES", ""):
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    model, samples = torch.nn.Linear(1, 1), cast("Any", range(9))
+    optimizer = torch.optim.SGD(model.parameters())
+    loaders = [iter(torch.utils.data.DataLoader(samples, num_workers=1)) for _loader in range(2)]
+    report("start", first=[int(next(one)) for one in loaders])
+    try:
+        for world in elastic(model, optimizer, load=lambda: None):
+            with world:
+                report("world")
+                while True:
+                    optimizer.step()
+                    time.sleep(PACE_S)
+    finally:
+        report("saving")
+        released = Path(f"{os.environ[EVENTS]}.released")
+        while any(map(alive, (one.pid for it in loaders for one in it._workers))):
+            time.sleep(PACE_S)
+        while not released.exists():
+            time.sleep(PACE_S)
+        report("saved")
 
 
 def two_scripts(**_: object) -> None:

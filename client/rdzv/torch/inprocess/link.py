@@ -92,6 +92,14 @@ def _is_saving() -> bool:
     return any(name.lstrip("_").partition("_")[0] == "save" for name in names)
 
 
+def overlook_data_loaders() -> None:
+    """torchrun's signal kills them too, and torch would raise that in the middle of the cleanup."""
+    origin = getattr(signal.getsignal(signal.SIGCHLD), "__module__", None) or ""
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main and origin.startswith("torch.utils.data."):
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+
+
 def _last_words(reason: str) -> None:
     """Bypass logging, because a stuck thread may hold its lock."""
     with contextlib.suppress(OSError):
@@ -236,6 +244,8 @@ class Link:
             while not condition():
                 if self._stands_by:
                     self._mute()
+                if self._released:
+                    overlook_data_loaders()
                 if self._released and self.signalled:
                     if self._stands_by:
                         os._exit(TERMINATED)

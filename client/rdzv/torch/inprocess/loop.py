@@ -22,7 +22,13 @@ from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, is_collective_error
-from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_cleanup
+from rdzv.torch.inprocess.link import (
+    Link,
+    Stay,
+    WorldEnded,
+    exit_without_cleanup,
+    overlook_data_loaders,
+)
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
@@ -388,6 +394,7 @@ class _Trainer(_Ordinary):
         if self._link.closed:
             return
         if how is not Did.DETACH:
+            overlook_data_loaders()
             self._groups.never_abort()
         self._link.tell(how, text)
         self._link.close()
