@@ -7,8 +7,8 @@ import pytest
 from tests.elastic.job import RUN, TRAINER, Job, command, signal_host
 from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
-from tests.kit.processes import kill, succeed
-from tests.kit.wait import TIMEOUT_S, until
+from tests.kit.processes import alive, kill, succeed
+from tests.kit.wait import TIMEOUT_S, stays, until
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 slow = pytest.mark.slow
@@ -277,6 +277,24 @@ def test_the_death_of_the_data_loaders_does_not_cut_the_cleanup_short(cluster: C
     node.error()
     assert node.events("saved")
     assert "DataLoader worker" not in node.log
+
+
+@slow
+@pytest.mark.parametrize("place", ["in a handler", "in a finally block"])
+def test_a_node_stays_until_the_script_behind_its_shell_has_saved(
+    cluster: Cluster, place: str
+) -> None:
+    job = Job(cluster, "1")
+    node = job.add("behind_a_shell", environment={"SAVES": place})
+    shell = node.wait_for("world")["parent"]
+    node.logs("the workers are elastic")
+    node.signal(signal.SIGTERM)
+    script = node.wait_for("saving")["pid"]
+    until(lambda: not alive(shell), TIMEOUT_S, "the shell is gone")
+    stays(lambda: alive(script) and job.server.status(RUN).participants, 3.0, "the script saves")
+    node.release()
+    node.error()
+    assert node.events("saved")
 
 
 @slow

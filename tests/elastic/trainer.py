@@ -27,6 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rdzv import Client
 from rdzv.torch import World, elastic, reconfigure_needed, reconfigure_store, rendezvous_reconfigure
+from tests.kit import roles
 from tests.kit.processes import alive
 from tests.kit.roles import EVENTS, report
 
@@ -461,28 +462,40 @@ def saves_slowly(**_: object) -> None:
 
 
 def saves_at_the_end(**_: object) -> None:
-    """Train beside two data loaders. The save lasts until they are dead and the test lets it end."""
-    if "handler" in os.environ.get("SAVES", ""):
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    """Train beside two data loaders. The save lasts until the test lets it end."""
+
+    def save(*_: object) -> None:
+        report("saving", pid=os.getpid())
+        while not Path(f"{os.environ[EVENTS]}.released").exists():
+            time.sleep(PACE_S)
+        while any(alive(one.pid) for loader in loaders for one in loader._workers):
+            time.sleep(PACE_S)
+        report("saved")
+        sys.exit(1)
+
     model, samples = torch.nn.Linear(1, 1), cast("Any", range(9))
-    optimizer = torch.optim.SGD(model.parameters())
-    loaders = [iter(torch.utils.data.DataLoader(samples, num_workers=1)) for _loader in range(2)]
+    optimizer, loaders = torch.optim.SGD(model.parameters()), []
+    if os.environ.get("SAVES") == "in a handler":
+        signal.signal(signal.SIGTERM, save)
+    else:
+        loaders = [iter(torch.utils.data.DataLoader(samples, num_workers=1)) for _one in range(2)]
     report("start", first=[int(next(one)) for one in loaders])
     try:
         for world in elastic(model, optimizer, load=lambda: None):
             with world:
-                report("world")
+                report("world", parent=os.getppid())
                 while True:
                     optimizer.step()
                     time.sleep(PACE_S)
     finally:
-        report("saving")
-        released = Path(f"{os.environ[EVENTS]}.released")
-        while any(map(alive, (one.pid for it in loaders for one in it._workers))):
-            time.sleep(PACE_S)
-        while not released.exists():
-            time.sleep(PACE_S)
-        report("saved")
+        if loaders:
+            save()
+
+
+def behind_a_shell(**_: object) -> None:
+    """Run the script as a child. SIGTERM ends this process at once, as it ends a shell."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    subprocess.run(roles.command(f"{__name__}:saves_at_the_end"), check=True)
 
 
 def two_scripts(**_: object) -> None:

@@ -42,7 +42,7 @@ from rdzv.torch.export import WorkerExport
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.supervisor import Supervisor
-from rdzv.torch.launch import find_command, given_run_id, identify
+from rdzv.torch.launch import find_command, given_run_id, identify, shutdown_timeout_s
 from rdzv.torch.node import LEAVE_S, LOOPBACK, Node
 from rdzv.torch.port import ReservedPort
 from rdzv.torch.workers import Workers, find
@@ -117,6 +117,7 @@ class RdzvHandler(RendezvousHandler):
         self._elastic = settings.elastic if sys.platform == "linux" else "no"
         self._join = BackgroundJoin(self._node)
         self._supervisor: Supervisor | None = None
+        self._shutdown_s = shutdown_timeout_s()
         self._warm_up_port: ReservedPort | None = None
         atexit.register(self._at_exit)
 
@@ -357,7 +358,7 @@ class RdzvHandler(RendezvousHandler):
 
     def _stop_supervising(self) -> None:
         if self._supervisor is not None:
-            self._supervisor.close()
+            self._supervisor.close(self._shutdown_s)
         if self._warm_up_port is not None:
             self._warm_up_port.release()
             self._warm_up_port = None

@@ -31,6 +31,9 @@ SCRIPT_BYTES_MAX = 1024 * 1024
 
 _CALLS_ELASTIC = re.compile(rb"(?m)^[^#\n]*\belastic\(")
 
+SHUTDOWN_S = 30.0
+"""Older versions of torchrun have no setting for it, and always wait this long."""
+
 _PLAIN = (str, int, float, os.PathLike)
 
 _random_run_ids: set[str] = set()
@@ -66,6 +69,11 @@ def given_run_id(run_id: str) -> str:
     if run_id.isdecimal() and _launch_agent_locals().get("run_id") == run_id:
         _random_run_ids.add(run_id)
     return "" if run_id in _random_run_ids else run_id
+
+
+def shutdown_timeout_s() -> float:
+    """Return how long the agent that is being created lets its workers take to exit."""
+    return float(getattr(_launch_agent_locals().get("config"), "shutdown_timeout", SHUTDOWN_S))
 
 
 def _launch_agent_locals() -> dict[str, Any]:

@@ -6,6 +6,7 @@ import secrets
 import selectors
 import signal
 import socket
+import time
 from dataclasses import dataclass, field
 
 from rdzv.engine import forks
@@ -22,6 +23,9 @@ from rdzv.torch.inprocess.channel import (
 
 LASTING = {Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP}
 """These updates are about the process, so they count in any world."""
+
+OUTLAST_POLL_S = 0.005
+"""Each restart may wait once, because the thread that polls has yet to see the workers' exit."""
 
 
 @dataclass
@@ -40,13 +44,13 @@ class LocalWorker:
 
 
 class Pool:
-    """Listens for one group of workers. Only `wake` may be called from another thread."""
+    """Listens for one group of workers. Other threads may call `wake`, `kill` and `outlast`."""
 
     def __init__(self) -> None:
         self.address = f"rdzv-{secrets.token_hex(16)}"
         self.workers: list[LocalWorker] = []
         self.world = 0
-        self._released = False
+        self._released = self._closed = False
         self._listener = new_socket()
         self._listener.bind(f"\0{self.address}")
         self._listener.listen()
@@ -87,6 +91,23 @@ class Pool:
                 with contextlib.suppress(OSError):
                     os.kill(worker.pid, signal.SIGKILL)
 
+    def outlast(self, timeout_s: float) -> None:
+        """Wait for the workers that torchrun has stopped, and kill those that take too long.
+
+        torchrun waits only for its own children. A shell dies at once, while its script saves.
+        """
+        for worker in self.workers:
+            with contextlib.suppress(OSError):  # torchrun's signal misses a group of `timeout`.
+                is_there = not (self._closed or worker.gone)
+                if is_there and os.getpgid(worker.pid) != os.getsid(worker.pid):
+                    os.kill(worker.pid, signal.SIGTERM)
+        deadline = time.monotonic() + timeout_s
+        while not (self._closed or all(worker.gone for worker in self.workers)):
+            if time.monotonic() >= deadline:
+                self.kill()
+                return
+            time.sleep(OUTLAST_POLL_S)
+
     def wake(self) -> None:
         with contextlib.suppress(OSError):
             self._wake_in.send(b"\0")
@@ -104,6 +125,7 @@ class Pool:
                 self._attach(*key.data)
 
     def close(self) -> None:
+        self._closed = True
         for key in list(self._selector.get_map().values()):
             assert isinstance(key.fileobj, socket.socket), "only sockets are registered"
             self._drop(key.fileobj)

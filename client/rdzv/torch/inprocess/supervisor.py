@@ -167,7 +167,9 @@ class Supervisor:
         if self.in_charge and self._left_behind:
             self._pool.kill()
 
-    def close(self) -> None:
+    def close(self, shutdown_s: float = 0.0) -> None:
+        if shutdown_s:
+            self._pool.outlast(shutdown_s)
         self._closed = True
         self._pool.wake()
         self._thread.start()  # It closes the pool.
