@@ -136,6 +136,22 @@ def test_only_the_node_with_a_failed_worker_restarts_and_keeps_its_rank(cluster:
 
 
 @slow
+@pytest.mark.parametrize(("nnodes", "step"), [("1:2", 3), ("2", 3), ("2", 2)])
+def test_a_failure_that_no_step_follows_is_not_a_success(
+    cluster: Cluster, nnodes: str, step: int
+) -> None:
+    job, both = Job(cluster, nnodes, restarts=1), {"expected_nodes": "node-0+node-1"}
+    failing, other = (
+        job.add("fails_to_save", {**both, "rank": rank}, environment={"FAILS_AT": str(step)})
+        for rank in "01"
+    )
+    succeed([other])
+    assert failing.wait() == (step == 3)
+    assert ("the disk is full. The job finished" in failing.log) is (step == 3)
+    assert ("ran again without a step" in other.log) is (step == 3)
+
+
+@slow
 def test_a_worker_that_hangs_is_restarted_and_the_log_says_why(cluster: Cluster) -> None:
     job = Job(cluster, "1:3")
     (healthy,) = job.start(1)

@@ -492,6 +492,21 @@ def saves_at_the_end(**_: object) -> None:
             save()
 
 
+def fails_to_save(**_: object) -> None:
+    """Let rank 0 raise after the step in FAILS_AT. The last step is the third."""
+    model, progress = torch.nn.Linear(1, 1), {"step": 0}
+    optimizer = torch.optim.SGD(model.parameters())
+    for world in elastic(model, optimizer, progress):
+        with world:
+            while progress["step"] < 3:
+                dist.barrier()
+                optimizer.step()
+                progress["step"] += 1
+                dist.barrier()
+                if world.rank == 0 and progress["step"] == int(os.environ["FAILS_AT"]):
+                    raise OSError("the disk is full")
+
+
 def behind_a_shell(**_: object) -> None:
     """Run the script as a child. SIGTERM ends this process at once, as it ends a shell."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -50,6 +50,7 @@ class AgentStore:
         self.rank, self.nodes = (generation.rank, generation.world_size) if generation else (0, 1)
         """The place that torch knows."""
         self._on_finished = on_finished
+        self.after_exit_barrier: Callable[[], None] = lambda: None
         self._role_info = b""
         self.timeout = timeout
 
@@ -99,6 +100,9 @@ class AgentStore:
             log.info("rdzv[%s] stopped waiting: %s", self._generation.run, error.message)
         except RdzvError as error:
             raise _torch_error(error) from None
+        finally:
+            if any(key.startswith(TERMINAL_STATE) for key in keys):
+                self.after_exit_barrier()
 
     def _write(self, action: Callable[[], object]) -> None:
         try:

@@ -117,6 +117,8 @@ class RdzvHandler(RendezvousHandler):
         self._elastic = settings.elastic if sys.platform == "linux" else "no"
         self._join = BackgroundJoin(self._node)
         self._supervisor: Supervisor | None = None
+        self._failure = ""
+        """Elastic workers have failed, and no step is known to have followed."""
         self._shutdown_s = shutdown_timeout_s()
         self._warm_up_port: ReservedPort | None = None
         atexit.register(self._at_exit)
@@ -233,7 +235,7 @@ class RdzvHandler(RendezvousHandler):
             return True
         kind, detail, exit_code = self._why()
         self._end(kind, detail, exit_code, self._settings.close_timeout_s)
-        if self._finished:
+        if self._finished and not self._failure:
             log.info("rdzv[%s] the workers of this node ran and succeeded", self._run)
         return True
 
@@ -243,6 +245,9 @@ class RdzvHandler(RendezvousHandler):
         We cannot use torch's `RendezvousGracefulExitError`, because torchrun crashes on it.
         """
         launch = self._client.options.launch
+        if self._failure:
+            self._end("drained", "it was not needed", None, self._settings.close_timeout_s)
+            self._exit_if_failed()
         if self._was_in_world and done.same_launch:
             why = "its workers ran in an earlier generation"
         elif self._settings.spare:
@@ -267,6 +272,16 @@ class RdzvHandler(RendezvousHandler):
         log.warning("rdzv[%s] %s; this node exits with 0: %s", self._run, done.message, why)
         return SystemExit(0)
 
+    def _exit_if_failed(self) -> None:
+        """Elastic workers do not return to a checkpoint, so nobody may have redone that work."""
+        if self._failure:
+            log.error(
+                "rdzv[%s] %s. The job finished before this node made another step, and work "
+                "between two steps is not repeated. Check the job's result and its last checkpoint",
+                self._run, self._failure,
+            )  # fmt: skip
+            raise SystemExit(1)
+
     def _torch_error(self, error: RdzvError) -> Exception:
         log.error("rdzv[%s] %s", self._run, error)  # torchrun buries it below a long traceback.
         kind: type[Exception] = getattr(api, error.info.torch)
@@ -289,6 +304,7 @@ class RdzvHandler(RendezvousHandler):
     def _info(self, generation: Generation | None) -> RendezvousInfo:
         timeout = timedelta(seconds=self._settings.read_timeout_s)
         store = self._store = AgentStore(generation, timeout, self._note_finished)
+        store.after_exit_barrier = self._exit_if_failed
         if generation is None:
             log.info("rdzv[%s] the job is elastic: this node joins once its workers run", self._run)
             self._export.set({worker.FENCE: ""})
@@ -359,6 +375,7 @@ class RdzvHandler(RendezvousHandler):
     def _stop_supervising(self) -> None:
         if self._supervisor is not None:
             self._supervisor.close(self._shutdown_s)
+            self._failure = self._supervisor.open_failure(self._failure)
         if self._warm_up_port is not None:
             self._warm_up_port.release()
             self._warm_up_port = None

@@ -50,6 +50,8 @@ class Did(enum.Enum):
     """It has the new process group. The state may take much longer."""
     RESTORE = "restore"
     """It has the training state."""
+    PROGRESS = "progress"
+    """It has begun a step, or its world has returned to the checkpoint."""
     HOLD = "hold"
     SHUT = "shut"
     PAUSE = "pause"

@@ -205,6 +205,8 @@ class Link:
         """Count a step. If all ranks have agreed to stop before it, return the reason instead."""
         stay = self.stay
         self._report_handler()
+        if not stay.steps:
+            self.tell(Did.PROGRESS)
         with self.changed:
             self.changed.wait_for(lambda: not stay.held or stay.over)
             if stay.last is not None and stay.steps >= stay.last.steps:

@@ -245,7 +245,7 @@ class _Trainer(_Ordinary):
         self._parts, self._load = parts, load
         self._gate = StepGate(link, device)
         self._state = TrainingState(Courier(device, self._gate.check))
-        self.mixed = self._connected = False
+        self.mixed = self._connected = self._resumed = False
         self._proven = False
         """A world of this worker has ended without a fault. A script without state has no other
         sign that it is not the newcomer.
@@ -282,6 +282,9 @@ class _Trainer(_Ordinary):
         source = self._state.restore(parts, load, rebuilt=rebuilt)
         if has_trained and source == "checkpoint" and dist.get_rank() == 0:
             log.warning("rdzv: no rank has the newest state, so the job returns to its checkpoint")
+        if source == "checkpoint" and parts.optimizers:
+            self._link.tell(Did.PROGRESS)
+        self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._gate.guard(parts)
         self._restored_in = self._link.stay
         self._link.tell(Did.RESTORE)
@@ -304,6 +307,7 @@ class _Trainer(_Ordinary):
             with contextlib.suppress(WorldEnded):
                 self._gate.check()
                 if link.complete():
+                    self._warn_at_the_end()
                     self._end(Did.DETACH)
                     atexit.register(_destroy)
                 elif link.interrupted:  # The link's thread may see the signal after this one.
@@ -324,6 +328,15 @@ class _Trainer(_Ordinary):
         else:
             self._end(Did.FAIL, _describe(error))
         return not link.closed
+
+    def _warn_at_the_end(self) -> None:
+        stay = self._link.stay
+        if self._resumed and not stay.steps and os.environ["LOCAL_RANK"] == "0":
+            log.warning(
+                "rdzv: the block ran again without a step (%s). If that has cut the last periodic "
+                "save short, only a save after the loop over the steps was repeated",
+                stay.reason,
+            )
 
     def _is_whole(self) -> bool:
         """A script that loads its own state shows with a step that it has done so."""

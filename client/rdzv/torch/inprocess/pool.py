@@ -21,7 +21,10 @@ from rdzv.torch.inprocess.channel import (
     own_peer,
 )
 
-LASTING = {Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP}
+LASTING = {
+    Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP,
+    Did.PROGRESS,
+}  # fmt: skip
 """These updates are about the process, so they count in any world."""
 
 OUTLAST_POLL_S = 0.005

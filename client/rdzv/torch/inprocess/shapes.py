@@ -1,6 +1,12 @@
 """What the nodes of a new generation tell each other, and what all of them conclude from it."""
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from rdzv_proto.messages import Released
+
+T = TypeVar("T")
 
 NAMED_MAX = 4
 """A reason is one sentence, however many nodes it is about."""
@@ -54,3 +60,7 @@ def newcomers(shapes: list[NodeShape]) -> str:
         return ""
     more = f" and {len(new) - NAMED_MAX} more" if len(new) > NAMED_MAX else ""
     return ", ".join(new[:NAMED_MAX]) + more
+
+
+def payloads(meeting: Released, kind: type[T]) -> list[T]:
+    return [msgspec.msgpack.decode(payload or b"", type=kind) for payload in meeting.payloads]

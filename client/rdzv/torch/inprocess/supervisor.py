@@ -9,7 +9,6 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -20,14 +19,12 @@ from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.pool import Pool
-from rdzv.torch.inprocess.shapes import NodeShape, newcomers, ranks_of, retries_of
+from rdzv.torch.inprocess.shapes import NodeShape, newcomers, payloads, ranks_of, retries_of
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.workers import Workers
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-
-T = TypeVar("T")
 
 PAUSE_KEY = "rdzv/elastic/pause"
 """A node that wants to leave sets this key of the generation. All nodes wait for it."""
@@ -102,7 +99,7 @@ class Supervisor:
         """The reason why the node has left the job. The agent must then exit."""
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
-        self._leave_asked = ""
+        self._leave_asked = self._failure = ""
         self._leave_by = self._enter_by = self._connect_by = self._finish_by = math.inf
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
@@ -167,6 +164,12 @@ class Supervisor:
         if self.in_charge and self._left_behind:
             self._pool.kill()
 
+    def open_failure(self, earlier: str) -> str:
+        """Return this node's last failure, unless the job is known to have got past it."""
+        if self._pool.first(Did.PROGRESS):
+            return self._failure
+        return "" if self._outdated else earlier
+
     def close(self, shutdown_s: float = 0.0) -> None:
         if shutdown_s:
             self._pool.outlast(shutdown_s)
@@ -217,6 +220,7 @@ class Supervisor:
             if str(detached):
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
         except _FailedError as failure:
+            self._failure = str(failure)
             self._step_aside(str(failure))
             only_state = self._none_stays or self._needed  # A `finally` block may be saving it.
             return time.monotonic() + (self._patience_s if only_state else self._timeout_s)
@@ -344,7 +348,7 @@ class Supervisor:
         own = max([1, *filter(None, begun)]), bool(self._departure())
         meeting = self._meet(generation, "last-step", own)
         if until(meeting.is_set, self._timeout_s) and isinstance(meeting.value, msg.Released):
-            said = _decode(meeting.value, tuple[int, bool])
+            said = payloads(meeting.value, tuple[int, bool])
             self._none_stays = all(leaves for _, leaves in said)
             pool.order(Do.STOP_AFTER, reason, max(step for step, _ in said))
             # An evaluation may last hours. A hang ends with the timeout of a collective, and a node
@@ -445,7 +449,7 @@ class Supervisor:
             meeting = self._meet(generation, "ranks", self._shape(survivor=last is not None))
             self._wait(meeting.is_set)
             if isinstance(meeting.value, msg.Released):
-                shapes = _decode(meeting.value, NodeShape)
+                shapes = payloads(meeting.value, NodeShape)
                 self._retries = retries_of(shapes, last.world_size if last else 0, self._retries)
                 self._newcomers = newcomers(shapes)
                 if self._new and self._newcomers and self._retries and any(s.late for s in shapes):
@@ -590,7 +594,3 @@ class Supervisor:
 
     def _log(self, level: int, text: str) -> None:
         self._node.engine.log.log(level, "rdzv[%s] %s", self._node.engine.run, text)
-
-
-def _decode(meeting: msg.Released, kind: type[T]) -> list[T]:
-    return [msgspec.msgpack.decode(payload or b"", type=kind) for payload in meeting.payloads]
