@@ -314,6 +314,38 @@ def test_a_node_stays_until_the_script_behind_its_shell_has_saved(
 
 
 @slow
+def test_a_load_that_fails_runs_no_cleanup(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": ""})
+    node.error()
+    assert not node.events("saved")
+    assert 'raise OSError("a stale file handle")' in node.log
+
+
+@slow
+def test_a_worker_that_still_waits_for_its_first_world_runs_no_cleanup(cluster: Cluster) -> None:
+    job = Job(cluster, "2")
+    node = job.add("saves_too_early", environment={"STOPS": ""})
+    late = job.add("saves_too_early", environment={"STOPS": "before the loop"})
+    late.wait_for("stopped")
+    node.wait_for("connecting")
+    node.signal(signal.SIGTERM)
+    node.error()
+    assert not node.events("saved")
+
+
+@slow
+@pytest.mark.parametrize("place", ["before the loop", "in load", "after its own step"])
+def test_a_handler_for_sigterm_runs_only_once_there_is_something_to_save(
+    cluster: Cluster, place: str
+) -> None:
+    node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": place, "SAVES": "1"})
+    node.wait_for("stopped")
+    node.signal(signal.SIGTERM)
+    node.error()
+    assert bool(node.events("saved")) is (place == "after its own step")
+
+
+@slow
 def test_a_late_handler_gets_the_signal_and_its_script_is_not_left_waiting(
     cluster: Cluster,
 ) -> None:

@@ -507,6 +507,43 @@ def fails_to_save(**_: object) -> None:
                     raise OSError("the disk is full")
 
 
+def saves_too_early(**_: object) -> None:
+    """Stop at the place in STOPS, before the checkpoint is loaded. SAVES may name a handler."""
+
+    def stop(place: str) -> None:
+        if place == os.environ["STOPS"]:
+            report("stopped", pid=os.getpid())
+            threading.Event().wait()
+
+    def load() -> None:
+        stop("in load")
+        raise OSError("a stale file handle")
+
+    def save(*_: object) -> None:
+        report("saved")
+        sys.exit(1)
+
+    def rendezvous(*given: Any, **options: Any) -> Any:
+        report("connecting")
+        return meet(*given, **options)
+
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    if "SAVES" in os.environ:
+        signal.signal(signal.SIGTERM, save)
+    stop("before the loop")
+    meet, dist.rendezvous = dist.rendezvous, rendezvous
+    if os.environ["STOPS"] == "after its own step":
+        optimizer.step()
+        stop("after its own step")
+    try:
+        for world in elastic(model, optimizer, load=load):
+            with world:
+                pass
+    finally:
+        report("saved")
+
+
 def behind_a_shell(**_: object) -> None:
     """Run the script as a child. SIGTERM ends this process at once, as it ends a shell."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

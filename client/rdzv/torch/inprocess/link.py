@@ -106,10 +106,10 @@ def _last_words(reason: str) -> None:
         os.write(2, f"rdzv: this worker exits without cleanup, because {reason}\n".encode())
 
 
-def exit_without_cleanup(reason: str) -> NoReturn:
+def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
     """A `finally` block might save a useless state, and an orderly exit would abort NCCL."""
     _last_words(reason)
-    os._exit(1)
+    os._exit(code)
 
 
 _before_fork = threading.local()

@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import sys
+import traceback
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
@@ -32,7 +33,7 @@ from rdzv.torch.inprocess.link import (
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
-from rdzv.torch.inprocess.warm_up import guard_handlers
+from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 
 log = logging.getLogger("rdzv")
 
@@ -163,6 +164,7 @@ def _worlds(
     world = World(ordinary, "the job started")
     if parts is not None:
         world.restored_from = ordinary.restore(parts, load, rebuilt=False)
+    lift_guard()
     yield world
     atexit.register(_destroy)
 
@@ -245,7 +247,7 @@ class _Trainer(_Ordinary):
         self._parts, self._load = parts, load
         self._gate = StepGate(link, device)
         self._state = TrainingState(Courier(device, self._gate.check))
-        self.mixed = self._connected = self._resumed = False
+        self.mixed = self._connected = self._resumed = self._began = False
         self._proven = False
         """A world of this worker has ended without a fault. A script without state has no other
         sign that it is not the newcomer.
@@ -266,6 +268,8 @@ class _Trainer(_Ordinary):
                 self._leave_old_world()
                 if (world := self._begin_world()) is not None:
                     link.unmute()
+                    lift_guard()
+                    self._began = True
                     yield world
                     if not world._entered:
                         raise RuntimeError("the body of the loop must be inside `with world:`")
@@ -274,6 +278,7 @@ class _Trainer(_Ordinary):
             raise
         except BaseException as error:
             self._end(Did.FAIL, _describe(error))
+            self._exit_if_stateless(error)
             raise
 
     def restore(self, parts: Parts, load: Load | None, *, rebuilt: bool) -> str:
@@ -327,7 +332,23 @@ class _Trainer(_Ordinary):
             )
         else:
             self._end(Did.FAIL, _describe(error))
+        if error is not None and link.closed:
+            self._exit_if_stateless(error)
         return not link.closed
+
+    def _exit_if_stateless(self, error: BaseException) -> None:
+        """A `finally` block would save untrained or half-loaded weights over the checkpoint."""
+        restores = self._parts is not None or self._link.counts_steps
+        if self._began and not (restores and self._state.version <= BUILT):
+            return
+        code = 0 if is_success(error) else 1
+        if isinstance(error, SystemExit) and isinstance(error.code, int):
+            code = error.code
+        with contextlib.suppress(OSError, ValueError):  # The streams may be closed.
+            if code and not (isinstance(error, SystemExit) and error.code == code):
+                traceback.print_exception(error)
+            sys.stdout.flush()
+        exit_without_cleanup("it does not have the job's state", code)
 
     def _warn_at_the_end(self) -> None:
         stay = self._link.stay

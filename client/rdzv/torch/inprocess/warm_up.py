@@ -1,16 +1,21 @@
-"""Keeps a script's signal handlers from running while its worker warms up.
+"""Keeps a script's signal handlers from running while its worker has nothing to save.
 
-The agent kills such workers before it passes a signal on, but a scheduler may signal them directly.
+The agent kills workers that warm up before it passes a signal on, but a scheduler may signal them
+directly. A worker that starts with a rank has yet to call `load`, so its SIGTERM is guarded too.
+
 Between the import of `elastic` and its call, no code of ours runs. So `signal.signal` is wrapped
 for that time. Blocking the signals instead would also block them in every child process, for good.
 """
 
+import contextlib
 import os
 import signal
 import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
+
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from rdzv import worker
 from rdzv.torch.inprocess import channel
@@ -28,6 +33,10 @@ _guarded_pid = 0
 """A forked child has its own handlers, which run as usual."""
 _wraps = True
 """A script may keep its own reference to the wrapped function."""
+_guarded = set(WITHOUT_CLEANUP)
+_untrained = False
+"""This worker has started with a rank, and has had neither a world nor a step."""
+_hooks = contextlib.ExitStack()
 
 
 class _GuardedHandler:
@@ -37,7 +46,7 @@ class _GuardedHandler:
         self.handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if _guarded_pid != os.getpid() or os.environ[worker.FENCE]:
+        if _guarded_pid != os.getpid() or (os.environ[worker.FENCE] and not _untrained):
             self.handler(number, frame)
         elif WITHOUT_CLEANUP.get(signal.Signals(number)) is signal.SIG_DFL:
             _install(number, signal.SIG_DFL)
@@ -45,15 +54,36 @@ class _GuardedHandler:
 
 
 def guard_handlers() -> None:
-    """In a worker that warms up, guard the handlers that it has and those that it installs."""
-    global _guarded_pid
-    warms_up = os.environ.get(channel.VARIABLE) and os.environ.get(worker.FENCE) == ""
-    if warms_up and threading.current_thread() is threading.main_thread():
+    """Guard the handlers that a worker has, and those that it installs."""
+    global _guarded_pid, _untrained
+    is_worker = os.environ.get(channel.VARIABLE) and worker.FENCE in os.environ
+    if is_worker and threading.current_thread() is threading.main_thread():
         _guarded_pid = os.getpid()
+        if os.environ[worker.FENCE]:
+            _untrained = True
+            _guarded.intersection_update({signal.SIGTERM})
+            _hooks.enter_context(register_optimizer_step_post_hook(_note_training))
         signal.signal = _install_guarded
-        for number in WITHOUT_CLEANUP:
+        for number in _guarded:
             if callable(handler := signal.getsignal(number)):
                 _install_guarded(number, handler)
+
+
+def _note_training(*_: object) -> None:
+    """A script that steps before the loop has loaded its state, and may never call `elastic`."""
+    global _untrained
+    _untrained = False
+
+
+def lift_guard() -> None:
+    """Give a worker that has started with a rank its own handler back."""
+    _note_training()
+    _hooks.close()
+    stop_wrapping()
+    handler = signal.getsignal(signal.SIGTERM)
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main and isinstance(handler, _GuardedHandler):
+        _install(signal.SIGTERM, handler.handler)
 
 
 def stop_wrapping() -> None:
@@ -69,6 +99,6 @@ def unguarded(handler: Any) -> Any:
 
 
 def _install_guarded(signalnum: int, handler: Any) -> Any:
-    if _wraps and signalnum in WITHOUT_CLEANUP and callable(handler):
+    if _wraps and signalnum in _guarded and callable(handler):
         handler = _GuardedHandler(unguarded(handler))
     return unguarded(_install(signalnum, handler))
