@@ -99,7 +99,7 @@ class Supervisor:
         """The reason why the node has left the job. The agent must then exit."""
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
-        self._leave_asked = self._failure = ""
+        self._leave_asked = self._failure = self._rejoins_for = ""
         self._leave_by = self._enter_by = self._connect_by = self._finish_by = math.inf
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
@@ -196,6 +196,8 @@ class Supervisor:
                     self._pool.kill()
                     kill_at = math.inf
                 self._poll(kill_at)
+            if self._rejoins_for:
+                self._join.send("starting", self._rejoins_for)
         finally:
             self._pool.close()
 
@@ -246,7 +248,10 @@ class Supervisor:
             self.left = departure
         elif not isinstance(self._join.reply, msg.Error):
             self._log(logging.WARNING, f"the workers of this node cannot go on: {reason}")
-            self._join.send("starting", reason)
+            if self._none_stays and self._join.stage is None:
+                self._rejoins_for = reason  # A spare must load what the workers save.
+            else:
+                self._join.send("starting", reason)
 
     @property
     def _left_behind(self) -> bool:

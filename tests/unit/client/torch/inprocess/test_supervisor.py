@@ -366,3 +366,16 @@ def test_a_busy_worker_is_restarted_once_another_has_brought_the_state(cluster: 
     stays(lambda: not busy.restarts, 3.5, "both evaluate")
     other.say(Did.ENTER)
     until(lambda: busy.restarts, TIMEOUT_S, "the job can do without it")
+
+
+def test_a_spare_waits_for_the_cleanup_of_the_only_node_after_its_failure(cluster: Cluster) -> None:
+    host, other = pair(cluster)
+    other.node.leave("failed", "")
+    host.shuts()
+    host.enters()
+    host.say(Did.FAIL, "a bad sample")
+    host.gets(Do.RELEASE)
+    stays(lambda: not host.node.engine.view.ended, 1.0, "the node keeps its place")
+    assert host.supervisor._join.stage is None
+    host.supervisor.close()
+    assert host.supervisor._join.stage == "starting"
