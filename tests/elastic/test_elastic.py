@@ -314,6 +314,13 @@ def test_a_node_stays_until_the_script_behind_its_shell_has_saved(
 
 
 @slow
+def test_the_exit_of_another_worker_does_not_cut_the_cleanup_short(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("raises_and_saves")
+    node.error()
+    assert node.events("saved")
+
+
+@slow
 def test_a_load_that_fails_runs_no_cleanup(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": ""})
     node.error()

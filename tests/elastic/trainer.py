@@ -544,6 +544,18 @@ def saves_too_early(**_: object) -> None:
         report("saved")
 
 
+def raises_and_saves(**_: object) -> None:
+    """Get SIGTERM during the cleanup, as torchrun sends it once another worker has exited."""
+    try:
+        for world in elastic():
+            with world:
+                raise ValueError("a bad shard")
+    finally:
+        signal.raise_signal(signal.SIGTERM)
+        _start_children()
+        report("saved")
+
+
 def behind_a_shell(**_: object) -> None:
     """Run the script as a child. SIGTERM ends this process at once, as it ends a shell."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

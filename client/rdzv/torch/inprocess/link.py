@@ -220,7 +220,7 @@ class Link:
         self._idle(lambda: self._finished or self.stay.over or self.interrupted)
         return self._finished
 
-    def close(self) -> None:
+    def close(self, *, failed: bool = False) -> None:
         """End the thread. The socket stays open, so that the agent sees when the process exits."""
         if self.closed:
             return
@@ -230,7 +230,8 @@ class Link:
         self._signals_in.send(b"\0")
         self._thread.join(2 * UNWIND_S)
         # A scheduler and torchrun each send SIGTERM. The second must not cut the cleanup short.
-        self._stop_listening(keep_handler=self._terminated)
+        # Nor must the one that torchrun sends when the first of several failed workers has exited.
+        self._stop_listening(keep_handler=self._terminated or failed)
         self._channel.sock.detach()
 
     def forked(self) -> None:
@@ -298,10 +299,10 @@ class Link:
         if self._hears_signals:
             self._hears_signals = False
             signal.set_wakeup_fd(-1)
-            if not keep_handler and signal.getsignal(signal.SIGTERM) is _ignore:
-                signal.signal(signal.SIGTERM, signal.SIG_DFL)
             if signal.getsignal(INTERRUPT) == self._on_interrupt:
                 signal.signal(INTERRUPT, signal.SIG_DFL)
+        if not keep_handler and signal.getsignal(signal.SIGTERM) is _ignore:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._signals_in.close()
         self._signals_out.close()
 

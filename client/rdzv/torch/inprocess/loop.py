@@ -431,7 +431,7 @@ class _Trainer(_Ordinary):
             overlook_data_loaders()
             self._groups.never_abort()
         self._link.tell(how, text)
-        self._link.close()
+        self._link.close(failed=how is Did.FAIL)
         self._groups.join()
         self._gate.remove()
 
