@@ -321,6 +321,13 @@ def test_the_exit_of_another_worker_does_not_cut_the_cleanup_short(cluster: Clus
 
 
 @slow
+def test_an_error_on_the_way_out_of_a_world_is_logged_with_its_place(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("fails_while_unwinding")
+    succeed([node])
+    assert 'write_text("a checkpoint")' in node.log
+
+
+@slow
 def test_a_load_that_fails_runs_no_cleanup(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": ""})
     node.error()

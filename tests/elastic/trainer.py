@@ -556,6 +556,16 @@ def raises_and_saves(**_: object) -> None:
         report("saved")
 
 
+def fails_while_unwinding(**_: object) -> None:
+    for number, world in enumerate(elastic()):
+        with world:
+            if number == 0:
+                try:
+                    raise dist.DistNetworkError("a link went down")
+                finally:
+                    Path("/dev/full").write_text("a checkpoint")
+
+
 def behind_a_shell(**_: object) -> None:
     """Run the script as a child. SIGTERM ends this process at once, as it ends a shell."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -60,7 +60,7 @@ _GLOO = re.compile("/gloo/|pair closure|failed to pass monitoredBarrier")
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 
-def is_collective_error(error: BaseException | None) -> bool:
+def is_collective_error(error: BaseException | None, *, wrapped: bool = True) -> bool:
     """Return True if an exception, or its cause, comes from the communication between ranks."""
     if error is None:
         return False
@@ -68,7 +68,7 @@ def is_collective_error(error: BaseException | None) -> bool:
     from_gloo = isinstance(error, RuntimeError) and _GLOO.search(str(error))
     if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
         return True
-    return is_collective_error(error.__context__)
+    return wrapped and is_collective_error(error.__context__)
 
 
 def cut_connections(store_port: int = 0) -> None:

@@ -325,6 +325,8 @@ class _Trainer(_Ordinary):
             text = "it raises the error of an earlier world again. Drop futures and other handles"
             self._end(Did.FAIL, f"{text} at the top of the `with` block")
         elif is_collective_error(error):
+            if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.
+                log.warning("rdzv: ignored, because the world has ended:", exc_info=error)
             link.break_world(_describe(error), link.stay)
         elif link.stay.over and self._device.type == "cuda":
             log.warning(
