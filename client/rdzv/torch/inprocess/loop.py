@@ -32,6 +32,7 @@ from rdzv.torch.inprocess.link import (
 )
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
+from rdzv.torch.inprocess.schedulers import check_schedulers
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 
@@ -121,6 +122,7 @@ def elastic(
     parts = Parts(state)
     parts.check_portable()
     parts.capture()  # State that cannot be sent must fail now, not at the first fault.
+    check_schedulers(parts, state)
     if load is not None:
         arguments.function(load, "load")
     if backend is not None:  # torch ignores the case.

@@ -1,0 +1,39 @@
+"""A scheduler that is not part of the state."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
+from torch.optim import lr_scheduler
+
+from rdzv.torch import elastic
+
+pytestmark = pytest.mark.torch
+
+
+def test_s39_a_scheduler_that_was_not_passed_is_refused() -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    scheduler = lr_scheduler.OneCycleLR(optimizer, 0.1, 10)
+    with pytest.raises(ValueError, match="a OneCycleLR sets the optimizer's learning rate"):
+        elastic(model, optimizer, {"step": 0})
+    assert scheduler.last_epoch == 0
+
+
+@pytest.mark.parametrize("how", ["itself", "sequence", "chain", "wrapper", "dropped", "foreign"])
+def test_a_scheduler_may_reach_the_state_in_any_way(how: str) -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer, other = (torch.optim.SGD(model.parameters()) for _ in range(2))
+    scheduler = lr_scheduler.LinearLR(other if how == "foreign" else optimizer)
+    passed: object = scheduler if how == "itself" else {}
+    if how == "sequence":
+        passed = lr_scheduler.SequentialLR(optimizer, [scheduler], [])
+    elif how == "chain":
+        passed = lr_scheduler.ChainedScheduler([scheduler])
+    elif how == "wrapper":
+        passed = SimpleNamespace(state_dict=scheduler.state_dict, load_state_dict=print)
+    elif how == "dropped":
+        vars(scheduler)["cycle"] = scheduler
+        del scheduler
+    elastic(model, optimizer, passed)
