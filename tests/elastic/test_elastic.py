@@ -325,6 +325,14 @@ def test_an_error_on_the_way_out_of_a_world_is_logged_with_its_place(cluster: Cl
     node = Job(cluster, "1").add("fails_while_unwinding")
     succeed([node])
     assert 'write_text("a checkpoint")' in node.log
+    assert "the shell around" not in node.log
+
+
+@slow
+def test_a_script_says_that_its_shell_has_an_outdated_rank(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("first_of_two_programs")
+    succeed([node])
+    assert "the shell around this script still has the RANK" in node.log
 
 
 @slow

@@ -566,6 +566,10 @@ def fails_while_unwinding(**_: object) -> None:
                     Path("/dev/full").write_text("a checkpoint")
 
 
+def first_of_two_programs(**_: object) -> None:
+    subprocess.run(roles.command(f"{__name__}:fails_while_unwinding"), check=True)
+
+
 def behind_a_shell(**_: object) -> None:
     """Run the script as a child. SIGTERM ends this process at once, as it ends a shell."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

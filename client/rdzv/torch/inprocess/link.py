@@ -134,10 +134,12 @@ class Link:
         except OSError:
             sock.close()
             raise
-        if own_peer(sock) is None:
+        if (agent := own_peer(sock)) is None:
             sock.close()
             raise PermissionError("its socket belongs to another user")
         self._channel = Channel(sock, Order)
+        self.is_wrapped = agent != os.getppid()
+        """The worker is another program, such as a shell, which has started this one."""
         self.changed = threading.Condition()
         self.stay = Stay(-1, "", over="no world has begun")
         """The world of the main thread."""

@@ -362,6 +362,12 @@ class _Trainer(_Ordinary):
                 "save short, only a save after the loop over the steps was repeated",
                 stay.reason,
             )
+        if self._link.is_wrapped and stay.environment and os.environ["LOCAL_RANK"] == "0":
+            log.warning(
+                "rdzv: the shell around this script still has the RANK, WORLD_SIZE and MASTER_* of "
+                "its start, which are wrong now. If it runs another distributed program, give that "
+                "its own torchrun command"
+            )
 
     def _is_whole(self) -> bool:
         """A script that loads its own state shows with a step that it has done so."""
