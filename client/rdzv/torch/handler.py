@@ -398,7 +398,8 @@ class RdzvHandler(RendezvousHandler):
             raise SystemExit(  # torch ignores any Exception in its exit barrier.
                 f"rdzv[{self._run}] the workers exited with 0, but did not complete the loop over "
                 "elastic() with the other nodes. Check the job's result. The script must reach "
-                "that loop, and not leave it with return or break"
+                "that loop even if nothing is left to train, and not leave it with return, break "
+                "or sys.exit(0)"
             )
         self._finished = True
         timeout_s = self._client._finish_timeout_s
