@@ -18,6 +18,14 @@ from rdzv.engine.background import LazyThread
 from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.joins import BackgroundJoin
+from rdzv.torch.inprocess.patience import (
+    CHECK_S,
+    COMPLETE_S,
+    FOLLOW_S,
+    LEAVING_S,
+    PROGRESS_STEPS,
+    STARTUP_S,
+)
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import NodeShape, newcomers, payloads, ranks_of, retries_of
 from rdzv.torch.node import LEAVE_S, Node
@@ -31,26 +39,6 @@ PAUSE_KEY = "rdzv/elastic/pause"
 
 STATE_KEY = "rdzv/elastic/state"
 """A node sets this key of the generation once its workers have entered it with the state."""
-
-LEAVING_S = 20.0
-"""A node waits this long for a step to end. Slurm and Kubernetes kill it 30 s after SIGTERM."""
-
-FOLLOW_S = 1.0
-"""Workers in step pause together. One that has counted fewer steps, as with DDP's `join()`, goes on
-into a collective that only the next world can end.
-"""
-
-COMPLETE_S = 300.0
-"""Workers that have completed the loop wait this long for the rest, as in torch's exit barrier."""
-
-PROGRESS_STEPS = 10
-"""A failure after this many steps is a new one. A fault of the script would show within fewer."""
-
-CHECK_S = 1.0
-"""Losing the connection to the server wakes nobody, so waits that depend on it look this often."""
-
-STARTUP_S = 0.5
-"""No worker reads a checkpoint sooner than this after its start, because it imports torch first."""
 
 UNREACHABLE = (
     "this node is new, and the ranks did not connect in time since it joined. Look for a firewall "

@@ -1,0 +1,21 @@
+"""How long a supervisor waits, and why."""
+
+LEAVING_S = 20.0
+"""A node waits this long for a step to end. Slurm and Kubernetes kill it 30 s after SIGTERM."""
+
+FOLLOW_S = 1.0
+"""Workers in step pause together. One that has counted fewer steps, as with DDP's `join()`, goes on
+into a collective that only the next world can end.
+"""
+
+COMPLETE_S = 300.0
+"""Workers that have completed the loop wait this long for the rest, as in torch's exit barrier."""
+
+PROGRESS_STEPS = 10
+"""A failure after this many steps is a new one. A fault of the script would show within fewer."""
+
+CHECK_S = 1.0
+"""Losing the connection to the server wakes nobody, so waits that depend on it look this often."""
+
+STARTUP_S = 0.5
+"""No worker reads a checkpoint sooner than this after its start, because it imports torch first."""
