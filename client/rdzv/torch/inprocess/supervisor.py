@@ -338,7 +338,7 @@ class Supervisor:
         if None in begun:
             return
         # One step in each world keeps the job going while changes follow each other.
-        own = max([1, *filter(None, begun)]), bool(self._departure())
+        own = max([1, *filter(None, begun)]), bool(self._leaving())
         meeting = self._meet(generation, "last-step", own)
         if until(meeting.is_set, self._timeout_s) and isinstance(meeting.value, msg.Released):
             said = payloads(meeting.value, tuple[int, bool])

@@ -379,3 +379,21 @@ def test_a_spare_waits_for_the_cleanup_of_the_only_node_after_its_failure(cluste
     assert host.supervisor._join.stage is None
     host.supervisor.close()
     assert host.supervisor._join.stage == "starting"
+
+
+def test_the_last_nodes_keep_their_places_also_if_only_their_workers_got_sigterm(
+    cluster: Cluster,
+) -> None:
+    hosts = pair(cluster)
+    for host in hosts:
+        host.say(Did.SIGTERM)
+    for host in hosts:
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD, steps=7)
+    for host in hosts:
+        host.gets(Do.STOP_AFTER)
+        host.say(Did.PAUSE)
+    for host in hosts:
+        host.shuts()
+        host.gets(Do.RELEASE)
+        assert host.supervisor._join.stage is None
