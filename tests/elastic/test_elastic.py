@@ -286,13 +286,18 @@ def test_sigterm_lets_a_save_end_and_interrupts_the_work_after_it(cluster: Clust
 
 @slow
 def test_the_death_of_the_data_loaders_does_not_cut_the_cleanup_short(cluster: Cluster) -> None:
-    node = Job(cluster, "1").add("saves_at_the_end")
-    node.wait_for("world")
+    node = Job(cluster, "1").add("saves_at_the_end", environment={"LEAVES": "1"})
     node.release()
-    node.signal(signal.SIGTERM)
     node.error()
     assert node.events("saved")
     assert "DataLoader worker" not in node.log
+
+
+@slow
+def test_the_death_of_a_data_loader_does_not_cut_a_periodic_save_short(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("saves_slowly", environment={"LEAVES": "1"})
+    node.error()
+    assert node.events("renamed")
 
 
 @slow

@@ -454,6 +454,10 @@ def saves_slowly(**_: object) -> None:
     try:
         for world in elastic(model, torch.optim.SGD(model.parameters())):
             with world:
+                if "LEAVES" in os.environ:  # torchrun's signal then kills the loader's worker.
+                    loader = iter(torch.utils.data.DataLoader(cast("Any", [0]), num_workers=1))
+                    next(loader)
+                    world.leave()
                 save_checkpoint()
                 report("renamed")
                 threading.Event().wait()
@@ -484,6 +488,8 @@ def saves_at_the_end(**_: object) -> None:
         for world in elastic(model, optimizer, load=lambda: None):
             with world:
                 report("world", parent=os.getppid())
+                if "LEAVES" in os.environ:
+                    world.leave()
                 while True:
                     optimizer.step()
                     time.sleep(PACE_S)

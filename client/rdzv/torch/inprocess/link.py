@@ -93,11 +93,12 @@ def _is_saving() -> bool:
 
 
 def overlook_data_loaders() -> None:
-    """torchrun's signal kills them too, and torch would raise that in the middle of the cleanup."""
-    origin = getattr(signal.getsignal(signal.SIGCHLD), "__module__", None) or ""
-    is_main = threading.current_thread() is threading.main_thread()
-    if is_main and origin.startswith("torch.utils.data."):
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    """torchrun's signal kills them too, and torch would raise that in the middle of a save.
+
+    Only the main thread could replace torch's handler for SIGCHLD, so replace what it calls.
+    """
+    if (module := sys.modules.get("torch.utils.data._utils.signal_handling")) is not None:
+        vars(module)["_error_if_any_worker_fails"] = lambda: None
 
 
 def _last_words(reason: str) -> None:
@@ -249,8 +250,6 @@ class Link:
             while not condition():
                 if self._stands_by:
                     self._mute()
-                if self._released:
-                    overlook_data_loaders()
                 if self._released and self.signalled:
                     if self._stands_by:
                         os._exit(TERMINATED)
@@ -401,6 +400,7 @@ class Link:
                 self._released = True
                 if not self._finished:  # The others will abort without asking this worker.
                     self._shut(stay, "this node's workers are stopping")
+                    overlook_data_loaders()
 
     def _shut(self, stay: Stay, reason: str) -> None:
         stay.over = stay.over or reason
