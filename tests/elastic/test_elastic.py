@@ -341,6 +341,20 @@ def test_a_script_says_that_its_shell_has_an_outdated_rank(cluster: Cluster) -> 
 
 
 @slow
+def test_s39_a_newcomers_broadcast_before_restore_does_not_reach_the_state(
+    cluster: Cluster,
+) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0"})
+    old = job.add("wraps_before_restoring", {"rank": "5"})
+    job.trains([old])
+    (cluster.folder / "begun").touch()
+    new = job.add("wraps_before_restoring", {"rank": "0"})
+    job.trains([old, new])
+    assert new.last("step")["rank"] == 0
+    assert not job.wrong()
+
+
+@slow
 def test_a_load_that_fails_runs_no_cleanup(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": ""})
     node.error()

@@ -576,6 +576,17 @@ def first_of_two_programs(**_: object) -> None:
     subprocess.run(roles.command(f"{__name__}:fails_while_unwinding"), check=True)
 
 
+def wraps_before_restoring(device: str, width: int, fused: bool, style: str) -> None:
+    """Build the model once, but pass it to `world.restore` after DDP has broadcast its weights."""
+    report("start")
+    training = Training(_seed(), device, width, fused)
+    for world in elastic():
+        with world:
+            ddp = DistributedDataParallel(training.model, bucket_cap_mb=4 * width / 2**20)
+            world.restore(ddp, *training.rest, load=lambda: None)
+            _train(world, training, ddp, device)
+
+
 def behind_a_shell(**_: object) -> None:
     """Run the script as a child. SIGTERM ends this process at once, as it ends a shell."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -174,6 +174,17 @@ class Parts:
         rest += map(_read, self._objects)
         return Capture(self.shard, weights, rest, self._statistics(weights[: len(self.modules)]))
 
+    def capture_apart(self) -> Capture:
+        """Copy the modules' tensors to the host, for a script that may write to them meanwhile.
+
+        DDP's constructor does that, if it wraps the same model again before `world.restore`.
+        """
+        shard, weights, rest, statistics = self.capture()
+        modules = [] if self.examples else weights[: len(self.modules)]
+        copies = {t: t.to("cpu", copy=True) for one in modules for t in one.tensors}
+        weights = [Packed(tree, [copies.get(t, t) for t in own]) for tree, own in weights]
+        return Capture(shard, weights, rest, [copies.get(t, t) for t in statistics])
+
     def _statistics(self, modules: list[Packed]) -> list[torch.Tensor]:
         """A state dict has new tensor objects, so only their memory shows what they are."""
         places = {

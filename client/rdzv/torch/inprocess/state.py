@@ -87,15 +87,18 @@ class TrainingState:
         self._own = self._origin = own_origin()
         self._parts: Parts | None = None
         self._capture: Capture | None = None
+        self._rebuilt = False
 
     def put_aside(self, steps: int | None) -> None:
         """Keep the state of a world that has ended after this many steps, or in a torn one."""
         if self._parts is not None:
             self.version = TORN if steps is None else self.version + steps
-            self._capture, self._parts = self._parts.capture(), None
+            capture = self._parts.capture_apart if self._rebuilt else self._parts.capture
+            self._capture, self._parts = capture(), None
 
     def restore(self, parts: Parts, load: Callable[[], object] | None, *, rebuilt: bool) -> str:
         """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
+        self._rebuilt = rebuilt
         if self._capture is None:
             self._capture = parts.capture()
         offers = self._gather(self._capture.shard, parts)
