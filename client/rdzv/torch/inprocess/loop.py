@@ -21,6 +21,7 @@ from rdzv.exits import is_success
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.forgotten import check_forgotten
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, is_collective_error
 from rdzv.torch.inprocess.link import (
@@ -32,7 +33,6 @@ from rdzv.torch.inprocess.link import (
 )
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
-from rdzv.torch.inprocess.schedulers import check_schedulers
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 
@@ -122,7 +122,7 @@ def elastic(
     parts = Parts(state)
     parts.check_portable()
     parts.capture()  # State that cannot be sent must fail now, not at the first fault.
-    check_schedulers(parts, state)
+    check_forgotten(parts, state)
     if load is not None:
         arguments.function(load, "load")
     if backend is not None:  # torch ignores the case.

@@ -1,4 +1,4 @@
-"""A scheduler that is not part of the state."""
+"""A scheduler or a scaler that is not part of the state."""
 
 from types import SimpleNamespace
 
@@ -8,6 +8,7 @@ import torch._dynamo  # The first optimizer would import it, which sets a variab
 from torch.optim import lr_scheduler
 
 from rdzv.torch import elastic
+from rdzv.torch.inprocess import forgotten
 
 pytestmark = pytest.mark.torch
 
@@ -37,3 +38,15 @@ def test_a_scheduler_may_reach_the_state_in_any_way(how: str) -> None:
         vars(scheduler)["cycle"] = scheduler
         del scheduler
     elastic(model, optimizer, passed)
+
+
+@pytest.mark.parametrize("case", ["forgotten", "passed", "disabled"])
+def test_a_scaler_that_was_not_passed_gets_a_warning(
+    case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, warnings = torch.nn.Linear(1, 1), []
+    monkeypatch.setattr(forgotten.log, "warning", lambda *given: warnings.append(given[1]))
+    kind = type("Scaler", (torch.amp.GradScaler,), {})  # Other tests may have left a scaler.
+    scaler = kind("cpu", enabled=case != "disabled")
+    elastic(model, torch.optim.SGD(model.parameters()), scaler if case == "passed" else {})
+    assert ("Scaler" in warnings) is (case == "forgotten")

@@ -1,0 +1,64 @@
+"""Finds schedulers and scalers that the script has not passed. A newcomer's would start afresh."""
+
+import gc
+import logging
+from typing import Any
+
+from torch.amp import GradScaler
+from torch.optim.lr_scheduler import LRScheduler
+
+from rdzv.torch.inprocess.parts import Parts
+
+log = logging.getLogger("rdzv")
+
+
+def check_forgotten(parts: Parts, given: tuple[Any, ...]) -> None:
+    """Raise for a scheduler of one of the optimizers. A scaler may be unused, so only warn."""
+    if _forgotten(parts, given):
+        gc.collect()  # The script may have dropped it.
+        for kind in _forgotten(parts, given):
+            if issubclass(kind, LRScheduler):
+                raise ValueError(  # noqa: TRY004 (no argument has a wrong type)
+                    f"a {kind.__name__} sets the optimizer's learning rate, but is not part of the "
+                    "state. Pass it to elastic() too, or a newcomer would train at another rate"
+                )
+            log.warning(
+                "rdzv: a %s is not part of the state. If the loop uses it, pass it to elastic() "
+                "too, or a newcomer would scale its gradients differently",
+                kind.__name__,
+            )
+
+
+def _forgotten(parts: Parts, given: tuple[Any, ...]) -> set[type]:
+    found = set()
+    for one in gc.get_objects() if parts.optimizers else ():
+        number = _number_of(one, parts)
+        passed = number and any(one is other for other in given)
+        if number and not passed and hasattr(one, number) and not _is_carried(one, number, parts):
+            found.add(type(one))
+    return found
+
+
+def _number_of(one: Any, parts: Parts) -> str:
+    """Name a number in the state dict of an object, if the training depends on that object."""
+    if issubclass(type(one), LRScheduler):
+        optimizer = getattr(one, "optimizer", None)
+        return (
+            "last_epoch" if getattr(optimizer, "optimizer", optimizer) in parts.optimizers else ""
+        )
+    return "_growth_interval" if issubclass(type(one), GradScaler) and one.is_enabled() else ""
+
+
+def _is_carried(one: object, number: str, parts: Parts) -> bool:
+    """Any object may wrap this one. So change its number, and see whether the state changes."""
+
+    def read() -> list[bytes]:
+        capture = parts.capture()
+        return [packed.tree for packed in (*capture.weights, *capture.rest)]
+
+    before, value = read(), getattr(one, number)
+    setattr(one, number, value + 1)
+    try:
+        return read() != before
+    finally:
+        setattr(one, number, value)
