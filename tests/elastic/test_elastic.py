@@ -356,8 +356,10 @@ def test_s39_a_newcomers_broadcast_before_restore_does_not_reach_the_state(
 
 @slow
 def test_a_load_that_fails_runs_no_cleanup(cluster: Cluster) -> None:
-    node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": ""})
+    node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": "", "CHILD": "1"})
+    child = node.wait_for("child")["pid"]
     node.error()
+    until(lambda: not alive(child), TIMEOUT_S, "its daemon has ended")
     assert not node.events("saved")
     assert 'raise OSError("a stale file handle")' in node.log
 
@@ -375,7 +377,9 @@ def test_a_worker_that_still_waits_for_its_first_world_runs_no_cleanup(cluster: 
 
 
 @slow
-@pytest.mark.parametrize("place", ["before the loop", "in load", "after its own step"])
+@pytest.mark.parametrize(
+    "place", ["before the loop", "in load", "after a step in load", "after its own step"]
+)
 def test_a_handler_for_sigterm_runs_only_once_there_is_something_to_save(
     cluster: Cluster, place: str
 ) -> None:

@@ -523,6 +523,12 @@ def saves_too_early(**_: object) -> None:
 
     def load() -> None:
         stop("in load")
+        optimizer.step()  # So does torch's `get_state_dict`.
+        stop("after a step in load")
+        if "CHILD" in os.environ:
+            child = multiprocessing.Process(target=time.sleep, args=(600,), daemon=True)
+            child.start()
+            report("child", pid=child.pid)
         raise OSError("a stale file handle")
 
     def save(*_: object) -> None:

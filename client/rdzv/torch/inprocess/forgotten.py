@@ -13,20 +13,18 @@ log = logging.getLogger("rdzv")
 
 
 def check_forgotten(parts: Parts, given: tuple[Any, ...]) -> None:
-    """Raise for a scheduler of one of the optimizers. A scaler may be unused, so only warn."""
+    """Only warn. A scaler may be unused, and a script may set its scheduler from the step."""
     if _forgotten(parts, given):
         gc.collect()  # The script may have dropped it.
         for kind in _forgotten(parts, given):
-            if issubclass(kind, LRScheduler):
-                raise ValueError(  # noqa: TRY004 (no argument has a wrong type)
-                    f"a {kind.__name__} sets the optimizer's learning rate, but is not part of the "
-                    "state. Pass it to elastic() too, or a newcomer would train at another rate"
-                )
+            harm = "train at another rate"
+            if not issubclass(kind, LRScheduler):
+                harm = "scale its gradients differently"
             log.warning(
                 "rdzv: a %s is not part of the state. If the loop uses it, pass it to elastic() "
-                "too, or a newcomer would scale its gradients differently",
-                kind.__name__,
-            )
+                "too, or a newcomer would %s",
+                kind.__name__, harm,
+            )  # fmt: skip
 
 
 def _forgotten(parts: Parts, given: tuple[Any, ...]) -> set[type]:

@@ -6,6 +6,7 @@ the agent have no deadline here. The agent has one for each, and its death ends 
 
 import contextlib
 import faulthandler
+import multiprocessing
 import os
 import select
 import signal
@@ -110,6 +111,9 @@ def _last_words(reason: str) -> None:
 def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
     """A `finally` block might save a useless state, and an orderly exit would abort NCCL."""
     _last_words(reason)
+    for child in multiprocessing.active_children():  # One may hold a pipe that a shell waits for.
+        if child.daemon:
+            child.kill()
     os._exit(code)
 
 
@@ -272,11 +276,17 @@ class Link:
                 if how is signal.SIG_DFL or not _handled_in_c(one)
             }
 
+    def mute_handler(self) -> None:
+        """Hold back the script's own SIGTERM handler, which would save untrained weights."""
+        if signal.getsignal(signal.SIGTERM) not in (_ignore, signal.SIG_DFL):
+            self._mute()
+
     def unmute(self) -> None:
         """Give the script its signal handlers back, now that this worker is in the job."""
         while self._muted:
             number, handler = self._muted.popitem()
-            signal.signal(number, handler or signal.SIG_DFL)
+            if signal.getsignal(number) is WITHOUT_CLEANUP[signal.Signals(number)]:
+                signal.signal(number, handler or signal.SIG_DFL)
 
     def _listen_for_signals(self) -> None:
         """Python runs handlers only in the main thread, but writes to this socket at once."""

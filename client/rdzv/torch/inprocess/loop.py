@@ -264,6 +264,8 @@ class _Trainer(_Ordinary):
         release_old_world(self._parts or Parts(()))
         gc.freeze()  # Otherwise each recovery would spend 0.3 s on torch's own objects.
         link.attach()
+        if self._load is not None:
+            link.mute_handler()
         try:
             while not link.closed:
                 link.pause()
@@ -286,7 +288,11 @@ class _Trainer(_Ordinary):
     def restore(self, parts: Parts, load: Load | None, *, rebuilt: bool) -> str:
         self._link.counts_steps = bool(parts.optimizers)
         has_trained = self._state.version != BUILT
+        if load is not None and self._state.version <= BUILT:
+            self._link.mute_handler()
         source = self._state.restore(parts, load, rebuilt=rebuilt)
+        if rebuilt:
+            self._link.unmute()
         if has_trained and source == "checkpoint" and dist.get_rank() == 0:
             log.warning("rdzv: no rank has the newest state, so the job returns to its checkpoint")
         if source == "checkpoint" and parts.optimizers:

@@ -13,17 +13,25 @@ from rdzv.torch.inprocess import forgotten
 pytestmark = pytest.mark.torch
 
 
-def test_s39_a_scheduler_that_was_not_passed_is_refused() -> None:
+@pytest.fixture
+def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The names of the classes that were warned of."""
+    found: list[str] = []
+    monkeypatch.setattr(forgotten.log, "warning", lambda *given: found.append(given[1]))
+    return found
+
+
+def test_s39_a_scheduler_that_was_not_passed_gets_a_warning(warnings: list[str]) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     scheduler = lr_scheduler.OneCycleLR(optimizer, 0.1, 10)
-    with pytest.raises(ValueError, match="a OneCycleLR sets the optimizer's learning rate"):
-        elastic(model, optimizer, {"step": 0})
+    elastic(model, optimizer, {"step": 0})
+    assert "OneCycleLR" in warnings
     assert scheduler.last_epoch == 0
 
 
 @pytest.mark.parametrize("how", ["itself", "sequence", "chain", "wrapper", "dropped", "foreign"])
-def test_a_scheduler_may_reach_the_state_in_any_way(how: str) -> None:
+def test_a_scheduler_may_reach_the_state_in_any_way(how: str, warnings: list[str]) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer, other = (torch.optim.SGD(model.parameters()) for _ in range(2))
     scheduler = lr_scheduler.LinearLR(other if how == "foreign" else optimizer)
@@ -38,14 +46,12 @@ def test_a_scheduler_may_reach_the_state_in_any_way(how: str) -> None:
         vars(scheduler)["cycle"] = scheduler
         del scheduler
     elastic(model, optimizer, passed)
+    assert "LinearLR" not in warnings
 
 
 @pytest.mark.parametrize("case", ["forgotten", "passed", "disabled"])
-def test_a_scaler_that_was_not_passed_gets_a_warning(
-    case: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    model, warnings = torch.nn.Linear(1, 1), []
-    monkeypatch.setattr(forgotten.log, "warning", lambda *given: warnings.append(given[1]))
+def test_a_scaler_that_was_not_passed_gets_a_warning(case: str, warnings: list[str]) -> None:
+    model = torch.nn.Linear(1, 1)
     kind = type("Scaler", (torch.amp.GradScaler,), {})  # Other tests may have left a scaler.
     scaler = kind("cpu", enabled=case != "disabled")
     elastic(model, torch.optim.SGD(model.parameters()), scaler if case == "passed" else {})
