@@ -399,7 +399,7 @@ class RdzvHandler(RendezvousHandler):
                 f"rdzv[{self._run}] the workers exited with 0, but did not complete the loop over "
                 "elastic() with the other nodes. Check the job's result. The script must reach "
                 "that loop even if nothing is left to train, and not leave it with return, break "
-                "or sys.exit(0)"
+                "or sys.exit(0). A shell around it must pass its exit code on"
             )
         self._finished = True
         timeout_s = self._client._finish_timeout_s

@@ -94,6 +94,15 @@ class Pool:
                 with contextlib.suppress(OSError):
                     os.kill(worker.pid, signal.SIGKILL)
 
+    def stop_the_rest(self) -> None:
+        """If a worker has died, signal those still in the loop. A shell may hide that death from
+        torchrun, which would otherwise have done this.
+        """
+        for worker in self.workers if any(one.gone for one in self.workers) else ():
+            if not worker.gone and worker.said.keys().isdisjoint((Did.FAIL, Did.EXIT, Did.SIGTERM)):
+                with contextlib.suppress(OSError):
+                    os.kill(worker.pid, signal.SIGTERM)
+
     def outlast(self, timeout_s: float) -> None:
         """Wait for the workers that torchrun has stopped, and kill those that take too long.
 

@@ -175,15 +175,19 @@ class Supervisor:
             self._pool.order(Do.RELEASE)
             if self._completed and self._leave_asked:
                 self._let_workers_finish()
+            stop_at = time.monotonic() + self._timeout_s if self._failure else math.inf
             while not self._closed:
                 self.left = self.left or self._leave_asked
                 if self.left or self._signalled:  # torchrun has its own deadline for those.
-                    kill_at = math.inf
+                    kill_at = stop_at = math.inf
+                if time.monotonic() >= stop_at:
+                    self._pool.stop_the_rest()
+                    stop_at = math.inf
                 if time.monotonic() >= kill_at:
                     self._log(logging.WARNING, "killing the workers, which have not exited since")
                     self._pool.kill()
                     kill_at = math.inf
-                self._poll(kill_at)
+                self._poll(min(kill_at, stop_at))
             if self._rejoins_for:
                 self._join.send("starting", self._rejoins_for)
         finally:

@@ -4,6 +4,7 @@ import copy
 import dataclasses
 import math
 import select
+import signal
 from types import SimpleNamespace
 from typing import Any
 
@@ -188,6 +189,23 @@ def test_the_loop_ends_although_the_server_never_answers(
     monkeypatch.setattr(a.supervisor, "_meet", lambda *_: Latch())
     a.say(Did.COMPLETE)
     a.gets(Do.FINISH)
+
+
+def test_the_rest_of_a_node_is_stopped_if_torchrun_misses_a_death(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    signals: list[int] = []
+    monkeypatch.setattr(
+        "rdzv.torch.inprocess.pool.os", SimpleNamespace(kill=lambda _, one: signals.append(one))
+    )
+    cluster.server()
+    host = Host(cluster, "c", timeout_s=0.1, workers=2)
+    dead = host.sock
+    host.attach(cluster, 1, 2)
+    until(lambda: host.supervisor._pool.complete, TIMEOUT_S, "both have attached")
+    dead.close()
+    until(lambda: signals, TIMEOUT_S, "the other worker gets a signal")
+    assert signals[0] == signal.SIGTERM
 
 
 def test_a_stranger_on_the_socket_changes_nothing(cluster: Cluster) -> None:
