@@ -98,7 +98,7 @@ def epochs_are_compared(patch: Patch) -> None:
     patch(ViewCache, "_older", lambda watch, fence, mine: fence < mine)
 
 
-@mutant("S31", Mode.CRASHES, seed=15)
+@mutant("S31", Mode.CRASHES, seed=51)
 def new_epoch_only_when_refused(patch: Patch) -> None:
     """A session that was lost before the server restarted does not notice the new epoch."""
     new_epoch = ViewCache.new_epoch
