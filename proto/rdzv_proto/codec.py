@@ -19,10 +19,10 @@ from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.framing import LENGTH_BYTES
 from rdzv_proto.versions import NEWEST, Version
 
-# Deep nesting in a skipped field raises RecursionError. A false length raises MemoryError.
 _PAYLOAD = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw, msgspec.Raw]).decode
 _FIELDS = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
+# Deep nesting in a skipped field raises RecursionError. A false length raises MemoryError.
 _BAD_INPUT = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, MemoryError)
 
 

@@ -5,6 +5,7 @@ import dataclasses
 import math
 import select
 import signal
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -81,6 +82,15 @@ def pair(cluster: Cluster, timeout_s: float = TIMEOUT_S) -> tuple[Host, Host]:
     return a, b
 
 
+def stop_after_one_step(hosts: Sequence[Host]) -> None:
+    for host in hosts:
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD, steps=7)
+    for host in hosts:
+        host.gets(Do.STOP_AFTER)
+        host.say(Did.PAUSE)
+
+
 def test_s38_no_worker_may_abort_until_the_last_gate_is_shut(cluster: Cluster) -> None:
     a, b = pair(cluster)
     a.say(Did.BREAK, "a link went down")
@@ -111,12 +121,7 @@ def test_the_last_nodes_keep_their_places_while_their_workers_save(cluster: Clus
     hosts = pair(cluster)
     for host in hosts:
         host.supervisor.leave("it got SIGTERM")
-    for host in hosts:
-        host.gets(Do.HOLD)
-        host.say(Did.HOLD, steps=7)
-    for host in hosts:
-        host.gets(Do.STOP_AFTER)
-        host.say(Did.PAUSE)
+    stop_after_one_step(hosts)
     for host in hosts:
         host.shuts()
         host.gets(Do.RELEASE)
@@ -405,12 +410,7 @@ def test_the_last_nodes_keep_their_places_also_if_only_their_workers_got_sigterm
     hosts = pair(cluster)
     for host in hosts:
         host.say(Did.SIGTERM)
-    for host in hosts:
-        host.gets(Do.HOLD)
-        host.say(Did.HOLD, steps=7)
-    for host in hosts:
-        host.gets(Do.STOP_AFTER)
-        host.say(Did.PAUSE)
+    stop_after_one_step(hosts)
     for host in hosts:
         host.shuts()
         host.gets(Do.RELEASE)
