@@ -66,6 +66,12 @@ class Host:
         self.gets(Do.SHUT)
         self.say(Did.SHUT)
 
+    def cuts_timeout(self, timeout_s: float) -> None:
+        """Wait until the supervisor has seen the worker enter, which has the same deadline."""
+        supervisor = self.supervisor
+        until(lambda: supervisor._busy_since == math.inf, TIMEOUT_S, "the worker has entered")
+        supervisor._timeout_s = timeout_s
+
     @property
     def has_order(self) -> bool:
         return bool(select.select([self.sock], [], [], 0)[0])
@@ -141,7 +147,7 @@ def test_a_failed_worker_is_killed_soon_only_if_the_job_has_its_state(
         host.enters()
     killed: list[bool] = []
     monkeypatch.setattr(host.supervisor._pool, "kill", lambda: killed.append(True))
-    host.supervisor._timeout_s = 0.01
+    host.cuts_timeout(0.01)
     if case == "signalled":
         host.supervisor.note_signal()
     elif case == "leaving":
@@ -190,7 +196,7 @@ def test_the_loop_ends_although_the_server_never_answers(
 ) -> None:
     a, _ = pair(cluster)
     monkeypatch.setattr("rdzv.torch.inprocess.supervisor.COMPLETE_S", 0)
-    monkeypatch.setattr(a.supervisor, "_timeout_s", 0)
+    a.cuts_timeout(0)
     monkeypatch.setattr(a.supervisor, "_meet", lambda *_: Latch())
     a.say(Did.COMPLETE)
     a.gets(Do.FINISH)
