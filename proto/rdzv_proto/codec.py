@@ -19,7 +19,6 @@ from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.framing import LENGTH_BYTES
 from rdzv_proto.versions import NEWEST, Version
 
-_PAYLOAD = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw, msgspec.Raw]).decode
 _FIELDS = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
 # Deep nesting in a skipped field raises RecursionError. A false length raises MemoryError.
@@ -67,6 +66,11 @@ bytes of frames that do not use it.
 
 _HEAD_BYTES_MAX = 12
 """The longest head of a body: array header, version and request id."""
+
+CHEAP_BYTES_MAX = 512
+"""A frame of this size costs no more to decode than a hello, whatever it holds."""
+
+_HELLOS = (msg.HelloNode.op, msg.HelloWorker.op, msg.HelloAdmin.op)
 
 _Types = dict[str, Any]
 
@@ -323,17 +327,25 @@ class SupportedVersions:
         return self._by_number.get(common) if common >= oldest else None
 
 
-def repeats_a_field(body: bytes) -> bool:
-    """Return True if a hello names a field twice. Decoding would check each of its values."""
+def check_opening(body: bytes, *, challenged: bool) -> None:
+    """Raise MalformedError if a stranger's frame could cost more to decode than a hello.
+
+    The decoder checks each value as it goes, so a fault at the end of a frame saves no work.
+    """
+    if len(body) <= CHEAP_BYTES_MAX:
+        return
+    envelope = _decode_envelope(body)
+    if envelope.op not in ((msg.Authenticate.op,) if challenged else _HELLOS):
+        raise MalformedError(f"a large {envelope.op[:32]!r} arrived before an accepted hello")
     try:
-        fields = _distinct_fields(_PAYLOAD(body)[3])
-        return fields is None or None in map(_distinct_fields, fields)
-    except _BAD_INPUT:
-        return False  # The decoder will say what is wrong.
+        for value in _fields(envelope.payload):
+            _fields(value)
+    except _BAD_INPUT as error:
+        raise MalformedError(f"bad {envelope.op}: {error}") from None
 
 
-def _distinct_fields(data: msgspec.Raw) -> list[msgspec.Raw] | None:
-    """Return the values of a map, or None if a key repeats. Anything but a map has no values."""
+def _fields(data: msgspec.Raw) -> list[msgspec.Raw]:
+    """Return the values of a map in which no key repeats. Anything but a map has no values."""
     first, *size = memoryview(data)[:5]
     if 0x80 <= first <= 0x8F:
         count = first - 0x80
@@ -341,8 +353,9 @@ def _distinct_fields(data: msgspec.Raw) -> list[msgspec.Raw] | None:
         count = int.from_bytes(size[: 2 if first == 0xDE else 4], "big")
     else:
         return []
-    fields = _FIELDS(data)
-    return list(fields.values()) if len(fields) == count else None
+    if len(fields := _FIELDS(data)) != count:
+        raise MalformedError("a frame repeats a field")
+    return list(fields.values())
 
 
 def announced(

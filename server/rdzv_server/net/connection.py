@@ -49,9 +49,6 @@ _NO_HTTP = (
 UNACKNOWLEDGED_MS_MIN = 5_000
 """However short the lease is, a few lost packets in a row must not end a connection."""
 
-WASTED_BYTES_MAX = 512
-"""A frame of this size costs no more to decode than a hello."""
-
 PROOF_BYTES_MAX = 1_024
 """A proof for the longest run id is smaller. A larger frame in its place is not even decoded."""
 
@@ -394,7 +391,8 @@ class Connection(FrameStream):
             request_id, message = self.codec.decode_request(body, agreed=self.greeted)
         except codec.MalformedError as error:
             self._malformed(error)
-            self._wasted(body)
+            if len(body) > codec.CHEAP_BYTES_MAX:  # A stranger may waste that much only once.
+                self._opening_frames = OPENING_FRAMES_MAX
             return
         if len(body) > limits.FRAME_BYTES_MAX_CONTROL and not message.carries_values:
             self._refuse(
@@ -416,10 +414,7 @@ class Connection(FrameStream):
         if self._accepted:
             self._host.received(self, request_id, message)
         else:
-            useful = Hello if self._challenge is None else msg.Authenticate
             self._before_welcome(request_id, message, body)
-            if not isinstance(message, useful):
-                self._wasted(body)
 
     def _too_costly(self, body: bytes) -> str:
         """Return why a stranger's frame is not worth decoding, if it is not."""
@@ -427,8 +422,10 @@ class Connection(FrameStream):
             return "too many frames arrived without an accepted hello"
         if self._challenge is not None and len(body) > PROOF_BYTES_MAX:
             return "a frame is too large for a proof"
-        if len(body) > WASTED_BYTES_MAX and codec.repeats_a_field(body):
-            return "a frame repeats a field"
+        try:
+            codec.check_opening(body, challenged=self._challenge is not None)
+        except codec.MalformedError as error:
+            return str(error)
         return ""
 
     def take_postponed(self, body: bytes) -> None:
@@ -520,11 +517,6 @@ class Connection(FrameStream):
             action = "Keep large data elsewhere, and reuse clients."
             return replace(read_only.refusal(text), message=text, action=action)
         return None
-
-    def _wasted(self, body: bytes) -> None:
-        """A large frame is slow to decode. A stranger may send only one that is of no use."""
-        if len(body) > WASTED_BYTES_MAX:
-            self._opening_frames = OPENING_FRAMES_MAX
 
     def _for_other_shard(self, hello: Hello) -> bool:
         """Give such a client to the redirector, so that the core never sees its run."""

@@ -281,6 +281,7 @@ class StandbyConnection(Abortable):
             self.abort()
 
     def _take(self, body: bytes) -> None:
+        codec.check_opening(body, challenged=self._challenge is not None)
         request_id, message = self._codec.decode_request(body)
         gate, transport = self._redirector.gate, self._transport
         if gate is None or transport is None:

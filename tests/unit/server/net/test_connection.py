@@ -201,11 +201,11 @@ async def test_a_connection_is_closed_after_a_few_frames_without_a_welcome(
 
 
 @pytest.mark.parametrize("last", [b"last", b"\0ast"], ids=["valid", "malformed"])
-async def test_a_stranger_gets_one_large_frame_decoded(rig: Rig, last: bytes) -> None:
+async def test_a_stranger_gets_no_large_frame_decoded_but_a_hello(rig: Rig, last: bytes) -> None:
     join = msg.Join(policy=msg.Policy(min_nodes=1, max_nodes=1), expected_nodes=["last"] * 500)
     peer = await rig.connect(PREAMBLE + codec.encode(1, join).replace(b"last", last) * 8)
-    await peer.until(msg.Goodbye)
-    assert rig.server.requests == 2
+    assert "before an accepted hello" in (await peer.expect(msg.Goodbye)).message
+    assert rig.server.requests == 1
 
 
 async def test_requests_right_behind_the_proof_are_all_answered(rig: Rig) -> None:
@@ -273,11 +273,17 @@ async def prove_in_a_place(rig: Rig, hello: msg.HelloNode, token: Token) -> None
 async def test_a_stranger_cannot_repeat_a_large_hello(rig: Rig) -> None:
     long = "\U0001f600" * 128
     peer = await rig.connect(PREAMBLE + codec.encode(1, hello_of("n", long)) * 8)
-    for _ in range(2):
-        await peer.expect(msg.Welcome)
+    await peer.expect(msg.Welcome)
     await peer.expect(msg.Goodbye)
     peer = await rig.connect(PREAMBLE + codec.encode(1, hello_of("n", long, client=long)) * 8)
     await peer.expect(msg.Welcome)
+    await peer.expect(msg.Goodbye)
+
+
+async def test_a_stranger_cannot_repeat_a_large_malformed_hello(rig: Rig) -> None:
+    hello = codec.encode(1, hello_of("n", "\U0001f600" * 127 + "\0"))
+    peer = await rig.connect(PREAMBLE + hello * 8)
+    await peer.expect(msg.Error)
     await peer.expect(msg.Goodbye)
 
 
@@ -305,3 +311,22 @@ async def test_a_hello_that_repeats_a_field_is_not_decoded(
     body = msgspec.msgpack.encode((1, 1, "hello_admin", payload))
     peer = await rig.connect(PREAMBLE + len(body).to_bytes(LENGTH_BYTES, "big") + body)
     assert "repeats a field" in (await peer.expect(msg.Goodbye)).message
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"\x94\x01\x01\xabhello_admin\xde\x01\x01" + b"\xa3run\xa1r" * 256 + b"\x01\x01",
+        b"\x94\x01\x01\xabhello_admin\xde\x01\x01" + b"\xa3run\xa1r" * 256,
+        b"\x95\x01\x01\xabhello_admin\xde\x01\x00" + b"\xa3run\xa1r" * 256 + b"\x01",
+    ],
+    ids=["a number as a key", "cut short", "a longer envelope"],
+)
+async def test_another_fault_does_not_hide_a_repeated_field(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, body: bytes
+) -> None:
+    decoded: list[object] = []
+    monkeypatch.setattr(codec.CURRENT, "decode_request", lambda *more, **_: decoded.append(more))
+    peer = await rig.connect(PREAMBLE + len(body).to_bytes(LENGTH_BYTES, "big") + body)
+    await peer.expect(msg.Goodbye)
+    assert not decoded

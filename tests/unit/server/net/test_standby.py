@@ -168,3 +168,8 @@ async def test_t11_one_ticket_protects_only_half_of_the_places(
     for client in clients:
         await client.ask(HelloAdmin(ticket=Prover(MASTER).ticket()), Welcome)
     assert +redirector.admission._by_stage == {Stage.CREDIBLE: 2, Stage.SPOKE: 2}
+
+
+async def test_a_hello_that_repeats_a_field_is_dropped(port: Dialer) -> None:
+    body = b"\x94\x01\x01\xabhello_admin\xde\x01\x00" + b"\xa3run\xa1r" * 256
+    await (await port.connect(PREAMBLE + len(body).to_bytes(4, "big") + body)).dropped()
