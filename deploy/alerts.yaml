@@ -110,8 +110,8 @@ groups:
         expr: rdzv_certificate_expiry_timestamp_seconds - time() < 6 * 3600
         labels: {severity: critical}
         annotations:
-          summary: The certificate of {{ $labels.instance }} expires within six hours, or has expired.
-          description: Renew its files, or no node can connect. The server reloads them by itself.
+          summary: The --{{ $labels.flag }} of {{ $labels.instance }} expires within six hours, or has expired.
+          description: Renew its files, or new connections will fail. The server reloads them by itself.
       - alert: RdzvInsecure
         expr: rdzv_insecure == 1
         labels: {severity: info}

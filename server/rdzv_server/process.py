@@ -370,7 +370,8 @@ class Term:
         empty = Tables(config.settings(resources.state), identity)
         self._metrics = Metrics(
             config, empty, resources.admission, self._health, self._throttle.counts,
-            tls=self._process.access.tls, just_stepped_down=self._process.just_stepped_down,
+            expiries=self._process.access.expiries,
+            just_stepped_down=self._process.just_stepped_down,
         )  # fmt: skip
         self._connect_metrics()
         server = HttpServer(self._metrics, self._throttle.report, resources.http_limit)

@@ -74,6 +74,13 @@ class ServerAccess:
         except ValueError as error:
             raise AccessError(str(error)) from None
 
+    def expiries(self) -> dict[str, float]:
+        """Return when each certificate in use expires, by the name of its flag."""
+        found = {} if self.tls is None else {"tls-cert": self.tls.context.expires_at}
+        return (
+            found if self.etcd.expires_at is None else found | {"etcd-cert": self.etcd.expires_at}
+        )
+
     def reloader(self, *more: Reloadable) -> Reloader:
         """Return a reloader for the credentials and the given settings."""
         return Reloader([*more, *self._files])

@@ -1,6 +1,5 @@
 """TLS 1.3 for the main port, with certificates that can be replaced while the server runs."""
 
-import contextlib
 import os
 import ssl
 from collections.abc import Callable
@@ -8,6 +7,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from rdzv_proto.auth import certificate_digest, check_private
+from rdzv_server import certificates
 
 TLS_HEADER_BYTES = 5
 """A TLS record begins with its type, two bytes of version and two of length."""
@@ -29,8 +29,6 @@ RECORDS_MAX = 128
 
 BYTES_PER_EMPTY_RECORD = 64 << 10
 """This much data earns one more record without data. Honest peers update keys after gigabytes."""
-
-X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
 
 
 class NotYetValidError(ValueError):
@@ -124,11 +122,11 @@ class TlsContext(ssl.SSLContext):
 
     sslobject_class: type[ssl.SSLObject] = TlsConnection
 
-    certificate: bytes
     digest: bytes
     """SHA-256 of the certificate (DER), for `auth.Transcript`."""
-    expires_at: float | None = None
-    """The Unix time at which the certificate expires, if OpenSSL has accepted it."""
+    valid_from: float
+    expires_at: float
+    """The Unix time at which the certificate expires, or an issuer's in its file."""
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, *args: Any, **kw: Any) -> TlsConnection:
         admitted = ssl.MemoryBIO()
@@ -155,7 +153,7 @@ class ServerTls:
     def reload(self) -> None:
         """Use the current files for new connections. On failure the old certificate stays."""
         context = self._load()
-        if _verify(context) == X509_V_ERR_CERT_NOT_YET_VALID:
+        if certificates.now() < context.valid_from:
             raise NotYetValidError(f"TLS certificate {self.cert}: it is not valid yet")
         self.context = context
 
@@ -167,8 +165,9 @@ class ServerTls:
         context.options |= ssl.OP_NO_RENEGOTIATION
         what, path = "certificate", self.cert
         try:
-            context.certificate = _first_certificate(self.cert)
-            context.digest = certificate_digest(context.certificate)
+            own, *_ = chain = certificates.read(self.cert)
+            context.digest, context.valid_from = certificate_digest(own.der), own.valid_from
+            context.expires_at = min(one.expires_at for one in chain)
             if self.key is not None:  # the loader's error does not say which file it means
                 what, path = "key", self.key
             load_chain(context, self.cert, self.key)
@@ -181,37 +180,9 @@ class ServerTls:
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ValueError(f"TLS {what} {path}: {reason}") from None
-        if _verify(context) == X509_V_ERR_CERT_HAS_EXPIRED:
+        if own.expires_at < certificates.now():
             raise ValueError(f"TLS certificate {self.cert}: it has expired; renew it")
-        if context.expires_at is not None:
-            context.expires_at = min([context.expires_at, *_issuers_expire_at(self.cert)])
         return context
-
-
-def _issuers_expire_at(path: Path) -> list[int]:
-    """An intermediate certificate may expire before those that it has signed."""
-    store = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    with contextlib.suppress(OSError):
-        store.load_verify_locations(path)
-    return [ssl.cert_time_to_seconds(str(one["notAfter"])) for one in store.get_ca_certs()]
-
-
-def _verify(context: TlsContext) -> int:
-    """Return OpenSSL's verdict, and set `expires_at`. Only a client can parse a certificate."""
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client.check_hostname = False
-    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    try:
-        client.load_verify_locations(cadata=context.certificate)
-        near, far = client.wrap_bio(down, up), context.wrap_bio(up, down, server_side=True)
-        for end in (near, far, near):
-            with contextlib.suppress(ssl.SSLWantReadError):
-                end.do_handshake()
-        context.expires_at = ssl.cert_time_to_seconds(str((near.getpeercert() or {})["notAfter"]))
-    except ssl.SSLError as error:
-        return getattr(error, "verify_code", 0)
-    return 0
 
 
 def mark_authenticated(ssl_object: Any) -> None:
@@ -238,14 +209,6 @@ def peer_names(ssl_object: Any) -> tuple[str, ...] | None:
     if not names:
         names = [v for part in found.get("subject", ()) for k, v in part if k == "commonName"]
     return tuple(names)
-
-
-def _first_certificate(path: Path) -> bytes:
-    text = path.read_text("ascii", "replace")
-    begin, end = text.find(ssl.PEM_HEADER), text.find(ssl.PEM_FOOTER)
-    if not 0 <= begin < end:
-        raise ValueError("it contains no PEM certificate")
-    return ssl.PEM_cert_to_DER_cert(text[begin : end + len(ssl.PEM_FOOTER)])
 
 
 def _reason(error: ssl.SSLError) -> str:

@@ -209,5 +209,5 @@ def test_the_metrics_show_when_the_certificate_expires(cluster: Cluster) -> None
     keys, ends = Keys(cluster.folder), PAST.replace(year=2100)
     flags = "--tls-cert", str(keys.cert("a", not_after=ends)), "--tls-client-ca", str(keys.ca_file)
     text = page(cluster.server(*flags, "--http-port", "0"), "/metrics")
-    seconds = text.partition("\nrdzv_certificate_expiry_timestamp_seconds ")[2].split()[0]
+    seconds = text.partition('_expiry_timestamp_seconds{flag="tls-cert"} ')[2].split()[0]
     assert float(seconds) == ends.timestamp()

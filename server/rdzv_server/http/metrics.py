@@ -30,7 +30,6 @@ from rdzv_server.core.state.runs import Phase
 from rdzv_server.core.state.tables import Tables
 from rdzv_server.health import LAG_S, STATES, CommitStats, Health
 from rdzv_server.net.admission import Admission
-from rdzv_server.tls import ServerTls
 
 LAG_INTERVAL_S = 0.25
 """Four timers a second cost nothing measurable, and catch every delay of this length."""
@@ -71,7 +70,7 @@ class Metrics:
     requests: Callable[[], int] = lambda: 0
     commits: CommitStats | None = None
     damaged: Callable[[], bool] = lambda: False
-    tls: ServerTls | None = None
+    expiries: Callable[[], Mapping[str, float]] = dict
     just_stepped_down: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
@@ -151,9 +150,9 @@ class Metrics:
         )
         yield _gauge("rdzv_sessions", "Nodes and workers, connected or not.", len(tables.sessions))
         yield _counter("rdzv_auth_denied_total", "Failed authentications.", tables.denied)
-        if self.tls is not None and (expires_at := self.tls.context.expires_at) is not None:
-            text = "The Unix time at which the server's certificate expires."
-            yield _gauge("rdzv_certificate_expiry_timestamp_seconds", text, expires_at)
+        if expiries := self.expiries():
+            text = "The Unix time at which the certificate of a flag expires."
+            yield _gauges("rdzv_certificate_expiry_timestamp_seconds", text, "flag", expiries)
         refusals = {event: self.event_counts.get(event, 0) for event in REFUSALS}
         yield _counters("rdzv_refused_total", "Refused input, by log event.", "event", refusals)
 

@@ -186,3 +186,10 @@ def test_a_later_term_keeps_credentials_whose_files_have_gone_bad(
     assert process.serve(config) == 0
     failed = sorted(str(more["what"]) for event, more in lines if event == "reload_failed")
     assert failed == ["certificate", "certificate for etcd", "password for etcd", "tokens"]
+
+
+def test_the_expiry_of_the_certificate_for_etcd_is_known(cert: Path) -> None:
+    config = Config(state="etcd://localhost/rdzv", tls_cert=str(cert), etcd_cert=str(cert))
+    expiries = ServerAccess(config).expiries()
+    assert expiries["etcd-cert"] == expiries["tls-cert"]
+    assert ServerAccess(Config()).expiries() == {}

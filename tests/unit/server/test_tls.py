@@ -229,7 +229,7 @@ def test_a_certificate_from_the_future_takes_over_when_it_is_valid(
     files.write("s.pem", files.ca.issue_cert("server", not_before=tomorrow))
     reloader.reload_all()
     assert server.context is before
-    monkeypatch.setattr("rdzv_server.tls._verify", lambda _: 0)
+    monkeypatch.setattr("rdzv_server.certificates.now", tomorrow.timestamp)
     reloader.reload_changed()
     assert server.context is not before
 
@@ -333,5 +333,4 @@ def test_the_expiry_is_that_of_an_intermediate_if_it_comes_first(tmp_path: Path)
     leaf.private_key_and_cert_chain_pem.write_to_path(path)
     path.chmod(0o600)
     expires_at = ServerTls(path, None, None).context.expires_at
-    assert expires_at is not None
     assert expires_at < late.timestamp()

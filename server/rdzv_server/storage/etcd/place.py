@@ -6,7 +6,7 @@ from pathlib import Path
 
 from rdzv_proto import files
 from rdzv_proto.auth import check_private
-from rdzv_server import log
+from rdzv_server import certificates, log
 from rdzv_server.storage.base import StorageError
 from rdzv_server.tls import load_chain
 
@@ -89,6 +89,8 @@ class EtcdCredentials:
     """By default the key is in the certificate's file."""
     user: str = ""
     password_file: Path | None = None
+    expires_at: float | None = field(default=None, init=False)
+    """The Unix time at which `cert` expires, or an issuer's in its file."""
     _context: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     _password: str = field(default="", init=False, repr=False)
     _password_error: str = field(default="", init=False, repr=False)
@@ -131,6 +133,7 @@ class EtcdCredentials:
             context = ssl.create_default_context(cafile=None if self.ca is None else str(self.ca))
             if self.cert is not None:
                 load_chain(context, self.cert, self.key)
+                self.expires_at = min(one.expires_at for one in certificates.read(self.cert))
         except (OSError, ssl.SSLError, ValueError) as error:
             names = ", ".join(str(path) for path in self.tls_files)
             why = getattr(error, "strerror", None) or str(error)

@@ -10,7 +10,6 @@ from collections import Counter
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -27,7 +26,8 @@ from tests.unit.server.http.kit import metrics_of
 from tests.unit.server.net.waiting import pause, until
 
 LABELS = {
-    "version", "instance_id", "storage", "state", "phase", "kind", "event", "outcome", "le", "run",
+    "version", "instance_id", "storage", "state", "phase", "kind", "event", "flag", "outcome", "le",
+    "run",
 }  # fmt: skip
 """All labels (T18). None names a node, a key or a secret."""
 
@@ -48,7 +48,7 @@ def full() -> Metrics:
     made.event_counts, made.requests = {"slow_reader": 4, "made_up": 9}, lambda: 41
     made.commits = CommitStats(failures=3)
     made.damaged = lambda: True
-    made.tls = Mock(**{"context.expires_at": 1e9})
+    made.expiries = lambda: {"tls-cert": 1e9}
     made.commits.latency.observe(0.003)
     return made
 
