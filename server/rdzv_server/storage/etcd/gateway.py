@@ -214,7 +214,8 @@ class Gateway:
         return await self._attempt(url, path, body, left_s)
 
     async def _sign_in(self, url: str, left_s: float) -> None:
-        body = {"name": self._credentials.user, "password": self._credentials.password()}
+        password = await self._credentials.fresh_password(left_s)
+        body = {"name": self._credentials.user, "password": password}
         try:
             self._token = str((await self._attempt(url, _SIGN_IN, body, left_s)).get("token", ""))
         except RefusedError as error:

@@ -1,6 +1,10 @@
 """The etcd URL and the credentials of a cluster."""
 
+import asyncio
+import contextlib
 import ssl
+import threading
+from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -14,6 +18,9 @@ SCHEME = "etcd://"
 PORT_DEFAULT = 2379
 SECRET_BYTES_MAX = 4096
 """A longer password file was probably named by mistake."""
+
+READ_S = 0.25
+"""A working disk returns a small file within this time, and most of a lease is left for etcd."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +100,7 @@ class EtcdCredentials:
     """The Unix time at which `cert` expires, or an issuer's in its file."""
     _context: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     _password: str = field(default="", init=False, repr=False)
+    _reading: Future[str] | None = field(default=None, init=False, repr=False)
     _password_error: str = field(default="", init=False, repr=False)
 
     @property
@@ -114,6 +122,26 @@ class EtcdCredentials:
             self._context = self._read_context()
         except StorageError as error:
             raise ValueError(str(error)) from None
+
+    async def fresh_password(self, timeout_s: float) -> str:
+        """Read the file in a thread, because its disk may hang. Then the last value applies."""
+        if self._reading is None or self._reading.done():
+            self._reading = Future()
+            self._reading.set_running_or_notify_cancel()  # One caller must not cancel it for all.
+            # The exit would wait for a thread of an executor. It does not wait for a daemon.
+            threading.Thread(target=self._read_into, args=[self._reading], daemon=True).start()
+        with contextlib.suppress(asyncio.TimeoutError):
+            timeout_s = READ_S if self._password else timeout_s
+            return await asyncio.wait_for(asyncio.wrap_future(self._reading), timeout_s)
+        if not self._password:
+            raise StorageError(f"{self.password_file}: cannot be read: its disk hangs", "io")
+        return self._password
+
+    def _read_into(self, reading: Future[str]) -> None:
+        try:
+            reading.set_result(self.password())
+        except StorageError as error:
+            reading.set_exception(error)
 
     def password(self) -> str:
         """Read the file on each call, because etcd refuses the old password once it is changed."""

@@ -1,6 +1,7 @@
 """Calls to etcd's JSON gateway: several members, sign-in, and what its refusals mean."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -376,3 +377,24 @@ async def test_a_connection_that_refuses_is_not_kept() -> None:
     async with members(1) as (made, gateway):
         made.answer[0] = answer
         assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
+
+
+@pytest.mark.parametrize("known", [True, False])
+async def test_a_password_file_that_hangs_does_not_stop_the_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, known: bool
+) -> None:
+    credentials, disk = with_password(tmp_path), threading.Event()
+    if known:
+        credentials.password()
+    monkeypatch.setattr(EtcdCredentials, "_read_password", lambda _: disk.wait(60) and "new")
+    try:
+        async with members(1, credentials) as (_, gateway):
+            if known:
+                assert await gateway.call("kv/range", {}, 30.0) == {"ok": "yes"}
+            else:
+                with pytest.raises(StorageError, match="its disk hangs"):
+                    await gateway.call("kv/range", {}, 0.1)
+        assert not disk.is_set()
+    finally:
+        disk.set()
+    assert await credentials.fresh_password(30.0) in ("pw", "new")
