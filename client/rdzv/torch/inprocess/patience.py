@@ -3,6 +3,11 @@
 LEAVING_S = 20.0
 """A node waits this long for a step to end. Slurm and Kubernetes kill it 30 s after SIGTERM."""
 
+AGREE_S = 8.0
+"""A node that is leaving waits this long for the server to name the last step. That outlasts a
+failover, and leaves most of the 30 s to a script that saves its state.
+"""
+
 FOLLOW_S = 1.0
 """Workers in step pause together. One that has counted fewer steps, as with DDP's `join()`, goes on
 into a collective that only the next world can end.

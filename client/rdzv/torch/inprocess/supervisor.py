@@ -19,6 +19,7 @@ from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.patience import (
+    AGREE_S,
     CHECK_S,
     COMPLETE_S,
     FOLLOW_S,
@@ -344,7 +345,8 @@ class Supervisor:
         # One step in each world keeps the job going while changes follow each other.
         own = max([1, *filter(None, begun)]), bool(self._leaving())
         meeting = self._meet(generation, "last-step", own)
-        if until(meeting.is_set, self._timeout_s) and isinstance(meeting.value, msg.Released):
+        limit_s = min(self._timeout_s, AGREE_S if self._leaving() else math.inf)
+        if until(meeting.is_set, limit_s) and isinstance(meeting.value, msg.Released):
             said = payloads(meeting.value, tuple[int, bool])
             self._none_stays = all(leaves for _, leaves in said)
             pool.order(Do.STOP_AFTER, reason, max(step for step, _ in said))

@@ -66,7 +66,7 @@ class Host:
         self.gets(Do.SHUT)
         self.say(Did.SHUT)
 
-    def cuts_timeout(self, timeout_s: float) -> None:
+    def sets_timeout(self, timeout_s: float) -> None:
         """Wait until the supervisor has seen the worker enter, which has the same deadline."""
         supervisor = self.supervisor
         until(lambda: supervisor._busy_since == math.inf, TIMEOUT_S, "the worker has entered")
@@ -147,7 +147,7 @@ def test_a_failed_worker_is_killed_soon_only_if_the_job_has_its_state(
         host.enters()
     killed: list[bool] = []
     monkeypatch.setattr(host.supervisor._pool, "kill", lambda: killed.append(True))
-    host.cuts_timeout(0.01)
+    host.sets_timeout(0.01)
     if case == "signalled":
         host.supervisor.note_signal()
     elif case == "leaving":
@@ -196,10 +196,24 @@ def test_the_loop_ends_although_the_server_never_answers(
 ) -> None:
     a, _ = pair(cluster)
     monkeypatch.setattr("rdzv.torch.inprocess.supervisor.COMPLETE_S", 0)
-    a.cuts_timeout(0)
+    a.sets_timeout(0)
     monkeypatch.setattr(a.supervisor, "_meet", lambda *_: Latch())
     a.say(Did.COMPLETE)
     a.gets(Do.FINISH)
+
+
+def test_a_node_that_is_leaving_does_not_wait_long_for_a_silent_server(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, _ = pair(cluster)
+    a.sets_timeout(10 * TIMEOUT_S)
+    monkeypatch.setattr("rdzv.torch.inprocess.supervisor.AGREE_S", 0)
+    monkeypatch.setattr(a.supervisor, "_meet", lambda *_: Latch())
+    a.supervisor.leave("it got SIGTERM")
+    a.gets(Do.HOLD)
+    a.say(Did.HOLD, steps=3)
+    a.shuts()
+    a.gets(Do.RELEASE)
 
 
 def test_the_rest_of_a_node_is_stopped_if_torchrun_misses_a_death(
