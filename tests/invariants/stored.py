@@ -9,7 +9,7 @@ from rdzv_server.core.durable import contents
 from rdzv_server.core.durable.saving import image, record_of
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state.records import Key, StoredSession, key_bytes, pack, unpack
-from rdzv_server.core.state.tables import Tables
+from rdzv_server.core.state.tables import ANY_RUN, Tables
 from tests.invariants import core
 
 
@@ -25,7 +25,13 @@ def check_stored(tables: Tables, stored: Mapping[bytes, bytes]) -> None:
     """Check that the stored and deferred changes add up to an image of the whole state."""
     assert tables.marks is not None
     assert not tables.marks.pending, "a marked record was not written"
-    _check_equal(_with_changes(tables, stored, tables.marks.deferred), image(tables))
+    _check_equal(_with_changes(tables, stored, _deferred(tables)), image(tables))
+    assert tables.marks.deferred.keys() <= {ANY_RUN, *tables.accounts}, "no write will take these"
+
+
+def _deferred(tables: Tables) -> list[Key]:
+    assert tables.marks is not None
+    return [key for keys in tables.marks.deferred.values() for key in keys]
 
 
 def _with_changes(
@@ -69,7 +75,7 @@ def check_restored(tables: Tables, stored: Mapping[bytes, bytes], settings: Sett
     core.check(again.tables)
     members = (member for run in tables.runs.values() for member in run.members.values())
     if not any(member.rival for member in members):  # Waiting for a hint is not stored.
-        orphans = (key for key in tables.marks.deferred if key[1] not in tables.sessions)
+        orphans = (key for key in _deferred(tables) if key[1] not in tables.sessions)
         found, wanted = image(again.tables), _with_changes(tables, stored, orphans)
         meta = key_bytes(("meta",))
         assert found.pop(meta)[:3] == wanted.pop(meta)[:3]

@@ -57,8 +57,8 @@ def deadlines_are_dropped(patch: Patch) -> None:
     """Deadlines beyond the limit of one step are dropped."""
     pop_due = Deadlines.pop_due
 
-    def pop(deadlines: Any, now: float, most: int) -> Any:
-        return list(pop_due(deadlines, now, 1 << 30))[:most]
+    def pop(deadlines: Any, now: float, most: int, only: str | None) -> Any:
+        return list(pop_due(deadlines, now, 1 << 30, only))[:most]
 
     patch(Deadlines, "pop_due", pop)
 

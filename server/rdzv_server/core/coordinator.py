@@ -179,10 +179,11 @@ class Coordinator:
         effects, tables.effects = tables.effects, []
         return effects
 
-    def tick(self, now: float) -> list[events.Effect]:
+    def tick(self, now: float, run: str | None = None) -> list[events.Effect]:
         """Handle the deadlines that are due, at most `due_per_step` of them.
 
-        If that is too much for one tick, the runs take turns.
+        If that is too much for one tick, the runs take turns. With the result of `first_due` as
+        `run`, the tick does only that run's work, so the caller knows what the run has cost.
 
         Call this at `next_deadline`, and at least once every `TICK_S`.
         """
@@ -190,12 +191,22 @@ class Coordinator:
         tables = self.tables
         tables.cleaned_up = 0
         sessions.listen(tables)
-        for count, key in enumerate(tables.deadlines.pop_due(tables.t, self.due_per_step), 1):
+        due = tables.deadlines.pop_due(tables.t, self.due_per_step, run)
+        for count, key in enumerate(due, 1):
             _on_deadline(tables, *key)
             if count >= DUE_PER_STEP or tables.cleaned_up >= CLEANED_UP_PER_STEP:
                 tables.deadlines.give_way(tables.t)
                 break
         return self._finish()
+
+    def first_due(self, now: float) -> str | None:
+        """Return the run whose deadline is due next, or an empty text for one of no run."""
+        self.begin(now)
+        return self.tables.deadlines.first_due(self.tables.t)
+
+    def postpone(self, run: str, delay_s: float) -> None:
+        """Let the deadlines of a run wait, because they have cost more than its share."""
+        self.tables.deadlines.postpone(run, self.tables.t + delay_s)
 
     def next_deadline(self) -> float | None:
         """Return when `tick` should be called next, or None if there is no deadline."""

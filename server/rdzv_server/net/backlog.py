@@ -5,7 +5,7 @@ Nothing is refused, and heartbeats overtake the waiting requests, so the run kee
 """
 
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from rdzv_proto import messages as msg
 from rdzv_proto.limits import NCCL_ID_BYTES
@@ -297,7 +297,7 @@ class WriteRate:
     def charge(self, run: str, backlog: Backlog, effects: Iterable[Effect]) -> bool:
         """Keep what is beyond the rate in the run's room until it is due. Return True if any is."""
         changes = (one.changes for one in effects if isinstance(one, Persist))
-        size = sum(ROW_BYTES + len(k) + len(v or b"") for one in changes for k, v in one.items())
+        size = sum(map(_stored_bytes, changes))
         if not size:
             return False
         now = self._pace.now()
@@ -309,6 +309,15 @@ class WriteRate:
             backlog.unstored.add(size)
             self._pace.later(early_s, lambda: backlog.unstored.add(-size))
         return early_s > 0
+
+
+def _stored_bytes(changes: Mapping[bytes, bytes | None]) -> int:
+    return sum(ROW_BYTES + len(key) + len(record or b"") for key, record in changes.items())
+
+
+def write_s(changes: Mapping[bytes, bytes | None]) -> float:
+    """Return how long a run needs to write this at its rate."""
+    return _stored_bytes(changes) / WRITE_BYTES_PER_S
 
 
 def is_bulk(message: msg.AnyRequest) -> bool:

@@ -6,6 +6,8 @@ typed messages, and only hellos of authenticated clients.
 
 import asyncio
 import socket
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
@@ -498,6 +500,24 @@ class Connection(FrameStream):
             if not self.resuming and (refusal := self._cannot_store(message.run)):
                 self.send(self.codec.encode(request_id, self._with_proof(refusal)))
                 return
+            if not self.resuming and self._may_enter(message.run):
+                self._on_time_of(message.run, partial(self._pass_on, request_id, message))
+                return
+        self._pass_on(request_id, message)
+
+    def _on_time_of(self, run: str, step: Callable[[], None]) -> None:
+        """A new session may replace one, which is work for its run and must delay no other."""
+        share = self._pace.share(run)
+        if self._pace.left_s(share) > 0:
+            self._pace.spend(share, step)
+        else:
+            self.share, self._unfinished = share, step
+
+    def _may_enter(self, run: str) -> bool:
+        state = self._host.core.tables.connections.get(self.conn)
+        return state is not None and state.grant.covers(run)
+
+    def _pass_on(self, request_id: int, message: msg.AnyRequest) -> None:
         self._host.received(self, request_id, message)
         if (payer := self._host.core.payer(self.conn)) is not None:
             self._accepted = True
@@ -511,8 +531,7 @@ class Connection(FrameStream):
         tables = self._host.core.tables
         if tables.read_only:
             return read_only.refusal(tables.read_only)
-        state = tables.connections.get(self.conn)
-        if not self._host.backlogs.takes_sessions(run) and state and state.grant.covers(run):
+        if not self._host.backlogs.takes_sessions(run) and self._may_enter(run):
             text = f"run {run!r} writes faster than the server may store it, so new clients wait"
             action = "Keep large data elsewhere, and reuse clients."
             return replace(read_only.refusal(text), message=text, action=action)

@@ -178,6 +178,8 @@ class Pace:
         self._time_set_at = self._cpu_at = 0.0
         self._turn = 0
         self._shares: weakref.WeakValueDictionary[str, Share] = weakref.WeakValueDictionary()
+        self._debtors: set[Share] = set()
+        """These outlive their connections, or a reconnect would cancel the debt."""
         self._exhausted = 0
         self._per_run_s = PER_TURN_S
         self._queue: dict[Share, None] = {}
@@ -200,7 +202,7 @@ class Pace:
         self.flush_at = self.now() + FLUSH_AFTER_S
 
     def share(self, run: str) -> Share:
-        """Return a run's share. It lives as long as a connection refers to it."""
+        """Return a run's share. It lives as long as it has a connection or a debt."""
         share = self._shares.get(run)
         if share is None:
             share = self._shares[run] = Share(liable=run != NO_RUN)
@@ -233,6 +235,7 @@ class Pace:
         if spent_s > LONG_S:
             until = max(share.rests_until, now - DEBT_S_FREE / DEBT_PAID) + spent_s / DEBT_PAID
             share.rests_until = min(until, now + (DEBT_S_MAX - DEBT_S_FREE) / DEBT_PAID)
+            self._debtors.add(share)
 
     def spend(self, share: Share, step: Action) -> None:
         """Run a step now, and charge the part of its time that it has not charged itself."""
@@ -289,6 +292,9 @@ class Pace:
         self._turn += 1
         self._per_run_s = max(PER_TURN_S / (self._exhausted or 1), PER_RUN_S_MIN)
         self._exhausted = 0
+        if self._debtors:
+            paid_at = self.now() - DEBT_S_FREE / DEBT_PAID
+            self._debtors = {share for share in self._debtors if share.rests_until > paid_at}
         self.flush()
 
 
@@ -300,7 +306,12 @@ class TokenBucket:
     def __init__(self, now: float) -> None:
         self._at = now
         self.left = float(BURST)
-        """Callers subtract from this directly. Below zero it is a debt."""
+        """Below zero it is a debt."""
+
+    def take(self, count: int, now: float) -> float:
+        """Use tokens, and return the seconds until any debt is paid."""
+        self.left -= count
+        return self.refill(now) if self.left < 0 else 0.0
 
     def refill(self, now: float) -> float:
         """Add the tokens that have accrued, and return the seconds until any debt is paid."""

@@ -36,13 +36,14 @@ from rdzv_server.net.backlog import (
     WriteRate,
     is_bulk,
     weight,
+    write_s,
 )
 from rdzv_server.net.connection import Connection
 from rdzv_server.net.memory import Memory
-from rdzv_server.net.pacing import NO_RUN, ClosedConnections, Pace
+from rdzv_server.net.pacing import NO_RUN, SERVING_S, ClosedConnections, Pace
 from rdzv_server.net.stream import Stream
 from rdzv_server.net.tcpstore import NoPortError, StoreConnection, StoreListeners, StorePorts
-from rdzv_server.net.timer import Timer
+from rdzv_server.net.timer import Debts, Timer
 from rdzv_server.storage.base import Lead, Stored
 from rdzv_server.storage.group_commit import GroupCommit
 
@@ -127,7 +128,7 @@ class Server:
         """Tests if the database needs a repair."""
         self.out_of_reach: Callable[[], None] = lambda: None
         """Is called in every tick while another server should try to serve the nodes."""
-        self._timer = Timer(self.core, self._tick)
+        self._timer, self._debts = Timer(self.core, self._tick), Debts()
         loop = asyncio.get_running_loop()
         self.pace = Pace(loop.call_soon, loop.call_later, self._begin, self._timer.arm)
         self.backlogs = Backlogs(self.pace)
@@ -272,19 +273,21 @@ class Server:
 
     def _charge(
         self, run: str, effects: list[events.Effect], cause: msg.AnyRequest | None = None
-    ) -> None:
-        """Charge a run for effects that wait for a commit, and for the room that they take."""
+    ) -> bool:
+        """Charge a run for effects that wait for a commit. Return True if it writes too fast."""
         backlog, size = self.backlogs.of(run, self.pace.share(run)), weight(effects)
         if backlog is None:
-            return
+            return False
         self._group_commit.charge(backlog, size)
         if cause is not None and is_bulk(cause):
             self._group_commit.charge(backlog.bulk, size)
         elif isinstance(cause, msg.HelloNode | msg.HelloWorker) and cause.resume is None:
             self._group_commit.charge(backlog.hellos, 1)
-        if self._write_rate is not None and self._write_rate.charge(run, backlog, effects):
-            text = "its requests wait, so that it does not fill etcd; keep large data elsewhere"
-            self.report("write_rate", "warning", {"run": run, "text": text})
+        if self._write_rate is None or not self._write_rate.charge(run, backlog, effects):
+            return False
+        text = "its requests wait, so that it does not fill etcd; keep large data elsewhere"
+        self.report("write_rate", "warning", {"run": run, "text": text})
+        return True
 
     def _wake_in_portions(self, connection: Connection) -> None:
         run, backlog = self.core.run_of(connection.conn), connection.backlog
@@ -314,11 +317,12 @@ class Server:
             self._go_silent()
             return
         _read_wall_clock(self.core)
-        if effects := self.core.tick(now):
-            self._group_commit.take(effects)
-            if isinstance(written := effects[0], events.Persist):
-                for run, changes in by_run(self.tables, written.changes).items():
-                    self._charge(run, [events.Persist(changes)])
+        until = time.monotonic() + SERVING_S
+        served = {run := self.core.first_due(now)}
+        self._serve_deadlines(now, run)
+        while time.monotonic() < until and (run := self.core.first_due(now)) not in (None, *served):
+            served.add(run)
+            self._serve_deadlines(now, run)
         self._report_backlog()  # An expiry takes two ticks, so this is early enough.
         self._starvation.check(now)
         self._crowds.flush(now)
@@ -332,6 +336,20 @@ class Server:
         self.pace.flush()
         if silence.out_of_reach(self.tables):
             self.out_of_reach()
+
+    def _serve_deadlines(self, now: float, run: str | None) -> None:
+        """Do one run's part of a tick. If it costs too much, its next deadlines wait."""
+        began, unpaid_s = self.pace.cpu(), 0.0
+        if effects := self.core.tick(now, run):
+            self._group_commit.take(effects)
+            if isinstance(written := effects[0], events.Persist):
+                for owner, changes in by_run(self.tables, written.changes).items():
+                    if self._charge(owner, [events.Persist(changes)]) and owner == run:
+                        unpaid_s = write_s(changes)
+        if run and len(self.tables.runs) > 1:
+            unpaid_s = max(unpaid_s, self._debts.charge(run, self.pace.cpu() - began, now))
+        if run and unpaid_s:
+            self.core.postpone(run, unpaid_s)
 
     def _trouble(self, why: str) -> None:
         """Handle a failure of the storage, or its recovery if `why` is empty."""

@@ -8,6 +8,7 @@ import contextlib
 import socket
 import sys
 from collections import deque
+from collections.abc import Callable
 from typing import ClassVar, cast
 
 from rdzv_proto import limits
@@ -274,6 +275,8 @@ class FrameStream(Stream):
         self.share = pace.share(NO_RUN)
         """This becomes its run's share when its hello is accepted."""
         self._bucket: TokenBucket | None = None
+        self._unfinished: Callable[[], None] | None = None
+        """The rest of the last frame's work. It waits for time in `share`."""
 
     def payer(self) -> Share:
         return self.share
@@ -315,12 +318,15 @@ class FrameStream(Stream):
         if self._ignoring_input:
             return  # `begin` found the leadership lost, and dropped all connections
         left_s = pace.left_s(share)
-        done, more, wait_s = 0, False, 0.0
+        done, more = 0, False
         self._reading = True
         try:
             if left_s <= 0 or (self._full and self.unsent_bytes > UNREAD_BYTES_MAX):
                 self._frames.feed(data)
                 more = True
+            elif (unfinished := self._unfinished) is not None:
+                self._unfinished, more = None, True
+                unfinished()
             elif (one := self._frames.single(data)) is not None:
                 done = 1
                 self.take(one)
@@ -334,15 +340,12 @@ class FrameStream(Stream):
         if more and share.left_s <= 0:
             pace.exhausted(share)
         pace.requests += done
-        if (bucket := self._bucket) is not None:
-            bucket.left -= done
-            if bucket.left < 0:
-                wait_s = bucket.refill(now)
+        wait_s = 0.0 if self._bucket is None else self._bucket.take(done, now)
         if self._out:
             pace.outbox.answered.append(self)
         if now >= pace.flush_at:
             pace.flush()
-        if not self._ignoring_input and (more or wait_s):
+        if not self._ignoring_input and (more or wait_s or self._unfinished):
             self._pause(wait_s)
 
     def _take_many(self, data: bytes, until: float) -> tuple[int, bool]:
@@ -361,7 +364,7 @@ class FrameStream(Stream):
                 if self._ignoring_input:
                     break
                 # Requests behind a hello must not use the time for hellos.
-                if self.share is not share:
+                if self.share is not share or self._unfinished:
                     more = True
                     break
                 if done >= allowed or now() >= until or self._out_bytes > OUT_BYTES_MAX:

@@ -17,7 +17,7 @@ from rdzv_server.core.state.communicators import Attempt, AttemptState, Group
 from rdzv_server.core.state.records import OF_RUN, Key, pack, pack_generation
 from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import Session
-from rdzv_server.core.state.tables import Marks, Tables
+from rdzv_server.core.state.tables import ANY_RUN, Marks, Tables
 
 _COMPARED = frozenset(
     ("meta", "run", "expected", "session", "generation", "end", "barrier", "revision", "history")
@@ -26,7 +26,7 @@ _COMPARED = frozenset(
 
 DEFERRED_PER_STEP = 64
 """A write takes along this many deferred records more than it has itself. So they cannot pile up,
-and one run's write does not pay for the heartbeats of ten thousand other nodes.
+and one node's write does not pay for the heartbeats of ten thousand others.
 """
 
 
@@ -43,11 +43,18 @@ class Saves:
         changes: dict[bytes, bytes | None] = {}
         for key in marks.pending:
             self._add(tables, key, changes)
-        marks.pending.clear()
         if changes and marks.deferred:
-            for key in list(islice(marks.deferred, len(changes) + DEFERRED_PER_STEP)):
-                del marks.deferred[key]
-                self._add(tables, key, changes)
+            writers = dict.fromkeys(_run_of(tables, key) for key in marks.pending)
+            left = len(changes) + DEFERRED_PER_STEP
+            for run_id in (*writers, ANY_RUN):
+                deferred = marks.deferred.pop(run_id, {})
+                for key in list(islice(deferred, left)):
+                    del deferred[key]
+                    self._add(tables, key, changes)
+                    left -= 1
+                if deferred:
+                    marks.deferred[run_id] = deferred
+        marks.pending.clear()
         return changes
 
     def remember(self, key: Key, record: bytes) -> None:
@@ -74,6 +81,16 @@ class Saves:
         changes[records.key_bytes(key)] = record
 
 
+def _run_of(tables: Tables, key: Key) -> str:
+    match key:
+        case ("session" | "reply", int(number), *_) if number in tables.sessions:
+            return tables.sessions[number].run_id
+        case (_, str(run_id), *_):
+            return run_id
+        case _:
+            return ANY_RUN
+
+
 def _content(tables: Tables, key: Key, pointer: bytes) -> dict[bytes, bytes]:
     """Build the content record that a reply points to."""
     reply = tables.sessions[int(key[1])].replies[int(key[2])]
@@ -87,16 +104,12 @@ def by_run(
     found: dict[str, dict[bytes, bytes | None]] = {}
     run = ""
     for name, record in reversed(changes.items()):
-        match None if record is None else records.key_of(name):
-            case ("content", _):
-                pass  # It belongs to the reply after it.
-            case ("session" | "reply", int(number), *_) if number in tables.sessions:
-                run = tables.sessions[number].run_id
-            case (_, str(run), *_):
-                pass
-            case _:
-                continue
-        found.setdefault(run, {})[name] = record
+        if record is None:
+            continue
+        if (key := records.key_of(name))[0] != "content":  # That belongs to the reply after it.
+            run = _run_of(tables, key)
+        if run != ANY_RUN:
+            found.setdefault(run, {})[name] = record
     return found
 
 

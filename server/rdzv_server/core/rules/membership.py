@@ -36,6 +36,9 @@ HEIRS_MAX = 8
 more come from a replacement that crashes.
 """
 
+MEMBERS_PER_REPLAY = 20
+"""Looking at this many members costs as much as replaying one join."""
+
 
 def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> msg.Joined | None:
     """Join the run's next generation.
@@ -239,8 +242,11 @@ def admit_successors(tables: Tables, run: Run) -> bool:
     # A run without a job has no members that wait, so the portion ends only once a job has begun.
     while (member := _next_due(run)) and (left > 0 or not (run.forming or run.live)):
         generations.turn_away(tables, run, member)
+        policy, finishing = run.policy, run.live is not None and run.live.finished
         _replay(tables, member)
-        left -= 1
+        # A join that is refused, begins a job or meets an ending one may look at every member.
+        plain = member.session.member is not None and run.policy is policy and not finishing
+        left -= 1 if plain else 1 + len(run.members) // MEMBERS_PER_REPLAY
     return member is not None
 
 
@@ -355,10 +361,11 @@ def _begin_job(tables: Tables, run: Run, session: Session, policy: msg.Policy) -
     run.flaps = Flaps()
     run.warned.clear()
     for member in run.members.values():
-        member.seat = member.admitted_at = None
-        member.connecting = False
-        roster.recount(run, member)
-        tables.save("session", member.session.id)
+        member.admitted_at, member.connecting = None, False
+        if member.seat is not None:
+            member.seat = None
+            roster.recount(run, member)
+            tables.save("session", member.session.id)
     move(tables, run, Cause.JOINED)
     history.started(tables, run, session)
     tables.deadlines.cancel(("forget", run.id, 0))

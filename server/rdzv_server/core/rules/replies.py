@@ -33,7 +33,8 @@ def acknowledge(tables: Tables, session: Session, up_to: int) -> None:
     """Forget all replies up to this request id, because the client has them."""
     if up_to > session.acknowledged:
         session.acknowledged = up_to
-        tables.save_later([("session", session.id)])  # First, or a repeat would look new.
+        # This comes first, or a repeat would look new.
+        tables.save_later(session.run_id, [("session", session.id)])
         forget(tables, session, up_to, set())
 
 
@@ -46,7 +47,8 @@ def forget(tables: Tables, session: Session, up_to: int, pending: set[int]) -> N
     if not session.replies:
         return
     done = [i for i in session.replies if i <= up_to and i not in pending]
-    tables.save_later(("reply", session.id, i) for i in done if i not in session.transient)
+    stored = (("reply", session.id, i) for i in done if i not in session.transient)
+    tables.save_later(session.run_id, stored)
     if len(done) == len(session.replies):  # The usual case is kept fast.
         session.replies.clear()
         session.transient.clear()
@@ -65,7 +67,7 @@ def outdated(tables: Tables, session: Session, recorded: AnyReply) -> bool:
         return False
     for request_id in [k for k, v in session.replies.items() if v is recorded]:
         if request_id not in session.transient:
-            tables.save_later([("reply", session.id, request_id)])
+            tables.save_later(session.run_id, [("reply", session.id, request_id)])
         session.transient.discard(request_id)
         del session.replies[request_id]
     return True

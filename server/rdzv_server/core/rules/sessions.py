@@ -325,6 +325,7 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
         tables.close(old)
     session.connection = connection
     connection.session, connection.role = session, session.role
+    moved = session.peer_host != connection.peer_host
     session.peer_host, session.local_host = connection.peer_host, connection.local_host
     session.grant, session.protocol = connection.grant, connection.protocol
     tables.deadlines.cancel(("hello", connection.id, 0))
@@ -335,6 +336,9 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
+        generation = run.generation
+        if moved and generation and generation.store and session.id in generation.rank_of:
+            generation.store.hosts = None
     if was_suspect_since is not None and run is not None and session.member is not None:
         _presence_changed(tables, run, session.member)
         tables.report(

@@ -327,9 +327,9 @@ def _hold(client: StoreClient, held_bytes: int) -> None:
 def _is_node_address(tables: Tables, store: Store, host: str) -> bool:
     """True if a node of the store's generation has this address.
 
-    The addresses are cached, because a large world connects within a second and nodes rarely move.
+    The addresses are cached until a node moves, because anybody can connect at any rate.
     """
-    if host not in store.hosts:
+    if store.hosts is None:
         run = tables.runs.get(store.run_id)
         generation = None if run is None else run.generation
         ids = generation.rank_of if generation is not None and generation.store is store else ()

@@ -132,11 +132,19 @@ class Deadlines(Generic[K]):
         """A cheap test that no turn is before `at`. It may return False although none is."""
         return not self._fronts or self._fronts[0][0] >= at
 
-    def pop_due(self, now: float, most: int) -> Iterator[K]:
-        """Remove and yield up to `most` due keys, earliest first. The caller may stop early."""
+    def first_due(self, now: float) -> str | None:
+        """Return the owner whose turn it is, if any deadline is due."""
+        lane = self._settle()
+        return None if lane is None or self._fronts[0][0] > now else lane.owner
+
+    def pop_due(self, now: float, most: int, only: str | None = None) -> Iterator[K]:
+        """Remove and yield up to `most` due keys, earliest first. The caller may stop early.
+
+        With `only`, this ends when it is another owner's turn.
+        """
         for _ in range(most):
             lane = self._settle()
-            if lane is None or self._fronts[0][0] > now:
+            if lane is None or self._fronts[0][0] > now or only not in (None, lane.owner):
                 return
             key, self._last = self._pop(lane), lane.owner
             del self._queued[key], self._due[key]
@@ -144,9 +152,13 @@ class Deadlines(Generic[K]):
 
     def give_way(self, now: float) -> None:
         """Put the owner of the last key from `pop_due` behind all others that are due by `now`."""
-        if (lane := self._lanes.get(self._last)) is not None:
+        self.postpone(self._last, now)
+
+    def postpone(self, owner: str, until: float) -> None:
+        """Let no deadline of an owner fall due before this time."""
+        if (lane := self._lanes.get(owner)) is not None:
             self._serial += 1
-            lane.not_before = now, self._serial
+            lane.not_before = until, self._serial
             self._line_up(lane)
 
     def _push(self, key: K, at: float, owner: str) -> None:

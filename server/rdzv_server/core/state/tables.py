@@ -67,12 +67,18 @@ store connection, 0), ("history", run id, 0) and ("nccl", run id, serial of an a
 """
 
 
+ANY_RUN = ""
+"""The next write of any run takes along what is deferred under this name."""
+
+
 class Marks(Struct):
     """The keys of the records that may have changed. `durable.saving` turns them into writes."""
 
     pending: dict[records.Key, None] = field(default_factory=dict)
-    deferred: dict[records.Key, None] = field(default_factory=dict)
-    """These changes only free space, so they wait until something else must be written."""
+    deferred: dict[str, dict[records.Key, None]] = field(default_factory=dict)
+    """These changes only free space, so they wait until their run must write something else. Once
+    its last session is gone, only deletions are left, and they wait under `ANY_RUN`.
+    """
 
 
 class Accepting(Struct):
@@ -207,11 +213,10 @@ class Tables:
         if self.marks is not None:
             self.marks.pending.update(dict.fromkeys(keys))
 
-    def save_later(self, keys: Iterable[records.Key]) -> None:
-        """Mark records whose change can wait for the next write."""
-        if self.marks is not None:
-            for key in keys:
-                self.marks.deferred[key] = None
+    def save_later(self, run_id: str, keys: Iterable[records.Key]) -> None:
+        """Mark records whose change can wait for the run's next write."""
+        if self.marks is not None and (marked := dict.fromkeys(keys)):
+            self.marks.deferred.setdefault(run_id, {}).update(marked)
 
     def save_hints(self, member: Member) -> None:
         """Mark a member as changed, and the one that would inherit its rank hint."""
@@ -247,6 +252,8 @@ class Tables:
         session.account.sessions[session.role.value] -= 1
         if not session.account.sessions.total():
             del self.accounts[session.run_id]
+            if self.marks is not None:
+                self.save_later(ANY_RUN, self.marks.deferred.pop(session.run_id, ()))
 
     # --- effects --------------------------------------------------------------------------------
 

@@ -425,7 +425,7 @@ class Store(Struct, eq=False):
     clients: dict[int, StoreClient] = msgspec.field(default_factory=dict)
     accepted: int = 0
     """The number of clients that have ever connected."""
-    hosts: frozenset[str] = frozenset()
+    hosts: frozenset[str] | None = None
     """A cache of the nodes' addresses. A server with authentication accepts only these."""
     refusals: int = 0
     """The number of refusals since the last one that was logged."""

@@ -329,3 +329,27 @@ def test_no_table_of_a_barrier_hashes_a_rank_that_a_client_chose() -> None:
     rounds = some(some(lab.run().generation).barriers.find("b"))
     assert rounds.had == {"0": 1}
     assert rounds.decisions[0].terms.members == (0,)
+
+
+def test_successors_that_are_refused_make_the_portion_smaller() -> None:
+    lab, count = Lab(), 400
+    first, last = (lab.node("host", node_id=one, rules=policy(2)).join() for one in "ab")
+    first.leave("failed")
+    for number in range(count):
+        lab.node("host", node_id=f"n{number}", rules=policy(count + number)).join()
+    last.leave("failed")
+    assert 0 < count - len(lab.run().successors) < 10
+    lab.advance(1)
+    assert not lab.run().successors
+
+
+def test_a_stranger_at_the_workers_store_costs_the_same_in_any_world() -> None:
+    def lines(count: int) -> int:
+        lab, names = Lab(Settings(guarded=True)), map(str, range(count))
+        port = lab.world(*names, rules=policy(count, worker_store="server"))[
+            0
+        ].assignment.store_port
+        lab.store(port, "10.0.0.66", hello=False)
+        return lines_of(lambda: lab.store(port, "10.0.0.66", hello=False))
+
+    assert lines(100) <= lines(2) + 20

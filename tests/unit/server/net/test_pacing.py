@@ -338,3 +338,16 @@ def test_l10_a_run_with_endless_long_requests_rests_unless_the_process_was_pause
         assert pace.left_s(other) > 0
         pace._end_turn()
     assert count in served
+
+
+def test_a_debt_outlives_the_connections_of_its_run_until_it_is_paid() -> None:
+    loop = Loop()
+    pace, _other = loop.pace, loop.pace.share("other")
+    pace.begin()
+    loop.time += 10
+    pace.charge(pace.share("r"), 10)
+    loop.turn()
+    assert pace.left_s(pace.share("r")) == 0
+    pace.begin()
+    loop.turn(after_s=60)
+    assert "r" not in pace._shares

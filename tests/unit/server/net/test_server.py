@@ -237,8 +237,8 @@ async def test_s33_sockets_are_polled_between_the_two_phases_of_an_expiry(
     core.tables.deadlines.set(("session", session.id, 0), core.tables.t)
     tick = core.tick
 
-    def slow(now: float) -> list[Effect]:
-        effects = tick(now)
+    def slow(now: float, run: str | None) -> list[Effect]:
+        effects = tick(now, run)
         if session.expiring_since is not None and not marked:
             marked.append(now)
             peer.send(msg.Heartbeat())

@@ -871,7 +871,7 @@ def test_a_stored_answer_to_a_join_is_deleted_when_it_is_outdated(lab: Lab) -> N
     b.leave("failed")
     a.session.replies[999] = joined
     assert replies.outdated(tables, a.session, joined)
-    assert ("reply", a.session.id, 999) in some(tables.marks).deferred
+    assert ("reply", a.session.id, 999) in some(tables.marks).deferred[a.session.run_id]
 
 
 def test_a_newcomer_is_announced_only_when_all_participants_are_back(lab: Lab) -> None:

@@ -246,7 +246,7 @@ def test_a_record_that_is_pending_and_deferred_is_written_once(lab: RecordingLab
     (a,) = lab.world("a")
     marks, state = marks_of(lab), lab.core.tables
     state.sessions[a.resume_proof.session].client = "new"
-    state.save_later([("session", a.resume_proof.session)])
+    state.save_later(a.session.run_id, [("session", a.resume_proof.session)])
     state.save("session", a.resume_proof.session)
     assert list(changes_of(lab)) == [key_bytes(("session", a.resume_proof.session))]
     assert not marks.deferred
@@ -444,7 +444,7 @@ def test_l10_a_write_takes_along_only_a_part_of_the_deferred_changes(
     for node in nodes:
         node.ask(msg.Heartbeat(acknowledged=node.join_id))
     nodes[0].set("k")
-    assert len(marks_of(lab).deferred) == 5
+    assert [len(keys) for keys in marks_of(lab).deferred.values()] == [5]
     nodes[0].set("l")
     assert not marks_of(lab).deferred
 
@@ -470,3 +470,14 @@ def test_the_state_loads_with_any_part_of_the_deferred_changes(
         lab.restart()
         stays.resume()
     assert "a" in lab.run().members
+
+
+def test_a_write_takes_along_no_record_of_another_run(lab: RecordingLab) -> None:
+    (a,), (other,) = lab.world("a"), lab.world("b", run="other")
+    other.set("k")
+    other.ask(msg.Heartbeat(acknowledged=other.join_id + 1))
+    lab.since()
+    a.set("k")
+    (changes,) = lab.since()
+    assert ("session", other.session.id) in marks_of(lab).deferred["other"]
+    assert "other" not in saving.by_run(lab.core.tables, changes)

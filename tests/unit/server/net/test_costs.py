@@ -1,0 +1,66 @@
+"""A run pays for the work that it causes without a request: its hellos and its deadlines."""
+
+import itertools
+import math
+from unittest.mock import Mock
+
+import pytest
+
+from rdzv_proto import codec
+from rdzv_proto import messages as msg
+from rdzv_proto.framing import PREAMBLE
+from rdzv_server.net import backlog
+from rdzv_server.net.pacing import DEBT_PAID, DEBT_S_FREE, PER_TURN_S
+from rdzv_server.net.timer import Debts
+from rdzv_server.storage.base import Stored
+from tests.unit.server.net.conftest import Serve
+from tests.unit.server.net.peers import hello_of
+from tests.unit.server.net.waiting import until
+
+
+def test_a_run_with_long_ticks_gets_its_part_of_the_time() -> None:
+    debts, now, spent_s = Debts(), 0.0, 0.0
+    while now < 600:
+        spent_s += 0.1
+        now += max(0.1, debts.charge("r", 0.1, now))
+    assert spent_s == pytest.approx(600 * DEBT_PAID + DEBT_S_FREE, abs=0.5)
+    assert debts.charge("r", PER_TURN_S, now) == 0
+    assert debts.charge("other", DEBT_S_FREE, now) == 0
+
+
+@pytest.mark.parametrize("behind", [b"", codec.encode(2, msg.Heartbeat())], ids=["alone", "more"])
+async def test_a_new_session_waits_for_its_own_run_only(serve: Serve, behind: bytes) -> None:
+    rig = await serve()
+    share = rig.server.pace.share("r")
+    share.rests_until = math.inf
+    slow = await rig.connect(PREAMBLE + codec.encode(1, hello_of("a")) + behind)
+    await until(lambda: bool(share.waiting))
+    await rig.node("b", run="other")
+    assert [one.run_id for one in rig.server.tables.sessions.values()] == ["other"]
+    share.rests_until = -math.inf
+    await slow.expect(msg.Welcome)
+    if behind:
+        await slow.expect(msg.Alive)
+    await slow.beat()
+
+
+@pytest.mark.parametrize("cost", ["time", "writes"])
+async def test_costly_deadlines_delay_only_those_of_their_own_run(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch, cost: str
+) -> None:
+    rig = await serve(leader="10.0.0.1:29500", stored=Stored(Mock(), {}, "disk"))
+    tables = rig.server.tables
+    for run in ("r", "other"):
+        await (await rig.node("a", 60, run)).join_alone()
+    if cost == "time":
+        monkeypatch.setattr(rig.server.pace, "cpu", itertools.count(step=1000.0).__next__)
+    else:
+        monkeypatch.setattr(backlog, "WRITE_BURST_BYTES", 0)
+        monkeypatch.setattr(backlog, "WRITE_BYTES_PER_S", 0.1)
+        tables.runs["r"].policy_from = "another node"
+    tables.deadlines.set(("run", "r", 0), tables.t)
+    await until(lambda: tables.deadlines._lanes["r"].not_before[0] > tables.t + 60)
+    for run in ("r", "other"):
+        tables.deadlines.set(("forget", run, 0), tables.t)
+    await until(lambda: ("forget", "other", 0) not in tables.deadlines._due)
+    assert ("forget", "r", 0) in tables.deadlines._due
