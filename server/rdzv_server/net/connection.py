@@ -5,7 +5,6 @@ typed messages, and only hellos of authenticated clients.
 """
 
 import asyncio
-import socket
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -69,8 +68,6 @@ _MAY_BE_LARGE = frozenset(
 )
 
 _DENIED = (ErrorCode.UNAUTHENTICATED, ErrorCode.NOT_PERMITTED)
-
-_LINUX_USER_TIMEOUT = getattr(socket, "TCP_USER_TIMEOUT", None)
 
 
 class Host(Protocol):
@@ -271,7 +268,8 @@ class Connection(FrameStream):
         )  # fmt: skip
         self._frames.frame_bytes_max = limits.FRAME_BYTES_MAX
         self._bucket = TokenBucket(self._pace.now())
-        self._set_tcp_timeout(welcome.lease_ms)
+        # A one-way link would otherwise last for 15 minutes.
+        self._set_tcp_timeout(max(welcome.lease_ms, UNACKNOWLEDGED_MS_MIN))
         self._host.admission.greeted(self)
 
     def _with_proof(self, answer: msg.Welcome | msg.Error) -> msg.Welcome | msg.Error:
@@ -321,13 +319,6 @@ class Connection(FrameStream):
     def _all_sent(self) -> None:
         if self.postponed is not None:
             self.postponed.schedule()
-
-    def _set_tcp_timeout(self, lease_ms: int) -> None:
-        """Make TCP give up after one lease. A one-way link would otherwise last for 15 minutes."""
-        sock = None if self._transport is None else self._transport.get_extra_info("socket")
-        if sock is not None and _LINUX_USER_TIMEOUT is not None:
-            limit_ms = max(lease_ms, UNACKNOWLEDGED_MS_MIN)
-            sock.setsockopt(socket.IPPROTO_TCP, _LINUX_USER_TIMEOUT, limit_ms)
 
     # --- input --------------------------------------------------------------------------------
 

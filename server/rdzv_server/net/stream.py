@@ -101,6 +101,12 @@ class Stream(Abortable):
         self.local_host = host_of(transport.get_extra_info("sockname"))
         self.peer = shown(transport.get_extra_info("peername"))
 
+    def _set_tcp_timeout(self, limit_ms: int) -> None:
+        """Make TCP give up if the peer takes no data for this long."""
+        if self._transport is not None and (sock := self._transport.get_extra_info("socket")):
+            with contextlib.suppress(OSError, AttributeError):  # Only Linux has the option.
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
+
     def eof_received(self) -> bool:
         if self._transport is not None:
             self._pace.hang_ups.add(self.finish if self._pieces else self._transport.close)

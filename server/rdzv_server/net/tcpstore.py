@@ -30,6 +30,11 @@ HELLO_BYTES = 5
 BIND_ATTEMPTS = 8
 """A port that is free on one address may be taken on another, so several ports are tried."""
 
+CLOSED_MS = 10_000
+"""The kernel may try this long to deliver what a closed connection has left. It would otherwise
+keep the store's port for as long as a peer stays without reading, and no quota would see that.
+"""
+
 _NOFILE_ADVICE = " (raise the limit of open files of rdzv-server)"
 
 
@@ -155,6 +160,7 @@ class StoreConnection(Stream):
             pace.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._set_tcp_timeout(CLOSED_MS)
         self._release()
         if self.backlog is not None:
             self.backlog.cancel(self._has_room)

@@ -2,9 +2,10 @@
 
 import asyncio
 import errno
+import os
 import socket
 import struct
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -286,6 +287,22 @@ async def test_a_client_without_a_hello_is_closed(rig: Rig, port: int, logged: L
     rig.skip(5)
     await client.dropped()
     assert "no hello" in str(logged)
+
+
+@pytest.mark.parametrize("end", [StoreConnection.finish, StoreConnection.abort])
+async def test_the_kernel_gets_a_deadline_for_a_closed_connection(
+    rig: Rig, port: int, end: Callable[[StoreConnection], None]
+) -> None:
+    await rig.connect(port=port)
+    await until(lambda: rig.server.tables.store_clients)
+    stream = rig.server._streams[next(iter(rig.server.tables.store_clients))]
+    assert isinstance(stream, StoreConnection)
+    assert stream._transport is not None
+    with socket.socket(fileno=os.dup(stream._transport.get_extra_info("socket").fileno())) as sock:
+        option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+        assert sock.getsockopt(*option) == 0, "a paused worker must keep its connection"
+        end(stream)
+        await until(lambda: sock.getsockopt(*option) == tcpstore.CLOSED_MS)
 
 
 async def test_a_reader_that_falls_behind_is_cut(
