@@ -1,7 +1,8 @@
 """Keeps one run from taking all file descriptors, so that other runs can always reconnect.
 
-A session counts with or without its connection, so a resume is never refused here. The rule applies
-only if tokens are required. Without them a client can use any number of run ids.
+A session counts with or without its connection, so a resume is never refused here, and a newcomer
+cannot take the place of a node that is away. Runs have shares only if tokens are required. Without
+them a client can use any number of run ids.
 """
 
 from rdzv_proto.errors import ErrorCode
@@ -17,16 +18,23 @@ RETRY_AFTER_MS = 1_000
 """Sessions of processes that have ended are gone after about this long."""
 
 
-def shortage(tables: Tables, run_id: str) -> str:
+def shortage(tables: Tables, run_id: str, *, is_tool: bool = False) -> str:
     """Return why a run may not open another connection, or an empty string if it may.
 
     A tool counts for the run of its token. Tools with a token for all runs count as one more run.
     """
     settings = tables.settings
-    if not settings.guarded:
-        return ""
     used = len(tables.sessions) + len(tables.stores) + len(tables.store_clients)
     used += tables.tools.total()
+    if not settings.guarded:
+        # An operator must be able to close a run whose disconnected nodes fill the server.
+        if used < settings.connections_max or is_tool:
+            return ""
+        return (
+            f"all {settings.connections_max} of the server's connections are in use or kept for "
+            "nodes that may return; close unused runs, or raise the limit of open files of "
+            "rdzv-server"
+        )
     most = HELD_PER_FREE * (settings.connections_max - used)
     if used < most:
         return ""
@@ -44,6 +52,6 @@ def shortage(tables: Tables, run_id: str) -> str:
     )
 
 
-def check_room(tables: Tables, run_id: str) -> None:
-    if why := shortage(tables, run_id):
+def check_room(tables: Tables, run_id: str, *, is_tool: bool = False) -> None:
+    if why := shortage(tables, run_id, is_tool=is_tool):
         raise Refused(ErrorCode.SERVER_BUSY, why, retry_after_ms=RETRY_AFTER_MS)

@@ -58,3 +58,27 @@ def test_tools_free_their_slots_however_they_end() -> None:
     assert tool(lab)
     lab.advance(1.5)
     assert not lab.core.tables.tools
+
+
+@pytest.mark.parametrize("guarded", [True, False])
+def test_t12_newcomers_do_not_take_the_places_of_restored_sessions(guarded: bool) -> None:
+    lab = Lab(Settings(guarded=guarded, connections_max=8))
+    members = [lab.world("a", run=f"run-{n}", rules=policy(1))[0] for n in range(8)]
+    lab.restart()
+    late = lab.node("late")
+    assert late.refused is not None
+    assert late.refused.code == ErrorCode.SERVER_BUSY
+    assert all(member.resume().refused is None for member in members)
+
+
+def test_without_tokens_one_run_may_fill_the_server_and_a_tool_can_still_close_it() -> None:
+    lab = Lab(Settings(connections_max=32))
+    for node in lab.nodes(*(f"n{n}" for n in range(32))):
+        assert node.refused is None
+        node.lose()
+    late = lab.node("late")
+    assert late.refused is not None
+    assert "all 32 of the server's connections" in late.refused.message
+    assert tool(lab)
+    lab.advance(1.5)
+    assert late.hello().refused is None
