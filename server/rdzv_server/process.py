@@ -119,6 +119,8 @@ class Process(Struct):
     access: ServerAccess
     level_files: list[Reloadable]
     announced: bool = False
+    reached_itself: bool = False
+    """Its `--advertise` address has once not refused it, so a refusal means something."""
     last_shard: int | None = None
     owed_leases: set[str] = field(default_factory=set)
     stepped_down_at: list[float] = field(default_factory=list)
@@ -249,12 +251,15 @@ class Term:
 
     async def _watch(self, server: Server, lead: Lead) -> None:
         """Step down if all nodes are disconnected because a proxy in front of this server died."""
-        cluster = self._cluster
+        cluster, process = self._cluster, self._process
         while cluster is not None and self._config.advertise and not lead.over.is_set():
-            if silence.deserted(server.tables) and await own_address.refuses(cluster.address):
+            if not process.reached_itself:
+                process.reached_itself = not await own_address.refuses(cluster.address)
+            elif silence.deserted(server.tables) and await own_address.refuses(cluster.address):
                 self._step_down(lead, f"why {cluster.address} (--advertise) refuses connections")
+            pause_s = own_address.CHECK_S if process.reached_itself else own_address.RETRY_S
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(lead.over.wait(), own_address.CHECK_S)
+                await asyncio.wait_for(lead.over.wait(), pause_s)
         await lead.over.wait()
 
     async def _while_leading(self, lead: Lead) -> None:

@@ -210,6 +210,16 @@ def test_a_leader_behind_a_working_proxy_stays_if_its_last_node_dies(
     assert not leader.log_lines("deposed")
 
 
+def test_a_leader_that_was_never_able_to_reach_its_own_address_stays_if_its_last_node_dies(
+    cluster: Cluster, store: Etcd
+) -> None:
+    leader = server(cluster, store.state(), "--advertise", f"127.0.0.1:{free_port()}")
+    (node,) = cluster.world(leader, "r", 1)
+    node.kill()
+    until(lambda: leader.log_lines("node_lost") or leader.log_lines("deposed"), PATIENCE_S, "ends")
+    assert not leader.log_lines("deposed")
+
+
 def _stamp(line: str) -> str:
     return line.split(maxsplit=1)[0]
 

@@ -1,7 +1,8 @@
 """Checks that something listens at the address which the standbys give out for their leader.
 
 A proxy that dies closes all connections, and so do jobs that are killed. Only its port tells
-the two apart.
+the two apart. But an address that has always refused shows nothing: the name may mean 127.0.1.1 on
+this machine, or a NAT may forward the port only for others.
 """
 
 import asyncio
@@ -9,6 +10,9 @@ import socket
 
 CHECK_S = 0.25
 """A leader must notice a dead proxy within the second that a disconnected node has to return."""
+
+RETRY_S = 5.0
+"""A proxy may start after the server. Each attempt costs a name lookup, and may never succeed."""
 
 ANSWER_S = 1.0
 """A refusal takes one round trip. Silence shows nothing, since a NAT may drop its own side."""
