@@ -154,6 +154,8 @@ class Term:
         asyncio.get_running_loop().set_exception_handler(self._throttle.report_unhandled)
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self._notifier.stop_watchdog)
+            if self._process.announced:  # systemd keeps watching, however long etcd takes.
+                self._notifier.start_watchdog()
             for sock in self._resources.sockets + self._resources.http:
                 stack.callback(sock.close)
             if self._cluster is not None:
