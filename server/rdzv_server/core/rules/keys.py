@@ -334,9 +334,9 @@ def drop_old(tables: Tables, run: Run) -> None:
         run.kv.clear()
 
 
-def claim(tables: Tables, run: Run, session: Session) -> None:
+def claim(tables: Tables, run: Run, session: Session, *, stood_by: bool = False) -> None:
     """Drop the keys of an abandoned job, unless this joining or writing process was part of it."""
-    if run.kv_abandoned and not run.kv_over:
+    if run.kv_abandoned and not run.kv_over and not stood_by:
         last = () if run.generation is None else run.generation.participants
         if all(one.incarnation != session.incarnation for one in last):
             run.kv_over = True

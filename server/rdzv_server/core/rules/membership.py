@@ -64,7 +64,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
     if run.phase in (Phase.ENDED, Phase.CLOSED):
         launches.begin(tables, run, ask.launch)
     try:
-        _check_policy(tables, run, session, ask.policy)
+        _check_policy(tables, run, session, ask)
         launches.check_exclusive(tables, run, session, ask.launch)
     except Refused as mismatch:
         raise launches.put_off(tables, run, ask, mismatch) from None
@@ -176,7 +176,7 @@ def _resize(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
             refused_nodes.admitted(tables, other.session)
     run.outcome = (Reason.RESIZED, text)
     _abandon_job(tables, run)
-    _begin_job(tables, run, session, ask.policy)
+    _begin_job(tables, run, session, ask)
     _mark_due(tables, run)
     admit_successors(tables, run)
 
@@ -288,10 +288,11 @@ def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:
         raise Refused(ErrorCode.RUN_CLOSED, ended.reason)
 
 
-def _check_policy(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:
+def _check_policy(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
     """The first join of a job sets the policy, and later joins must agree with it."""
+    policy = ask.policy
     if run.phase in (Phase.ENDED, Phase.CLOSED) or run.policy is None:
-        _begin_job(tables, run, session, policy)
+        _begin_job(tables, run, session, ask)
         return
     fixed = run.policy
     if policy == fixed:
@@ -342,10 +343,11 @@ def _check_possible(policy: msg.Policy) -> None:
         )
 
 
-def _begin_job(tables: Tables, run: Run, session: Session, policy: msg.Policy) -> None:
+def _begin_job(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
+    policy = ask.policy
     run.policy, run.policy_from = policy, words.node(session)
     roster.recount_domains(run)
-    keys.claim(tables, run, session)
+    keys.claim(tables, run, session, stood_by=ask.stood_by > 0)
     run.formed = run.renewals = run.announced = 0
     run.forming_at = run.renewed_at = tables.t
     run.min_met_at = run.newcomer_at = run.trained_until = None

@@ -108,6 +108,19 @@ def test_run_keys_are_reset_only_when_new_nodes_restart_a_lost_job(
     assert value(node.join().ask(KvCount())) == (returns or not formed) + writes_first
 
 
+def test_a_lost_job_keeps_its_keys_if_its_standby_returns_first(lab: Lab) -> None:
+    (a,) = lab.world("a", rules=policy(1))
+    standby = lab.node("standby", rules=policy(1)).join()
+    a.ask(KvAdd(key="n", delta=1))
+    standby.lose()
+    a.lose()
+    lab.advance(6)
+    assert lab.status().phase == "ended"
+    standby.hello().join(stood_by=1)
+    assert value(a.hello().join().ask(KvCount())) == 1
+    assert not lab.reported("keys_dropped")
+
+
 def test_a_leaving_node_of_the_last_job_does_not_fail_the_next(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, 3))
     a.leave()
