@@ -121,8 +121,10 @@ class ClientTls:
 
     def _files(self) -> list[str]:
         named = self._credentials
-        paths = ("" if named.tls_ca == SYSTEM else named.tls_ca, named.tls_cert, named.tls_key)
-        return [path for path in paths if path]
+        # OpenSSL reads the system's file only once. It searches the system's folder on demand.
+        system = (named.tls_ca or SYSTEM) == SYSTEM
+        ca = ssl.get_default_verify_paths().cafile if system else named.tls_ca
+        return [path for path in (ca, named.tls_cert, named.tls_key) if path]
 
 
 def context(credentials: Credentials) -> ssl.SSLContext:

@@ -217,8 +217,13 @@ def test_other_errors_keep_their_message(ca: Authority) -> None:
 # --- files ------------------------------------------------------------------------------------
 
 
-def test_a_replaced_file_is_used_for_the_next_connection(ca: Authority, other: Authority) -> None:
-    tls = ClientTls(Credentials(tls_ca=ca.file))
+@pytest.mark.parametrize("system", [False, True])
+def test_a_replaced_file_is_used_for_the_next_connection(
+    ca: Authority, other: Authority, monkeypatch: pytest.MonkeyPatch, system: bool
+) -> None:
+    if system:
+        monkeypatch.setenv("SSL_CERT_FILE", ca.file)
+    tls = ClientTls(Credentials(tls_ca="system" if system else ca.file))
     made = server_context(other.issue(*NAMES))
     with serving(echo(made)) as sock, pytest.raises(CertificateError):
         tls.handshake(sock, "localhost")
