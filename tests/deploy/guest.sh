@@ -65,6 +65,23 @@ systemctl restart $unit
 systemctl stop $unit
 test "$(get Result) $(get ExecMainStatus)" = 'success 0'
 
+# Its state can be repaired, backed up and restored as docs/operate/systemd.md describes.
+repair() {
+    chown -R root: /var/lib/private/rdzv
+    rdzv-server --repair --data-dir /var/lib/private/rdzv
+    systemctl start $unit
+    test "$(rdzv kv get job note)" = kept
+    systemctl stop $unit
+}
+systemctl start $unit
+rdzv kv set job note kept
+systemctl stop $unit
+cp -aH /var/lib/rdzv /var/backups/rdzv
+repair
+rm -r /var/lib/private/rdzv
+cp -a /var/backups/rdzv /var/lib/private/rdzv
+repair
+
 # It refuses a wildcard address until RDZV_INSECURE_NO_AUTH is set.
 mkdir -p /etc/rdzv
 printf 'RDZV_HOST=0.0.0.0\nRDZV_PORT=29600\n' >/etc/rdzv/rdzv.env

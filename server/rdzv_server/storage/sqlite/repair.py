@@ -93,7 +93,7 @@ def repair(
     files are still in place, or the server refuses to start until the repair is run again.
     """
     paths = Files(path)
-    if not any(map(os.path.lexists, (paths.database, paths.repaired, paths.snapshot))):
+    if not any(map(_exists, (paths.database, paths.repaired, paths.snapshot))):
         raise StorageError(f"{paths.database}: there is no database", "access")
     lock = Lock(paths)
     try:
@@ -114,6 +114,17 @@ def repair(
         raise files.translate(error, paths.database, "repair it") from None
     finally:
         lock.release()
+
+
+def _exists(path: str) -> bool:
+    """Unlike `os.path.lexists`, this does not take a forbidden folder for an empty one."""
+    try:
+        os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except OSError as error:
+        raise files.translate(error, path, "repair it") from None
+    return True
 
 
 class _Salvage:

@@ -1,5 +1,6 @@
 """Repairs, and the snapshots that they fall back on."""
 
+import errno
 import os
 import random
 import sqlite3
@@ -153,6 +154,18 @@ def test_a_repair_without_a_database_is_refused(tmp_path: Path) -> None:
     for directory in (tmp_path / "none", tmp_path):
         with pytest.raises(StorageError, match="there is no database"):
             repaired(directory)
+
+
+def test_a_repair_that_may_not_enter_the_folder_does_not_call_the_database_missing(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def denied(path: str) -> None:
+        raise PermissionError(errno.EACCES, "Permission denied", path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "lstat", denied)  # Root may enter any folder.
+        with pytest.raises(StorageError, match="Permission denied"):
+            repaired(data)
 
 
 def test_a_later_version_is_left_alone(tmp_path: Path) -> None:
