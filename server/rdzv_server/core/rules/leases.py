@@ -2,8 +2,9 @@
 
 A connected session expires after a lease of silence. When
 its connection closes it becomes a suspect, and it expires after `reconnect_grace_s`. If most of a
-run disconnects at once, the network is the likely cause, and each session gets at least a lease to
-return. No session expires while the storage is failing, or while the server itself is cut off.
+run disconnects at once, or all of it together with most other nodes, the network is the likely
+cause. Each session then gets at least a lease to return. No session expires while the storage is
+failing, or while the server itself is cut off.
 """
 
 from rdzv_server.core.state.runs import Phase

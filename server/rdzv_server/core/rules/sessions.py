@@ -264,6 +264,7 @@ def remove(tables: Tables, session: Session) -> None:
     tables.save_all(("reply", session.id, request_id) for request_id in session.replies)
     tables.drop_session(session)
     tables.deadlines.cancel(("session", session.id, 0))
+    tables.silence.disconnects.remove(session.id)
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -333,6 +334,7 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     session.recover_until = 0.0  # The next disconnect gets the usual grace period.
     heard(tables, session)
     silence.arrived(tables, session)
+    tables.silence.disconnects.remove(session.id)
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -402,11 +404,24 @@ def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
 
 
 def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
-    """If most of a run disconnects at once, blame the network and allow more time to return."""
+    """If most of a run disconnects at once, blame the network and allow more time to return.
+
+    A run of one or two nodes cannot show that, but the other runs can. They count only for a run
+    that has no connection left, so the end of one run keeps no survivor of another waiting.
+    """
+    run.disconnects.add(session.id, tables.t)
+    if run.disconnects.is_network(len(run.members)):
+        _blame_network(tables, run)
+    tables.silence.disconnects.add(session.id, tables.t)
+    if tables.silence.disconnects.is_network(len(tables.nodes)):
+        for one in tables.silence.disconnects.take_new():
+            hit = tables.runs.get(tables.sessions[one].run_id)
+            if hit is not None and 0 < len(hit.members) <= len(hit.disconnects):
+                _blame_network(tables, hit)
+
+
+def _blame_network(tables: Tables, run: Run) -> None:
     disconnects = run.disconnects
-    disconnects.add(session.id, tables.t)
-    if not disconnects.is_network(len(run.members)):
-        return
     for one in disconnects.take_new():
         other = tables.sessions[one]
         recovery_s = max(other.lease_s, len(run.members) * leases.RECOVERY_S_PER_NODE)

@@ -66,7 +66,7 @@ class Trace:
 
 
 class Disconnects(Struct):
-    """The latest burst of broken connections in a run.
+    """The latest burst of broken connections in a run, or in all runs.
 
     If most connections break together, the network or a proxy failed and the nodes are alive. There
     may be thousands, so each one is counted in constant time.

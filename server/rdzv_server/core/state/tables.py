@@ -28,7 +28,7 @@ from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.quotas import Account, BoundedTable
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.refused_nodes import RefusedNodes
-from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
+from rdzv_server.core.state.runs import Disconnects, Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
 from rdzv_server.core.state.tcpstore import Store, StoreClient
 
@@ -113,6 +113,8 @@ class Silence(Struct):
     since: float | None = None
     """The time since which the server is cut off, if it is."""
     checked_at: float = -1.0
+    disconnects: Disconnects = field(default_factory=Disconnects)
+    """Those of all runs."""
 
 
 class Tables:

@@ -282,6 +282,37 @@ def test_l7_a_large_world_gets_more_time_to_return(monkeypatch: pytest.MonkeyPat
     assert lab.run().live is None
 
 
+@pytest.mark.parametrize("small_first", [False, True])
+def test_b32_small_runs_get_their_lease_if_most_of_the_server_disconnects(
+    lab: Lab, small_first: bool
+) -> None:
+    sizes = {"one": "a", "two": "ab", "four": "abcd"}
+    nodes = [node for run, names in sizes.items() for node in lab.world(*names, run=run)]
+    for node in nodes if small_first else reversed(nodes):
+        node.lose()
+    lab.advance(3)
+    assert all(lab.run(run).live is not None for run in sizes)
+    assert {report.run for report in lab.reported("connections_lost_together")} == set(sizes)
+    lab.advance(nodes[0].session.lease_s)
+    assert all(lab.run(run).live is None for run in sizes)
+
+
+def test_l2_the_end_of_a_large_run_keeps_no_survivor_of_another_waiting(lab: Lab) -> None:
+    large, (_, dead) = lab.world(*"abcd", run="large"), lab.world("a", "b")
+    for node in (*large, dead):
+        node.lose()
+    lab.advance(1.5)
+    assert lab.run().live is None
+
+
+def test_l2_small_runs_that_die_beside_a_healthy_majority_get_only_their_grace(lab: Lab) -> None:
+    lab.world(*"abc", run="healthy")
+    for node in [lab.world("a", run=run)[0] for run in "xyz"]:
+        node.lose()
+    lab.advance(1.5)
+    assert all(lab.run(run).live is None for run in "xyz")
+
+
 @pytest.mark.parametrize(("names", "gap_s"), [("abc", 0), ("abcd", BURST_S + 0.05)])
 def test_few_or_gradual_disconnects_are_dead_nodes(lab: Lab, names: str, gap_s: float) -> None:
     *dead, survivor = lab.world(*names)
