@@ -5,8 +5,9 @@ generation has formed, each agent tries to connect, and reports the result to it
 server. The same thread finds the agent's workers, reports their process ids, and reports when they
 have all connected to that port themselves.
 
-Refused connections are normal at first, since worker 0 has to start before it opens its store. The
-thread ends on success, with the generation, or at its limits. It never raises into the agent.
+Refused connections are normal at first, since worker 0 has to start before it opens its store. But
+a store on the server is open from the beginning. The thread ends on success, with the generation,
+or at its limits. It never raises into the agent.
 """
 
 import contextlib
@@ -208,6 +209,8 @@ class Probe:
         outcome = attempt(self._master, wake)
         if outcome is None:
             return False
+        if self._generation.store_port:
+            outcome = Outcome(outcome.error)
         if self._instance != self._engine.instance:  # A server does not store these reports.
             self._filter, self._instance = ReportFilter(), self._engine.instance
         reported_before = self._filter.reported
@@ -230,11 +233,16 @@ class Probe:
             )
         else:
             level = logging.WARNING
+            advice = (
+                "That is the workers' store on the server. Open its --store-ports in every "
+                "firewall, proxy or container on the way, or use worker_store=rank0"
+                if generation.store_port
+                else "Look for a firewall or a missing route between this node and that address; "
+                "torchrun --local-addr on the rank 0 node chooses another one"
+            )
             text = (
                 f"{self._name} cannot reach {where} ({outcome.error}; {after_s:.0f} s after it "
-                "formed): its workers will hang in init_process_group. Look for a firewall or a "
-                "missing route between this node and that address; torchrun --local-addr on the "
-                "rank 0 node chooses another one"
+                f"formed): its workers will hang in init_process_group. {advice}"
             )
         log.log(level, "rdzv[%s] %s", generation.run, text)
         self._submit(

@@ -203,6 +203,24 @@ def test_a_master_that_cannot_be_reached_is_reported_to_the_log_and_the_server(
 
 
 @pytest.mark.usefixtures("quick")
+def test_a_refusal_by_the_servers_store_is_a_fault_of_the_network_and_not_of_the_script(
+    monkeypatch: pytest.MonkeyPatch, server: FakeServer, client: Client, start: Start,
+    caplog: pytest.LogCaptureFixture,
+) -> None:  # fmt: skip
+    from rdzv.torch.port import ReservedPort
+
+    generation, port = client.join(), ReservedPort()
+    monkeypatch.setattr(generation, "store_port", port.port)
+    monkeypatch.setattr(client, "join", lambda: generation)
+    start(Endpoint("127.0.0.1", port.port))
+    report = server.wait_for(msg.MasterProbe)
+    port.release()
+    assert (report.error, report.refused) == ("connection refused", False)
+    assert "--store-ports" in caplog.text
+    assert "--local-addr" not in caplog.text
+
+
+@pytest.mark.usefixtures("quick")
 def test_a_master_that_comes_later_is_reported_again_and_ends_the_probe(
     monkeypatch: pytest.MonkeyPatch, server: FakeServer, start: Start,
     caplog: pytest.LogCaptureFixture,
