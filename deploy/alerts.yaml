@@ -112,6 +112,13 @@ groups:
         annotations:
           summary: The --{{ $labels.flag }} of {{ $labels.instance }} expires within six hours, or has expired.
           description: Renew its files, or new connections will fail. The server reloads them by itself.
+      - alert: RdzvReloadFailing
+        expr: rdzv_reload_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses a changed file. Its old content stays in force, and the next start will fail."
+          description: Look for reload_failed in its log, and mend the file that it names.
       - alert: RdzvInsecure
         expr: rdzv_insecure == 1
         labels: {severity: info}

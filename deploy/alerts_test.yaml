@@ -169,6 +169,14 @@ tests:
       - {eval_time: 1m, expr: *firing}
       - {eval_time: 2m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvCertificateExpiring"}', value: 1}]}
 
+  - name: a new token file is refused
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_reload_failing{job="rdzv",instance="a"}', values: 0 1+0x6}
+    promql_expr_test:
+      - {eval_time: 2m, expr: *firing}
+      - {eval_time: 6m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvReloadFailing"}', value: 1}]}
+
   - name: authentication is turned off
     interval: 1m
     input_series:

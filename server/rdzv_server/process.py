@@ -379,6 +379,7 @@ class Term:
             config, empty, resources.admission, self._health, self._throttle.counts,
             expiries=self._process.access.expiries,
             just_stepped_down=self._process.just_stepped_down,
+            reload_failing=self._reloader.failing,
         )  # fmt: skip
         self._connect_metrics()
         server = HttpServer(self._metrics, self._throttle.report, resources.http_limit)

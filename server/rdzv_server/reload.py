@@ -44,6 +44,8 @@ class Reloadable(Struct):
     changes nothing and raises `ValueError` with a text for the operator.
     """
     stamps: _Stamps = ()
+    failing: bool = False
+    """Its files were refused at the last attempt, as they would be at the next start."""
 
 
 class Reloader:
@@ -73,6 +75,9 @@ class Reloader:
         self._requested = done
         if not self._reading:
             self._read()
+
+    def failing(self) -> bool:
+        return any(item.failing for item in self._items)
 
     def reload_all(self) -> None:
         _reload(self._items)
@@ -123,6 +128,7 @@ def _reload(items: Sequence[Reloadable]) -> None:
     """Log only at the end, so that a reader of any line can rely on all files being in force."""
     for item, reason in [(item, _try(item)) for item in items]:
         names = ", ".join(str(path) for path in item.paths)
+        item.failing = reason is not None
         if reason is None:
             log.event("reloaded", what=item.what, files=names)
         else:

@@ -4,13 +4,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.checkup import page
 from tests.kit.cluster import Cluster
 from tests.kit.server import refusal
+from tests.ports import free_port
 
 
 def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "log-level"
-    server = cluster.server("--log-level-file", str(path))
+    server = cluster.server("--log-level-file", str(path), "--http-port", str(free_port()))
     node = cluster.node(server, "levels", min_nodes=1, max_nodes=1)
     node.joined(1)
     server.live("levels", 1, 5)
@@ -41,6 +43,7 @@ def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_p
     assert f"log level file {path}: 'loud' is not a level" in line
     assert "the previous value stays in force" in line
     assert server.run("levels") is not None, "it keeps serving"
+    assert "rdzv_reload_failing 1.0" in page(server, "/metrics")
 
     path.unlink()
     assert "was=warning now=info" in server.reload("log_level")

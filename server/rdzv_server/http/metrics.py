@@ -72,6 +72,7 @@ class Metrics:
     damaged: Callable[[], bool] = lambda: False
     expiries: Callable[[], Mapping[str, float]] = dict
     just_stepped_down: Callable[[], bool] = lambda: False
+    reload_failing: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
         self.lag = Histogram(LAG_S)
@@ -136,6 +137,8 @@ class Metrics:
         yield _counter("rdzv_stalled_seconds_total", "Time lost in stalls.", clock.stalled_s)
         yield _counter("rdzv_log_lines_lost_total", "Log lines that were not written.", log.lost())
         yield _gauge("rdzv_log_failing", "1 while logging fails or blocks.", bool(log.trouble()))
+        text = "1 while a file of tokens, certificates or the log level is refused."
+        yield _gauge("rdzv_reload_failing", text, self.reload_failing())
 
     def _connections(self) -> Iterator[Metric]:
         admission, tables = self.admission, self.tables

@@ -58,6 +58,19 @@ def test_a_changed_file_is_reloaded_once(thing: Thing, reloader: Reloader, lines
     assert [event for event, _ in lines] == ["reloaded"]
 
 
+def test_a_reload_counts_as_failing_until_its_file_is_mended(
+    thing: Thing, reloader: Reloader, lines: Lines
+) -> None:
+    assert not reloader.failing()
+    thing.path.unlink()
+    for _ in range(2):
+        reloader.reload_changed()
+        assert reloader.failing()
+    thing.path.write_text("2")
+    reloader.reload_changed()
+    assert not reloader.failing()
+
+
 def test_a_replaced_file_is_noticed_regardless_of_its_mtime(
     thing: Thing, reloader: Reloader, lines: Lines
 ) -> None:
