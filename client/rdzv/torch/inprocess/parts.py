@@ -134,6 +134,11 @@ class Parts:
         inside = set(self.parameters)
         return [one for one in self._optimized() if one not in inside]
 
+    def _places(self) -> list[list[int | None]]:
+        """Say which parameter of the modules each number in an optimizer's state dict means."""
+        places: dict[torch.Tensor, int] = {one: at for at, one in enumerate(self.parameters)}
+        return [[places.get(one) for one in group["params"]] for group in self._groups()]
+
     def trained_modules(self) -> list[torch.nn.Module]:
         """Leave out an average of the model, for example, which changes after the step."""
         optimized = set(self._optimized())
@@ -168,7 +173,8 @@ class Parts:
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
         modes = [one.training for one in self.all_modules]
-        weights.append(pack((loose, trains, sorted(self.freezing.brief), modes), "parameters"))
+        brief = sorted(self.freezing.brief)
+        weights.append(pack((loose, trains, brief, modes, self._places()), "parameters"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
         rest += map(_read, self._objects)
@@ -198,6 +204,13 @@ class Parts:
 
     def load_weights(self, values: list[Packed]) -> None:
         *states, parameters = values
+        loose, trains, brief, modes, places = unpack(parameters, self.examples, to_gpu=False)
+        if places != self._places():
+            raise ValueError(
+                "this rank's optimizer has other parameters than that of the rank with the state, "
+                "or has them in another order, so its state would reach the wrong ones. Build the "
+                "same groups in every process. If they come from a set, sort it by name"
+            )
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
         groups = [
@@ -216,7 +229,6 @@ class Parts:
                 for group, loaded in _pairs(kept, one.param_groups):
                     group.update(loaded)
                 one.param_groups = kept
-        loose, trains, brief, modes = unpack(parameters, self.examples, to_gpu=False)
         for module, training in _pairs(self.all_modules, modes):
             module.training = training
         self.freezing.brief = set(brief)

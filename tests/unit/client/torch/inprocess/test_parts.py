@@ -235,3 +235,18 @@ def test_a_newcomer_evaluates_the_layers_that_the_sender_does() -> None:
     theirs[0].eval()
     new.load_weights(running.capture().weights)
     assert (mine.training, mine[0].training) == (True, False)
+
+
+@pytest.mark.parametrize("groups", [[[1, 0], [2]], [[0, 2], [1]]])
+def test_s39_an_optimizer_with_its_parameters_in_another_order_is_refused(
+    groups: list[list[int]],
+) -> None:
+    def build(order: list[list[int]]) -> Parts:
+        model = torch.nn.ParameterList(torch.randn(2) for _ in range(3))
+        settings = [{"params": [model[at] for at in group]} for group in order]
+        return Parts([model, torch.optim.Adam(settings)])
+
+    sent = build(groups).capture().weights
+    build(groups).load_weights(sent)
+    with pytest.raises(ValueError, match="in another order"):
+        build([[0, 1], [2]]).load_weights(sent)
