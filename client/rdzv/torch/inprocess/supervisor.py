@@ -26,6 +26,7 @@ from rdzv.torch.inprocess.patience import (
     LEAVING_S,
     PROGRESS_STEPS,
     STARTUP_S,
+    UNREACHABLE,
 )
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import NodeShape, newcomers, payloads, ranks_of, retries_of
@@ -40,11 +41,6 @@ PAUSE_KEY = "rdzv/elastic/pause"
 
 STATE_KEY = "rdzv/elastic/state"
 """A node sets this key of the generation once its workers have entered it with the state."""
-
-UNREACHABLE = (
-    "this node is new, and the ranks did not connect in time since it joined. Look for a firewall "
-    "or a wrong interface between it and the others. If they are only slow, raise pause_timeout"
-)
 
 
 class _RestartError(Exception):
@@ -103,9 +99,9 @@ class Supervisor:
         self._new, self._late, self._newcomers = True, False, ""
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
-        self._polling_since = math.inf
+        self._polling_since = self._missed_at = math.inf
         self._started_at = self._paused_at = time.monotonic()
-        self._outdated = self._restart = self._detached = self._completed = False
+        self._outdated = self._restart = self._detached = self._completed = self._went_ahead = False
         self._over = self._closed = self._between_worlds = self._signalled = False
         self._up: Generation | None = None
         if generation is None:
@@ -124,6 +120,12 @@ class Supervisor:
             return 1
         if self._completed and view.ended is None:
             return 0  # A newcomer is no reason to interrupt the saving of the result.
+        if self._went_ahead and view.ended is not None and view.ended.kind == "rejoined":
+            # The others have missed these workers, and would again after each free restart.
+            self._missed_at = min(self._missed_at, time.monotonic())
+            if time.monotonic() >= self._missed_at + COMPLETE_S:  # They may wait for the others.
+                self._pool.kill()
+            return 0
         left = view.ended is not None and view.ended.kind == "drained"
         if left and time.monotonic() < self._spared_until:
             return 0
@@ -404,7 +406,7 @@ class Supervisor:
         finish_by = self._finish_by + (0 if futile else COMPLETE_S)
         late |= time.monotonic() > finish_by and not generation.over
         if isinstance(reply, msg.Released) or late or not self._pool.silent(Did.EXIT):
-            self._completed = True
+            self._completed, self._went_ahead = True, not isinstance(reply, msg.Released)
             if late:
                 text = "the workers leave the loop, though not all nodes have completed it in time"
                 self._log(logging.WARNING, text)

@@ -435,3 +435,26 @@ def test_the_last_nodes_keep_their_places_also_if_only_their_workers_got_sigterm
         host.shuts()
         host.gets(Do.RELEASE)
         assert host.supervisor._join.stage is None
+
+
+@pytest.mark.parametrize("how", [Did.COMPLETE, Did.EXIT])
+def test_workers_that_left_the_loop_alone_get_no_free_restart_for_the_failure_that_follows(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, how: Did
+) -> None:
+    complete_s = "rdzv.torch.inprocess.supervisor.COMPLETE_S"
+    monkeypatch.setattr(complete_s, 0.01)
+    stuck, done = pair(cluster)
+    killed: list[bool] = []
+    monkeypatch.setattr(done.supervisor._pool, "kill", lambda: killed.append(True))
+    done.say(how)
+    done.gets(Do.FINISH)
+    done.gets(Do.RELEASE)
+    monkeypatch.setattr(complete_s, 10 * TIMEOUT_S)
+    stuck.say(Did.BREAK, "connection closed by peer")
+    stuck.shuts()
+    until(lambda: done.node.engine.view.ended, TIMEOUT_S, "it hears of the failure")
+    assert not done.restarts
+    assert not killed
+    monkeypatch.setattr(complete_s, 0)
+    assert not done.restarts
+    assert killed
