@@ -702,3 +702,16 @@ def test_a_script_that_has_stopped_using_elastic_does_not_train_alone(cluster: C
     job.trains([old])
     new = job.add(command=[script(cluster, "train.py", "ordinary", "# lambda: elastic()")])
     assert new.wait_for("step", timeout_s=2 * TIMEOUT_S)["size"] == 2
+
+
+@slow
+def test_s39_compiled_code_follows_its_rank_through_many_worlds(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", restarts=0)
+    first, survivor = (job.add("compiled", conf={"rank": str(rank)}) for rank in range(2))
+    for node in (first, survivor):
+        node.wait_for("world", timeout_s=2 * TIMEOUT_S)
+    first.kill()
+    assert survivor.wait(2 * TIMEOUT_S) == 0, survivor.log
+    worlds = survivor.events("world")
+    assert [one["seen"] for one in worlds] == [[1, 2, 2, 2], *11 * [[0, 1, 1, 2]]]
+    assert worlds[-1]["graphs"] == 1

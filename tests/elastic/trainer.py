@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
@@ -27,6 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rdzv import Client
 from rdzv.torch import World, elastic, reconfigure_needed, reconfigure_store, rendezvous_reconfigure
+from rdzv.torch.inprocess.patience import PROGRESS_STEPS
 from tests.kit import roles
 from tests.kit.processes import alive
 from tests.kit.roles import EVENTS, report
@@ -613,3 +615,37 @@ def orphan(**_: object) -> None:
         next(elastic())
     finally:
         report("saved")
+
+
+def compiled(**_: object) -> None:
+    """Report what compiled code takes for its place, from before the loop to the twelfth world."""
+    graphs: Counter[str] = Counter()
+
+    def compile_as(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        def backend(graph: Any, _: object) -> Any:
+            graphs[name] += 1
+            return graph.forward
+
+        return torch.compile(function, backend=backend, fullgraph=True)
+
+    def add_up(one: torch.Tensor) -> torch.Tensor:
+        dist.all_reduce(one)
+        return one
+
+    plain, total = compile_as("plain", lambda one: one + 1), compile_as("total", add_up)
+    rank = compile_as("rank", lambda one: one * (dist.get_rank() if dist.is_initialized() else -1))
+    size = compile_as("size", lambda one: one * dist.get_world_size())
+    rank(torch.ones(()))
+    for number, world in enumerate(elastic()):
+        with world:
+            seen = [int(one(torch.ones(()))) for one in (rank, size, total, plain)]
+            world.check()
+            report("world", seen=seen, graphs=graphs["plain"])
+            while world.size > 1:
+                world.check()
+                time.sleep(PACE_S)
+            if number < 11:
+                optimizer = torch.optim.SGD([torch.ones(1)])
+                for _step in range(PROGRESS_STEPS):
+                    optimizer.step()
+                raise dist.DistNetworkError("a link went down")

@@ -21,6 +21,7 @@ from rdzv.exits import is_success
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.compiled import allow_recompiles, guard_ranks
 from rdzv.torch.inprocess.forgotten import check_forgotten
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, is_collective_error
@@ -51,6 +52,8 @@ TIMEOUT_MIN = timedelta(milliseconds=1)
 _called = False
 
 guard_handlers()  # A script may load its data for minutes before it calls `elastic`.
+if os.environ.get(channel.VARIABLE):
+    guard_ranks()  # It may compile its model by then, too.
 
 
 class World:
@@ -400,6 +403,7 @@ class _Trainer(_Ordinary):
             self._link.pause(for_good=True)
         release_old_world(self._parts or Parts(()))
         self._groups.reap()
+        allow_recompiles()
 
     def _begin_world(self) -> World | None:
         link, parts = self._link, self._parts
