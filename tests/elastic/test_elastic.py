@@ -715,3 +715,18 @@ def test_s39_compiled_code_follows_its_rank_through_many_worlds(cluster: Cluster
     worlds = survivor.events("world")
     assert [one["seen"] for one in worlds] == [[1, 2, 2, 2], *11 * [[0, 1, 1, 2]]]
     assert worlds[-1]["graphs"] == 1
+
+
+@slow
+@pytest.mark.parametrize("store", ["rank0", "server"])
+def test_s39_a_newcomer_with_another_learning_rate_fails_alone(
+    cluster: Cluster, store: str
+) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0", "worker_store": store}, restarts=0)
+    old = job.add("own_rate", environment={"RATE": "0.5"})
+    job.trains([old])
+    new = job.add("own_rate", environment={"RATE": "0.25"})
+    new.logs("learning rate 0.25 where the running ranks have 0.5", 2 * TIMEOUT_S)
+    assert new.wait() == 1
+    job.trains([old])
+    assert old.starts == 1

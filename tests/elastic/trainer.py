@@ -649,3 +649,19 @@ def compiled(**_: object) -> None:
                 for _step in range(PROGRESS_STEPS):
                     optimizer.step()
                 raise dist.DistNetworkError("a link went down")
+
+
+def own_rate(**_: object) -> None:
+    """Set the rate in each step, from the variable RATE."""
+    report("start")
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for world in elastic(model, optimizer):
+        with world:
+            ddp = DistributedDataParallel(model)
+            while True:
+                optimizer.param_groups[0]["lr"] = float(os.environ["RATE"])
+                ddp(torch.zeros(1)).sum().backward()
+                optimizer.step()
+                report("step", size=world.size, fence=os.environ["RDZV_FENCE"])
+                time.sleep(PACE_S)

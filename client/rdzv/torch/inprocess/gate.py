@@ -218,6 +218,8 @@ class StepGate:
         self._mark = CollectiveMark()
         self._depth = 0
         self._on_device = False
+        self.on_iteration: Callable[[int], None] = lambda number: None
+        """Gets the number of each iteration of this world, before its first step."""
 
     def check(self) -> None:
         """Raise WorldEnded, unless all collectives so far were whole."""
@@ -358,6 +360,7 @@ class StepGate:
             self.check()  # Once these gradients are whole, every rank has done the last step.
             raise WorldEnded(reason)
         self._parts.gradients.check()
+        self.on_iteration(self._link.stay.steps)
         self._buffers.copy()
         flag = self._flag
         if self._shard_groups:

@@ -34,6 +34,7 @@ from rdzv.torch.inprocess.link import (
 )
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
+from rdzv.torch.inprocess.rates import Rates
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 
@@ -302,6 +303,7 @@ class _Trainer(_Ordinary):
             self._link.tell(Did.PROGRESS)
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._gate.guard(parts)
+        self._gate.on_iteration = Rates(parts, source).note_step
         self._restored_in = self._link.stay
         self._link.tell(Did.RESTORE)
         return source

@@ -51,6 +51,7 @@ def check_origin(own: Origin, state: Origin) -> None:
         arguments = " with other arguments" if own.arguments != state.arguments else ""
         log.warning(
             "rdzv: this node gets the state of %s. It goes on with the weights, the step and the "
-            "learning rate of that command, whatever its own says. %s",
+            "optimizer's settings of that command. Whatever its own command sets in the loop, "
+            "such as a learning rate, must be the same as on the other nodes. %s",
             version + state.script + arguments, START_ANEW,
         )  # fmt: skip

@@ -1,0 +1,62 @@
+"""Finds a rank that has received the state, but computes other learning rates from it.
+
+An ordinary restart gives all ranks the same script and the same start. Here a newcomer may run an
+edited script, or have built its schedule from the size of its own node.
+"""
+
+import contextlib
+import math
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from rdzv.torch.inprocess.parts import Parts
+
+COMPARED_STEP = 2
+"""The first step of a world may still have the rates that came with the state."""
+
+TOLERANCE = 1e-9
+"""The math libraries of two hosts may round a cosine differently."""
+
+
+class Rates:
+    """Serves one world. It uses the store, because a collective would need all ranks in step."""
+
+    def __init__(self, parts: Parts, restored_from: str) -> None:
+        self._parts, self._restored_from = parts, restored_from
+        self._key = f"rdzv/rates/{parts.shard}"
+        self._own: list[float] = []
+
+    def note_step(self, number: int) -> None:
+        """Raise ValueError if this rank's rates differ from those of a rank that kept its state."""
+        with contextlib.suppress(dist.DistError):  # The store's node may have finished or died.
+            if number == COMPARED_STEP:
+                groups = (group for one in self._parts.optimizers for group in one.param_groups)
+                self._own = [_number(group.get("lr")) for group in groups]
+                if self._restored_from == "memory":
+                    c10d._get_default_store().set(self._key, msgspec.msgpack.encode(self._own))
+            elif number == COMPARED_STEP + 1 and self._restored_from == "peer":
+                self._compare(c10d._get_default_store())
+
+    def _compare(self, store: dist.Store) -> None:
+        """This step has its gradients, so all ranks are past the last one. Otherwise let it be."""
+        if not store.check([self._key]):
+            return
+        theirs = msgspec.msgpack.decode(store.get(self._key), type=list[float])
+        for own, other in zip(self._own, theirs, strict=False):
+            if not math.isclose(own, other, rel_tol=TOLERANCE):
+                raise ValueError(
+                    f"this rank got the job's state, but has the learning rate {own!r} where "
+                    f"the running ranks have {other!r}, so their weights would drift apart. Give "
+                    "all nodes the same script and arguments, and do not build the schedule from "
+                    "WORLD_SIZE or the length of a loader: before the loop, a newcomer is alone"
+                )
+
+
+def _number(rate: object) -> float:
+    """An optimizer may have no rate, or one for each layer."""
+    if isinstance(rate, torch.Tensor) and rate.numel() == 1:
+        return float(rate.item())
+    return float(rate) if isinstance(rate, int | float) else 0.0
