@@ -56,7 +56,10 @@ last collective's tensors. 2.13 is the oldest version that we know to be safe.
 
 ELASTIC_RANKS = "rdzv/elastic_ranks"
 
-_GLOO = re.compile("/gloo/|pair closure|failed to pass monitoredBarrier")
+GLOO_SOURCE = re.compile(r"/gloo/[\w/.-]+\.(?:cc|cpp|cu|h):\d+\] ?")
+"""gloo names a line of its source. A path of the script may have a folder of that name too."""
+
+_GLOO = re.compile(f"{GLOO_SOURCE.pattern}|pair closure|failed to pass monitoredBarrier")
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 

@@ -24,7 +24,7 @@ from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.compiled import allow_recompiles, guard_ranks
 from rdzv.torch.inprocess.forgotten import check_forgotten
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
-from rdzv.torch.inprocess.groups import Groups, is_collective_error
+from rdzv.torch.inprocess.groups import GLOO_SOURCE, Groups, is_collective_error
 from rdzv.torch.inprocess.link import (
     Link,
     Stay,
@@ -461,6 +461,6 @@ class _Trainer(_Ordinary):
 def _describe(error: BaseException) -> str:
     """Return the gist. gloo puts a source path before it, and general advice behind it."""
     text = str(error).partition("\n")[0].partition(". This is typically")[0]
-    if "/gloo/" in text:
-        return text.rpartition("/gloo/")[2].partition("] ")[2]
+    if GLOO_SOURCE.search(text):
+        return GLOO_SOURCE.split(text)[-1]
     return f"{type(error).__name__}: {text}".removesuffix(": ")

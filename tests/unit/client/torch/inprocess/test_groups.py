@@ -12,6 +12,7 @@ import torch.distributed.checkpoint as dcp
 
 from rdzv import errors
 from rdzv.torch.inprocess.groups import is_collective_error, pin_checkpoints
+from rdzv.torch.inprocess.loop import _describe
 
 pytestmark = pytest.mark.torch
 
@@ -48,3 +49,21 @@ def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(tmp_path: P
     finally:
         dist.destroy_process_group()
     assert not (tmp_path / ".metadata").exists()
+
+
+@pytest.mark.parametrize(
+    ("text", "is_gloos"),
+    [
+        ("[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:534] Connection closed", True),
+        ("[enforce fail at ../third_party/gloo/gloo/transport/tcp/device.cc:83] ifa", True),
+        ("Gloo connectFullMesh failed with [/src/gloo/transport/tcp/pair.h:311] timeout", True),
+        ("Parent directory runs/gloo/exp1 does not exist.", False),
+        ("[enforce fail at inline_container.cc:743] . open file failed: /gloo/fit.pt", False),
+    ],
+)
+def test_a_folder_named_gloo_does_not_make_an_error_that_of_a_collective(
+    text: str, is_gloos: bool
+) -> None:
+    error = RuntimeError(text)
+    assert is_collective_error(error) is is_gloos
+    assert _describe(error) == (text.partition("] ")[2] if is_gloos else f"RuntimeError: {text}")
