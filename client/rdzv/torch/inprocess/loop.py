@@ -125,6 +125,11 @@ def elastic(
     """
     parts = Parts(state)
     parts.check_portable()
+    if any(one is not dist.group.WORLD for one in c10d._world.pg_map):
+        raise ValueError(
+            "a process group or a mesh belongs to one world, and would leave out newcomers: create "
+            "it inside the loop. If it is needed only before, pass it to destroy_process_group()"
+        )
     parts.capture()  # State that cannot be sent must fail now, not at the first fault.
     check_forgotten(parts, state)
     if load is not None:

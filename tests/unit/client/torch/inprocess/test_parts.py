@@ -250,3 +250,15 @@ def test_s39_an_optimizer_with_its_parameters_in_another_order_is_refused(
     build(groups).load_weights(sent)
     with pytest.raises(ValueError, match="in another order"):
         build([[0, 1], [2]]).load_weights(sent)
+
+
+def test_a_second_process_group_from_before_the_loop_is_refused() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        side = dist.new_group()
+        with pytest.raises(ValueError, match="create it inside the loop"):
+            elastic({})
+        dist.destroy_process_group(side)
+        elastic({})
+    finally:
+        dist.destroy_process_group()
