@@ -730,3 +730,10 @@ def test_s39_a_newcomer_with_another_learning_rate_fails_alone(
     assert new.wait() == 1
     job.trains([old])
     assert old.starts == 1
+
+
+@slow
+def test_a_scheduler_that_is_created_inside_the_loop_gets_one_warning(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("new_scheduler")
+    succeed([node])
+    assert node.log.count("a LinearLR is not part of the state") == 1

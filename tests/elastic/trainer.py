@@ -665,3 +665,16 @@ def own_rate(**_: object) -> None:
                 optimizer.step()
                 report("step", size=world.size, fence=os.environ["RDZV_FENCE"])
                 time.sleep(PACE_S)
+
+
+def new_scheduler(**_: object) -> None:
+    """Create a scheduler in each of two worlds."""
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for number, world in enumerate(elastic(model, optimizer)):
+        with world:
+            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer)
+            optimizer.step()
+            scheduler.step()
+            if number == 0:
+                raise dist.DistNetworkError("a link went down")

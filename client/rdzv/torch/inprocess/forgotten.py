@@ -12,26 +12,26 @@ from rdzv.torch.inprocess.parts import Parts
 log = logging.getLogger("rdzv")
 
 
-def check_forgotten(parts: Parts, given: tuple[Any, ...]) -> None:
+def check_forgotten(parts: Parts) -> None:
     """Only warn. A scaler may be unused, and a script may set its scheduler from the step."""
-    if _forgotten(parts, given):
+    if _forgotten(parts):
         gc.collect()  # The script may have dropped it.
-        for kind in _forgotten(parts, given):
+        for kind in _forgotten(parts):
             harm = "train at another rate"
             if not issubclass(kind, LRScheduler):
                 harm = "scale its gradients differently"
             log.warning(
-                "rdzv: a %s is not part of the state. If the loop uses it, pass it to elastic() "
-                "too, or a newcomer would %s",
+                "rdzv: a %s is not part of the state. If the loop uses it, create it with the "
+                "optimizer and pass both, or a newcomer would %s",
                 kind.__name__, harm,
             )  # fmt: skip
 
 
-def _forgotten(parts: Parts, given: tuple[Any, ...]) -> set[type]:
+def _forgotten(parts: Parts) -> set[type]:
     found = set()
     for one in gc.get_objects() if parts.optimizers else ():
         number = _number_of(one, parts)
-        passed = number and any(one is other for other in given)
+        passed = number and any(one is other for other in parts.given)
         if number and not passed and hasattr(one, number) and not _is_carried(one, number, parts):
             found.add(type(one))
     return found

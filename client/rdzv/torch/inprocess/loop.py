@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import functools
 import gc
 import logging
 import os
@@ -131,7 +132,7 @@ def elastic(
             "it inside the loop. If it is needed only before, pass it to destroy_process_group()"
         )
     parts.capture()  # State that cannot be sent must fail now, not at the first fault.
-    check_forgotten(parts, state)
+    check_forgotten(parts)
     if load is not None:
         arguments.function(load, "load")
     if backend is not None:  # torch ignores the case.
@@ -258,7 +259,7 @@ class _Trainer(_Ordinary):
         self._parts, self._load = parts, load
         self._gate = StepGate(link, device)
         self._state = TrainingState(Courier(device, self._gate.check))
-        self.mixed = self._connected = self._resumed = self._began = False
+        self.mixed = self._connected = self._resumed = self._began = self._stepped = False
         self._proven = False
         """A world of this worker has ended without a fault. A script without state has no other
         sign that it is not the newcomer.
@@ -308,7 +309,7 @@ class _Trainer(_Ordinary):
             self._link.tell(Did.PROGRESS)
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._gate.guard(parts)
-        self._gate.on_iteration = Rates(parts, source).note_step
+        self._gate.on_iteration = functools.partial(self._check_step, parts, Rates(parts, source))
         self._restored_in = self._link.stay
         self._link.tell(Did.RESTORE)
         return source
@@ -355,6 +356,13 @@ class _Trainer(_Ordinary):
         if error is not None and link.closed:
             self._exit_if_stateless(error)
         return not link.closed
+
+    def _check_step(self, parts: Parts, rates: Rates, number: int) -> None:
+        if not self._stepped:  # This finds only what the block has created. The rest is frozen.
+            self._stepped = True
+            with contextlib.suppress(TypeError, ValueError):  # The end of the world reports that.
+                check_forgotten(parts)
+        rates.note_step(number)
 
     def _exit_if_stateless(self, error: BaseException) -> None:
         """A `finally` block would save untrained or half-loaded weights over the checkpoint."""

@@ -69,6 +69,7 @@ class Parts:
     """Sorts the objects by kind. `shard` names this rank's piece of a model split by hand."""
 
     def __init__(self, objects: Sequence[Any], shard: int | str = "") -> None:
+        self.given = objects
         self.modules: list[torch.nn.Module] = []
         self.optimizers: list[torch.optim.Optimizer] = []
         self._outer: list[torch.optim.Optimizer] = []
