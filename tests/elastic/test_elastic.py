@@ -737,3 +737,14 @@ def test_a_scheduler_that_is_created_inside_the_loop_gets_one_warning(cluster: C
     node = Job(cluster, "1").add("new_scheduler")
     succeed([node])
     assert node.log.count("a LinearLR is not part of the state") == 1
+
+
+@slow
+def test_a_child_from_a_fork_server_sees_the_current_world(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2")
+    nodes = first, survivor = [job.add("forks_from_a_server") for _ in range(2)]
+    for node in nodes:
+        node.wait_for("child", timeout_s=2 * TIMEOUT_S)
+    first.kill()
+    succeed([survivor])
+    assert [one["size"] for one in survivor.events("child")] == ["2", "1"]

@@ -678,3 +678,19 @@ def new_scheduler(**_: object) -> None:
             scheduler.step()
             if number == 0:
                 raise dist.DistNetworkError("a link went down")
+
+
+def _report_size() -> None:
+    report("child", size=os.environ["WORLD_SIZE"])
+
+
+def forks_from_a_server(**_: object) -> None:
+    """Start a child in each world, as a data loader does. End in a world of one."""
+    for world in elastic():
+        with world:
+            child = multiprocessing.get_context("forkserver").Process(target=_report_size)
+            child.start()
+            child.join()
+            while world.size > 1:
+                world.check()
+                time.sleep(PACE_S)

@@ -72,6 +72,23 @@ class Stay:
     """The order that names the last step."""
 
 
+class _WorldVariables:
+    """Gives a child of multiprocessing the current rank. A fork server keeps that of its start.
+
+    multiprocessing pickles the parent's `_config` for each child.
+    """
+
+    def __init__(self, names: list[str]) -> None:
+        self._names = names
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _adopt, ({name: os.environ[name] for name in self._names if name in os.environ},)
+
+
+def _adopt(variables: dict[str, str]) -> None:
+    os.environ.update(variables)
+
+
 def _ignore(number: int, frame: object) -> None:
     """Keep SIGTERM from killing the process. The link's thread learns of it through a socket."""
     if signal.getsignal(number) is not _ignore:  # A later handler asks for the default action.
@@ -205,6 +222,8 @@ class Link:
         with self.changed:
             self.stay, self.paused = self.newest, False
         os.environ.update(self.stay.environment)
+        inherited = getattr(multiprocessing.current_process(), "_config", {})
+        inherited["rdzv_world"] = _WorldVariables(list(self.stay.environment))
         self.tell(Did.ENTER)
         return self.stay
 
