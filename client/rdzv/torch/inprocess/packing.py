@@ -72,6 +72,11 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
             return item
         return _encode(item, tensors, f"{where}[{key!r}]")
 
+    if isinstance(value, torch.Tensor) and (value.is_quantized or value.is_nested):
+        raise TypeError(
+            f"elastic() cannot send {where}, which is quantized or nested. If it never changes, "
+            "keep it outside the objects that you pass"
+        )
     if isinstance(value, torch.Tensor) and value.layout in (torch.strided, torch.sparse_coo):
         return _encode_tensor(value.detach(), tensors)
     if isinstance(value, deque):
@@ -276,7 +281,8 @@ def _allocate(contents: list[_Contents], cpu: str, gpu: str | torch.device) -> l
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    plain = tensor.resolve_conj().resolve_neg().contiguous()
+    return plain.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def _chunks(values: list[Packed], bytes_max: int) -> Iterator[list[torch.Tensor]]:

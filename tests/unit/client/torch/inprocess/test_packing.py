@@ -1,6 +1,7 @@
 """State arrives as it was sent."""
 
 import random
+import warnings
 from collections import Counter, defaultdict, deque
 from pathlib import Path
 from typing import Any
@@ -118,3 +119,18 @@ def test_a_checksum_shows_a_change_in_any_chunk_and_a_swap_of_two() -> None:
     weights = torch.arange(3.0 * size)
     changed = [weights.index_fill(0, torch.tensor(at * size), -1) for at in range(3)]
     assert len({of(one) for one in (weights, weights.roll(size), *changed)}) == 5
+
+
+def test_a_quantized_tensor_is_refused_by_name() -> None:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch has deprecated them.
+        weight = torch.quantize_per_tensor(torch.ones(2), 0.1, 0, torch.qint8)
+    with pytest.raises(TypeError, match=r"state\['teacher'\], which is quantized"):
+        packing.pack({"teacher": weight}, "state")
+
+
+def test_a_lazy_conjugate_or_negation_arrives_with_its_values(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    conjugate = torch.tensor([1 + 2j]).conj()
+    assert [one.item() for one in sent([conjugate, conjugate.imag], monkeypatch)] == [1 - 2j, -2]
