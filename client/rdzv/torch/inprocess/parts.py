@@ -273,6 +273,11 @@ class Parts:
                 "a sharded model belongs to one world: build it inside the loop, and pass it to "
                 "world.restore() instead of elastic()"
             )
+        bases = (base for one in self.all_modules for base in type(one).__mro__)
+        if any(base.__module__ == "torch.distributed._composable.replicate" for base in bases):
+            raise ValueError(
+                "replicate() ties a model to one world: use DistributedDataParallel instead"
+            )
         for wrapper in self.wrappers:
             groups = [wrapper.process_group, *(state for _, state in wrapper._comm_hooks)]
             if any(one is not None and one is not dist.group.WORLD for one in groups):

@@ -262,3 +262,11 @@ def test_a_second_process_group_from_before_the_loop_is_refused() -> None:
         elastic({})
     finally:
         dist.destroy_process_group()
+
+
+def test_a_model_with_torchs_composable_replicate_is_refused() -> None:
+    from torch.distributed._composable import replicate
+
+    model = replicate(torch.nn.Linear(1, 1))
+    with pytest.raises(ValueError, match="use DistributedDataParallel"):
+        elastic(model, torch.optim.SGD(model.parameters()))
