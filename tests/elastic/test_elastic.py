@@ -748,3 +748,11 @@ def test_a_child_from_a_fork_server_sees_the_current_world(cluster: Cluster) -> 
     first.kill()
     succeed([survivor])
     assert [one["size"] for one in survivor.events("child")] == ["2", "1"]
+
+
+@slow
+def test_a_missing_with_block_is_reported_at_the_first_step(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=0).add("without_with")
+    assert node.wait() == 1
+    assert "must be inside `with world:`" in node.log
+    assert not node.events("step")

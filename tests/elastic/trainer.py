@@ -694,3 +694,11 @@ def forks_from_a_server(**_: object) -> None:
             while world.size > 1:
                 world.check()
                 time.sleep(PACE_S)
+
+
+def without_with(**_: object) -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for _world in elastic(model, optimizer):
+        optimizer.step()
+        report("step")

@@ -265,6 +265,7 @@ class _Trainer(_Ordinary):
         sign that it is not the newcomer.
         """
         self._restored_in: Stay | None = None
+        self._world: World | None = None
         link.counts_steps = parts is not None and bool(parts.optimizers)
         link.is_whole = self._is_whole
 
@@ -283,10 +284,9 @@ class _Trainer(_Ordinary):
                 if (world := self._begin_world()) is not None:
                     link.unmute()
                     lift_guard()
-                    self._began = True
+                    self._began, self._world = True, world
                     yield world
-                    if not world._entered:
-                        raise RuntimeError("the body of the loop must be inside `with world:`")
+                    self._check_entered()
         except GeneratorExit:
             self._end(Did.FAIL, "it left the loop before the training was complete")
             raise
@@ -357,7 +357,12 @@ class _Trainer(_Ordinary):
             self._exit_if_stateless(error)
         return not link.closed
 
+    def _check_entered(self) -> None:
+        if self._world is not None and not self._world._entered:
+            raise RuntimeError("the body of the loop must be inside `with world:`")
+
     def _check_step(self, parts: Parts, rates: Rates, number: int) -> None:
+        self._check_entered()
         if not self._stepped:  # This finds only what the block has created. The rest is frozen.
             self._stepped = True
             with contextlib.suppress(TypeError, ValueError):  # The end of the world reports that.
