@@ -756,3 +756,10 @@ def test_a_missing_with_block_is_reported_at_the_first_step(cluster: Cluster) ->
     assert node.wait() == 1
     assert "must be inside `with world:`" in node.log
     assert not node.events("step")
+
+
+@slow
+def test_an_interrupted_evaluation_does_not_leave_gradients_turned_off(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("evaluates_without_gradients")
+    succeed([node])
+    assert [one["gradients"] for one in node.events("world")] == [True, True]

@@ -702,3 +702,12 @@ def without_with(**_: object) -> None:
     for _world in elastic(model, optimizer):
         optimizer.step()
         report("step")
+
+
+def evaluates_without_gradients(**_: object) -> None:
+    for number, world in enumerate(elastic()):
+        with world:
+            report("world", gradients=torch.is_grad_enabled())
+            torch.set_grad_enabled(False)
+            if number == 0:
+                raise dist.DistNetworkError("a link went down")

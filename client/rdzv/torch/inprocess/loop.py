@@ -277,9 +277,11 @@ class _Trainer(_Ordinary):
         link.attach()
         if self._load is not None:
             link.mute_handler()
+        with_gradients = torch.is_grad_enabled()
         try:
             while not link.closed:
                 link.pause()
+                torch.set_grad_enabled(with_gradients)  # An evaluation may have been interrupted.
                 self._leave_old_world()
                 if (world := self._begin_world()) is not None:
                     link.unmute()
