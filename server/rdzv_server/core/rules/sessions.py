@@ -155,7 +155,12 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
         session.recover_until = tables.t + session.lease_s
     run = tables.runs.get(session.run_id)
     member = session.member
-    if session.role is Role.WORKER or run is None or member is None or member.finished:
+    if session.role is Role.WORKER or run is None or member is None:
+        leases.arm(tables, session)
+        return
+    if member.finished:
+        if run.live is not None:  # It shows the network's fault as well as one that still works.
+            _detect_network_fault(tables, run, session)
         leases.arm(tables, session)
         return
     _presence_changed(tables, run, member)

@@ -297,6 +297,32 @@ def test_b32_small_runs_get_their_lease_if_most_of_the_server_disconnects(
     assert all(lab.run(run).live is None for run in sizes)
 
 
+@pytest.mark.parametrize("last_first", [False, True])
+def test_b32_finished_nodes_show_that_the_network_failed_and_not_the_last_node(
+    lab: Lab, last_first: bool
+) -> None:
+    last, *done = nodes = lab.world(*"abcd")
+    for node in done:
+        node.finish()
+    for node in nodes if last_first else reversed(nodes):
+        node.lose()
+    lab.advance(3)
+    assert all(node.resume().refused is None for node in nodes)
+    last.finish()
+    assert last.ended.kind == "finished"
+
+
+def test_the_nodes_of_a_finished_job_may_all_exit_at_once(lab: Lab) -> None:
+    nodes = lab.world(*"abcd")
+    for node in nodes:
+        node.finish()
+    for node in nodes:
+        node.lose()
+    lab.advance(1.5)
+    assert not lab.run().members
+    assert not lab.reported("connections_lost_together")
+
+
 def test_l2_the_end_of_a_large_run_keeps_no_survivor_of_another_waiting(lab: Lab) -> None:
     large, (_, dead) = lab.world(*"abcd", run="large"), lab.world("a", "b")
     for node in (*large, dead):
