@@ -39,7 +39,7 @@ REQUEUE_S = 1.0
 """A join with its own timeout outlasts the run's many times. It wakes the run only this often."""
 
 RETURN_S = 5.0
-"""Nodes that a read-only server refused try again within this time."""
+"""Nodes that found the server read-only or cut off try again within this time."""
 
 HURRY_S = 0.2
 """When a timeout cuts the last call short, this leaves time to open the store's port."""
@@ -154,8 +154,8 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
     if decision.participants is not None and not obstacle:
         generations.form(tables, run, decision.participants, decision.reason)
         return None
-    if ends_at <= tables.t and (tables.read_only or tables.t < tables.writable_at + RETURN_S):
-        ends_at = tables.t + REQUEUE_S  # The server itself may have turned the missing nodes away.
+    if ends_at <= tables.t and _kept_nodes_out(tables):
+        ends_at = tables.t + REQUEUE_S
     elif ends_at <= tables.t and not tcpstore.being_opened(run):
         _refuse_late(tables, run, policy, obstacle)
         _note_min(tables, run, policy)
@@ -164,6 +164,13 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
         if at is not None:
             ends_at = min(ends_at, at)
     return ends_at if run.joins else None
+
+
+def _kept_nodes_out(tables: Tables) -> bool:
+    """Return True if the server itself may be the reason that nodes are missing."""
+    if tables.read_only or tables.silence.since is not None:
+        return True
+    return tables.t < max(tables.writable_at, tables.silence.ended_at) + RETURN_S
 
 
 def _note_min(tables: Tables, run: Run, policy: Policy) -> None:

@@ -149,7 +149,7 @@ def _is_witness(tables: Tables, session: Session) -> bool:
 
 def _end(tables: Tables) -> None:
     """The network works, so the others get the same time to return as after a restart."""
-    tables.silence.since = None
+    tables.silence.since, tables.silence.ended_at = None, tables.t
     recovery_s = len(tables.sessions) * leases.RECOVERY_S_PER_NODE
     for session in tables.sessions.values():
         if session.cut_off and session.suspect:

@@ -112,6 +112,7 @@ class Silence(Struct):
     """A node has connected since the server started."""
     since: float | None = None
     """The time since which the server is cut off, if it is."""
+    ended_at: float = float("-inf")
     checked_at: float = -1.0
     disconnects: Disconnects = field(default_factory=Disconnects)
     """Those of all runs."""

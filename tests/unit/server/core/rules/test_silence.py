@@ -27,6 +27,22 @@ def test_l7_a_job_outlives_an_outage_of_the_servers_network(lab: Lab, nodes: lis
     assert not lab.reported("generation_ended")
 
 
+@pytest.mark.parametrize("comes", [True, False])
+def test_a_join_times_out_only_when_the_missing_nodes_could_have_come(
+    lab: Lab, comes: bool
+) -> None:
+    rules = policy(3, join_timeout_s=20)
+    nodes = [lab.node(f"n{n}", peer=f"10.0.1.{n}", rules=rules).join() for n in range(2)]
+    lab.advance(25)
+    beat_all(lab, [node.resume() for node in nodes], 3)
+    assert not lab.reported("join_timeout")
+    if comes:
+        assert lab.node("late", rules=rules).join().joined is not None
+    else:
+        beat_all(lab, nodes, 4)
+        assert lab.reported("join_timeout")
+
+
 def test_l2_a_node_that_died_meanwhile_is_lost_a_lease_later(lab: Lab, nodes: list[Node]) -> None:
     lab.advance(25)
     beat_all(lab, [node.resume() for node in nodes[:2]], 6)
