@@ -206,7 +206,8 @@ class Coordinator:
 
     def postpone(self, run: str, delay_s: float) -> None:
         """Let the deadlines of a run wait, because they have cost more than its share."""
-        self.tables.deadlines.postpone(run, self.tables.t + delay_s)
+        if delay_s:
+            self.tables.deadlines.postpone(run, self.tables.t + delay_s)
 
     def next_deadline(self) -> float | None:
         """Return when `tick` should be called next, or None if there is no deadline."""

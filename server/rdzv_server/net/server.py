@@ -300,9 +300,19 @@ class Server:
         if self._lead.lapsed(now):
             self._go_silent()
         elif effects := self.core.handle(now, event):
-            commit.take(effects)
+            self._store(effects)
             if not commit.clean and cause is not None and cause.backlog is not None:
-                commit.charge(cause.backlog.unstored, weight(effects))
+                answers = [one for one in effects if not isinstance(one, events.Persist)]
+                commit.charge(cause.backlog.unstored, weight(answers))
+
+    def _store(self, effects: list[events.Effect]) -> None:
+        """Commit what no request has caused. A run that writes too fast also loses time."""
+        written = effects[0]
+        self._group_commit.take(effects)
+        if isinstance(written, events.Persist):
+            for run, changes in by_run(self.tables, written.changes).items():
+                if self._charge(run, [events.Persist(changes)]):
+                    self.core.postpone(run, write_s(changes))
 
     # --- time and storage ---------------------------------------------------------------------
 
@@ -339,17 +349,11 @@ class Server:
 
     def _serve_deadlines(self, now: float, run: str | None) -> None:
         """Do one run's part of a tick. If it costs too much, its next deadlines wait."""
-        began, unpaid_s = self.pace.cpu(), 0.0
+        began = self.pace.cpu()
         if effects := self.core.tick(now, run):
-            self._group_commit.take(effects)
-            if isinstance(written := effects[0], events.Persist):
-                for owner, changes in by_run(self.tables, written.changes).items():
-                    if self._charge(owner, [events.Persist(changes)]) and owner == run:
-                        unpaid_s = write_s(changes)
+            self._store(effects)
         if run and len(self.tables.runs) > 1:
-            unpaid_s = max(unpaid_s, self._debts.charge(run, self.pace.cpu() - began, now))
-        if run and unpaid_s:
-            self.core.postpone(run, unpaid_s)
+            self.core.postpone(run, self._debts.charge(run, self.pace.cpu() - began, now))
 
     def _trouble(self, why: str) -> None:
         """Handle a failure of the storage, or its recovery if `why` is empty."""

@@ -158,7 +158,7 @@ class Deadlines(Generic[K]):
         """Let no deadline of an owner fall due before this time."""
         if (lane := self._lanes.get(owner)) is not None:
             self._serial += 1
-            lane.not_before = until, self._serial
+            lane.not_before = max(until, lane.not_before[0]), self._serial
             self._line_up(lane)
 
     def _push(self, key: K, at: float, owner: str) -> None:

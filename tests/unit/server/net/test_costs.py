@@ -13,6 +13,7 @@ from rdzv_server.net import backlog
 from rdzv_server.net.pacing import DEBT_PAID, DEBT_S_FREE, PER_TURN_S
 from rdzv_server.net.timer import Debts
 from rdzv_server.storage.base import Stored
+from tests.lab import some
 from tests.unit.server.net.conftest import Serve
 from tests.unit.server.net.peers import hello_of
 from tests.unit.server.net.waiting import until
@@ -64,3 +65,15 @@ async def test_costly_deadlines_delay_only_those_of_their_own_run(
         tables.deadlines.set(("forget", run, 0), tables.t)
     await until(lambda: ("forget", "other", 0) not in tables.deadlines._due)
     assert ("forget", "r", 0) in tables.deadlines._due
+
+
+async def test_a_generation_that_forms_when_its_port_opens_counts_against_the_rate(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = await serve(leader="10.0.0.1:29500", stored=Stored(Mock(), {}, "disk"))
+    monkeypatch.setattr(backlog, "WRITE_BYTES_PER_S", 1)
+    monkeypatch.setattr(backlog, "WRITE_BURST_BYTES", 1 << 20)
+    nodes = msg.Allocation(source="list", me="a", size=1, nodes="a" * 50_000)
+    policy = msg.Policy(min_nodes=1, max_nodes=1, worker_store="server")
+    await (await rig.node("a", 60)).ask(msg.Join(policy=policy, allocation=nodes), msg.Joined)
+    assert some(rig.server._write_rate)._paid_at["r"] > rig.server.pace.now() + 40_000
