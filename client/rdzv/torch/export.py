@@ -24,11 +24,7 @@ class _CurrentVariables:
 
     def __reduce__(self) -> tuple[object, ...]:
         is_agent = getattr(_agent, "pid", None) == os.getpid()
-        return (_adopt, (dict(_agent.variables),)) if is_agent else (dict, ())
-
-
-def _adopt(variables: dict[str, str]) -> None:
-    os.environ.update(variables)
+        return (worker.adopt, (dict(_agent.variables),)) if is_agent else (dict, ())
 
 
 def _inherited() -> dict[str, object]:

@@ -7,7 +7,7 @@ from typing import Any
 from torch.amp import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 
-from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.parts import Parts, instances
 
 log = logging.getLogger("rdzv")
 
@@ -29,7 +29,7 @@ def check_forgotten(parts: Parts) -> None:
 
 def _forgotten(parts: Parts) -> set[type]:
     found = set()
-    for one in gc.get_objects() if parts.optimizers else ():
+    for one in instances(LRScheduler, GradScaler) if parts.optimizers else ():
         number = _number_of(one, parts)
         passed = number and any(one is other for other in parts.given)
         if number and not passed and hasattr(one, number) and not _is_carried(one, number, parts):

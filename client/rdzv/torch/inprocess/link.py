@@ -82,11 +82,9 @@ class _WorldVariables:
         self._names = names
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _adopt, ({name: os.environ[name] for name in self._names if name in os.environ},)
-
-
-def _adopt(variables: dict[str, str]) -> None:
-    os.environ.update(variables)
+        return worker.adopt, (
+            {name: os.environ[name] for name in self._names if name in os.environ},
+        )
 
 
 def _ignore(number: int, frame: object) -> None:

@@ -3,6 +3,7 @@
 import gc
 import hashlib
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
@@ -206,12 +207,7 @@ class Parts:
     def load_weights(self, values: list[Packed]) -> None:
         *states, parameters = values
         loose, trains, brief, modes, places = unpack(parameters, self.examples, to_gpu=False)
-        if places != self._places():
-            raise ValueError(
-                "this rank's optimizer has other parameters than that of the rank with the state, "
-                "or has them in another order, so its state would reach the wrong ones. Build the "
-                "same groups in every process. If they come from a set, sort it by name"
-            )
+        self._adopt_order(places)
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
         groups = [
@@ -237,6 +233,22 @@ class Parts:
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
         for one, value in _pairs(self._loose(), loose):
             one.detach().copy_(value)
+
+    def _adopt_order(self, places: list[list[int | None]]) -> None:
+        """An optimizer's state goes by position. Groups from a set differ between processes."""
+        own = self._places()
+        if own == places:
+            return
+        # A wrapper may keep lists of its own, and a tensor outside the modules has no name.
+        movable = not self._outer and not any(None in group for group in own)
+        if not movable or list(map(Counter, own)) != list(map(Counter, places)):
+            raise ValueError(
+                "this rank's optimizer has other parameters than that of the rank with the state, "
+                "or has them in another order, so its state would reach the wrong ones. Build the "
+                "same groups in every process. If they come from a set, sort it by name"
+            )
+        for group, wanted in _pairs(self._groups(), places):
+            group["params"][:] = [self.parameters[at] for at in wanted]
 
     def load_rest(self, values: list[Packed]) -> None:
         settings, dicts, gradients, *states = values
@@ -364,20 +376,28 @@ class _RetiredReducer:
 
 def release_old_world(kept: Parts) -> None:
     """Free what refers to the old groups. An old reducer would still react to each gradient."""
-    for wrapper in (*kept.wrappers, *_instances(DistributedDataParallel)):
+    for wrapper in (*kept.wrappers, *instances(DistributedDataParallel)):
         if isinstance(vars(wrapper).get("reducer"), dist.Reducer):
             wrapper.reducer._remove_autograd_hooks()
             wrapper.reducer = wrapper.logger = _RetiredReducer()
             wrapper.process_group = None
     if (tensors := sys.modules.get("torch.distributed.tensor")) is not None:
         _clear_mesh_caches(tensors)
-        for mesh in _instances(dist.DeviceMesh):  # torch 2.11 never frees a mesh.
+        for mesh in instances(dist.DeviceMesh):  # torch 2.11 never frees a mesh.
             vars(mesh).get("_pg_registry", {}).clear()
     gc.collect()
 
 
-def _instances(kind: type) -> list[Any]:
-    return [one for one in gc.get_objects() if issubclass(type(one), kind)]
+def instances(*kinds: type) -> list[Any]:
+    """Find objects by their reference to their class.
+
+    A list of all objects would include a tuple that another thread is still filling, and Python
+    then fails to resize it.
+    """
+    classes = list(kinds)
+    for kind in classes:
+        classes += type.__subclasses__(kind)
+    return [one for one in gc.get_referrers(*classes) if issubclass(type(one), kinds)]
 
 
 def _clear_mesh_caches(tensors: Any) -> None:

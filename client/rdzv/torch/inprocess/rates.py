@@ -17,8 +17,8 @@ from rdzv.torch.inprocess.parts import Parts
 COMPARED_STEP = 2
 """The first step of a world may still have the rates that came with the state."""
 
-TOLERANCE = 1e-9
-"""The math libraries of two hosts may round a cosine differently."""
+TOLERANCE = 0.01
+"""A schedule that follows the clock gives each rank a slightly different rate."""
 
 
 class Rates:

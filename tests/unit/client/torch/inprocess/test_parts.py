@@ -12,7 +12,7 @@ import torch._dynamo  # The first optimizer would import it, which sets a variab
 import torch.distributed as dist
 
 from rdzv.torch import elastic
-from rdzv.torch.inprocess.parts import Parts, release_old_world
+from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
 from tests.unit.client.torch.inprocess.test_packing import over_the_wire
 
 pytestmark = pytest.mark.torch
@@ -237,19 +237,46 @@ def test_a_newcomer_evaluates_the_layers_that_the_sender_does() -> None:
     assert (mine.training, mine[0].training) == (True, False)
 
 
-@pytest.mark.parametrize("groups", [[[1, 0], [2]], [[0, 2], [1]]])
-def test_s39_an_optimizer_with_its_parameters_in_another_order_is_refused(
-    groups: list[list[int]],
-) -> None:
-    def build(order: list[list[int]]) -> Parts:
-        model = torch.nn.ParameterList(torch.randn(2) for _ in range(3))
-        settings = [{"params": [model[at] for at in group]} for group in order]
-        return Parts([model, torch.optim.Adam(settings)])
+def grouped(order: list[list[int]], *loose: torch.Tensor) -> Parts:
+    model = torch.nn.ParameterList(torch.randn(2) for _ in range(3))
+    groups = [{"params": [*(model[at] for at in group), *loose]} for group in order[:1]]
+    groups += [{"params": [model[at] for at in group]} for group in order[1:]]
+    return Parts([model, torch.optim.Adam(groups), {}])
 
-    sent = build(groups).capture().weights
-    build(groups).load_weights(sent)
+
+def test_s39_an_optimizer_in_another_order_gets_the_state_of_each_parameter() -> None:
+    running, new = grouped([[1, 0], [2]]), grouped([[0, 1], [2]])
+    for one in running.parameters:
+        one.grad = torch.randn(2)
+    running.optimizers[0].step()
+    new.load_weights(running.capture().weights)
+    for theirs, mine in zip(running.parameters, new.parameters, strict=True):
+        sent, loaded = running.optimizers[0].state[theirs], new.optimizers[0].state[mine]
+        assert torch.equal(sent["exp_avg"], loaded["exp_avg"])
+    assert new.capture().weights[-1].tree == running.capture().weights[-1].tree
+
+
+@pytest.mark.parametrize(("groups", "loose"), [([[1, 0], [2]], 1), ([[0, 2], [1]], 0)])
+def test_s39_an_optimizer_whose_parameters_cannot_be_matched_is_refused(
+    groups: list[list[int]], loose: int
+) -> None:
+    sent = grouped(groups, *torch.ones(loose, 1)).capture().weights
     with pytest.raises(ValueError, match="in another order"):
-        build([[0, 1], [2]]).load_weights(sent)
+        grouped([[0, 1], [2]], *torch.ones(loose, 1)).load_weights(sent)
+
+
+def test_the_search_for_objects_holds_no_tuple_that_is_being_filled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Sought:
+        pass
+
+    class Special(Sought):
+        pass
+
+    monkeypatch.delattr("gc.get_objects")
+    found = {Sought(), Special()}
+    assert set(instances(Sought)) == found
 
 
 def test_a_second_process_group_from_before_the_loop_is_refused() -> None:
