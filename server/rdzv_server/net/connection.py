@@ -491,15 +491,15 @@ class Connection(FrameStream):
             if not self.resuming and (refusal := self._cannot_store(message.run)):
                 self.send(self.codec.encode(request_id, self._with_proof(refusal)))
                 return
-            if not self.resuming and self._may_enter(message.run):
+            if self._may_enter(message.run):
                 self._on_time_of(message.run, partial(self._pass_on, request_id, message))
                 return
         self._pass_on(request_id, message)
 
     def _on_time_of(self, run: str, step: Callable[[], None]) -> None:
-        """A new session may replace one, which is work for its run and must delay no other."""
-        share = self._pace.share(run)
-        if self._pace.left_s(share) > 0:
+        """Charge a hello to its run, so that a costly one delays no other."""
+        share = self._pace.presence(run)
+        if self._pace.has_time(share):
             self._pace.spend(share, step)
         else:
             self.share, self._unfinished = share, step

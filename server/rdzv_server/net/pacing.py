@@ -148,6 +148,10 @@ class Share:
         self.waiting: deque[Action] = deque()
         """Deferred work, in order. Entries that a turn does not reach cost it nothing."""
 
+    @property
+    def paid_at(self) -> float:
+        return max(self.excess_until, self.rests_until + DEBT_S_FREE / DEBT_PAID)
+
 
 class Pace:
     """Divides each turn of the loop among the runs, and writes the output at its end.
@@ -208,6 +212,15 @@ class Pace:
             share = self._shares[run] = Share(liable=run != NO_RUN)
         return share
 
+    def presence(self, run: str) -> Share:
+        """Return the share for a run's hellos and disconnects. They must not wait behind its
+        requests, and each can make the core look at the whole run.
+        """
+        return self.share(f"presence\t{run}")
+
+    def has_time(self, share: Share) -> bool:
+        return not share.waiting and self.left_s(share) > 0
+
     def left_s(self, share: Share) -> float:
         """Return the time that a run may still use in this turn."""
         if share.turn != self._turn:
@@ -235,7 +248,7 @@ class Pace:
         if spent_s > LONG_S:
             until = max(share.rests_until, now - DEBT_S_FREE / DEBT_PAID) + spent_s / DEBT_PAID
             share.rests_until = min(until, now + (DEBT_S_MAX - DEBT_S_FREE) / DEBT_PAID)
-            self._debtors.add(share)
+        self._debtors.add(share)
 
     def spend(self, share: Share, step: Action) -> None:
         """Run a step now, and charge the part of its time that it has not charged itself."""
@@ -293,8 +306,8 @@ class Pace:
         self._per_run_s = max(PER_TURN_S / (self._exhausted or 1), PER_RUN_S_MIN)
         self._exhausted = 0
         if self._debtors:
-            paid_at = self.now() - DEBT_S_FREE / DEBT_PAID
-            self._debtors = {share for share in self._debtors if share.rests_until > paid_at}
+            now = self.now()
+            self._debtors = {share for share in self._debtors if share.paid_at > now}
         self.flush()
 
 

@@ -241,7 +241,18 @@ class Server:
         # A paused node must keep its lease, and not only its grace. So the core sees a dead link,
         # which it closes when the session resumes or expires.
         if (connection := self._connections.get(stream.conn)) is not None and not connection.unread:
-            self._closed.add(partial(self.lost, connection, reason))
+            self._closed.add(partial(self._lose_in_turn, connection, reason))
+
+    def _lose_in_turn(self, connection: Connection, reason: str) -> None:
+        pace, lose = self.pace, partial(self.lost, connection, reason)
+        if not (run := self.core.run_of(connection.conn)):
+            lose()
+            return
+        pace.begin()
+        if pace.has_time(share := pace.presence(run)):
+            pace.spend(share, lose)
+        else:
+            pace.defer(share, partial(pace.spend, share, lose))
 
     def opened(self, connection: Connection) -> None:
         self._connections[connection.conn] = connection

@@ -38,7 +38,7 @@ stall, the kernel may take as long again to deliver the close.
 """
 
 JOINS_SETTLED_AT_ONCE, SETTLE_AFTER_S = 256, 0.1
-"""Settling a run takes longer with each waiting join, and no run pays for hellos and disconnects.
+"""Settling a run takes longer with each waiting join, and thousands of nodes can reconnect at once.
 So a run with more joins is settled after a delay, for all nodes that came and went meanwhile.
 """
 

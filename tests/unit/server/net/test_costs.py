@@ -32,7 +32,7 @@ def test_a_run_with_long_ticks_gets_its_part_of_the_time() -> None:
 @pytest.mark.parametrize("behind", [b"", codec.encode(2, msg.Heartbeat())], ids=["alone", "more"])
 async def test_a_new_session_waits_for_its_own_run_only(serve: Serve, behind: bytes) -> None:
     rig = await serve()
-    share = rig.server.pace.share("r")
+    share = rig.server.pace.presence("r")
     share.rests_until = math.inf
     slow = await rig.connect(PREAMBLE + codec.encode(1, hello_of("a")) + behind)
     await until(lambda: bool(share.waiting))
@@ -43,6 +43,28 @@ async def test_a_new_session_waits_for_its_own_run_only(serve: Serve, behind: by
     if behind:
         await slow.expect(msg.Alive)
     await slow.beat()
+
+
+async def test_a_hello_does_not_wait_behind_the_requests_of_its_run(serve: Serve) -> None:
+    rig = await serve()
+    share = rig.server.pace.share("r")
+    share.rests_until = math.inf
+    await rig.node("a")
+    share.rests_until = -math.inf
+
+
+async def test_a_disconnect_waits_for_its_own_run_only(serve: Serve) -> None:
+    rig = await serve()
+    peers = [await rig.node("a", 60, run) for run in ("r", "other")]
+    slow, other = rig.server.tables.sessions.values()
+    share = rig.server.pace.presence("r")
+    share.rests_until = math.inf
+    for peer in peers:
+        peer.writer.close()
+    await until(lambda: share.waiting and other.connection is None)
+    assert slow.connection is not None
+    share.rests_until = -math.inf
+    await until(lambda: slow.connection is None)
 
 
 @pytest.mark.parametrize("cost", ["time", "writes"])
