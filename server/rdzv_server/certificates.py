@@ -1,14 +1,14 @@
 """Reads the dates of certificates. `ssl` shows them only for a peer that it has verified."""
 
+import base64
 import re
-import ssl
 import time
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-_PEM = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
+_PEM = re.compile("-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----([^-]*)-----END")
 _SEQUENCE, _SHORT_TIME = 0x30, 0x17
 
 
@@ -30,14 +30,16 @@ def read(path: Path) -> list[Certificate]:
     if not blocks:
         raise ValueError("it contains no PEM certificate")
     try:
-        return [_parse(ssl.PEM_cert_to_DER_cert(block)) for block in blocks]
+        return [_parse(base64.b64decode(block)) for block in blocks]
     except (ValueError, IndexError):
         raise ValueError("it contains a damaged certificate") from None
 
 
 def _parse(der: bytes) -> Certificate:
     """The signed part holds three sequences first: algorithm, issuer and validity (RFC 5280)."""
-    signed = _sequences(_sequences(der)[0])[0]
+    whole = _sequences(der)[0]
+    der = der[: der.index(whole) + len(whole)]  # OpenSSL may append its trust settings.
+    signed = _sequences(whole)[0]
     start, end = (_time(tag, text.decode()) for tag, text in _elements(_sequences(signed)[2]))
     return Certificate(der, start, end)
 

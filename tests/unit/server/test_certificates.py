@@ -30,3 +30,11 @@ def test_a_damaged_certificate_raises_nothing_but_value_error(tmp_path: Path) ->
     path.write_text(ssl.DER_cert_to_PEM_cert(der[:20]))
     with pytest.raises(ValueError, match="damaged certificate"):
         certificates.read(path)
+
+
+@pytest.mark.parametrize(("label", "trust"), [("X509", b""), ("TRUSTED", b"\x30\x00")])
+def test_the_other_labels_of_openssl_are_read(tmp_path: Path, label: str, trust: bytes) -> None:
+    der, path = ssl.PEM_cert_to_DER_cert(trustme.CA().cert_pem.bytes().decode()), tmp_path / "a"
+    text = ssl.DER_cert_to_PEM_cert(der + trust)
+    path.write_text(text.replace(" CERTIFICATE", f" {label} CERTIFICATE"))
+    assert [one.der for one in certificates.read(path)] == [der]
