@@ -122,8 +122,3 @@ def _read_token(path: str, link: str, fence: str) -> bytes:
             f"this worker belongs to generation {fence}, but its agent is at {there or 'none'}"
         )
     return bytes.fromhex(token)
-
-
-def adopt(variables: dict[str, str]) -> None:
-    """A child of multiprocessing calls this when it starts, so it must not need torch."""
-    os.environ.update(variables)

@@ -70,6 +70,9 @@ _HEAD_BYTES_MAX = 12
 CHEAP_BYTES_MAX = 512
 """A frame of this size costs no more to decode than a hello, whatever it holds."""
 
+PROOF_BYTES_MAX = 1_024
+"""A proof for the longest run id is smaller. A larger frame in its place is not even decoded."""
+
 _HELLOS = (msg.HelloNode.op, msg.HelloWorker.op, msg.HelloAdmin.op)
 
 _Types = dict[str, Any]
@@ -334,6 +337,8 @@ def check_opening(body: bytes, *, challenged: bool) -> None:
     """
     if len(body) <= CHEAP_BYTES_MAX:
         return
+    if challenged and len(body) > PROOF_BYTES_MAX:
+        raise MalformedError("a frame is too large for a proof")
     envelope = _decode_envelope(body)
     if envelope.op not in ((msg.Authenticate.op,) if challenged else _HELLOS):
         raise MalformedError(f"a large {envelope.op[:32]!r} arrived before an accepted hello")

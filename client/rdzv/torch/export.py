@@ -2,33 +2,21 @@
 
 import contextlib
 import fcntl
-import multiprocessing
 import os
 import stat
 import tempfile
 import threading
 
-from rdzv import endpoint, worker
+from rdzv import children, endpoint, worker
 from rdzv.blocking import Client, Generation
 from rdzv.torch.inprocess import channel
 
 _agent = threading.local()
 
 
-class _CurrentVariables:
-    """Gives a child of multiprocessing the variables of the agent in the thread that starts it.
-
-    The environment does not: a fork server keeps that of its start, and agents in several threads
-    share one. multiprocessing pickles the parent's `_config` for each child.
-    """
-
-    def __reduce__(self) -> tuple[object, ...]:
-        is_agent = getattr(_agent, "pid", None) == os.getpid()
-        return (worker.adopt, (dict(_agent.variables),)) if is_agent else (dict, ())
-
-
-def _inherited() -> dict[str, object]:
-    return getattr(multiprocessing.current_process(), "_config", {})
+def _own_variables() -> dict[str, str]:
+    """Agents in several threads share one environment. A child gets those of its own thread."""
+    return dict(_agent.variables) if getattr(_agent, "pid", None) == os.getpid() else {}
 
 
 class WorkerExport:
@@ -51,7 +39,7 @@ class WorkerExport:
         _sweep(folder)
         self._create_file(folder)
         self._removed = False
-        _inherited()["rdzv"] = _CurrentVariables()
+        children.pass_on("agent", _own_variables)
         self.set(
             {
                 endpoint.VARIABLE: endpoint.show(client._engine.endpoints),

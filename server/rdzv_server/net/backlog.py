@@ -13,7 +13,7 @@ from rdzv_server.core.events import Effect, Persist, Send, StoreSend
 from rdzv_server.core.requests import HANDLERS, QUERIES
 from rdzv_server.core.state.quotas import text_bytes
 from rdzv_server.core.state.sessions import Role
-from rdzv_server.net.pacing import Action, Pace, Share
+from rdzv_server.net.pacing import Action, Debts, Pace, Share
 
 UNSENT_BYTES_MAX = 128 << 20
 """A run's unsent answers may fill a 10 Gbit/s link for 100 ms. Two dozen clients that stop reading
@@ -44,9 +44,6 @@ WRITE_BYTES_PER_S, WRITE_BURST_BYTES = 1 << 20, 128 << 20
 """etcd keeps old versions for up to ten minutes with the advised compaction, and has room for 2 GiB
 by default. At this rate a run fills a third of that. The burst is twice what its keys can hold.
 """
-
-WRITERS_KEPT = 4_096
-"""Beyond this many runs, those that owe nothing are forgotten. A server holds only 1,000."""
 
 INPUT_BYTES_MAX = 256 << 20
 """A run's requests that are incomplete or wait for their turn: four times what its keys can hold.
@@ -290,9 +287,7 @@ class WriteRate:
     """Slows down a run that would fill a storage which keeps every version of a record."""
 
     def __init__(self, pace: Pace) -> None:
-        self._pace = pace
-        self._paid_at: dict[str, float] = {}
-        """When each run's writes will have been paid off. A reconnect must not reset this."""
+        self._pace, self._debts = pace, Debts()
 
     def charge(self, run: str, backlog: Backlog, effects: Iterable[Effect]) -> bool:
         """Keep what is beyond the rate in the run's room until it is due. Return True if any is."""
@@ -300,12 +295,8 @@ class WriteRate:
         size = sum(map(_stored_bytes, changes))
         if not size:
             return False
-        now = self._pace.now()
-        if len(self._paid_at) > WRITERS_KEPT:
-            self._paid_at = {one: at for one, at in self._paid_at.items() if at > now}
-        paid_at = max(self._paid_at.get(run, now), now) + size / WRITE_BYTES_PER_S
-        self._paid_at[run] = paid_at
-        if (early_s := paid_at - now - WRITE_BURST_BYTES / WRITE_BYTES_PER_S) > 0:
+        owed_s = self._debts.add(run, size / WRITE_BYTES_PER_S, self._pace.now())
+        if (early_s := owed_s - WRITE_BURST_BYTES / WRITE_BYTES_PER_S) > 0:
             backlog.unstored.add(size)
             self._pace.later(early_s, lambda: backlog.unstored.add(-size))
         return early_s > 0

@@ -50,9 +50,6 @@ _NO_HTTP = (
 UNACKNOWLEDGED_MS_MIN = 5_000
 """However short the lease is, a few lost packets in a row must not end a connection."""
 
-PROOF_BYTES_MAX = 1_024
-"""A proof for the longest run id is smaller. A larger frame in its place is not even decoded."""
-
 OPENING_FRAMES_MAX = 8
 """A client needs up to four frames to get in: hello and proof, and both again if its session is
 lost. New connections share their time, so more frames would delay members that reconnect.
@@ -413,8 +410,6 @@ class Connection(FrameStream):
         """Return why a stranger's frame is not worth decoding, if it is not."""
         if self._opening_frames > OPENING_FRAMES_MAX:
             return "too many frames arrived without an accepted hello"
-        if self._challenge is not None and len(body) > PROOF_BYTES_MAX:
-            return "a frame is too large for a proof"
         try:
             codec.check_opening(body, challenged=self._challenge is not None)
         except codec.MalformedError as error:

@@ -10,6 +10,7 @@ import time
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from msgspec import Struct
@@ -87,8 +88,8 @@ FLUSH_BYTES_PER_TURN = 4 << 20
 CLOSES_PER_TURN = 64
 """Closing this many sockets takes about 3 ms. The loop reports up to 1,024 ends in one turn."""
 
-LOSSES_S = 0.002
-"""Reporting closed connections to the core may take this much of a turn."""
+DEBTORS_KEPT = 4_096
+"""Beyond this many runs, those that owe nothing are forgotten. A server holds only 1,000."""
 
 SWEEP_S = 1.0
 """Slow peers are checked at this interval."""
@@ -270,6 +271,10 @@ class Pace:
         if share not in self._queue:
             self._queue[share], share.waiting_since = None, self.now()
 
+    def spend_later(self, share: Share, step: Action) -> None:
+        """Defer a step that does not charge its own time."""
+        self.defer(share, partial(self.spend, share, step))
+
     def behind_s(self, run: str) -> float:
         """Return how long a run has had deferred work without a break."""
         share = self._shares.get(run)
@@ -309,6 +314,27 @@ class Pace:
             now = self.now()
             self._debtors = {share for share in self._debtors if share.paid_at > now}
         self.flush()
+
+
+class Debts:
+    """How many seconds each run has used in advance. This outlives the run's connections."""
+
+    def __init__(self) -> None:
+        self._paid_at: dict[str, float] = {}
+
+    def add(self, run: str, cost_s: float, now: float) -> float:
+        """Return how long the run now needs to pay all that it owes."""
+        if len(self._paid_at) > DEBTORS_KEPT:
+            self._paid_at = {one: at for one, at in self._paid_at.items() if at > now}
+        paid_at = self._paid_at[run] = max(self._paid_at.get(run, now), now) + cost_s
+        return paid_at - now
+
+
+def rest_after_tick_s(debts: Debts, run: str, spent_s: float, now: float) -> float:
+    """Charge a run for a long tick, and return how long its next deadline must wait."""
+    if spent_s <= PER_TURN_S:
+        return 0.0
+    return max(0.0, debts.add(run, spent_s / DEBT_PAID, now) - DEBT_S_FREE / DEBT_PAID)
 
 
 class TokenBucket:
@@ -394,28 +420,6 @@ class HangUps:
         self._closed = 0
         while self._waiting and self._closed < CLOSES_PER_TURN:
             self.add(self._waiting.popleft())
-
-
-class ClosedConnections:
-    """Reports closed connections over several turns. A failing switch closes thousands at once."""
-
-    def __init__(self, soon: Soon, now: Callable[[], float]) -> None:
-        self._soon, self._now = soon, now
-        self._reports: deque[Action] = deque()
-
-    def add(self, report: Action) -> None:
-        if not self._reports:
-            self._soon(self._run_batch)
-        self._reports.append(report)
-
-    def _run_batch(self) -> None:
-        until = self._now() + LOSSES_S
-        while self._reports:
-            self._reports.popleft()()
-            if self._now() >= until:
-                break
-        if self._reports:
-            self._soon(self._run_batch)
 
 
 class _Unread(Struct):

@@ -40,10 +40,10 @@ from rdzv_server.net.backlog import (
 )
 from rdzv_server.net.connection import Connection
 from rdzv_server.net.memory import Memory
-from rdzv_server.net.pacing import NO_RUN, SERVING_S, ClosedConnections, Pace
+from rdzv_server.net.pacing import NO_RUN, SERVING_S, Debts, Pace, rest_after_tick_s
 from rdzv_server.net.stream import Stream
 from rdzv_server.net.tcpstore import NoPortError, StoreConnection, StoreListeners, StorePorts
-from rdzv_server.net.timer import Debts, Timer
+from rdzv_server.net.timer import Timer
 from rdzv_server.storage.base import Lead, Stored
 from rdzv_server.storage.group_commit import GroupCommit
 
@@ -147,7 +147,6 @@ class Server:
         """All open sockets, of both protocols."""
         self._connections: dict[int, Connection] = {}
         """The rdzv connections that the core knows."""
-        self._closed = ClosedConnections(loop.call_soon, time.monotonic)
         self._listeners = StoreListeners(
             store_ports or StorePorts(), self._store_protocol, self.admission, self.report
         )
@@ -241,18 +240,8 @@ class Server:
         # A paused node must keep its lease, and not only its grace. So the core sees a dead link,
         # which it closes when the session resumes or expires.
         if (connection := self._connections.get(stream.conn)) is not None and not connection.unread:
-            self._closed.add(partial(self._lose_in_turn, connection, reason))
-
-    def _lose_in_turn(self, connection: Connection, reason: str) -> None:
-        pace, lose = self.pace, partial(self.lost, connection, reason)
-        if not (run := self.core.run_of(connection.conn)):
-            lose()
-            return
-        pace.begin()
-        if pace.has_time(share := pace.presence(run)):
-            pace.spend(share, lose)
-        else:
-            pace.defer(share, partial(pace.spend, share, lose))
+            share = self.pace.presence(self.core.run_of(connection.conn))
+            self.pace.spend_later(share, partial(self.lost, connection, reason))
 
     def opened(self, connection: Connection) -> None:
         self._connections[connection.conn] = connection
@@ -364,7 +353,8 @@ class Server:
         if effects := self.core.tick(now, run):
             self._store(effects)
         if run and len(self.tables.runs) > 1:
-            self.core.postpone(run, self._debts.charge(run, self.pace.cpu() - began, now))
+            spent_s = self.pace.cpu() - began
+            self.core.postpone(run, rest_after_tick_s(self._debts, run, spent_s, now))
 
     def _trouble(self, why: str) -> None:
         """Handle a failure of the storage, or its recovery if `why` is empty."""

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.rules.sessions import SOCKET_POLL_S
 from rdzv_server.core.state.clock import TICK_S
-from rdzv_server.net.pacing import DEBT_PAID, DEBT_S_FREE, PER_TURN_S
 
 
 class Timer:
@@ -45,18 +44,3 @@ class Timer:
         self._handle = None
         # uvloop's timers fire up to a millisecond early; the core must find its deadline due.
         self._due(max(time.monotonic(), self._at))
-
-
-class Debts:
-    """Limits the time of long ticks for each run. It need not have a connection to cause them."""
-
-    def __init__(self) -> None:
-        self._paid_at: dict[str, float] = {}
-
-    def charge(self, run: str, spent_s: float, now: float) -> float:
-        """Return how long the run's next deadline must wait."""
-        if spent_s <= PER_TURN_S:
-            return 0.0
-        self._paid_at = {one: at for one, at in self._paid_at.items() if at > now}
-        paid_at = self._paid_at[run] = self._paid_at.get(run, now) + spent_s / DEBT_PAID
-        return max(0.0, paid_at - now - DEBT_S_FREE / DEBT_PAID)

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
-from rdzv import worker
+from rdzv import children, worker
 from rdzv.engine import forks
 from rdzv.operations import printable
 from rdzv.torch.inprocess.channel import (
@@ -70,21 +70,6 @@ class Stay:
     held: bool = False
     last: Order | None = None
     """The order that names the last step."""
-
-
-class _WorldVariables:
-    """Gives a child of multiprocessing the current rank. A fork server keeps that of its start.
-
-    multiprocessing pickles the parent's `_config` for each child.
-    """
-
-    def __init__(self, names: list[str]) -> None:
-        self._names = names
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return worker.adopt, (
-            {name: os.environ[name] for name in self._names if name in os.environ},
-        )
 
 
 def _ignore(number: int, frame: object) -> None:
@@ -220,8 +205,10 @@ class Link:
         with self.changed:
             self.stay, self.paused = self.newest, False
         os.environ.update(self.stay.environment)
-        inherited = getattr(multiprocessing.current_process(), "_config", {})
-        inherited["rdzv_world"] = _WorldVariables(list(self.stay.environment))
+        names = list(self.stay.environment)
+        children.pass_on(
+            "world", lambda: {one: os.environ[one] for one in names if one in os.environ}
+        )
         self.tell(Did.ENTER)
         return self.stay
 

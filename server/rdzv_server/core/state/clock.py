@@ -143,10 +143,9 @@ class Deadlines(Generic[K]):
         With `only`, this ends when it is another owner's turn.
         """
         for _ in range(most):
-            lane = self._settle()
-            if lane is None or self._fronts[0][0] > now or only not in (None, lane.owner):
+            if (owner := self.first_due(now)) is None or only not in (None, owner):
                 return
-            key, self._last = self._pop(lane), lane.owner
+            key, self._last = self._pop(self._lanes[owner]), owner
             del self._queued[key], self._due[key]
             yield key
 

@@ -243,7 +243,7 @@ def test_a_child_of_a_fork_server_gets_the_current_variables(client: Client) -> 
     export = WorkerExport(client)
     try:
         export.publish(client.join())
-        sent = pickle.dumps(vars(multiprocessing.Process())["_config"]["rdzv"])
+        sent = pickle.dumps(vars(multiprocessing.Process())["_config"]["rdzv_agent"])
     finally:
         export.remove()
     os.environ["RDZV_FENCE"] = "that of the fork server's start"

@@ -10,8 +10,7 @@ from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.net import backlog
-from rdzv_server.net.pacing import DEBT_PAID, DEBT_S_FREE, PER_TURN_S
-from rdzv_server.net.timer import Debts
+from rdzv_server.net.pacing import DEBT_PAID, DEBT_S_FREE, PER_TURN_S, Debts, rest_after_tick_s
 from rdzv_server.storage.base import Stored
 from tests.lab import some
 from tests.unit.server.net.conftest import Serve
@@ -23,10 +22,10 @@ def test_a_run_with_long_ticks_gets_its_part_of_the_time() -> None:
     debts, now, spent_s = Debts(), 0.0, 0.0
     while now < 600:
         spent_s += 0.1
-        now += max(0.1, debts.charge("r", 0.1, now))
+        now += max(0.1, rest_after_tick_s(debts, "r", 0.1, now))
     assert spent_s == pytest.approx(600 * DEBT_PAID + DEBT_S_FREE, abs=0.5)
-    assert debts.charge("r", PER_TURN_S, now) == 0
-    assert debts.charge("other", DEBT_S_FREE, now) == 0
+    assert rest_after_tick_s(debts, "r", PER_TURN_S, now) == 0
+    assert rest_after_tick_s(debts, "other", DEBT_S_FREE, now) == 0
 
 
 @pytest.mark.parametrize("behind", [b"", codec.encode(2, msg.Heartbeat())], ids=["alone", "more"])
@@ -98,4 +97,4 @@ async def test_a_generation_that_forms_when_its_port_opens_counts_against_the_ra
     nodes = msg.Allocation(source="list", me="a", size=1, nodes="a" * 50_000)
     policy = msg.Policy(min_nodes=1, max_nodes=1, worker_store="server")
     await (await rig.node("a", 60)).ask(msg.Join(policy=policy, allocation=nodes), msg.Joined)
-    assert some(rig.server._write_rate)._paid_at["r"] > rig.server.pace.now() + 40_000
+    assert some(rig.server._write_rate)._debts.add("r", 0, rig.server.pace.now()) > 40_000

@@ -9,7 +9,6 @@ from rdzv_server.net.pacing import (
     FLUSH_BYTES_PER_TURN,
     FLUSHES_PER_TURN,
     FRAME_SWEEPS,
-    LOSSES_S,
     PATIENT_SWEEPS,
     PER_RUN_S_MIN,
     PER_TURN_S,
@@ -17,7 +16,6 @@ from rdzv_server.net.pacing import (
     SERVING_S,
     SWEEP_S,
     UNREAD_SWEEPS,
-    ClosedConnections,
     Outbox,
     Pace,
     SlowPeers,
@@ -206,12 +204,12 @@ def test_l10_closed_connections_are_reported_in_order_over_several_turns() -> No
     seen: list[str] = []
 
     def lose(reason: str) -> None:
-        loop.time += LOSSES_S / 10
+        loop.time += PER_TURN_S / 10
         seen.append(reason)
 
-    ends = ClosedConnections(loop.soon, lambda: loop.time)
+    shares = loop.pace.presence("r"), loop.pace.share("r")
     for number in range(25):
-        ends.add(partial(lose, str(number)))
+        loop.pace.spend_later(shares[0], partial(lose, str(number)))
     assert not seen
     loop.turn()
     assert len(seen) in (10, 11)
