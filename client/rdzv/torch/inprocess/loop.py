@@ -34,7 +34,7 @@ from rdzv.torch.inprocess.link import (
     overlook_data_loaders,
 )
 from rdzv.torch.inprocess.packing import Courier
-from rdzv.torch.inprocess.parts import Parts, release_old_world
+from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
 from rdzv.torch.inprocess.rates import Rates
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
@@ -130,6 +130,11 @@ def elastic(
         raise ValueError(
             "a process group or a mesh belongs to one world, and would leave out newcomers: create "
             "it inside the loop. If it is needed only before, pass it to destroy_process_group()"
+        )
+    if instances(dist.DeviceMesh):  # One of a single dimension has no group of its own.
+        log.warning(
+            "rdzv: a mesh from before the loop would leave out newcomers. If the loop uses it, "
+            "create it there"
         )
     parts.capture()  # State that cannot be sent must fail now, not at the first fault.
     check_forgotten(parts)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.torch
 def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the classes that were warned of."""
     found: list[str] = []
-    monkeypatch.setattr(forgotten.log, "warning", lambda *given: found.append(given[1]))
+    monkeypatch.setattr(forgotten.log, "warning", lambda *given: found.extend(given[1:2]))
     return found
 
 
@@ -56,3 +56,14 @@ def test_a_scaler_that_was_not_passed_gets_a_warning(case: str, warnings: list[s
     scaler = kind("cpu", enabled=case != "disabled")
     elastic(model, torch.optim.SGD(model.parameters()), scaler if case == "passed" else {})
     assert ("Scaler" in warnings) is (case == "forgotten")
+
+
+def test_s39_a_mesh_of_one_dimension_from_before_the_loop_gets_a_warning(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    said: list[str] = []
+    monkeypatch.setattr(forgotten.log, "warning", said.append)
+    mesh = torch.distributed.DeviceMesh.__new__(torch.distributed.DeviceMesh)
+    elastic({})
+    del mesh
+    assert "a mesh from before the loop" in "".join(said)
