@@ -2,7 +2,7 @@
 
 import os
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -23,6 +23,10 @@ CLIENT_HELLO_BYTES_MAX = 8 << 10
 
 HANDSHAKE_BYTES_MAX = 16 << 10
 """A real client's certificate chain takes a few KiB. One of 90 KB can cost OpenSSL 130 ms."""
+
+KEY_SHARE = 51
+FINITE_FIELD_GROUPS = range(0x100, 0x200)
+"""A key of such a group can cost OpenSSL 180 ms, and Python cannot switch these groups off."""
 
 RECORDS_MAX = 128
 """A client needs about 10 records to authenticate. This many cost about as much as a handshake."""
@@ -52,6 +56,30 @@ def _refusal(reason: str, text: str) -> ssl.SSLError:
     return error
 
 
+def _vector(data: bytes, length_bytes: int) -> tuple[bytes, bytes]:
+    """Split off a field that begins with its length, and return it and the rest."""
+    end = length_bytes + int.from_bytes(data[:length_bytes], "big")
+    return data[length_bytes:end], data[end:]
+
+
+def _entries(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the value of each extension or key in a list."""
+    data, _ = _vector(data, 2)
+    while data:
+        kind = int.from_bytes(data[:2], "big")
+        value, data = _vector(data[2:], 2)
+        yield kind, value
+
+
+def _has_costly_key(hello: bytes) -> bool:
+    """Read the body of a ClientHello (RFC 8446, 4.1.2). OpenSSL refuses a malformed one."""
+    rest = hello[34:]  # The version and a random number come first.
+    for length_bytes in (1, 2, 1):  # the session, the ciphers and the compression
+        _, rest = _vector(rest, length_bytes)
+    keys = (value for kind, value in _entries(rest) if kind == KEY_SHARE)
+    return any(group in FINITE_FIELD_GROUPS for one in keys for group, _ in _entries(one))
+
+
 class TlsConnection(ssl.SSLObject):
     """Bounds the work of one call, because pacing can only stop between calls.
 
@@ -68,7 +96,8 @@ class TlsConnection(ssl.SSLObject):
     _records_left: float = RECORDS_MAX
     _hello_bytes = 0
     _handshake_bytes_left: float = HANDSHAKE_BYTES_MAX
-    _header = b""
+    _header = _hello = b""
+    _in_hello = False
     _body_bytes_left = 0
 
     def do_handshake(self) -> None:
@@ -104,7 +133,8 @@ class TlsConnection(ssl.SSLObject):
                 return
             self._body_bytes_left = int.from_bytes(self._header[3:], "big")
             self._handshake_bytes_left -= self._body_bytes_left
-            if self._header[0] == HANDSHAKE_RECORD:
+            self._in_hello = self._header[0] == HANDSHAKE_RECORD
+            if self._in_hello:
                 self._hello_bytes += self._body_bytes_left
             self._header = b""
             self._records_left -= 1
@@ -114,7 +144,18 @@ class TlsConnection(ssl.SSLObject):
             raise _refusal("CLIENT_HELLO_TOO_LARGE", "the ClientHello is too large")
         if self._handshake_bytes_left < 0:
             raise _refusal("HANDSHAKE_TOO_LARGE", "the handshake is too large")
-        self._body_bytes_left -= self.admitted.write(self.received.read(self._body_bytes_left))
+        part = self.received.read(self._body_bytes_left)
+        if self._in_hello:
+            self._check_hello(part)
+        self._body_bytes_left -= self.admitted.write(part)
+
+    def _check_hello(self, part: bytes) -> None:
+        """A hello may come in parts, and a second one follows if the first had no usable key."""
+        self._hello += part
+        while len(self._hello) >= 4 + int.from_bytes(self._hello[1:4], "big"):
+            hello, self._hello = _vector(self._hello[1:], 3)
+            if _has_costly_key(hello):
+                raise _refusal("FFDHE_KEY_REFUSED", "the client must use an elliptic curve")
 
 
 class TlsContext(ssl.SSLContext):

@@ -18,7 +18,7 @@ from functools import partial
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission, Stage
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.pacing import Pace, Share
-from rdzv_server.net.tls_transport import TlsTransport
+from rdzv_server.net.tls_transport import TlsTransport, Verifiers
 from rdzv_server.tls import TLS_HEADER_BYTES
 
 PEEK_BYTES = 8192
@@ -202,7 +202,7 @@ class Acceptor:
         self._protocol = protocol
         self._admission = admission
         self._report = report
-        self._tls = tls
+        self._tls, self._verifiers = tls, Verifiers()
         self._busy = busy
         self._on_behind = behind
         self._behind: asyncio.TimerHandle | None = None
@@ -432,7 +432,7 @@ class Acceptor:
             until = self._loop.time() + self._handshake_s
             await self._first_record(sock)
             self._admission.advanced(peer, Stage.HANDSHAKE)
-            tls = TlsTransport(self._tls(), peer, self._pace, peer.payer)
+            tls = TlsTransport(self._tls(), peer, self._pace, peer.payer, self._verifiers)
             await self._connect(peer, tls)
             failure = await tls.handshake(max(RETRY_S, round(until - self._loop.time(), 1)))
             if failure is None:

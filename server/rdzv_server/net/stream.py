@@ -55,9 +55,10 @@ class Stream(Abortable):
 
     # Python's fast access to attributes ends at 30 of them, and a connection has more.
     __slots__ = (
-        "_closing", "_full", "_ignoring_input", "_input_bytes", "_out", "_out_bytes", "_pace",
-        "_pieces", "_pieces_bytes", "_piled_bytes", "_reading", "_report", "_transport",
-        "_written_bytes", "backlog", "conn", "counted_bytes", "local_host", "peer", "peer_host",
+        "_closing", "_full", "_held_bytes", "_ignoring_input", "_input_bytes", "_out",
+        "_out_bytes", "_pace", "_pieces", "_pieces_bytes", "_piled_bytes", "_reading", "_report",
+        "_transport", "_written_bytes", "backlog", "conn", "counted_bytes", "local_host", "peer",
+        "peer_host",
     )  # fmt: skip
 
     write_bytes_max: ClassVar[int]
@@ -76,12 +77,14 @@ class Stream(Abortable):
         self._pieces_bytes = 0
         self._full = False
         """The socket did not take everything."""
+        self._held_bytes = 0
+        """The output of that write and of later ones. It stays in memory until all is sent."""
         self._piled_bytes = 0
         """The small output that has been queued since then."""
         self.backlog: Backlog | None = None
         """The backlog of its run, if it belongs to one."""
         self.counted_bytes = 0
-        """The unsent bytes that are charged to the backlog."""
+        """The bytes of output that are charged to the backlog."""
         self._reading = False
         """Its input is being handled, so output is an answer and joins `Outbox.answered` later."""
 
@@ -193,6 +196,7 @@ class Stream(Abortable):
         if transport is None or not out:
             return 0
         self._written_bytes += size
+        self._held_bytes = self._held_bytes + size if self._full else size
         if self._pieces is not None:
             self._pieces.extend(
                 map(memoryview, [b"".join(out)] if size < JOINED_BYTES_MAX else out)
@@ -206,7 +210,7 @@ class Stream(Abortable):
         else:
             transport.writelines(out)
         if self._full:
-            self._count(self.unsent_bytes)
+            self._count(self._held_bytes)
             if self.unsent_bytes > self.write_bytes_max:
                 self.cut("slow_reader", f"more than {self.write_bytes_max} bytes are unread")
             elif self._piled_bytes and self.backlog and self.backlog.piled_bytes > PILED_BYTES_MAX:

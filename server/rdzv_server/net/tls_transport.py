@@ -8,9 +8,12 @@ share of their connection. The socket is not read while input waits.
 import asyncio
 import contextlib
 import ssl
+from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
+from rdzv_server.net.listen import host_of
 from rdzv_server.net.pacing import PER_CONNECTION_S, Pace, Share
 from rdzv_server.tls import RECORD_BYTES_MAX
 
@@ -22,7 +25,49 @@ INCOMING_BYTES_MAX = RECORD_BYTES_MAX + 512
 idle connection would otherwise keep the size of its largest read and write.
 """
 
+VERIFIERS = 4
+"""The loop's executor has at least five threads, and name lookups need one."""
+
 _NOTHING = memoryview(b"")
+
+Verify = Callable[[], "asyncio.Future[None]"]
+"""Starts a thread's work on a certificate."""
+
+
+class Verifiers:
+    """Gives clients' certificates their turns in threads. An address gets one thread at a time.
+
+    OpenSSL can take 10 s to parse the keys in a stranger's chain, and nothing can interrupt it.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: dict[str, deque[Verify]] = {}
+        self._busy: set[str] = set()
+
+    def add(self, host: str, verify: Verify) -> None:
+        self._waiting.setdefault(host, deque()).append(verify)
+        self._serve()
+
+    def discard(self, host: str, verify: Verify) -> None:
+        if verify in (line := self._waiting.get(host, deque())):
+            line.remove(verify)
+            if not line:
+                del self._waiting[host]
+
+    def _serve(self) -> None:
+        for host in [one for one in self._waiting if one not in self._busy]:
+            if len(self._busy) < VERIFIERS:
+                line = self._waiting.pop(host)
+                self._busy.add(host)
+                line.popleft()().add_done_callback(partial(self._done, host))
+                if line:
+                    self._waiting[host] = line
+
+    def _done(self, host: str, _work: object) -> None:
+        self._busy.remove(host)
+        if host in self._waiting:
+            self._waiting[host] = self._waiting.pop(host)  # It goes to the end of the line.
+        self._serve()
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
@@ -40,6 +85,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         protocol: asyncio.Protocol,
         pace: Pace,
         share: Callable[[], Share | None],
+        verifiers: Verifiers,
     ) -> None:
         super().__init__()
         self._protocol, self._pace, self._share = protocol, pace, share
@@ -49,6 +95,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._handshakes: Share | None = pace.share(HANDSHAKES)
         """This keeps their share alive. It is None once the protocol is connected."""
+        self._verifiers, self._host = verifiers, ""
+        self._unverified = context.verify_mode is not ssl.CERT_NONE
         self._shaken = asyncio.Event()
         self._error: OSError | None = None
         self._paused = self._deferred = self._answered = False
@@ -75,6 +123,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._socket = cast("asyncio.Transport", transport)
+        self._host = host_of(transport.get_extra_info("peername"))
 
     def data_received(self, data: bytes) -> None:
         self._rest = memoryview(bytes(self._rest) + data)
@@ -87,6 +136,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._shaken.set()
+        self._verifiers.discard(self._host, self._verify)
         if self._handshakes is None:
             self._protocol.connection_lost(self._error or exc)
 
@@ -146,6 +196,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _work(self) -> None:
         """Process as much input as this turn allows, and pass its data on."""
+        if self._unverified and self._answered and not self.is_closing():
+            self._fill()
+            self._deferred = True  # Until the thread is done, the loop must not touch OpenSSL.
+            self._read(False)
+            self._verifiers.add(self._host, self._verify)
+            return
         pace, share = self._pace, self._payer()
         began = pace.begin()
         self._deferred = False
@@ -158,6 +214,23 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             share.left_s -= spent_s  # This comes last, so that the data need not wait another turn.
             self._ended = bool(parts) and not parts[-1]
         self._schedule()
+
+    def _verify(self) -> "asyncio.Future[None]":
+        work = asyncio.get_running_loop().run_in_executor(None, self._tls.do_handshake)
+        work.add_done_callback(self._verified)
+        return work
+
+    def _verified(self, work: "asyncio.Future[None]") -> None:
+        error, self._deferred = work.exception(), False
+        if error is None:
+            self._unverified = False
+            self._resume()
+        elif isinstance(error, ssl.SSLWantReadError):
+            error.__traceback__ = None  # A cycle would keep OpenSSL's buffers alive.
+            self._send()
+            self._schedule()
+        else:
+            self._fail(error if isinstance(error, OSError) else OSError(repr(error)))
 
     def _process(self, until: float) -> list[bytes]:
         """Return the data of each record. An empty part means that the peer has closed."""
@@ -199,7 +272,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._fill() and not self._paused and not self._deferred:
             self._deferred = True
             self._pace.defer(self._payer(), self._resume)
-        reading = not (self._paused or self._deferred)
+        self._read(not (self._paused or self._deferred))
+
+    def _read(self, reading: bool) -> None:
         if reading != self._reading:
             self._reading = reading
             (self._socket.resume_reading if reading else self._socket.pause_reading)()

@@ -317,6 +317,42 @@ def test_an_oversized_client_hello_is_refused(files: Files) -> None:
         shake(server, client)
 
 
+def hello_with_key(group: int, key: bytes, offered: int) -> bytes:
+    def vector(length_bytes: int, data: bytes) -> bytes:
+        return len(data).to_bytes(length_bytes, "big") + data
+
+    extensions = {
+        43: vector(1, b"\3\4"),
+        13: vector(2, b"\4\3\x08\4"),
+        10: vector(2, offered.to_bytes(2, "big")),
+        51: vector(2, key and group.to_bytes(2, "big") + vector(2, key)),
+    }
+    body = b"".join(kind.to_bytes(2, "big") + vector(2, one) for kind, one in extensions.items())
+    return b"\1" + vector(3, b"\3\3" + bytes(33) + b"\0\2\x13\1\1\0" + vector(2, body))
+
+
+@pytest.mark.parametrize("record_bytes", [50, 2_000])
+@pytest.mark.parametrize("retried", [False, True])
+def test_a_key_of_a_finite_field_is_refused_before_openssl_works_on_it(
+    files: Files, retried: bool, record_bytes: int
+) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+    incoming = ssl.MemoryBIO()
+    end = server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True)
+
+    def deliver(hello: bytes) -> None:
+        for at in range(0, len(hello), record_bytes):
+            part = hello[at : at + record_bytes]
+            incoming.write(b"\x16\3\3" + len(part).to_bytes(2, "big") + part)
+        end.do_handshake()
+
+    if retried:
+        with pytest.raises(ssl.SSLWantReadError):
+            deliver(hello_with_key(0, b"", offered=23))
+    with pytest.raises(ssl.SSLError, match="elliptic curve"):
+        deliver(hello_with_key(0x104, (4).to_bytes(1024, "big"), offered=0x104))
+
+
 def test_an_oversized_certificate_chain_is_refused(files: Files) -> None:
     cert = files.write("s.pem", files.ca.issue_cert("server"))
     server = ServerTls(cert, None, files.ca_path).context

@@ -26,7 +26,7 @@ from rdzv_server.net.pacing import (
     TokenBucket,
 )
 from rdzv_server.net.stream import FrameStream, Stream
-from rdzv_server.net.tls_transport import TlsTransport
+from rdzv_server.net.tls_transport import TlsTransport, Verifiers
 from tests.unit.server.net.conftest import Contexts
 from tests.unit.server.net.turns import Loop
 from tests.unit.server.net.waiting import PATIENCE_S
@@ -69,7 +69,7 @@ async def link(request: pytest.FixtureRequest, certificates: Contexts) -> AsyncI
     far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 << 10)
     loop, report = Loop(), Mock()
     peer = Sender(loop.pace, report, 1)
-    tls = ours and TlsTransport(ours, peer, loop.pace, peer.payer)
+    tls = ours and TlsTransport(ours, peer, loop.pace, peer.payer, Verifiers())
     _, (reader, writer) = await asyncio.gather(
         asyncio.get_running_loop().connect_accepted_socket(lambda: tls or peer, near),
         asyncio.open_connection(sock=far, ssl=theirs, server_hostname=theirs and "127.0.0.1"),

@@ -23,6 +23,7 @@ from rdzv_server.net.tcpstore import (
     StoreListeners,
     StorePorts,
 )
+from tests.lab import some
 from tests.ports import free_ports
 from tests.unit.proto.tcpstore_bytes import (
     HELLO,
@@ -303,6 +304,32 @@ async def test_the_kernel_gets_a_deadline_for_a_closed_connection(
         assert sock.getsockopt(*option) == 0, "a paused worker must keep its connection"
         end(stream)
         await until(lambda: sock.getsockopt(*option) == tcpstore.CLOSED_MS)
+
+
+async def test_a_closed_connection_leaves_the_kernel_nothing_that_its_peer_has_not_read(
+    rig: Rig, port: int
+) -> None:
+    peer = await rig.connect(HELLO + set_(b"/k", bytes(1 << 20)), port=port)
+    peer.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    peer.writer.write(multi_get(*[b"/k"] * 20))
+    await until(lambda: any(one.unsent_bytes for one in rig.server._streams.values()))
+    (stream,) = (one for one in rig.server._streams.values() if one.unsent_bytes)
+    stream.abort()
+    sock = peer.writer.get_extra_info("socket")
+    await until(lambda: sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)
+
+
+async def test_an_answer_counts_in_full_until_its_last_byte_is_sent(rig: Rig, port: int) -> None:
+    peer = await rig.connect(HELLO + set_(b"/k", bytes(1 << 20)), port=port)
+    peer.writer.write(multi_get(*[b"/k"] * 60))
+    await peer.reader.readexactly(20 << 20)
+    peer.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    (stream,) = (one for one in rig.server._streams.values() if one.unsent_bytes)
+    written = stream._written_bytes
+    peer.writer.write(ping(1))
+    await until(lambda: stream._written_bytes > written)
+    assert stream.unsent_bytes < 41 << 20
+    assert some(stream.backlog).unsent.used >= 60 << 20
 
 
 async def test_a_reader_that_falls_behind_is_cut(

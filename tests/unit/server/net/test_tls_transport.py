@@ -5,12 +5,15 @@ import contextlib
 import itertools
 import os
 import ssl
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import trustme
 
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
@@ -18,7 +21,7 @@ from rdzv_proto.framing import PREAMBLE
 from rdzv_server.net.accept import Acceptor
 from rdzv_server.net.listen import listeners
 from rdzv_server.net.pacing import ALONE_S
-from rdzv_server.net.tls_transport import TlsTransport
+from rdzv_server.net.tls_transport import VERIFIERS, TlsTransport, Verifiers
 from rdzv_server.tls import RECORD_BYTES_MAX
 from tests.unit.server.net.conftest import Contexts, Serve
 from tests.unit.server.net.peers import Peer, Rig, hello_of
@@ -180,3 +183,65 @@ async def test_large_messages_do_not_grow_the_buffers_that_a_connection_keeps(
     assert (await peer.ask(msg.KvGet(key="k"), msg.KvValue)).value == value
     assert max(held) < 2 * RECORD_BYTES_MAX
     assert transport._rest.obj == b""
+
+
+@pytest.fixture
+def mutual() -> Contexts:
+    """TLS contexts for a server that asks for certificates, and for its clients."""
+    authority = trustme.CA()
+    contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    for context in contexts:
+        authority.issue_cert("127.0.0.1").configure_cert(context)
+        authority.configure_trust(context)
+        context.verify_mode = ssl.CERT_REQUIRED
+    return contexts
+
+
+async def test_l10_a_certificate_that_takes_long_delays_only_new_clients_of_its_address(
+    serve: Serve, mutual: Contexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig, sockets = await serve(600), listeners("127.0.0.1", 0)
+    rig.port, server = sockets[0].getsockname()[1], rig.server
+    acceptor = Acceptor(sockets, server.protocol, server.admission, Mock(), tls=lambda: mutual[0])
+    acceptor.start()
+    began, may_end, real = threading.Event(), threading.Event(), ssl.SSLObject.do_handshake
+
+    def stuck_once(end: ssl.SSLObject) -> None:
+        if end.server_side and not began.is_set():
+            began.set()
+            assert may_end.wait(PATIENCE_S)
+        real(end)
+
+    try:
+        slow, behind = await holders(rig, mutual, 2)
+        monkeypatch.setattr(ssl.SSLObject, "do_handshake", stuck_once)
+        slow.release()
+        await until(began.is_set)
+        behind.release()
+        other = await rig.connect(local_addr=("127.0.0.2", 0))
+        (await Holder(other, mutual[1]).shake()).release()
+        await until(lambda: server._streams)
+        assert [one.peer_host for one in server._streams.values()] == ["127.0.0.2"]
+        may_end.set()
+        await until(lambda: len(server._streams) == 3)
+    finally:
+        may_end.set()
+        await acceptor.close()
+
+
+async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_the_line() -> None:
+    verifiers, started = Verifiers(), dict[str, asyncio.Future[None]]()
+
+    def verify(name: str) -> "asyncio.Future[None]":
+        return started.setdefault(name, asyncio.get_running_loop().create_future())
+
+    names = [f"{host}/{number}" for host in range(VERIFIERS + 2) for number in range(2)]
+    steps = {name: partial(verify, name) for name in names}
+    for name, step in steps.items():
+        verifiers.add(name.partition("/")[0], step)
+    assert list(started) == [f"{host}/0" for host in range(VERIFIERS)]
+    for number in range(2):
+        verifiers.discard(str(VERIFIERS), steps[f"{VERIFIERS}/{number}"])
+    started["0/0"].set_result(None)
+    await until(lambda: len(started) > VERIFIERS)
+    assert list(started)[VERIFIERS:] == [f"{VERIFIERS + 1}/0"]
