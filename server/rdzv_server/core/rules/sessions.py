@@ -155,7 +155,9 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
         session.recover_until = tables.t + session.lease_s
     run = tables.runs.get(session.run_id)
     member = session.member
-    if session.role is Role.WORKER or run is None or member is None:
+    if run is None or member is None:
+        if session.role is Role.NODE:
+            _detect_common_fault(tables, session)
         leases.arm(tables, session)
         return
     if member.finished:
@@ -179,6 +181,8 @@ def expire(tables: Tables, session: Session) -> None:
     only marks the session, and the next one removes it. For the same reason, a mark from before a
     stall of the server does not count.
     """
+    if session.member is None:
+        _spare_with_members(tables, session)
     if leases.expires_at(tables, session) > tables.t:
         session.expiring_since = None
         leases.arm(tables, session)
@@ -409,30 +413,52 @@ def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
 
 
 def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
-    """If most of a run disconnects at once, blame the network and allow more time to return.
-
-    A run of one or two nodes cannot show that, but the other runs can. They count only for a run
-    that has no connection left, so the end of one run keeps no survivor of another waiting.
-    """
+    """If most of a run disconnects at once, blame the network and allow more time to return."""
     run.disconnects.add(session.id, tables.t)
     if run.disconnects.is_network(len(run.members)):
         _blame_network(tables, run)
-    tables.silence.disconnects.add(session.id, tables.t)
-    if tables.silence.disconnects.is_network(len(tables.nodes)):
-        for one in tables.silence.disconnects.take_new():
+    _detect_common_fault(tables, session)
+
+
+def _detect_common_fault(tables: Tables, session: Session) -> None:
+    """A run of one or two nodes cannot show a fault of the network, but the other clients can.
+
+    They count only for a run that has no connection left, so the end of one run keeps no survivor
+    of another waiting.
+    """
+    disconnects = tables.silence.disconnects
+    disconnects.add(session.id, tables.t)
+    if disconnects.is_network(len(tables.nodes)):
+        disconnects.blame_network()
+        for one in disconnects.take_new():
             hit = tables.runs.get(tables.sessions[one].run_id)
             if hit is not None and 0 < len(hit.members) <= len(hit.disconnects):
                 _blame_network(tables, hit)
 
 
+def _spare_with_members(tables: Tables, session: Session) -> None:
+    """Give a worker or a client without a place as much time as the nodes that dropped with it."""
+    if (dropped_at := session.dropped_at) is None or session.recover_until > dropped_at:
+        return
+    run = tables.runs.get(session.run_id)
+    in_use = session.role is Role.NODE and (session.parked or session.replies)
+    common = in_use and tables.silence.disconnects.explains(dropped_at)
+    if common or (run is not None and run.disconnects.explains(dropped_at)):
+        _give_time_to_return(tables, run, session)
+
+
+def _give_time_to_return(tables: Tables, run: Run | None, session: Session) -> None:
+    crowd_s = len(run.members) * leases.RECOVERY_S_PER_NODE if run else 0.0
+    if not session.cut_off:
+        session.recover_until = (session.dropped_at or tables.t) + max(session.lease_s, crowd_s)
+        leases.arm(tables, session)
+
+
 def _blame_network(tables: Tables, run: Run) -> None:
     disconnects = run.disconnects
+    disconnects.blame_network()
     for one in disconnects.take_new():
-        other = tables.sessions[one]
-        recovery_s = max(other.lease_s, len(run.members) * leases.RECOVERY_S_PER_NODE)
-        if not other.cut_off:
-            other.recover_until = (other.dropped_at or tables.t) + recovery_s
-            leases.arm(tables, other)
+        _give_time_to_return(tables, run, tables.sessions[one])
     if not disconnects.reported:
         disconnects.reported = True
         tables.report(

@@ -21,7 +21,7 @@ from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import KvGet, KvMultiGet, KvWait
 from rdzv_proto.tcpstore import INT64_MAX, INT64_MIN
-from rdzv_server.core.state.quotas import Quota
+from rdzv_server.core.state.quotas import Quota, shrunk
 from rdzv_server.core.state.refusal import Refused
 
 _DECIMAL = re.compile(rb"-?[0-9]{1,19}")
@@ -270,8 +270,11 @@ class KeySpace:
         if wait is not None:
             self._quota.wait_bytes -= wait.size
             waits = self._by_key.get(wait.key, {})
-            if waits.pop(waiter, None) is not None and not waits:
-                del self._by_key[wait.key]
+            waits.pop(waiter, None)
+            if waits:
+                self._by_key[wait.key] = shrunk(waits)
+            else:
+                self._by_key.pop(wait.key, None)
         return wait
 
     def waiters(self) -> list[Waiter]:

@@ -78,6 +78,8 @@ class Disconnects(Struct):
     _new: dict[int, None] = msgspec.field(default_factory=dict)
     reported: bool = False
     """This burst was logged as a network fault."""
+    _fault: tuple[float, float] = (math.inf, -math.inf)
+    """The beginning and the end of the last burst that was blamed on the network."""
 
     def __len__(self) -> int:
         return len(self._away)
@@ -106,6 +108,13 @@ class Disconnects(Struct):
         found = list(self._new)
         self._new.clear()
         return found
+
+    def blame_network(self) -> None:
+        self._fault = self._began, self._last
+
+    def explains(self, dropped_at: float) -> bool:
+        """True if a connection broke together with those that the network has cut."""
+        return self._fault[0] - BURST_S <= dropped_at <= self._fault[1] + BURST_S
 
     def is_network(self, members: int) -> bool:
         """True if the burst covers more than half of the members, and more than a few."""

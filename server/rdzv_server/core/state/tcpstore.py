@@ -17,7 +17,7 @@ from msgspec import Struct
 from rdzv_proto import limits, tcpstore
 from rdzv_proto.messages import Fence
 from rdzv_proto.tcpstore import AnyRequest, BadRequestError, Parser, blob, number
-from rdzv_server.core.state.quotas import Quota
+from rdzv_server.core.state.quotas import Quota, shrunk
 
 C = TypeVar("C", bound=Hashable)
 
@@ -352,7 +352,9 @@ class StoreKeys(Generic[C]):
         if wait not in waiters:
             return  # The key is due.
         del waiters[wait]
-        if not waiters:
+        if waiters:
+            self._waiters[key] = shrunk(waiters)
+        else:
             del self._waiters[key]
             self._account_waits(-WAITED_KEY_BYTES)
 

@@ -312,6 +312,48 @@ def test_b32_finished_nodes_show_that_the_network_failed_and_not_the_last_node(
     assert last.ended.kind == "finished"
 
 
+@pytest.mark.parametrize("first", [False, True])
+@pytest.mark.parametrize("nodes_return", [False, True])
+def test_b32_workers_and_clients_without_a_place_get_the_lease_with_their_nodes(
+    lab: Lab, first: bool, nodes_return: bool
+) -> None:
+    healthy = lab.world(*"uvwxyz", run="healthy")
+    nodes, client = lab.world(*"abc"), lab.node("keys")
+    worker, _ = nodes[0].worker(lease_ms=5_000)
+    wires = [*(node.wires[-1] for node in nodes), worker, client.wires[-1]]
+    for wire in reversed(wires) if first else wires:
+        lab.lose(wire)
+    back = [node.resume() for node in nodes if nodes_return]
+    beat_all(lab, healthy + back, 3)
+    assert lab.core.tables.workers
+    assert (RUN, "keys") in lab.core.tables.nodes
+    beat_all(lab, healthy + back, 3)
+    assert not lab.core.tables.workers
+    assert (RUN, "keys") not in lab.core.tables.nodes
+
+
+def test_b32_clients_without_a_place_help_to_show_that_the_network_failed(lab: Lab) -> None:
+    nodes, (waiting, *idle) = lab.world("a", "b"), lab.nodes(*"wxyz", run="keys")
+    assert waiting.ask(msg.KvWait(fence=None, keys=["k"], timeout_ms=60_000)) is None
+    for node in (*nodes, waiting, *idle):
+        node.lose()
+    lab.advance(3)
+    assert all(node.resume().refused is None for node in (*nodes, waiting))
+    assert lab.run().live is not None
+    assert len(lab.core.tables.nodes) == 3, "an idle client loses nothing with its session"
+
+
+def test_l2_a_worker_that_dies_after_a_fault_of_the_network_gets_only_its_grace(lab: Lab) -> None:
+    nodes = lab.world(*"abc")
+    worker, _ = nodes[0].worker()
+    for node in nodes:
+        node.lose()
+    beat_all(lab, [node.resume() for node in nodes], 1)
+    lab.lose(worker)
+    beat_all(lab, nodes, 2)
+    assert not lab.core.tables.workers
+
+
 def test_the_nodes_of_a_finished_job_may_all_exit_at_once(lab: Lab) -> None:
     nodes = lab.world(*"abcd")
     for node in nodes:

@@ -1,5 +1,7 @@
 """One key space: keys, counters, revisions, and waits for keys."""
 
+import sys
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -241,3 +243,12 @@ def test_a_page_does_not_look_at_all_keys() -> None:
     kv.put("k5+", b"")
     assert [key for key, _ in kv.page("k", "k5", 2)] == ["k5+", "k50"]
     assert len(compared) < 100
+
+
+def test_s25_a_key_keeps_no_room_for_waits_that_have_ended(kv: KeySpace) -> None:
+    for number in range(1_000):
+        kv.wait(Waiter(1, number), wait_for("a"))
+    for number in range(2, 1_000):
+        kv.drop(Waiter(1, number))
+    assert sys.getsizeof(kv._by_key["a"]) < 1_000
+    assert [one.waiter for one in kv.set(("a",), (b"",))] == [(1, 0), (1, 1)]

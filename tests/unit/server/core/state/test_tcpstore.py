@@ -4,6 +4,7 @@ A script is a list of steps `(client, request, answer)`. The answer is what that
 after the step. A request of None only reads, and `CLOSED` means that the connection is closed.
 """
 
+import sys
 from typing import Any
 
 import pytest
@@ -417,3 +418,14 @@ def test_waits_count_against_the_quota_until_they_end(
 )
 def test_only_keys_of_the_default_group_reveal_a_global_rank(key: bytes, rank: int | None) -> None:
     assert rank_in_key(key) == rank
+
+
+def test_s25_a_key_keeps_no_room_for_waits_that_have_ended() -> None:
+    keys = StoreKeys[int](Quota(ROOM, ROOM))
+    for client in range(1_000):
+        keys.do(client, Wait((b"k",)))
+    for client in range(2, 1_000):
+        keys.drop(client)
+    assert sys.getsizeof(keys._waiters[b"k"]) < 1_000
+    keys.do(0, Set(b"k", b""))
+    assert keys.woken() == [0, 1]
