@@ -96,7 +96,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._handshakes: Share | None = pace.share(HANDSHAKES)
         """This keeps their share alive. It is None once the protocol is connected."""
         self._verifiers, self._host = verifiers, ""
-        self._unverified = context.verify_mode is not ssl.CERT_NONE
+        self._verified = False
+        """A thread has completed the handshake."""
         self._shaken = asyncio.Event()
         self._error: OSError | None = None
         self._paused = self._deferred = self._answered = False
@@ -196,7 +197,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _work(self) -> None:
         """Process as much input as this turn allows, and pass its data on."""
-        if self._unverified and self._answered and not self.is_closing():
+        if not self._verified and self._certificate_is_next():
             self._fill()
             self._deferred = True  # Until the thread is done, the loop must not touch OpenSSL.
             self._read(False)
@@ -215,15 +216,19 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._ended = bool(parts) and not parts[-1]
         self._schedule()
 
+    def _certificate_is_next(self) -> bool:
+        asks = self._handshakes is not None and self._tls.context.verify_mode is not ssl.CERT_NONE
+        return asks and self._answered and not self.is_closing()
+
     def _verify(self) -> "asyncio.Future[None]":
         work = asyncio.get_running_loop().run_in_executor(None, self._tls.do_handshake)
-        work.add_done_callback(self._verified)
+        work.add_done_callback(self._thread_done)
         return work
 
-    def _verified(self, work: "asyncio.Future[None]") -> None:
+    def _thread_done(self, work: "asyncio.Future[None]") -> None:
         error, self._deferred = work.exception(), False
         if error is None:
-            self._unverified = False
+            self._verified = True
             self._resume()
         elif isinstance(error, ssl.SSLWantReadError):
             error.__traceback__ = None  # A cycle would keep OpenSSL's buffers alive.
@@ -238,7 +243,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         try:
             if self._handshakes is not None:
                 self._fill()
-                self._tls.do_handshake()
+                if not self._verified:
+                    self._tls.do_handshake()
                 self._handshakes = None
                 self._shaken.set()
                 self._protocol.connection_made(self)

@@ -22,7 +22,7 @@ from rdzv_server.net.accept import Acceptor
 from rdzv_server.net.listen import listeners
 from rdzv_server.net.pacing import ALONE_S
 from rdzv_server.net.tls_transport import VERIFIERS, TlsTransport, Verifiers
-from rdzv_server.tls import RECORD_BYTES_MAX
+from rdzv_server.tls import RECORD_BYTES_MAX, TlsContext
 from tests.unit.server.net.conftest import Contexts, Serve
 from tests.unit.server.net.peers import Peer, Rig, hello_of
 from tests.unit.server.net.waiting import PATIENCE_S, until
@@ -189,7 +189,9 @@ async def test_large_messages_do_not_grow_the_buffers_that_a_connection_keeps(
 def mutual() -> Contexts:
     """TLS contexts for a server that asks for certificates, and for its clients."""
     authority = trustme.CA()
-    contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    ours = TlsContext(ssl.PROTOCOL_TLS_SERVER)
+    ours.digest = b""
+    contexts = ours, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for context in contexts:
         authority.issue_cert("127.0.0.1").configure_cert(context)
         authority.configure_trust(context)
@@ -215,6 +217,7 @@ async def test_l10_a_certificate_that_takes_long_delays_only_new_clients_of_its_
     try:
         slow, behind = await holders(rig, mutual, 2)
         monkeypatch.setattr(ssl.SSLObject, "do_handshake", stuck_once)
+        slow.tls.write(PREAMBLE + codec.CURRENT.encode(1, hello_of("127.0.0.1", lease_ms=60_000)))
         slow.release()
         await until(began.is_set)
         behind.release()
@@ -223,7 +226,7 @@ async def test_l10_a_certificate_that_takes_long_delays_only_new_clients_of_its_
         await until(lambda: server._streams)
         assert [one.peer_host for one in server._streams.values()] == ["127.0.0.2"]
         may_end.set()
-        await until(lambda: len(server._streams) == 3)
+        await until(lambda: len(server._streams) == 3 and server.tables.sessions)
     finally:
         may_end.set()
         await acceptor.close()
