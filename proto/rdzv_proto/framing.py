@@ -38,6 +38,7 @@ class Opening(enum.Enum):
     TLS = "a TLS handshake"
     TCPSTORE = "a torch TCPStore client"
     SSH = "an SSH client"
+    PROXY = "a header of the PROXY protocol (send-proxy)"
     UNKNOWN = "an unknown protocol"
 
 
@@ -48,6 +49,8 @@ _FOREIGN = (
     (b"\x16\x03", Opening.TLS),
     (b"\x00\xce\xf7\x85\x3c", Opening.TCPSTORE),
     (b"SSH-", Opening.SSH),
+    (b"PROXY ", Opening.PROXY),
+    (b"\r\n\r\n\0\r\nQUIT", Opening.PROXY),
 )
 
 

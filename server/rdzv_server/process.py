@@ -26,9 +26,9 @@ from rdzv_server.core.state.tables import Tables
 from rdzv_server.first_of import first_of
 from rdzv_server.health import Health
 from rdzv_server.log import Throttle
-from rdzv_server.net import own_address
 from rdzv_server.net.accept import Acceptor, first_connection
 from rdzv_server.net.auth import Gate
+from rdzv_server.net.own_address import CHECK_S, RETRY_S, OwnAddress
 from rdzv_server.net.server import Loaded, Server, load_core
 from rdzv_server.net.standby import Redirector, Standby
 from rdzv_server.net.tcpstore import StorePorts
@@ -119,8 +119,7 @@ class Process(Struct):
     access: ServerAccess
     level_files: list[Reloadable]
     announced: bool = False
-    reached_itself: bool = False
-    """Its `--advertise` address has once not refused it, so a refusal means something."""
+    own_address: OwnAddress = field(default_factory=OwnAddress)
     last_shard: int | None = None
     owed_leases: set[str] = field(default_factory=set)
     stepped_down_at: list[float] = field(default_factory=list)
@@ -253,13 +252,17 @@ class Term:
 
     async def _watch(self, server: Server, lead: Lead) -> None:
         """Step down if all nodes are disconnected because a proxy in front of this server died."""
-        cluster, process = self._cluster, self._process
+        cluster, own = self._cluster, self._process.own_address
         while cluster is not None and self._config.advertise and not lead.over.is_set():
-            if not process.reached_itself:
-                process.reached_itself = not await own_address.refuses(cluster.address)
-            elif silence.deserted(server.tables) and await own_address.refuses(cluster.address):
+            if not own.reached:
+                await own.try_out(cluster.address)
+            elif (
+                silence.deserted(server.tables)
+                and await own.refuses(cluster.address)
+                and silence.deserted(server.tables)  # A node may have returned meanwhile.
+            ):
                 self._step_down(lead, f"why {cluster.address} (--advertise) refuses connections")
-            pause_s = own_address.CHECK_S if process.reached_itself else own_address.RETRY_S
+            pause_s = CHECK_S if own.reached else RETRY_S
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(lead.over.wait(), pause_s)
         await lead.over.wait()

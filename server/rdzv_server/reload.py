@@ -8,8 +8,8 @@ import asyncio
 import contextlib
 import os
 import stat
-import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from pathlib import Path
 
 from msgspec import Struct
@@ -17,6 +17,7 @@ from msgspec import Struct
 from rdzv_proto import files
 from rdzv_proto.text import visible
 from rdzv_server import log
+from rdzv_server.background import in_thread
 from rdzv_server.config import Config
 from rdzv_server.tls import NotYetValidError
 
@@ -90,22 +91,20 @@ class Reloader:
         done, self._requested = self._requested, None
         read = self.reload_changed if done is None else self.reload_all
 
-        def work() -> None:
-            try:
-                read()
-            finally:
-                with contextlib.suppress(RuntimeError):  # the loop has ended
-                    loop.call_soon_threadsafe(self._was_read, done)
+        def ended(result: Future[None]) -> None:
+            with contextlib.suppress(RuntimeError):  # the loop has ended
+                loop.call_soon_threadsafe(self._was_read, done, result.exception())
 
-        # The exit would wait for a thread of an executor. It does not wait for a daemon.
-        threading.Thread(target=work, name="rdzv-reload", daemon=True).start()
+        in_thread("rdzv-reload", read).add_done_callback(ended)
         self._reading = True
         self._after(HANG_S, self._hangs)
 
-    def _was_read(self, done: Callable[[], None] | None) -> None:
+    def _was_read(self, done: Callable[[], None] | None, error: BaseException | None) -> None:
         self._reading = False
         if self._stopped:
             return
+        if error is not None:
+            log.event("reload_failed", "error", reason=repr(error), text=_KEPT)
         if done is not None:
             done()
         if self._requested is None:

@@ -196,6 +196,9 @@ class ServerTls:
         context = self._load()
         if certificates.now() < context.valid_from:
             raise NotYetValidError(f"TLS certificate {self.cert}: it is not valid yet")
+        if context.expires_at < certificates.now() <= self.context.expires_at:
+            text = "an issuer's certificate in it has expired; renew or remove that one"
+            raise ValueError(f"TLS certificate {self.cert}: {text}")
         self.context = context
 
     def _load(self) -> TlsContext:

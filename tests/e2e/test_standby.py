@@ -199,6 +199,24 @@ def test_a_leader_whose_proxy_dies_steps_down(cluster: Cluster, store: Etcd) -> 
     assert not any(world.ended for world in worlds)
 
 
+@pytest.mark.slow
+def test_a_leader_whose_proxy_accepts_but_no_longer_forwards_steps_down(
+    cluster: Cluster, store: Etcd
+) -> None:
+    proxy = cluster.proxy(port := free_port())
+    first = cluster.server("--state", store.state(), "--advertise", proxy.endpoint, port=port)
+    second = server(cluster, store.state())
+    nodes = [cluster.client(second, "r", min_nodes=3) for _ in range(3)]
+    with ThreadPoolExecutor() as pool:
+        worlds = list(pool.map(lambda node: node.join(timeout=PATIENCE_S), nodes))
+    until(lambda: proxy.connections == len(nodes), PATIENCE_S, "the leader's own attempt ends")
+    proxy.target = free_port()
+    proxy.drop()
+    assert f"{proxy.endpoint} (--advertise) refuses" in first.logged("deposed")
+    assert [world.kv.add("n", 1) for world in worlds] == [1, 2, 3]
+    assert not any(world.ended for world in worlds)
+
+
 def test_a_leader_behind_a_working_proxy_stays_if_its_last_node_dies(
     cluster: Cluster, store: Etcd
 ) -> None:

@@ -7,6 +7,11 @@ this machine, or a NAT may forward the port only for others.
 
 import asyncio
 import socket
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from rdzv_server.background import in_thread
 
 CHECK_S = 0.25
 """A leader must notice a dead proxy within the second that a disconnected node has to return."""
@@ -17,24 +22,50 @@ RETRY_S = 5.0
 ANSWER_S = 1.0
 """A refusal takes one round trip. Silence shows nothing, since a NAT may drop its own side."""
 
-
-async def refuses(address: str) -> bool:
-    """Return True if every address behind HOST:PORT refuses a connection."""
-    host, _, port = address.rpartition(":")
-    try:
-        return await asyncio.wait_for(_all_refuse(host.strip("[]"), int(port)), ANSWER_S)
-    except (OSError, ValueError, asyncio.TimeoutError):
-        return False
+HOLD_S = 4.0
+"""A proxy that cannot reach the server closes the connection, HAProxy after 3 s. The server itself
+waits 5 s for a hello.
+"""
 
 
-async def _all_refuse(host: str, port: int) -> bool:
-    loop = asyncio.get_running_loop()
-    for family, kind, _, _, to in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
-        with socket.socket(family, kind) as sock:
-            sock.setblocking(False)
-            try:
-                await loop.sock_connect(sock, to)
-            except ConnectionRefusedError:
-                continue
+class OwnAddress:
+    """Remembers how the address has behaved, over all terms of this server."""
+
+    def __init__(self) -> None:
+        self.reached = False
+        """It has once not refused, so a refusal means something."""
+        self._hold_s = 0.0
+        """It has once kept a connection this long, so an earlier close means something."""
+        self._lookup: Future[list[Any]] | None = None
+
+    async def try_out(self, address: str) -> None:
+        self.reached = not await self.refuses(address)
+        if self.reached and not await self.refuses(address, HOLD_S):
+            self._hold_s = HOLD_S
+
+    async def refuses(self, address: str, hold_s: float = 0.0) -> bool:
+        """Return True if every address behind HOST:PORT refuses a connection or hangs up."""
+        host, _, port = address.rpartition(":")
+        hold_s = hold_s or self._hold_s
+        try:
+            attempt = self._all_refuse(host.strip("[]"), int(port), hold=hold_s > 0)
+            return await asyncio.wait_for(attempt, hold_s or ANSWER_S)
+        except (OSError, ValueError, RuntimeError, asyncio.TimeoutError):
             return False
-    return True
+
+    async def _all_refuse(self, host: str, port: int, *, hold: bool) -> bool:
+        if self._lookup is None or self._lookup.done():  # Without DNS, each one takes 30 s.
+            look_up = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+            self._lookup = in_thread("rdzv-own-address", look_up)
+        loop = asyncio.get_running_loop()
+        for family, kind, _, _, to in await asyncio.wrap_future(self._lookup):
+            with socket.socket(family, kind) as sock:
+                sock.setblocking(False)
+                try:
+                    await loop.sock_connect(sock, to)
+                    if hold and not await loop.sock_recv(sock, 1):
+                        continue
+                except ConnectionError:
+                    continue
+                return False
+        return True

@@ -221,7 +221,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return asks and self._answered and not self.is_closing()
 
     def _verify(self) -> "asyncio.Future[None]":
-        work = asyncio.get_running_loop().run_in_executor(None, self._tls.do_handshake)
+        loop = asyncio.get_running_loop()
+        try:
+            work = loop.run_in_executor(None, self._tls.do_handshake)
+        except RuntimeError as error:  # The process may have no more threads.
+            work = loop.create_future()
+            work.set_exception(error)
         work.add_done_callback(self._thread_done)
         return work
 

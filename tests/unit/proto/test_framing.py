@@ -21,6 +21,7 @@ OPENINGS = {
     Opening.RDZV: PREAMBLE,
     Opening.TLS: bytes.fromhex("16030100c8010000c40303"),
     Opening.TCPSTORE: bytes.fromhex("00cef7853c" + "01000000"),
+    Opening.PROXY: b"PROXY TCP4 10.0.0.7 10.0.0.1 4711 29500\r\n",
     Opening.SSH: b"SSH-2.0-OpenSSH_9.6\r\n",
     Opening.UNKNOWN: b"\xffnonsense",
 }

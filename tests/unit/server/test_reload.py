@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
+from unittest.mock import Mock
 
 import pytest
 
@@ -112,6 +113,19 @@ def test_an_unreadable_file_is_logged_and_changes_nothing(
     thing.path.write_text("3")
     reloader.reload_changed()
     assert thing.content == "3"
+
+
+async def test_polling_goes_on_after_a_thread_could_not_be_started(
+    thing: Thing, reloader: Reloader, lines: Lines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reload, "POLL_S", 0.01)
+    thing.path.write_text("22")
+    with monkeypatch.context() as limit:
+        limit.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no new thread")))
+        reloader.start()
+    await until(lambda: thing.content == "22")
+    reloader.stop()
+    assert "no new thread" in str(lines[0][1]["reason"])
 
 
 async def test_a_hanging_reload_is_logged_and_further_signals_count_as_one(

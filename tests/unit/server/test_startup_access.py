@@ -193,3 +193,23 @@ def test_the_expiry_of_the_certificate_for_etcd_is_known(cert: Path) -> None:
     expiries = ServerAccess(config).expiries()
     assert expiries["etcd-cert"] == expiries["tls-cert"]
     assert ServerAccess(Config()).expiries() == {}
+
+
+def test_a_start_with_a_certificate_from_the_future_is_logged(
+    cert: Path, lines: Lines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv_server.certificates.now", lambda: 0.0)
+    ServerAccess(Config(tls_cert=str(cert)))
+    assert [name for name, _ in lines] == ["certificate_not_valid_yet"]
+
+
+def test_a_password_file_that_goes_bad_is_noticed_before_the_next_start(
+    tmp_path: Path, lines: Lines
+) -> None:
+    file = write(tmp_path / "password", "secret")
+    config = Config(state="etcd://e/p", etcd_user="rdzv", etcd_password_file=str(file))
+    reloader = ServerAccess(config).reloader()
+    file.chmod(0o644)
+    reloader.reload_all()
+    assert reloader.failing()
+    assert [name for name, _ in lines] == ["reload_failed"]

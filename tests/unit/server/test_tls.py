@@ -220,6 +220,16 @@ def test_an_expired_certificate_does_not_replace_a_good_one(files: Files, chain:
     shake(server.context, client_context(files))
 
 
+def test_a_chain_with_an_expired_issuer_does_not_replace_a_good_one(files: Files) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
+    before, past = server.context, datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
+    with files.write("s.pem", files.ca.issue_cert("server")).open("ab") as chain:
+        chain.write(files.ca.issue_cert("issuer", not_after=past).cert_chain_pems[0].bytes())
+    with pytest.raises(ValueError, match="an issuer's certificate in it has expired"):
+        server.reload()
+    assert server.context is before
+
+
 def test_a_certificate_from_the_future_takes_over_when_it_is_valid(
     files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -157,7 +157,8 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
     member = session.member
     if run is None or member is None:
         if session.role is Role.NODE:
-            _detect_common_fault(tables, session)
+            tables.silence.disconnects.add(session.id, tables.t)
+            _detect_common_fault(tables)
         leases.arm(tables, session)
         return
     if member.finished:
@@ -414,20 +415,20 @@ def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
 
 def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
     """If most of a run disconnects at once, blame the network and allow more time to return."""
-    run.disconnects.add(session.id, tables.t)
+    tables.silence.disconnects.add(session.id, tables.t)
+    run.disconnects.add(session.id, tables.t, among=tables.silence.disconnects)
     if run.disconnects.is_network(len(run.members)):
         _blame_network(tables, run)
-    _detect_common_fault(tables, session)
+    _detect_common_fault(tables)
 
 
-def _detect_common_fault(tables: Tables, session: Session) -> None:
+def _detect_common_fault(tables: Tables) -> None:
     """A run of one or two nodes cannot show a fault of the network, but the other clients can.
 
     They count only for a run that has no connection left, so the end of one run keeps no survivor
     of another waiting.
     """
     disconnects = tables.silence.disconnects
-    disconnects.add(session.id, tables.t)
     if disconnects.is_network(len(tables.nodes)):
         disconnects.blame_network()
         for one in disconnects.take_new():

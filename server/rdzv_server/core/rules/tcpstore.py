@@ -125,7 +125,7 @@ def adopt(tables: Tables, run: Run, fence: Fence) -> Store | None:
     """Give the waiting store to the generation that forms now."""
     store, run.store = run.store, None
     if store is not None:
-        store.fence = fence
+        store.fence, store.hosts = fence, None
         tables.report("store_opened", run=run.id, fence=fence, port=store.port)
     return store
 

@@ -39,6 +39,9 @@ BURST_GAP_S = 0.03
 thousands of them one by one, between the hellos of nodes that are already back.
 """
 
+BURST_GAP_S_EACH, BURST_GAP_S_MAX = 0.001, 0.5
+"""A large burst keeps the proxy and the server busy, so its gaps may grow with its size."""
+
 BURST_MIN = 3
 """Two broken connections are still more likely two dead nodes."""
 
@@ -89,9 +92,15 @@ class Disconnects(Struct):
         """The ids of the sessions that have not come back."""
         return list(self._away)
 
-    def add(self, session_id: int, now: float) -> None:
-        """Count a broken connection. After a pause, it starts a new burst."""
-        if now - self._began > BURST_S and now - self._last > BURST_GAP_S:
+    def add(self, session_id: int, now: float, among: "Disconnects | None" = None) -> None:
+        """Count a broken connection. After a pause, it starts a new burst.
+
+        `among` has counted it for all runs. A time in which others disconnected is no pause.
+        """
+        gap_s = max(BURST_GAP_S, min(BURST_GAP_S_EACH * len(self._away), BURST_GAP_S_MAX))
+        if among is not None and among._began <= self._last:
+            gap_s = BURST_GAP_S_MAX
+        if now - self._began > BURST_S and now - self._last > gap_s:
             self._began, self.reported = now, False
             self._away.clear()
             self._new.clear()
@@ -114,7 +123,7 @@ class Disconnects(Struct):
 
     def explains(self, dropped_at: float) -> bool:
         """True if a connection broke together with those that the network has cut."""
-        return self._fault[0] - BURST_S <= dropped_at <= self._fault[1] + BURST_S
+        return self._fault[0] - BURST_GAP_S_MAX <= dropped_at <= self._fault[1] + BURST_GAP_S_MAX
 
     def is_network(self, members: int) -> bool:
         """True if the burst covers more than half of the members, and more than a few."""

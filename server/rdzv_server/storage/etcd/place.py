@@ -3,14 +3,14 @@
 import asyncio
 import contextlib
 import ssl
-import threading
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rdzv_proto import files
 from rdzv_proto.auth import check_private
-from rdzv_server import certificates, log
+from rdzv_server import certificates
+from rdzv_server.background import in_thread
 from rdzv_server.storage.base import StorageError
 from rdzv_server.tls import load_chain
 
@@ -101,7 +101,6 @@ class EtcdCredentials:
     _context: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     _password: str = field(default="", init=False, repr=False)
     _reading: Future[str] | None = field(default=None, init=False, repr=False)
-    _password_error: str = field(default="", init=False, repr=False)
 
     @property
     def tls(self) -> bool:
@@ -123,37 +122,31 @@ class EtcdCredentials:
         except StorageError as error:
             raise ValueError(str(error)) from None
 
+    def reload_password(self) -> None:
+        """Like `reload`. A bad file would otherwise show only at the next sign-in or start."""
+        try:
+            self._password = self._read_password()
+        except StorageError as error:
+            raise ValueError(str(error)) from None
+
     async def fresh_password(self, timeout_s: float) -> str:
         """Read the file in a thread, because its disk may hang. Then the last value applies."""
         if self._reading is None or self._reading.done():
-            self._reading = Future()
-            self._reading.set_running_or_notify_cancel()  # One caller must not cancel it for all.
-            # The exit would wait for a thread of an executor. It does not wait for a daemon.
-            threading.Thread(target=self._read_into, args=[self._reading], daemon=True).start()
-        with contextlib.suppress(asyncio.TimeoutError):
+            self._reading = in_thread("rdzv-password", self.password)
+        with contextlib.suppress(asyncio.TimeoutError, RuntimeError):
             timeout_s = READ_S if self._password else timeout_s
             return await asyncio.wait_for(asyncio.wrap_future(self._reading), timeout_s)
         if not self._password:
             raise StorageError(f"{self.password_file}: cannot be read: its disk hangs", "io")
         return self._password
 
-    def _read_into(self, reading: Future[str]) -> None:
-        try:
-            reading.set_result(self.password())
-        except StorageError as error:
-            reading.set_exception(error)
-
     def password(self) -> str:
         """Read the file on each call, because etcd refuses the old password once it is changed."""
         try:
-            self._password, self._password_error = self._read_password(), ""
-        except StorageError as error:
+            self._password = self._read_password()
+        except StorageError:  # The next reload reports it.
             if not self._password:
                 raise
-            if str(error) != self._password_error:
-                self._password_error = str(error)
-                what, text = "password for etcd", "the previous value stays in force"
-                log.event("reload_failed", "error", what=what, reason=str(error), text=text)
         return self._password
 
     def _read_context(self) -> ssl.SSLContext:

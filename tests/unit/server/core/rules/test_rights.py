@@ -202,6 +202,25 @@ def test_t2_only_nodes_addresses_reach_the_workers_store_under_a_token() -> None
     assert lab.core.tables.denied == 3
 
 
+def test_t2_a_stranger_that_comes_before_the_generation_keeps_no_worker_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lab, rules = Lab(Settings(guarded=True)), policy(2, worker_store="server")
+    first, second = lab.nodes("x", "y", rules=rules, peer="10.0.0.7")
+    first.join()
+    opens = lab._open
+
+    def opens_late(listener: int) -> object:
+        second.leave("failed")
+        return opens(listener)
+
+    monkeypatch.setattr(lab, "_open", opens_late)
+    second.join()
+    assert lab.store(lab.port_last, "10.0.0.66", hello=False).closed
+    port = lab.node("z", rules=rules).join().assignment.store_port
+    assert not lab.store(port, "10.0.0.7").closed
+
+
 def test_without_a_token_the_workers_store_is_open_to_all(lab: Lab) -> None:
     (node,) = lab.world("x", rules=policy(1, worker_store="server"))
     assert not lab.store(node.assignment.store_port, "10.0.0.66").closed

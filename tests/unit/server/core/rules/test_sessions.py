@@ -332,6 +332,22 @@ def test_b32_workers_and_clients_without_a_place_get_the_lease_with_their_nodes(
     assert (RUN, "keys") not in lab.core.tables.nodes
 
 
+@pytest.mark.parametrize("size", [2, 4])
+def test_b32_a_small_run_gets_its_lease_if_its_closes_are_spread_among_those_of_a_large_one(
+    lab: Lab, size: int
+) -> None:
+    crowd, small = lab.world(*(f"n{n}" for n in range(120)), run="large"), lab.world(*"abcd"[:size])
+    for number, node in enumerate(small):
+        node.lose()
+        for other in crowd[number::size]:
+            other.lose()
+            lab.advance(0.003)
+        lab.advance(0.02)
+    lab.advance(2)
+    assert lab.run().live is not None
+    assert lab.run("large").live is not None
+
+
 def test_b32_clients_without_a_place_help_to_show_that_the_network_failed(lab: Lab) -> None:
     nodes, (waiting, *idle) = lab.world("a", "b"), lab.nodes(*"wxyz", run="keys")
     assert waiting.ask(msg.KvWait(fence=None, keys=["k"], timeout_ms=60_000)) is None

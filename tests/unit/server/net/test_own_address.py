@@ -1,0 +1,31 @@
+"""A leader's attempts to reach its own address."""
+
+import socket
+import threading
+
+import pytest
+
+from rdzv_server.net import own_address
+
+
+async def test_a_lookup_that_hangs_is_not_repeated_and_keeps_no_loop_from_ending(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    threads, began, may_end = list[threading.Thread](), threading.Event(), threading.Event()
+
+    def hangs(*given: object, **more: object) -> list[object]:
+        threads.append(threading.current_thread())
+        began.set()
+        may_end.wait(30)
+        return []
+
+    monkeypatch.setattr(socket, "getaddrinfo", hangs)
+    monkeypatch.setattr(own_address, "ANSWER_S", 0.01)
+    own = own_address.OwnAddress()
+    for _ in range(3):
+        assert not await own.refuses("leader:29500")
+    assert began.wait(30)
+    may_end.set()
+    (thread,) = threads
+    assert thread.daemon
+    thread.join()
