@@ -255,7 +255,7 @@ class Term:
         cluster, own = self._cluster, self._process.own_address
         while cluster is not None and self._config.advertise and not lead.over.is_set():
             if not own.reached:
-                await own.try_out(cluster.address)
+                own.reached = not await own.refuses(cluster.address)
             elif (
                 silence.deserted(server.tables)
                 and await own.refuses(cluster.address)

@@ -209,7 +209,6 @@ def test_a_leader_whose_proxy_accepts_but_no_longer_forwards_steps_down(
     nodes = [cluster.client(second, "r", min_nodes=3) for _ in range(3)]
     with ThreadPoolExecutor() as pool:
         worlds = list(pool.map(lambda node: node.join(timeout=PATIENCE_S), nodes))
-    until(lambda: proxy.connections == len(nodes), PATIENCE_S, "the leader's own attempt ends")
     proxy.target = free_port()
     proxy.drop()
     assert f"{proxy.endpoint} (--advertise) refuses" in first.logged("deposed")

@@ -73,10 +73,6 @@ class Proxy:
         self._accepting = threading.Thread(target=self._accept, daemon=True)
         self._accepting.start()
 
-    @property
-    def connections(self) -> int:
-        return len(self._links)
-
     def freeze(self) -> None:
         """Hold back all data and all ends of streams until `drop` is called."""
         self._thawed.clear()

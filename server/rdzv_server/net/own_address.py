@@ -34,26 +34,18 @@ class OwnAddress:
     def __init__(self) -> None:
         self.reached = False
         """It has once not refused, so a refusal means something."""
-        self._hold_s = 0.0
-        """It has once kept a connection this long, so an earlier close means something."""
         self._lookup: Future[list[Any]] | None = None
 
-    async def try_out(self, address: str) -> None:
-        self.reached = not await self.refuses(address)
-        if self.reached and not await self.refuses(address, HOLD_S):
-            self._hold_s = HOLD_S
-
-    async def refuses(self, address: str, hold_s: float = 0.0) -> bool:
-        """Return True if every address behind HOST:PORT refuses a connection or hangs up."""
+    async def refuses(self, address: str) -> bool:
+        """Return True if all addresses behind HOST:PORT refuse, or hang up once it was reached."""
         host, _, port = address.rpartition(":")
-        hold_s = hold_s or self._hold_s
         try:
-            attempt = self._all_refuse(host.strip("[]"), int(port), hold=hold_s > 0)
-            return await asyncio.wait_for(attempt, hold_s or ANSWER_S)
+            attempt = self._all_refuse(host.strip("[]"), int(port))
+            return await asyncio.wait_for(attempt, HOLD_S if self.reached else ANSWER_S)
         except (OSError, ValueError, RuntimeError, asyncio.TimeoutError):
             return False
 
-    async def _all_refuse(self, host: str, port: int, *, hold: bool) -> bool:
+    async def _all_refuse(self, host: str, port: int) -> bool:
         if self._lookup is None or self._lookup.done():  # Without DNS, each one takes 30 s.
             look_up = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
             self._lookup = in_thread("rdzv-own-address", look_up)
@@ -63,7 +55,7 @@ class OwnAddress:
                 sock.setblocking(False)
                 try:
                     await loop.sock_connect(sock, to)
-                    if hold and not await loop.sock_recv(sock, 1):
+                    if self.reached and not await loop.sock_recv(sock, 1):
                         continue
                 except ConnectionError:
                     continue
