@@ -249,7 +249,8 @@ def peer_names(ssl_object: Any) -> tuple[str, ...] | None:
     if ssl_object is None or ssl_object.context.verify_mode is not ssl.CERT_REQUIRED:
         return None
     found = ssl_object.getpeercert() or {}
-    names = [value for kind, value in found.get("subjectAltName", ()) if kind != "email"]
+    kinds = ("DNS", "IP Address", "URI")
+    names = [value for kind, value in found.get("subjectAltName", ()) if kind in kinds]
     if not names:
         names = [v for part in found.get("subject", ()) for k, v in part if k == "commonName"]
     return tuple(names)

@@ -4,11 +4,8 @@ A port listens before the core learns its number, so no worker can connect too e
 """
 
 import asyncio
-import contextlib
 import errno
-import fcntl
 import socket
-import struct
 from collections.abc import Callable, Container
 from functools import partial
 
@@ -32,14 +29,6 @@ HELLO_BYTES = 5
 
 BIND_ATTEMPTS = 8
 """A port that is free on one address may be taken on another, so several ports are tried."""
-
-CLOSED_MS = 10_000
-"""The kernel may try this long to deliver what a closed connection has left. It would otherwise
-keep the store's port for as long as a peer stays without reading, and no quota would see that.
-"""
-
-_UNSENT = 0x894B
-"""Linux's SIOCOUTQNSD asks for the bytes that a socket could not send yet."""
 
 _NOFILE_ADVICE = " (raise the limit of open files of rdzv-server)"
 
@@ -166,21 +155,12 @@ class StoreConnection(Stream):
             pace.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._set_tcp_timeout(CLOSED_MS)
-        self._reset_if_unread()
         self._release()
         if self.backlog is not None:
             self.backlog.cancel(self._has_room)
         self._host.disconnected(self, "connection closed")
         self._host.handle(events.StoreLost(self.conn))
         self._pace.flush()
-
-    def _reset_if_unread(self) -> None:
-        """Each byte that the peer reads would start the kernel's timeout again."""
-        if self._transport is not None and (sock := self._transport.get_extra_info("socket")):
-            with contextlib.suppress(OSError, ValueError):  # Only Linux has the request.
-                if any(fcntl.ioctl(sock.fileno(), _UNSENT, bytes(4))):
-                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 class StorePorts(Struct, frozen=True):

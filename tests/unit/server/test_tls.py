@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trustme
@@ -380,3 +381,10 @@ def test_the_expiry_is_that_of_an_intermediate_if_it_comes_first(tmp_path: Path)
     path.chmod(0o600)
     expires_at = ServerTls(path, None, None).context.expires_at
     assert expires_at < late.timestamp()
+
+
+def test_t4_other_kinds_of_names_do_not_hide_the_common_name() -> None:
+    others = (("DirName", ((("commonName", "x"),),)), ("othername", "<unsupported>"))
+    end = Mock(context=Mock(verify_mode=ssl.CERT_REQUIRED))
+    end.getpeercert.return_value = {"subjectAltName": others, "subject": [[("commonName", "n3")]]}
+    assert tls.peer_names(end) == ("n3",)

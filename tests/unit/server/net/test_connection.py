@@ -1,6 +1,8 @@
 """Hello, challenge and proof on real sockets."""
 
+import errno
 import math
+import socket
 
 import msgspec
 import pytest
@@ -330,3 +332,16 @@ async def test_another_fault_does_not_hide_a_repeated_field(
     peer = await rig.connect(PREAMBLE + len(body).to_bytes(LENGTH_BYTES, "big") + body)
     await peer.expect(msg.Goodbye)
     assert not decoded
+
+
+async def test_a_closed_connection_leaves_the_kernel_nothing_that_its_peer_has_not_read(
+    rig: Rig,
+) -> None:
+    peer = await rig.node("a", 3_600)
+    peer.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    (connection,) = rig.server._connections.values()
+    connection.send_shared(bytes(20 << 20))
+    connection.flush()
+    connection.abort()
+    sock = peer.writer.get_extra_info("socket")
+    await until(lambda: sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)

@@ -16,6 +16,7 @@ from rdzv_server.core.rules.tcpstore import LINGER_S, REQUESTS_PER_STEP
 from rdzv_server.net import tcpstore
 from rdzv_server.net.accept import Abortable, Acceptor
 from rdzv_server.net.admission import Admission
+from rdzv_server.net.stream import CLOSED_MS
 from rdzv_server.net.tcpstore import (
     SLICE_BYTES,
     NoPortError,
@@ -303,7 +304,7 @@ async def test_the_kernel_gets_a_deadline_for_a_closed_connection(
         option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
         assert sock.getsockopt(*option) == 0, "a paused worker must keep its connection"
         end(stream)
-        await until(lambda: sock.getsockopt(*option) == tcpstore.CLOSED_MS)
+        await until(lambda: sock.getsockopt(*option) == CLOSED_MS)
 
 
 async def test_a_closed_connection_leaves_the_kernel_nothing_that_its_peer_has_not_read(

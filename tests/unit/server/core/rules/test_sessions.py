@@ -348,6 +348,18 @@ def test_b32_a_small_run_gets_its_lease_if_its_closes_are_spread_among_those_of_
     assert lab.run("large").live is not None
 
 
+def test_b32_nodes_that_were_back_between_two_faults_get_their_lease_again(lab: Lab) -> None:
+    nodes = lab.world(*"abcdefgh")
+    for node in nodes:
+        node.lose()
+    lab.advance(2)
+    nodes[0].resume()
+    lab.advance(0.6)
+    nodes[0].lose()
+    lab.advance(2)
+    assert lab.run().live is not None
+
+
 def test_b32_clients_without_a_place_help_to_show_that_the_network_failed(lab: Lab) -> None:
     nodes, (waiting, *idle) = lab.world("a", "b"), lab.nodes(*"wxyz", run="keys")
     assert waiting.ask(msg.KvWait(fence=None, keys=["k"], timeout_ms=60_000)) is None
