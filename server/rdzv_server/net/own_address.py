@@ -42,7 +42,7 @@ class OwnAddress:
         try:
             attempt = self._all_refuse(host.strip("[]"), int(port))
             return await asyncio.wait_for(attempt, HOLD_S if self.reached else ANSWER_S)
-        except (OSError, ValueError, RuntimeError, asyncio.TimeoutError):
+        except (OSError, ValueError, asyncio.TimeoutError):
             return False
 
     async def _all_refuse(self, host: str, port: int) -> bool:

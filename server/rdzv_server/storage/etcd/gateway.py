@@ -123,13 +123,11 @@ class Gateway:
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
         self._waits_s: dict[tuple[str, str], float] = {}
         """The wait for each member and path. It starts short, in case the member is silent."""
-        self._resolver = MemberResolver()
-        connector = aiohttp.TCPConnector(resolver=self._resolver)
+        connector = aiohttp.TCPConnector(resolver=MemberResolver())
         self._session = aiohttp.ClientSession(connector=connector, trust_env=False)
 
     async def close(self) -> None:
         await self._session.close()
-        await self._resolver.close()
 
     async def call(self, path: str, body: Body, deadline_s: float) -> dict[str, Any]:
         """Try the members in turn. Raise `StorageError` on a refusal or after `deadline_s`.

@@ -133,7 +133,7 @@ class EtcdCredentials:
         """Read the file in a thread, because its disk may hang. Then the last value applies."""
         if self._reading is None or self._reading.done():
             self._reading = in_thread("rdzv-password", self.password)
-        with contextlib.suppress(asyncio.TimeoutError, RuntimeError):
+        with contextlib.suppress(asyncio.TimeoutError, OSError):
             timeout_s = READ_S if self._password else timeout_s
             return await asyncio.wait_for(asyncio.wrap_future(self._reading), timeout_s)
         if not self._password:

@@ -3,9 +3,12 @@
 import asyncio
 import contextlib
 import socket
+from concurrent.futures import Future
+from functools import partial
 
-import aiohttp
-from aiohttp.abc import ResolveResult
+from aiohttp.abc import AbstractResolver, ResolveResult
+
+from rdzv_server.background import in_thread
 
 FRESH_S = 0.25
 """A working name server answers within this time, and most of an attempt is left for etcd."""
@@ -13,31 +16,40 @@ FRESH_S = 0.25
 _known: dict[tuple[str, int], list[ResolveResult]] = {}
 """The last answers. They outlive a term, because an outage may end one."""
 
+_asking: dict[tuple[str, int], Future[None]] = {}
+"""The last lookups. One that hangs outlives its term too, and must not delay the next."""
 
-class MemberResolver(aiohttp.ThreadedResolver):
+
+class MemberResolver(AbstractResolver):
     """Only the first lookup of a name can fail or take long. Later ones need not be awaited."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._asking: dict[tuple[str, int], asyncio.Task[None]] = {}
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        name, lookup = (host, port), super().resolve
-
-        async def ask_again() -> None:
-            with contextlib.suppress(OSError):
-                _known[name] = await lookup(host, port, family)
-
+        name = host, port
+        if is_new := name not in _asking or _asking[name].done():
+            _asking[name] = in_thread("rdzv-etcd-name", partial(_look_up, host, port, family))
         if name not in _known:
-            _known[name] = await lookup(host, port, family)
-        elif name not in self._asking or self._asking[name].done():
-            self._asking[name] = asyncio.create_task(ask_again())
-            await asyncio.wait([self._asking[name]], timeout=FRESH_S)
+            await asyncio.wrap_future(_asking[name])
+        elif is_new:
+            with contextlib.suppress(OSError, asyncio.TimeoutError):
+                await asyncio.wait_for(asyncio.wrap_future(_asking[name]), FRESH_S)
         return _known[name]
 
     async def close(self) -> None:
-        for task in self._asking.values():
-            task.cancel()
-        await asyncio.gather(*self._asking.values(), return_exceptions=True)
+        pass
+
+
+def _look_up(host: str, port: int, family: socket.AddressFamily) -> None:
+    found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
+    _known[host, port] = [
+        ResolveResult(
+            hostname=host,
+            host=socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0],
+            port=port,
+            family=kind,
+            proto=proto,
+            flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
+        )
+        for kind, _, proto, _, address in found
+    ]

@@ -15,6 +15,7 @@ from rdzv_server.storage.etcd import gateway as module
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from tests.ports import free_port
+from tests.unit.server.net.waiting import until
 
 Answer = Callable[[web.Request, dict[str, Any]], web.Response]
 
@@ -272,9 +273,12 @@ async def test_two_members_of_different_clusters_are_refused() -> None:
 async def test_a_later_term_reaches_etcd_without_the_name_server(
     silent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def down(*_: object) -> None:
+    ended, daemons = threading.Event(), list[bool]()
+
+    def down(*_: object, **more: object) -> None:
+        daemons.append(threading.current_thread().daemon)
         if silent:
-            await asyncio.Event().wait()
+            ended.wait(30)
         raise OSError("Temporary failure in name resolution")
 
     async with members(1) as (made, _):
@@ -284,7 +288,10 @@ async def test_a_later_term_reaches_etcd_without_the_name_server(
                 assert await gateway.call("kv/range", {}, 5) == {"ok": "yes"}
             finally:
                 await gateway.close()
-            monkeypatch.setattr("aiohttp.ThreadedResolver.resolve", down)
+            monkeypatch.setattr("socket.getaddrinfo", down)
+    ended.set()
+    await until(lambda: daemons)
+    assert daemons == [True], "the end of a term must not wait for a lookup"
 
 
 async def test_a_missing_gateway_is_final_only_if_no_member_has_one() -> None:
