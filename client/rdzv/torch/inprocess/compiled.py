@@ -1,23 +1,93 @@
-"""Keeps compiled code right in a new world. torch assumes that a process has only one."""
+"""Keeps compiled code right in a new world. torch assumes that a process has only one.
+
+It turns ranks and sizes into constants, and mostly does not check them again. But its compiler
+wraps each object that it meets in one place. We watch that place, and a new world drops the
+compilation of each function that has met anything of a world. All other functions keep theirs.
+"""
+
+import functools
+import re
+from collections.abc import Iterable
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
+from typing import Any
 
 import torch
-import torch._dynamo.variables.torch as dynamo_functions
+import torch._functorch.config
 import torch.distributed as dist
+from torch._dynamo import convert_frame, eval_frame, trace_rules
+from torch._dynamo.variables.builder import VariableBuilder
 
 RECOMPILES = 8
 """This is torch's own limit for one function, which a restarted worker would have anew."""
 
+_DISTRIBUTED = re.compile(r"torch\.(_C\._distributed|distributed\.(?!algorithms\.))")
+"""`algorithms` holds activation checkpointing. The compiler looks inside all of its functions."""
 
-def guard_ranks() -> None:
-    """Have torch compile a function again if one of these answers has changed since.
+_VARIABLE = re.compile(r"\._data\[b'(\w+)'\]$")
+"""The compiler has this name for a value in `os.environ`."""
 
-    It treats them as constants. Code that asks for none of them keeps its compilation.
-    """
-    asked = (dist.is_initialized, dist.get_rank, dist.get_world_size)
-    dynamo_functions.constant_fold_functions_need_guards.update(dict.fromkeys(asked))
+_WORLD = ""
+_users: dict[str, dict[int, CodeType]] = {}
+"""The functions that have met the world, or an environment variable. Code compares by content."""
 
 
-def allow_recompiles() -> None:
-    """The graphs of earlier worlds count against limits at which torch raises or gives up."""
+def watch_compiler() -> None:
+    """Note from now on what each function depends on. Earlier ones may depend on anything."""
+    earlier = (reference() for reference in convert_frame.input_codes.seen)
+    _users[_WORLD] = {id(code): code for code in earlier if code is not None}
+    wrap = VariableBuilder.__call__
+
+    @functools.wraps(wrap)
+    def watched(builder: VariableBuilder, value: object) -> Any:
+        code = builder.tx.output.root_tx.f_code
+        if _is_of_the_world(value) or _is_opaque(value):
+            _users.setdefault(_WORLD, {})[id(code)] = code
+            _avoid_cached_traces()
+        elif type(value) is bytes and (variable := _VARIABLE.search(builder.name)):
+            _users.setdefault(variable[1], {})[id(code)] = code
+        return wrap(builder, value)
+
+    VariableBuilder.__call__ = watched
+
+
+def forget_world(variables: Iterable[str]) -> None:
+    """Have torch compile again what has met the old world, or one of the new one's variables."""
+    with convert_frame.compile_lock:
+        for name in (_WORLD, *variables):
+            for code in _users.pop(name, {}).values():
+                eval_frame.reset_code(code)
+    # Other functions gain a graph for each batch size. At these limits, torch raises or gives up.
     torch._dynamo.config.cache_size_limit += RECOMPILES
     torch._dynamo.config.accumulated_cache_size_limit += RECOMPILES
+
+
+def _home(function: object) -> str:
+    return str(getattr(function, "__module__", ""))
+
+
+def _is_of_the_world(value: object) -> bool:
+    kind = type(value)
+    if issubclass(kind, torch.nn.Module | dist.Reducer | dist.Logger):
+        return False  # The compiler looks inside modules, and leaves the parts of DDP uncompiled.
+    owners = [value] if kind in (FunctionType, MethodType, BuiltinFunctionType) else kind.__mro__
+    return any(_DISTRIBUTED.match(_home(one)) for one in owners)
+
+
+def _is_opaque(value: object) -> bool:
+    """The script has told the compiler to call this function without looking inside."""
+    if type(value) in (FunctionType, MethodType) and hasattr(value, "_dynamo_marked_constant"):
+        return not _home(value).startswith("torch.")
+    allowed = id(value) in trace_rules._allowed_callable_ids
+    return allowed and not _home(value).startswith(("torch.", "einops."))
+
+
+def _avoid_cached_traces() -> None:
+    """torch stores the trace of a DTensor operation on disk, under a key without the rank.
+
+    Its cache of generated code stays in use, because there the whole trace is the key.
+    """
+    config = torch._functorch.config
+    config.enable_autograd_cache = config.enable_remote_autograd_cache = False
+    if config.enable_autograd_cache and dist.is_initialized():  # A variable can force it on.
+        tag = torch.compiler.config.cache_key_tag.partition("/rdzv/")[0]
+        torch.compiler.config.cache_key_tag = f"{tag}/rdzv/{dist.get_rank()}"

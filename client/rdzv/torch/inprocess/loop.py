@@ -22,7 +22,7 @@ from rdzv.exits import is_success
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
-from rdzv.torch.inprocess.compiled import allow_recompiles, guard_ranks
+from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.forgotten import check_forgotten
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import GLOO_SOURCE, Groups, is_collective_error
@@ -55,7 +55,7 @@ _called = False
 
 guard_handlers()  # A script may load its data for minutes before it calls `elastic`.
 if os.environ.get(channel.VARIABLE):
-    guard_ranks()  # It may compile its model by then, too.
+    watch_compiler()  # It may compile its model by then, too.
 
 
 class World:
@@ -430,7 +430,6 @@ class _Trainer(_Ordinary):
             self._link.pause(for_good=True)
         release_old_world(self._parts or Parts(()))
         self._groups.reap()
-        allow_recompiles()
 
     def _begin_world(self) -> World | None:
         link, parts = self._link, self._parts
@@ -438,6 +437,7 @@ class _Trainer(_Ordinary):
             stay = link.enter()
             if link.outdated:
                 self._state.version, link.outdated = min(self._state.version, OUTDATED), False
+        forget_world(stay.environment)
         self._proven |= self._connected and not stay.retries
         established = self._state.version > BUILT or (self._state.version == BUILT and self._proven)
         if stay.retries >= (RETRIES_MAX if established else RETRIES_MAX // 2):
