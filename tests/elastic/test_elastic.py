@@ -763,3 +763,20 @@ def test_an_interrupted_evaluation_does_not_leave_gradients_turned_off(cluster: 
     node = Job(cluster, "1").add("evaluates_without_gradients")
     succeed([node])
     assert [one["gradients"] for one in node.events("world")] == [True, True]
+
+
+@slow
+@pytest.mark.parametrize("role", ["caches_plans"])
+def test_each_world_writes_a_whole_checkpoint(cluster: Cluster, role: str) -> None:
+    if pytest.importorskip("torch").__version__ < (2, 7):
+        pytest.skip("this torch has no such way to save")
+    job = Job(cluster, "1:2", restarts=0)
+    survivor, lost = (job.add(role, conf={"rank": str(rank)}) for rank in range(2))
+    for node in (survivor, lost):
+        node.wait_for("saved", timeout_s=2 * TIMEOUT_S)
+    lost.kill()
+    survivor.wait_for("saved", count=2, timeout_s=2 * TIMEOUT_S)
+    job.add(role)
+    survivor.wait_for("saved", count=3, timeout_s=3 * TIMEOUT_S)
+    saved = [(one["size"], one["total"]) for one in survivor.events("saved")]
+    assert saved == [(2, 4), (1, 4), (2, 4)]

@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -711,3 +712,25 @@ def evaluates_without_gradients(**_: object) -> None:
             torch.set_grad_enabled(False)
             if number == 0:
                 raise dist.DistNetworkError("a link went down")
+
+
+def _saves_in_each_world(save: Callable[..., object]) -> None:
+    """Report what each world's checkpoint holds. The test changes the world after that."""
+    import torch.distributed.checkpoint as dcp
+
+    for world in elastic():
+        with world:
+            folder = Path(os.environ[EVENTS]).with_name(f"saved-{os.environ['RDZV_FENCE']}")
+            save({name: torch.ones(1) for name in "abcd"}, checkpoint_id=folder)
+            read = {name: torch.zeros(1) for name in "abcd"}
+            dcp.load(read, checkpoint_id=folder)
+            report("saved", size=world.size, total=int(sum(read.values())))
+            while True:
+                world.check()
+                time.sleep(PACE_S)
+
+
+def caches_plans(**_: object) -> None:
+    from torch.distributed.checkpoint import DefaultSavePlanner, save
+
+    _saves_in_each_world(partial(save, planner=DefaultSavePlanner(enable_plan_caching=True)))

@@ -9,7 +9,6 @@ import socket
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -20,6 +19,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
 from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.checkpoints import pin_checkpoints
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 
 NCCL_SETTINGS = {
@@ -97,23 +97,6 @@ def _is_gloos(sock: socket.socket) -> bool:
     receive = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16)
     send = sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, 16)
     return any(receive) and receive == send and not os.get_blocking(sock.fileno())
-
-
-def pin_checkpoints(group: dist.ProcessGroup | None) -> None:
-    """Tie every checkpoint that is being written on the default group to this one.
-
-    The thread of `async_save` looks the default group up for each collective. In the next world it
-    would wait for ranks that do not save, or mark a checkpoint as complete that lacks a shard.
-    """
-    utils = sys.modules.get("torch.distributed.checkpoint.utils")
-    if (wrapper := getattr(utils, "_DistWrapper", None)) is None:
-        return
-    for top in sys._current_frames().values():
-        for frame, _ in traceback.walk_stack(top):
-            if "/distributed/checkpoint/" in frame.f_code.co_filename:
-                for one in list(frame.f_locals.values()):
-                    if isinstance(one, wrapper) and one.group is None:
-                        one.group = group
 
 
 def open_store(stay: Stay, timeout: timedelta) -> dist.Store:

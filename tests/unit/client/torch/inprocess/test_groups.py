@@ -11,7 +11,8 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 from rdzv import errors
-from rdzv.torch.inprocess.groups import is_collective_error, pin_checkpoints
+from rdzv.torch.inprocess.checkpoints import pin_checkpoints
+from rdzv.torch.inprocess.groups import is_collective_error
 from rdzv.torch.inprocess.loop import _describe
 
 pytestmark = pytest.mark.torch
