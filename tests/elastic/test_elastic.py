@@ -766,7 +766,7 @@ def test_an_interrupted_evaluation_does_not_leave_gradients_turned_off(cluster: 
 
 
 @slow
-@pytest.mark.parametrize("role", ["caches_plans"])
+@pytest.mark.parametrize("role", ["caches_plans", "saves_in_a_process"])
 def test_each_world_writes_a_whole_checkpoint(cluster: Cluster, role: str) -> None:
     if pytest.importorskip("torch").__version__ < (2, 7):
         pytest.skip("this torch has no such way to save")
@@ -780,3 +780,18 @@ def test_each_world_writes_a_whole_checkpoint(cluster: Cluster, role: str) -> No
     survivor.wait_for("saved", count=3, timeout_s=3 * TIMEOUT_S)
     saved = [(one["size"], one["total"]) for one in survivor.events("saved")]
     assert saved == [(2, 4), (1, 4), (2, 4)]
+
+
+@slow
+def test_a_node_that_dies_while_the_saving_processes_start_costs_no_restart(
+    cluster: Cluster,
+) -> None:
+    if pytest.importorskip("torch").__version__ < (2, 7):
+        pytest.skip("this torch has no such way to save")
+    job = Job(cluster, "1:2", restarts=0)
+    survivor, lost = (job.add("saves_in_a_process", conf={"rank": str(rank)}) for rank in range(2))
+    for node in (survivor, lost):
+        node.wait_for("saving", timeout_s=2 * TIMEOUT_S)
+    lost.kill()
+    until(lambda: survivor.last("saved").get("size") == 1, 2 * TIMEOUT_S, "a save alone")
+    assert "cannot go on" not in survivor.log

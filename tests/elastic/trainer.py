@@ -734,3 +734,17 @@ def caches_plans(**_: object) -> None:
     from torch.distributed.checkpoint import DefaultSavePlanner, save
 
     _saves_in_each_world(partial(save, planner=DefaultSavePlanner(enable_plan_caching=True)))
+
+
+def _save_in_a_process(*arguments: Any, **options: Any) -> None:
+    from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType, async_save
+
+    future: Any = async_save(
+        *arguments, async_checkpointer_type=AsyncCheckpointerType.PROCESS, **options
+    )
+    report("saving")
+    future.result()
+
+
+def saves_in_a_process(**_: object) -> None:
+    _saves_in_each_world(_save_in_a_process)

@@ -1,16 +1,30 @@
 """Keeps `torch.distributed.checkpoint` from carrying anything of one world into the next."""
 
 import sys
+import time
 import traceback
 import uuid
+from collections.abc import Iterable, Iterator
+from types import FrameType
 from typing import Any
 
 import torch.distributed as dist
+
+HELPER = "_async_process_executor"
+"""With `AsyncCheckpointerType.PROCESS`, this module keeps one process with a group of its own."""
+
+HELPER_S, HELPER_POLL_S = 2.0, 0.01
+"""A thread that is starting that process needs only milliseconds until we can kill it."""
 
 
 def _loaded(module: str, name: str) -> Any:
     """The import takes a second, and most scripts do without it."""
     return getattr(sys.modules.get(f"torch.distributed.checkpoint.{module}"), name, None)
+
+
+def _frames() -> Iterator[FrameType]:
+    tops = sys._current_frames().values()
+    return (frame for top in tops for frame, _ in traceback.walk_stack(top))
 
 
 def _in_use(module: str, name: str) -> list[Any]:
@@ -19,8 +33,7 @@ def _in_use(module: str, name: str) -> list[Any]:
         return []
     return [
         one
-        for top in sys._current_frames().values()
-        for frame, _ in traceback.walk_stack(top)
+        for frame in _frames()
         if "/distributed/checkpoint/" in frame.f_code.co_filename
         for one in list(frame.f_locals.values())
         if isinstance(one, kind)
@@ -45,3 +58,33 @@ def forget_plans() -> None:
     for name, plans in vars(_loaded("planner", "SavePlanner") or object).items():
         if name.startswith("_cached_") and isinstance(plans, dict):
             plans.clear()
+
+
+def kill_helper() -> None:
+    """Its group has the old ranks, and only its death frees a worker that waits for a save."""
+    for helper in (
+        *_in_use(HELPER, "_AsyncCheckpointProcess"),
+        _loaded(HELPER, "_CHECKPOINT_PROCESS"),
+    ):
+        if (process := getattr(helper, "_save_process", None)) is not None and process.pid:
+            process.kill()
+
+
+def forget_helper() -> None:
+    """Have the next save start a new process, as it does on a newcomer."""
+    deadline = time.monotonic() + HELPER_S
+    kill_helper()
+    while _uses_helper(_frames()) and time.monotonic() < deadline:
+        time.sleep(HELPER_POLL_S)
+        kill_helper()
+    if (helper := _loaded(HELPER, "_CHECKPOINT_PROCESS")) is not None:
+        helper._save_process.join(HELPER_S)  # Otherwise its destructor writes to a closed pipe.
+        vars(sys.modules[type(helper).__module__])["_CHECKPOINT_PROCESS"] = None
+
+
+def is_from_helper(error: BaseException) -> bool:
+    return _uses_helper(frame for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
+def _uses_helper(frames: Iterable[FrameType]) -> bool:
+    return any(frame.f_code.co_filename.endswith(f"/{HELPER}.py") for frame in frames)

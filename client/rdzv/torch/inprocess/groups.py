@@ -19,7 +19,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
 from rdzv.torch.inprocess.channel import Did
-from rdzv.torch.inprocess.checkpoints import pin_checkpoints
+from rdzv.torch.inprocess.checkpoints import kill_helper, pin_checkpoints
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 
 NCCL_SETTINGS = {
@@ -276,6 +276,7 @@ class Groups:
         if dist.is_initialized():
             pin_checkpoints(dist.group.WORLD)
         cut_connections(store_port)
+        kill_helper()
         if self._nccl and dist.is_initialized():
             groups = list(c10d._world.pg_map)
             if len(groups) > 1:  # An abort waits for its kernels, which may wait for another group.

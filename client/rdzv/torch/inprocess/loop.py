@@ -22,6 +22,7 @@ from rdzv.exits import is_success
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.checkpoints import is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.forgotten import check_forgotten
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
@@ -354,7 +355,7 @@ class _Trainer(_Ordinary):
             if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.
                 log.warning("rdzv: ignored, because the world has ended:", exc_info=error)
             link.break_world(_describe(error), link.stay)
-        elif link.stay.over and self._device.type == "cuda":
+        elif link.stay.over and (self._device.type == "cuda" or is_from_helper(error)):
             log.warning(
                 "rdzv: ignored, as an aborted collective may cause it: %s", _describe(error)
             )

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.torch.inprocess.checkpoints import forget_plans
+from rdzv.torch.inprocess.checkpoints import forget_helper, forget_plans
 from rdzv.torch.inprocess.dicts import Dicts
 from rdzv.torch.inprocess.freezing import Freezing
 from rdzv.torch.inprocess.gradients import Gradients
@@ -386,6 +386,7 @@ def release_old_world(kept: Parts) -> None:
         _clear_mesh_caches(tensors)
         for mesh in instances(dist.DeviceMesh):  # torch 2.11 never frees a mesh.
             vars(mesh).get("_pg_registry", {}).clear()
+    forget_helper()
     forget_plans()
     gc.collect()
 
