@@ -795,3 +795,15 @@ def test_a_node_that_dies_while_the_saving_processes_start_costs_no_restart(
     lost.kill()
     until(lambda: survivor.last("saved").get("size") == 1, 2 * TIMEOUT_S, "a save alone")
     assert "cannot go on" not in survivor.log
+
+
+@slow
+def test_the_use_of_a_group_from_an_earlier_world_is_an_error(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", restarts=0)
+    survivor, lost = (job.add("keeps_a_group") for _ in range(2))
+    for node in (survivor, lost):
+        node.wait_for("world", timeout_s=2 * TIMEOUT_S)
+    lost.kill()
+    survivor.error()
+    assert "a process group of an earlier world" in survivor.log
+    assert len(survivor.events("world")) == 2

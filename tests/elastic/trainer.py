@@ -748,3 +748,18 @@ def _save_in_a_process(*arguments: Any, **options: Any) -> None:
 
 def saves_in_a_process(**_: object) -> None:
     _saves_in_each_world(_save_in_a_process)
+
+
+def keeps_a_group(**_: object) -> None:
+    """Use one group in each world, far enough apart to reset the count of failures."""
+    group = None
+    for world in elastic():
+        with world:
+            group = group or dist.new_group()
+            optimizer = torch.optim.SGD([torch.ones(1)])
+            for _step in range(PROGRESS_STEPS):
+                optimizer.step()
+            report("world")
+            while True:
+                dist.barrier(group)
+                time.sleep(PACE_S)

@@ -9,6 +9,7 @@ import socket
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -148,6 +149,8 @@ class Groups:
         self._trainer = threading.get_ident()
         self._retired: list[dist.ProcessGroup] = []
         atexit.register(_keep_forever, self._retired)
+        self._earlier = 0
+        """This many of the retired groups, at the front, belong to earlier worlds."""
         self._held: list[dist.ProcessGroup] = []
         atexit.register(_keep_forever, self._held)
         self._first_store: dist.Store | None = None
@@ -221,6 +224,22 @@ class Groups:
         old = self._retired
         unused = [old.pop(i) for i in reversed(range(len(old))) if sys.getrefcount(old[i]) <= 2]
         threading.Thread(target=unused.clear, name="rdzv-reaper", daemon=True).start()
+        self._earlier = len(old)
+
+    def is_from_old_group(self, error: BaseException | None) -> bool:
+        """Return True if torch raised this error, or its cause, on an earlier world's group."""
+        if error is None:
+            return False
+        old = set(map(id, self._retired[: self._earlier]))
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            file = frame.f_code.co_filename
+            if "/concurrent/futures/" in file:  # That thread may have begun in the earlier world.
+                break
+            if "/torch/distributed/" in file and not old.isdisjoint(
+                map(id, frame.f_locals.values())
+            ):
+                return True
+        return self.is_from_old_group(error.__context__)
 
     def never_abort(self) -> None:
         """Keep the groups' destructors from running, because they abort NCCL."""

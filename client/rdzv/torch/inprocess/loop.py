@@ -346,11 +346,10 @@ class _Trainer(_Ordinary):
                     self._end(Did.EXIT)
         elif isinstance(error, KeyboardInterrupt | SystemExit):
             self._end(Did.FAIL, _describe(error))
+        elif leftover := self._leftover(error):
+            self._end(Did.FAIL, leftover)
         elif isinstance(error, WorldEnded):
             pass
-        elif is_collective_error(error) and self._is_old(error):
-            text = "it raises the error of an earlier world again. Drop futures and other handles"
-            self._end(Did.FAIL, f"{text} at the top of the `with` block")
         elif is_collective_error(error):
             if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.
                 log.warning("rdzv: ignored, because the world has ended:", exc_info=error)
@@ -411,6 +410,16 @@ class _Trainer(_Ordinary):
         link = self._link
         has_state = self._restored_in is link.stay or link.stay.own_steps > 0
         return has_state and not link.paused and not steps_under_way()
+
+    def _leftover(self, error: BaseException) -> str:
+        """Explain an error that comes from an earlier world. One more world would not mend it."""
+        if self._groups.is_from_old_group(error):
+            text = "it uses a process group of an earlier world. Create the group in each world"
+            return f"{text}, and clear any cache that keeps it, as in a library"
+        if not isinstance(error, WorldEnded) and is_collective_error(error) and self._is_old(error):
+            text = "it raises the error of an earlier world again. Drop futures and other handles"
+            return f"{text} at the top of the `with` block"
+        return ""
 
     def _is_old(self, error: BaseException) -> bool:
         """A future raises the same object each time, and would end one world after another."""
