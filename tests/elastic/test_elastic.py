@@ -807,3 +807,20 @@ def test_the_use_of_a_group_from_an_earlier_world_is_an_error(cluster: Cluster) 
     survivor.error()
     assert "a process group of an earlier world" in survivor.log
     assert len(survivor.events("world")) == 2
+
+
+@slow
+@pytest.mark.parametrize(("style", "rank"), [("before", 0), ("inside", 0), ("inside", 1)])
+def test_a_newcomer_joins_a_model_that_fills_its_own_buffers(
+    cluster: Cluster, style: str, rank: int
+) -> None:
+    job = Job(cluster, "2", style=style, restarts=0)
+    nodes = [job.add("fills_tables", conf={"rank": str(one)}) for one in range(2)]
+    for _ in range(2):  # The second newcomer meets a rank that has hidden the tables before.
+        job.trains(nodes)
+        nodes[rank].kill()
+        nodes[rank] = job.add("fills_tables", conf={"rank": str(rank)})
+    job.trains(nodes)
+    assert {tuple(one["seen"][:2]) for node in nodes for one in node.events("step")} == {(4, 6)}
+    assert len({node.last("step")["seen"][2] for node in nodes}) == 1
+    assert "_Tables.filled, _Tables.grown." in nodes[1 - rank].log

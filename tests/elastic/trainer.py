@@ -763,3 +763,38 @@ def keeps_a_group(**_: object) -> None:
             while True:
                 dist.barrier(group)
                 time.sleep(PACE_S)
+
+
+class _Tables(torch.nn.Linear):
+    """The forward pass fills one table, and grows another whose size it notes."""
+
+    def __init__(self) -> None:
+        super().__init__(1, 1)
+        self.length = 1
+        self.register_buffer("filled", None, persistent=False)
+        self.register_buffer("grown", torch.zeros(1), persistent=False)
+        self.register_buffer("shared", torch.tensor(float(os.getpid())), persistent=False)
+
+    def forward(self, one: torch.Tensor) -> torch.Tensor:
+        if self.length < len(one):
+            self.length = len(one)
+            self.filled, self.grown = torch.ones(len(one)), torch.arange(float(len(one)))
+        return super().forward(one) * self.filled * self.grown
+
+
+def fills_tables(style: str, **_: object) -> None:
+    model = _Tables()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    before = None
+    if style == "before":
+        dist.init_process_group("gloo")
+        before = DistributedDataParallel(model)
+    for world in elastic(before or model, optimizer):
+        with world:
+            ddp = before or DistributedDataParallel(torch.nn.Sequential(model))
+            while True:
+                ddp(torch.ones(4, 1)).sum().backward()
+                optimizer.step()
+                seen = [int(one.sum()) for one in (model.filled, model.grown, model.shared)]
+                report("step", fence=os.environ["RDZV_FENCE"], size=world.size, seen=seen)
+                time.sleep(PACE_S)

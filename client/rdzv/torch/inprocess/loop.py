@@ -21,6 +21,7 @@ from rdzv import arguments, worker
 from rdzv.exits import is_success
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
+from rdzv.torch.inprocess.caches import Caches
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
@@ -264,7 +265,8 @@ class _Trainer(_Ordinary):
         self._link, self._groups, self._device = link, groups, device
         self._parts, self._load = parts, load
         self._gate = StepGate(link, device)
-        self._state = TrainingState(Courier(device, self._gate.check))
+        courier = Courier(device, self._gate.check)
+        self._state, self._caches = TrainingState(courier), Caches(courier)
         self.mixed = self._connected = self._resumed = self._began = self._stepped = False
         self._proven = False
         """A world of this worker has ended without a fault. A script without state has no other
@@ -316,6 +318,7 @@ class _Trainer(_Ordinary):
         if source == "checkpoint" and parts.optimizers:
             self._link.tell(Did.PROGRESS)
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
+        self._caches.compare(parts)
         self._gate.guard(parts)
         self._gate.on_iteration = functools.partial(self._check_step, parts, Rates(parts, source))
         self._restored_in = self._link.stay
@@ -440,6 +443,7 @@ class _Trainer(_Ordinary):
             self._link.pause(for_good=True)
         release_old_world(self._parts or Parts(()))
         self._groups.reap()
+        self._caches.forget()
 
     def _begin_world(self) -> World | None:
         link, parts = self._link, self._parts
