@@ -824,3 +824,13 @@ def test_a_newcomer_joins_a_model_that_fills_its_own_buffers(
     assert {tuple(one["seen"][:2]) for node in nodes for one in node.events("step")} == {(4, 6)}
     assert len({node.last("step")["seen"][2] for node in nodes}) == 1
     assert "_Tables.filled, _Tables.grown." in nodes[1 - rank].log
+
+
+@slow
+def test_a_job_that_asks_gloo_to_connect_lazily_is_elastic(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", restarts=0)
+    survivor, lost = (job.add(environment={"TORCH_GLOO_LAZY_INIT": "1"}) for _ in range(2))
+    job.trains([survivor, lost])
+    lost.kill()
+    job.trains([survivor])
+    assert sources(survivor) == ["checkpoint", "memory"]

@@ -33,6 +33,11 @@ NCCL_SETTINGS = {
     "TORCH_NCCL_PROPAGATE_ERROR": "0",
 }
 
+GLOO_LAZY = "TORCH_GLOO_LAZY_INIT"
+"""With it, an init would not show that all ranks are there. A later collective would then wait for
+a connection, where nothing can interrupt it.
+"""
+
 WATCH_S = 0.05
 """How often to look for NCCL errors. torch's watchdog notes them every 0.1 s but raises nothing."""
 
@@ -162,6 +167,7 @@ class Groups:
         """Replace the script's own group, and pay the costs of a first use while nobody waits."""
         if self._nccl:
             os.environ.update(NCCL_SETTINGS)
+        os.environ.pop(GLOO_LAZY, None)
         if dist.is_initialized():
             self._touch()
             self._first_store = dist.PrefixStore("rdzv", c10d._get_default_store())
