@@ -834,3 +834,9 @@ def test_a_job_that_asks_gloo_to_connect_lazily_is_elastic(cluster: Cluster) -> 
     lost.kill()
     job.trains([survivor])
     assert sources(survivor) == ["checkpoint", "memory"]
+
+
+@slow
+def test_a_script_without_ddp_runs_at_the_highest_debug_level(cluster: Cluster) -> None:
+    job = Job(cluster, "1", restarts=0)
+    succeed([job.add("only_reports", environment={"TORCH_DISTRIBUTED_DEBUG": "DETAIL"})])

@@ -798,3 +798,9 @@ def fills_tables(style: str, **_: object) -> None:
                 seen = [int(one.sum()) for one in (model.filled, model.grown, model.shared)]
                 report("step", fence=os.environ["RDZV_FENCE"], size=world.size, seen=seen)
                 time.sleep(PACE_S)
+
+
+def only_reports(**_: object) -> None:
+    for world in elastic():
+        with world:
+            report("world")

@@ -430,6 +430,8 @@ class _Trainer(_Ordinary):
         return bool(vars(error).setdefault("_rdzv_world", world) != world)
 
     def _rehearse(self) -> None:
+        if dist.get_debug_level() == dist.DebugLevel.DETAIL:
+            return  # In torch 2.13, DDP then crashes the process, and the script may not need it.
         module = torch.nn.ParameterList([torch.zeros(1, device=self._device)])
         DistributedDataParallel(module)
 
