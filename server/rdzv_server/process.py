@@ -256,11 +256,9 @@ class Term:
         while cluster is not None and self._config.advertise and not lead.over.is_set():
             if not own.reached:
                 own.reached = not await own.refuses(cluster.address)
-            elif (
-                silence.deserted(server.tables)
-                and await own.refuses(cluster.address)
-                and silence.deserted(server.tables)  # A node may have returned meanwhile.
-            ):
+            elif not silence.deserted(server.tables):
+                await own.try_holding(cluster.address)
+            elif await _is_cut_off(server, own, cluster.address):
                 self._step_down(lead, f"why {cluster.address} (--advertise) refuses connections")
             pause_s = CHECK_S if own.reached else RETRY_S
             with contextlib.suppress(asyncio.TimeoutError):
@@ -420,3 +418,9 @@ def _exit_now() -> None:
     log.drain(LAST_LINE_S)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.raise_signal(signal.SIGTERM)
+
+
+async def _is_cut_off(server: Server, own: OwnAddress, address: str) -> bool:
+    """In a flood, the server itself hangs up early. So nobody may have arrived meanwhile."""
+    before = server.accepted
+    return await own.refuses(address) and server.accepted == before

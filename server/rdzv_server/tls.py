@@ -24,6 +24,9 @@ CLIENT_HELLO_BYTES_MAX = 8 << 10
 HANDSHAKE_BYTES_MAX = 16 << 10
 """A real client's certificate chain takes a few KiB. One of 90 KB can cost OpenSSL 130 ms."""
 
+HELLO_ENTRIES_MAX = 64
+"""A browser sends about 20 extensions and 3 keys. Thousands would take us milliseconds to read."""
+
 KEY_SHARE = 51
 FINITE_FIELD_GROUPS = range(0x100, 0x200)
 """A key of such a group can cost OpenSSL 180 ms, and Python cannot switch these groups off."""
@@ -65,10 +68,13 @@ def _vector(data: bytes, length_bytes: int) -> tuple[bytes, bytes]:
 def _entries(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the type and the value of each extension or key in a list."""
     data, _ = _vector(data, 2)
-    while data:
+    for _ in range(HELLO_ENTRIES_MAX):
+        if not data:
+            return
         kind = int.from_bytes(data[:2], "big")
         value, data = _vector(data[2:], 2)
         yield kind, value
+    raise _refusal("CLIENT_HELLO_TOO_LARGE", "the ClientHello has too many parts")
 
 
 def _has_costly_key(hello: bytes) -> bool:
@@ -76,8 +82,8 @@ def _has_costly_key(hello: bytes) -> bool:
     rest = hello[34:]  # The version and a random number come first.
     for length_bytes in (1, 2, 1):  # the session, the ciphers and the compression
         _, rest = _vector(rest, length_bytes)
-    keys = (value for kind, value in _entries(rest) if kind == KEY_SHARE)
-    return any(group in FINITE_FIELD_GROUPS for one in keys for group, _ in _entries(one))
+    keys = next((value for kind, value in _entries(rest) if kind == KEY_SHARE), b"")
+    return any(group in FINITE_FIELD_GROUPS for group, _ in _entries(keys))
 
 
 class TlsConnection(ssl.SSLObject):
@@ -94,7 +100,7 @@ class TlsConnection(ssl.SSLObject):
     authenticated = False
 
     _records_left: float = RECORDS_MAX
-    _hello_bytes = 0
+    _hello_bytes = _hellos = 0
     _handshake_bytes_left: float = HANDSHAKE_BYTES_MAX
     _header = _hello = b""
     _in_hello = False
@@ -154,6 +160,9 @@ class TlsConnection(ssl.SSLObject):
         self._hello += part
         while len(self._hello) >= 4 + int.from_bytes(self._hello[1:4], "big"):
             hello, self._hello = _vector(self._hello[1:], 3)
+            self._hellos += 1
+            if self._hellos > 2:
+                raise _refusal("CLIENT_HELLO_TOO_LARGE", "there are too many ClientHellos")
             if _has_costly_key(hello):
                 raise _refusal("FFDHE_KEY_REFUSED", "the client must use an elliptic curve")
 

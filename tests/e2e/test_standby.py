@@ -209,6 +209,7 @@ def test_a_leader_whose_proxy_accepts_but_no_longer_forwards_steps_down(
     nodes = [cluster.client(second, "r", min_nodes=3) for _ in range(3)]
     with ThreadPoolExecutor() as pool:
         worlds = list(pool.map(lambda node: node.join(timeout=PATIENCE_S), nodes))
+    until(lambda: proxy.ended >= 2, PATIENCE_S, "the leader has tried its address in both ways")
     proxy.target = free_port()
     proxy.drop()
     assert f"{proxy.endpoint} (--advertise) refuses" in first.logged("deposed")

@@ -59,6 +59,8 @@ class Proxy:
     port: int = 0
     losses: int = 0
     """The number of connections that the last three faults have broken."""
+    ended: int = 0
+    """The number of connections that are over."""
 
     def __post_init__(self) -> None:
         self._listener = socket.create_server((self.host, self.port), backlog=256)
@@ -127,6 +129,7 @@ class Proxy:
             for thread in threads:
                 thread.join()
         self._links.remove(link)
+        self.ended += 1
 
     def _read(self, source: socket.socket, chunks: queue.Queue[tuple[float, bytes]]) -> None:
         with contextlib.suppress(OSError):

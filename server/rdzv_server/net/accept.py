@@ -202,7 +202,7 @@ class Acceptor:
         self._protocol = protocol
         self._admission = admission
         self._report = report
-        self._tls, self._verifiers = tls, Verifiers()
+        self._tls, self._verifiers = tls, Verifiers(self._stuck)
         self._busy = busy
         self._on_behind = behind
         self._behind: asyncio.TimerHandle | None = None
@@ -283,14 +283,18 @@ class Acceptor:
             self._behind.cancel()
         self._behind = self._loop.call_later(BEHIND_S, self._check_behind)
 
+    def _stuck(self) -> None:
+        if self._sockets:  # Otherwise it has stopped.
+            self._fall_behind()
+
     def _check_behind(self) -> None:
-        if self._watching:
+        if self._watching and not self._verifiers.stuck:
             self._catch_up()  # the loop has seen no connection all this time
         else:
             self._fall_behind()
 
     def _catch_up(self) -> None:
-        if self._behind is not None:
+        if self._behind is not None and not self._verifiers.stuck:
             self._behind.cancel()
             self._behind = None
             self._on_behind(False)
@@ -320,8 +324,10 @@ class Acceptor:
             self._aside |= self._arriving.keys() & self._admission.set_aside(now)
         if not self._no_room():
             for _ in range(self._per_turn):
-                if not self._accept(partial(self._admit, now)) or self._no_room():
+                if not self._accept(partial(self._admit, now)):
                     return
+                if self._no_room():
+                    break
             self._fall_behind()
         elif self._admission.pressed(now):
             self._make_room(now)

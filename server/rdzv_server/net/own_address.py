@@ -6,7 +6,9 @@ this machine, or a NAT may forward the port only for others.
 """
 
 import asyncio
+import math
 import socket
+import time
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
@@ -27,6 +29,9 @@ HOLD_S = 4.0
 waits 5 s for a hello.
 """
 
+TRIAL_S = 60.0
+"""A proxy may begin to forward late. One that drops silent connections is asked only this often."""
+
 
 class OwnAddress:
     """Remembers how the address has behaved, over all terms of this server."""
@@ -34,18 +39,30 @@ class OwnAddress:
     def __init__(self) -> None:
         self.reached = False
         """It has once not refused, so a refusal means something."""
+        self._holds = False
+        """It has once kept a silent connection, so a hang-up means something."""
+        self._trial_at = -math.inf
         self._lookup: Future[list[Any]] | None = None
 
     async def refuses(self, address: str) -> bool:
-        """Return True if all addresses behind HOST:PORT refuse, or hang up once it was reached."""
+        """Return True if every address behind HOST:PORT turns a connection away."""
+        return await self._refuses(address, hold=self._holds)
+
+    async def try_holding(self, address: str) -> None:
+        """Find out whether it keeps a silent connection. A proxy that dies ends this at once."""
+        if not self._holds and time.monotonic() >= self._trial_at:
+            self._trial_at = time.monotonic() + TRIAL_S
+            self._holds = not await self._refuses(address, hold=True)
+
+    async def _refuses(self, address: str, *, hold: bool) -> bool:
         host, _, port = address.rpartition(":")
         try:
-            attempt = self._all_refuse(host.strip("[]"), int(port))
-            return await asyncio.wait_for(attempt, HOLD_S if self.reached else ANSWER_S)
+            attempt = self._all_refuse(host.strip("[]"), int(port), hold=hold)
+            return await asyncio.wait_for(attempt, HOLD_S if hold else ANSWER_S)
         except (OSError, ValueError, asyncio.TimeoutError):
             return False
 
-    async def _all_refuse(self, host: str, port: int) -> bool:
+    async def _all_refuse(self, host: str, port: int, *, hold: bool) -> bool:
         if self._lookup is None or self._lookup.done():  # Without DNS, each one takes 30 s.
             look_up = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
             self._lookup = in_thread("rdzv-own-address", look_up)
@@ -55,7 +72,7 @@ class OwnAddress:
                 sock.setblocking(False)
                 try:
                     await loop.sock_connect(sock, to)
-                    if self.reached and not await loop.sock_recv(sock, 1):
+                    if hold and not await loop.sock_recv(sock, 1):
                         continue
                 except ConnectionError:
                     continue

@@ -6,7 +6,6 @@ The core is entered at least once per tick. That is how it notices that the proc
 import asyncio
 import contextlib
 import dataclasses
-import itertools
 import random
 import secrets
 import time
@@ -142,7 +141,8 @@ class Server:
         self._starvation = Starvation(self.tables.clock, time.monotonic())
         self._memory, self._crowds = Memory(), log.Crowds()
 
-        self._numbers = itertools.count(1)
+        self.accepted = 0
+        """The number of connections so far, which is also the id of the last."""
         self._streams: dict[int, Stream] = {}
         """All open sockets, of both protocols."""
         self._connections: dict[int, Connection] = {}
@@ -165,10 +165,12 @@ class Server:
         return self.pace.requests
 
     def protocol(self) -> Connection:
-        return Connection(self, next(self._numbers))
+        self.accepted += 1
+        return Connection(self, self.accepted)
 
     def _store_protocol(self, listener: int) -> StoreConnection:
-        return StoreConnection(self, next(self._numbers), listener)
+        self.accepted += 1
+        return StoreConnection(self, self.accepted, listener)
 
     def behind(self, behind: bool) -> None:
         """Tell the core whether connections are waiting to be accepted."""

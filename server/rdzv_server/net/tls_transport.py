@@ -8,11 +8,12 @@ share of their connection. The socket is not read while input waits.
 import asyncio
 import contextlib
 import ssl
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
+from rdzv_server.background import in_thread
 from rdzv_server.net.listen import host_of
 from rdzv_server.net.pacing import PER_CONNECTION_S, Pace, Share
 from rdzv_server.tls import RECORD_BYTES_MAX
@@ -26,7 +27,13 @@ idle connection would otherwise keep the size of its largest read and write.
 """
 
 VERIFIERS = 4
-"""The loop's executor has at least five threads, and name lookups need one."""
+"""Strangers may keep this many threads busy. Addresses that have got in have as many more."""
+
+KNOWN_HOSTS_MAX = 65_536
+"""The server remembers this many of those addresses, several times the largest world."""
+
+STUCK_S = 0.1
+"""An honest chain takes a millisecond."""
 
 _NOTHING = memoryview(b"")
 
@@ -38,11 +45,15 @@ class Verifiers:
     """Gives clients' certificates their turns in threads. An address gets one thread at a time.
 
     OpenSSL can take 10 s to parse the keys in a stranger's chain, and nothing can interrupt it.
+    `on_stuck` is called when a thread takes long, because nodes may then be waiting behind it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_stuck: Callable[[], None] = lambda: None) -> None:
+        self._on_stuck = on_stuck
         self._waiting: dict[str, deque[Verify]] = {}
-        self._busy: set[str] = set()
+        self._busy: dict[str, asyncio.TimerHandle] = {}
+        self._known: OrderedDict[str, None] = OrderedDict()
+        self.stuck: set[str] = set()
 
     def add(self, host: str, verify: Verify) -> None:
         self._waiting.setdefault(host, deque()).append(verify)
@@ -56,15 +67,24 @@ class Verifiers:
 
     def _serve(self) -> None:
         for host in [one for one in self._waiting if one not in self._busy]:
-            if len(self._busy) < VERIFIERS:
-                line = self._waiting.pop(host)
-                self._busy.add(host)
+            if len(self._busy) < VERIFIERS * (2 if host in self._known else 1):
+                line, loop = self._waiting.pop(host), asyncio.get_running_loop()
+                self._busy[host] = loop.call_later(STUCK_S, self._takes_long, host)
                 line.popleft()().add_done_callback(partial(self._done, host))
                 if line:
                     self._waiting[host] = line
 
-    def _done(self, host: str, _work: object) -> None:
-        self._busy.remove(host)
+    def _takes_long(self, host: str) -> None:
+        self.stuck.add(host)
+        self._on_stuck()
+
+    def _done(self, host: str, work: "asyncio.Future[None]") -> None:
+        self._busy.pop(host).cancel()
+        self.stuck.discard(host)
+        if work.exception() is None:
+            self._known[host] = None
+            if len(self._known) > KNOWN_HOSTS_MAX:
+                self._known.popitem(last=False)
         if host in self._waiting:
             self._waiting[host] = self._waiting.pop(host)  # It goes to the end of the line.
         self._serve()
@@ -221,12 +241,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return asks and self._answered and not self.is_closing()
 
     def _verify(self) -> "asyncio.Future[None]":
-        loop = asyncio.get_running_loop()
-        try:
-            work = loop.run_in_executor(None, self._tls.do_handshake)
-        except RuntimeError as error:  # The process may have no more threads.
-            work = loop.create_future()
-            work.set_exception(error)
+        work = asyncio.wrap_future(in_thread("rdzv-certificate", self._tls.do_handshake))
         work.add_done_callback(self._thread_done)
         return work
 

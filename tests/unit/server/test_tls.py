@@ -364,6 +364,17 @@ def test_a_key_of_a_finite_field_is_refused_before_openssl_works_on_it(
         deliver(hello_with_key(0x104, (4).to_bytes(1024, "big"), offered=0x104))
 
 
+@pytest.mark.parametrize("start", [b"", b"\1\0\x1f\x3c" + bytes(38) + b"\x1f\x14"])
+def test_a_hello_of_countless_empty_parts_is_not_read_to_its_end(
+    files: Files, start: bytes
+) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+    incoming = ssl.MemoryBIO()
+    incoming.write(b"\x16\3\3\x1f\x40" + start.ljust(8_000, b"\0"))
+    with pytest.raises(ssl.SSLError, match="too many"):
+        server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
+
+
 def test_an_oversized_certificate_chain_is_refused(files: Files) -> None:
     cert = files.write("s.pem", files.ca.issue_cert("server"))
     server = ServerTls(cert, None, files.ca_path).context

@@ -155,6 +155,8 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
         session.recover_until = tables.t + session.lease_s
     run = tables.runs.get(session.run_id)
     member = session.member
+    if session.role is Role.NODE:
+        tables.silence.absent.add(session.id)
     if run is None or member is None:
         if session.role is Role.NODE:
             tables.silence.disconnects.add(session.id, tables.t)
@@ -275,6 +277,7 @@ def remove(tables: Tables, session: Session) -> None:
     tables.drop_session(session)
     tables.deadlines.cancel(("session", session.id, 0))
     tables.silence.disconnects.remove(session.id)
+    tables.silence.absent.discard(session.id)
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -345,6 +348,7 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     heard(tables, session)
     silence.arrived(tables, session)
     tables.silence.disconnects.remove(session.id)
+    tables.silence.absent.discard(session.id)
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -429,7 +433,8 @@ def _detect_common_fault(tables: Tables) -> None:
     of another waiting.
     """
     disconnects = tables.silence.disconnects
-    if disconnects.is_network(len(tables.nodes)):
+    connected = len(tables.nodes) - len(tables.silence.absent)
+    if disconnects.is_network(connected + len(disconnects)):
         disconnects.blame_network()
         for one in disconnects.take_new():
             hit = tables.runs.get(tables.sessions[one].run_id)

@@ -95,8 +95,8 @@ class Disconnects(Struct):
     def add(self, session_id: int, now: float, among: "Disconnects | None" = None) -> None:
         """Count a broken connection. After a pause, it starts a new burst.
 
-        `among` has counted it for all runs. A time in which others disconnected is no pause. Those
-        that are still away after a fault of the network count for the next burst too.
+        A run passes `among`, which has counted it for all runs. A time in which others disconnected
+        is then no pause, and nodes that are still away after a fault count for the next one too.
         """
         gap_s = max(BURST_GAP_S, min(BURST_GAP_S_EACH * len(self._away), BURST_GAP_S_MAX))
         if among is not None and among._began <= self._last:
@@ -105,6 +105,8 @@ class Disconnects(Struct):
             self._began, self.reported = now, False
             for one in self.take_new():
                 del self._away[one]
+            if among is None:
+                self._away.clear()
         self._last = now
         self._away[session_id] = self._new[session_id] = None
 

@@ -1,5 +1,6 @@
 """A leader's attempts to reach its own address."""
 
+import asyncio
 import socket
 import threading
 
@@ -29,3 +30,11 @@ async def test_a_lookup_that_hangs_is_not_repeated_and_keeps_no_loop_from_ending
     (thread,) = threads
     assert thread.daemon
     thread.join()
+
+
+async def test_a_proxy_that_has_always_hung_up_on_silent_connections_shows_nothing() -> None:
+    async with await asyncio.start_server(lambda _, out: out.close(), "127.0.0.1", 0) as proxy:
+        own, address = own_address.OwnAddress(), f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        await own.try_holding(address)
+        assert not await own.refuses(address)
+    assert await own.refuses(address)

@@ -204,7 +204,10 @@ async def test_l10_a_certificate_that_takes_long_delays_only_new_clients_of_its_
 ) -> None:
     rig, sockets = await serve(600), listeners("127.0.0.1", 0)
     rig.port, server = sockets[0].getsockname()[1], rig.server
-    acceptor = Acceptor(sockets, server.protocol, server.admission, Mock(), tls=lambda: mutual[0])
+    acceptor = Acceptor(
+        sockets, server.protocol, server.admission, Mock(), tls=lambda: mutual[0],
+        behind=server.behind,
+    )  # fmt: skip
     acceptor.start()
     began, may_end, real = threading.Event(), threading.Event(), ssl.SSLObject.do_handshake
 
@@ -225,8 +228,10 @@ async def test_l10_a_certificate_that_takes_long_delays_only_new_clients_of_its_
         (await Holder(other, mutual[1]).shake()).release()
         await until(lambda: server._streams)
         assert [one.peer_host for one in server._streams.values()] == ["127.0.0.2"]
+        await until(lambda: server.tables.accepting.behind)  # Nodes may wait, and keep their lease.
         may_end.set()
         await until(lambda: len(server._streams) == 3 and server.tables.sessions)
+        await until(lambda: not server.tables.accepting.behind)
     finally:
         may_end.set()
         await acceptor.close()
@@ -247,4 +252,5 @@ async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_
         verifiers.discard(str(VERIFIERS), steps[f"{VERIFIERS}/{number}"])
     started["0/0"].set_result(None)
     await until(lambda: len(started) > VERIFIERS)
-    assert list(started)[VERIFIERS:] == [f"{VERIFIERS + 1}/0"]
+    # An address that has got in needs none of the strangers' threads.
+    assert list(started)[VERIFIERS:] == [f"{VERIFIERS + 1}/0", "0/1"]

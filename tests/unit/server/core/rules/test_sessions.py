@@ -360,6 +360,19 @@ def test_b32_nodes_that_were_back_between_two_faults_get_their_lease_again(lab: 
     assert lab.run().live is not None
 
 
+@pytest.mark.parametrize(("dropped", "survives"), [(3, True), (1, False)])
+def test_b32_nodes_that_have_long_been_away_neither_hide_a_fault_nor_feign_one(
+    lab: Lab, dropped: int, survives: bool
+) -> None:
+    for node in lab.world(*"abcdefgh", run="gone", lease_s=600):
+        node.lose()
+    lab.advance(2)
+    for node in [lab.world("a", run=run)[0] for run in "xyz"][:dropped]:
+        node.lose()
+    lab.advance(2)
+    assert (lab.run("x").live is not None) is survives
+
+
 def test_b32_clients_without_a_place_help_to_show_that_the_network_failed(lab: Lab) -> None:
     nodes, (waiting, *idle) = lab.world("a", "b"), lab.nodes(*"wxyz", run="keys")
     assert waiting.ask(msg.KvWait(fence=None, keys=["k"], timeout_ms=60_000)) is None
