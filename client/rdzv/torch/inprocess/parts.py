@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from rdzv.torch.inprocess.checkpoints import forget_helper, forget_plans
+from rdzv.torch.inprocess.defaults import unbind_default_groups
 from rdzv.torch.inprocess.dicts import Dicts
 from rdzv.torch.inprocess.freezing import Freezing
 from rdzv.torch.inprocess.gradients import Gradients
@@ -388,6 +389,7 @@ def release_old_world(kept: Parts) -> None:
             vars(mesh).get("_pg_registry", {}).clear()
     forget_helper()
     forget_plans()
+    unbind_default_groups()
     gc.collect()
 
 
