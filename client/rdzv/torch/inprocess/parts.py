@@ -385,6 +385,7 @@ def release_old_world(kept: Parts) -> None:
             wrapper.process_group = None
     if (tensors := sys.modules.get("torch.distributed.tensor")) is not None:
         _clear_mesh_caches(tensors)
+        tensors._random._rng_tracker = None  # A newcomer makes its own with a broadcast.
         for mesh in instances(dist.DeviceMesh):  # torch 2.11 never frees a mesh.
             vars(mesh).get("_pg_registry", {}).clear()
     forget_helper()

@@ -297,3 +297,13 @@ def test_a_model_with_torchs_composable_replicate_is_refused() -> None:
     model = replicate(torch.nn.Linear(1, 1))
     with pytest.raises(ValueError, match="use DistributedDataParallel"):
         elastic(model, torch.optim.SGD(model.parameters()))
+
+
+def test_a_survivor_sets_up_random_dtensors_again_as_a_newcomer_does(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """That takes a broadcast on all ranks. torch does it only on a GPU, and once in a process."""
+    random = pytest.importorskip("torch.distributed.tensor._random")
+    monkeypatch.setattr(random, "_rng_tracker", object())
+    release_old_world(Parts(()))
+    assert random._rng_tracker is None
