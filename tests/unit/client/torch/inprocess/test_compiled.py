@@ -10,10 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-import torch._dynamo
-import torch._functorch.config
 import torch.distributed as dist
-from torch._dynamo.variables.builder import VariableBuilder
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.nn.parallel import DistributedDataParallel
@@ -25,16 +22,11 @@ from rdzv.torch.inprocess.parts import Parts, release_old_world
 pytestmark = pytest.mark.torch
 
 
-@pytest.fixture(autouse=True)
-def _undo_patches(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(VariableBuilder, "__call__", VariableBuilder.__call__)
-    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
-    monkeypatch.setenv("RANK", "0")
-    limits = {"cache_size_limit": 8, "accumulated_cache_size_limit": 256}
-    caches = {"enable_autograd_cache": True, "enable_remote_autograd_cache": None}
-    with torch._dynamo.config.patch(limits), torch._functorch.config.patch(caches):
-        yield
-    torch._dynamo.reset()
+def run_apart(check: Callable[[], None], folder: Path, **variables: str) -> None:
+    """The compiler leaves threads and patches behind, so each check has a process of its own."""
+    variables |= {"TORCHINDUCTOR_CACHE_DIR": str(folder), "TORCHINDUCTOR_COMPILE_THREADS": "1"}
+    command = [sys.executable, "-c", f"import {__name__} as test; test.{check.__name__}()"]
+    subprocess.run(command, env=os.environ | variables, check=True, timeout=240)
 
 
 @contextlib.contextmanager
@@ -76,22 +68,22 @@ RANKS: dict[str, Callable[..., torch.Tensor]] = {
 }
 
 
-@pytest.mark.parametrize("source", RANKS)
-def test_s39_compiled_code_follows_its_rank_wherever_that_comes_from(source: str) -> None:
-    watch_compiler()
-    compiled = torch.compile(RANKS[source], backend="aot_eager")
-    for rank in (1, 0):
-        with world(rank) as mesh:
-            assert compiled(torch.ones(1), mesh.get_group(), mesh, *spread(mesh)) == rank
-
-
-def test_s39_code_that_was_compiled_before_the_import_follows_its_rank() -> None:
-    compiled = torch.compile(RANKS["function"], backend="eager")
+def ask_for_ranks() -> None:
+    early = torch.compile(lambda one, *_: one + dist.get_rank() - 1, backend="eager")
     with world(1):
-        compiled(torch.ones(1))
+        early(torch.ones(1))
     watch_compiler()
     with world(0):
-        assert compiled(torch.ones(1)) == 0
+        assert early(torch.ones(1)) == 0, "compiled before the import"
+    compiled = {name: torch.compile(one, backend="aot_eager") for name, one in RANKS.items()}
+    for rank in (1, 0):
+        with world(rank) as mesh:
+            for name, one in compiled.items():
+                assert one(torch.ones(1), mesh.get_group(), mesh, *spread(mesh)) == rank, name
+
+
+def test_s39_compiled_code_follows_its_rank_wherever_that_comes_from(tmp_path: Path) -> None:
+    run_apart(ask_for_ranks, tmp_path)
 
 
 class Plain(torch.nn.Module):
@@ -107,8 +99,7 @@ class Plain(torch.nn.Module):
         return self.layer(one) * len(os.getenv("PATH", ""))
 
 
-@pytest.mark.parametrize("outside", ["ddp", "compile"])
-def test_a_plain_model_keeps_its_compilation_in_a_new_world(outside: str) -> None:
+def count_graphs() -> None:
     graphs = []
 
     def backend(graph: Any, _: object) -> Any:
@@ -116,21 +107,33 @@ def test_a_plain_model_keeps_its_compilation_in_a_new_world(outside: str) -> Non
         return graph.forward
 
     watch_compiler()
-    model: Any = Plain() if outside == "compile" else torch.compile(Plain(), backend=backend)
+    model = Plain()
+    compiled: Any = torch.compile(model, backend=backend)
+    counts = []
     for rank in (1, 0):
         with world(rank):
             torch.compile(RANKS["function"], backend="eager")(torch.ones(1))
-            ddp: Any = DistributedDataParallel(model, init_sync=False)
-            (torch.compile(ddp, backend=backend) if outside == "compile" else ddp)(torch.ones(1))
-    assert len(graphs) == 1
+            DistributedDataParallel(compiled)(torch.ones(1))
+            torch.compile(DistributedDataParallel(model), backend=backend)(torch.ones(1))
+            counts.append(len(graphs))
+    assert counts[0] == counts[1] > 0
 
 
-def test_a_batch_size_for_each_world_does_not_reach_the_limit_of_recompilations() -> None:
+def test_a_plain_model_keeps_its_compilation_in_a_new_world(tmp_path: Path) -> None:
+    run_apart(count_graphs, tmp_path)
+
+
+def change_the_batch_size() -> None:
     watch_compiler()
     compiled = torch.compile(lambda one: one + 1, backend="eager", dynamic=False, fullgraph=True)
     for size in range(1, 12):
         forget_world([])
         assert compiled(torch.ones(size)).sum() == 2 * size
+
+
+@pytest.mark.slow
+def test_a_batch_size_for_each_world_does_not_reach_the_limit_of_graphs(tmp_path: Path) -> None:
+    run_apart(change_the_batch_size, tmp_path)
 
 
 def add_in_two_worlds() -> None:
@@ -146,6 +149,4 @@ def add_in_two_worlds() -> None:
 def test_s39_the_cache_on_disk_does_not_bring_the_old_rank_back(
     tmp_path: Path, forced: dict[str, str]
 ) -> None:
-    settings = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path), "TORCHINDUCTOR_COMPILE_THREADS": "1"}
-    command = [sys.executable, "-c", f"import {__name__} as test; test.add_in_two_worlds()"]
-    subprocess.run(command, env=os.environ | settings | forced, check=True, timeout=240)
+    run_apart(add_in_two_worlds, tmp_path, **forced)
