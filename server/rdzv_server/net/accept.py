@@ -326,8 +326,10 @@ class Acceptor:
             for _ in range(self._per_turn):
                 if not self._accept(partial(self._admit, now)):
                     return
-                if self._no_room():
+                if self._handshakes_full():  # There may be room again before the next look.
                     break
+                if self._no_room():
+                    return
             self._fall_behind()
         elif self._admission.pressed(now):
             self._make_room(now)

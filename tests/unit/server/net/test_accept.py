@@ -466,6 +466,15 @@ async def test_handshakes_are_limited_and_the_oldest_silent_one_makes_way(
     assert not port.lines, "an eviction is not logged as a failure"
 
 
+async def test_l10_connections_may_be_waiting_when_the_last_handshake_begins(
+    listen: Listen, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(accept, "TLS_HANDSHAKES_MAX", 1)
+    port = listen(Admission(100), tls=lambda: certificates[0])
+    await port.opening()
+    assert port.behind[:1] == [True]
+
+
 async def test_a_flood_does_not_shorten_the_time_of_a_real_handshake(
     listen: Listen, certificates: Contexts, flooded: None
 ) -> None:
