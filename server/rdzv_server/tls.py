@@ -37,6 +37,9 @@ RECORDS_MAX = 128
 BYTES_PER_EMPTY_RECORD = 64 << 10
 """This much data earns one more record without data. Honest peers update keys after gigabytes."""
 
+LAST_MOMENT_S = 120.0
+"""Files are polled every 30 s, so there is a reload within this time before an expiry."""
+
 
 class NotYetValidError(ValueError):
     """The same files will work later."""
@@ -205,9 +208,10 @@ class ServerTls:
         context = self._load()
         if certificates.now() < context.valid_from:
             raise NotYetValidError(f"TLS certificate {self.cert}: it is not valid yet")
-        if context.expires_at < certificates.now() <= self.context.expires_at:
+        # Clients may not need that issuer. So this is still better than an expired certificate.
+        if context.expires_at < certificates.now() < self.context.expires_at - LAST_MOMENT_S:
             text = "an issuer's certificate in it has expired; renew or remove that one"
-            raise ValueError(f"TLS certificate {self.cert}: {text}")
+            raise NotYetValidError(f"TLS certificate {self.cert}: {text}")
         self.context = context
 
     def _load(self) -> TlsContext:

@@ -116,6 +116,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._handshakes: Share | None = pace.share(HANDSHAKES)
         """This keeps their share alive. It is None once the protocol is connected."""
         self._verifiers, self._host = verifiers, ""
+        self._needs_thread = context.verify_mode is not ssl.CERT_NONE
+        """The client's certificate is still to come."""
         self._verified = False
         """A thread has completed the handshake."""
         self._shaken = asyncio.Event()
@@ -217,7 +219,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _work(self) -> None:
         """Process as much input as this turn allows, and pass its data on."""
-        if not self._verified and self._certificate_is_next():
+        if self._needs_thread and self._answered and not self.is_closing():
             self._fill()
             self._deferred = True  # Until the thread is done, the loop must not touch OpenSSL.
             self._read(False)
@@ -236,10 +238,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._ended = bool(parts) and not parts[-1]
         self._schedule()
 
-    def _certificate_is_next(self) -> bool:
-        asks = self._handshakes is not None and self._tls.context.verify_mode is not ssl.CERT_NONE
-        return asks and self._answered and not self.is_closing()
-
     def _verify(self) -> "asyncio.Future[None]":
         work = asyncio.wrap_future(in_thread("rdzv-certificate", self._tls.do_handshake))
         work.add_done_callback(self._thread_done)
@@ -247,8 +245,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _thread_done(self, work: "asyncio.Future[None]") -> None:
         error, self._deferred = work.exception(), False
-        if error is None:
-            self._verified = True
+        if error is None or isinstance(error, BlockingIOError):  # No thread could be started.
+            self._verified, self._needs_thread = error is None, False
             self._resume()
         elif isinstance(error, ssl.SSLWantReadError):
             error.__traceback__ = None  # A cycle would keep OpenSSL's buffers alive.

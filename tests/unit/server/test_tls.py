@@ -221,14 +221,20 @@ def test_an_expired_certificate_does_not_replace_a_good_one(files: Files, chain:
     shake(server.context, client_context(files))
 
 
-def test_a_chain_with_an_expired_issuer_does_not_replace_a_good_one(files: Files) -> None:
+def test_a_chain_with_an_expired_issuer_replaces_a_good_one_only_at_the_last_moment(
+    files: Files,
+) -> None:
     server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
+    reloader = Reloader([Reloadable("tls", server.paths, server.reload)])
     before, past = server.context, datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
     with files.write("s.pem", files.ca.issue_cert("server")).open("ab") as chain:
         chain.write(files.ca.issue_cert("issuer", not_after=past).cert_chain_pems[0].bytes())
-    with pytest.raises(ValueError, match="an issuer's certificate in it has expired"):
-        server.reload()
+    reloader.reload_changed()
+    assert reloader.failing()
     assert server.context is before
+    before.expires_at = datetime.datetime.now(datetime.timezone.utc).timestamp() + 60
+    reloader.reload_changed()
+    assert server.context is not before
 
 
 def test_a_certificate_from_the_future_takes_over_when_it_is_valid(

@@ -184,8 +184,7 @@ def expire(tables: Tables, session: Session) -> None:
     only marks the session, and the next one removes it. For the same reason, a mark from before a
     stall of the server does not count.
     """
-    if session.member is None:
-        _spare_with_members(tables, session)
+    _spare_if_cut_with_others(tables, session)
     if leases.expires_at(tables, session) > tables.t:
         session.expiring_since = None
         leases.arm(tables, session)
@@ -442,14 +441,18 @@ def _detect_common_fault(tables: Tables) -> None:
                 _blame_network(tables, hit)
 
 
-def _spare_with_members(tables: Tables, session: Session) -> None:
-    """Give a worker or a client without a place as much time as the nodes that dropped with it."""
+def _spare_if_cut_with_others(tables: Tables, session: Session) -> None:
+    """A burst may lack its first nodes, and has no other clients. These get the same time."""
     if (dropped_at := session.dropped_at) is None or session.recover_until > dropped_at:
         return
     run = tables.runs.get(session.run_id)
-    in_use = session.role is Role.NODE and (session.parked or session.replies)
-    common = in_use and tables.silence.disconnects.explains(dropped_at)
-    if common or (run is not None and run.disconnects.explains(dropped_at)):
+    if session.member is not None:
+        cut = run is not None and run.disconnects.follows(dropped_at)
+    else:
+        in_use = session.role is Role.NODE and bool(session.parked or session.replies)
+        cut = in_use and tables.silence.disconnects.explains(dropped_at)
+        cut = cut or (run is not None and run.disconnects.explains(dropped_at))
+    if cut:
         _give_time_to_return(tables, run, session)
 
 

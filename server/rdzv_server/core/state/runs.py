@@ -128,6 +128,10 @@ class Disconnects(Struct):
         """True if a connection broke together with those that the network has cut."""
         return self._fault[0] - BURST_GAP_S_MAX <= dropped_at <= self._fault[1] + BURST_GAP_S_MAX
 
+    def follows(self, dropped_at: float) -> bool:
+        """True if a connection broke just before those."""
+        return self.explains(dropped_at) and dropped_at < self._fault[0]
+
     def is_network(self, members: int) -> bool:
         """True if the burst covers more than half of the members, and more than a few."""
         return len(self._away) >= BURST_MIN and 2 * len(self._away) > members

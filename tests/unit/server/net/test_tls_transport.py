@@ -237,6 +237,21 @@ async def test_l10_a_certificate_that_takes_long_delays_only_new_clients_of_its_
         await acceptor.close()
 
 
+async def test_certificates_are_checked_even_if_no_thread_can_be_started(
+    serve: Serve, mutual: Contexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig, sockets = await serve(600), listeners("127.0.0.1", 0)
+    rig.port, server = sockets[0].getsockname()[1], rig.server
+    acceptor = Acceptor(sockets, server.protocol, server.admission, Mock(), tls=lambda: mutual[0])
+    acceptor.start()
+    (client,) = await holders(rig, mutual, 1)
+    with monkeypatch.context() as limit:
+        limit.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no new thread")))
+        client.release()
+        await until(lambda: server._streams)
+    await acceptor.close()
+
+
 async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_the_line() -> None:
     verifiers, started = Verifiers(), dict[str, asyncio.Future[None]]()
 

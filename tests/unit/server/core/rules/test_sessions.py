@@ -373,6 +373,16 @@ def test_b32_nodes_that_have_long_been_away_neither_hide_a_fault_nor_feign_one(
     assert (lab.run("x").live is not None) is survives
 
 
+def test_b32_the_first_nodes_of_a_fault_get_their_lease_too(lab: Lab) -> None:
+    first, *others = lab.world(*"abcdefgh")
+    first.lose()
+    lab.advance(0.15)
+    for node in others:
+        node.lose()
+    lab.advance(3)
+    assert lab.run().live is not None
+
+
 def test_b32_clients_without_a_place_help_to_show_that_the_network_failed(lab: Lab) -> None:
     nodes, (waiting, *idle) = lab.world("a", "b"), lab.nodes(*"wxyz", run="keys")
     assert waiting.ask(msg.KvWait(fence=None, keys=["k"], timeout_ms=60_000)) is None
