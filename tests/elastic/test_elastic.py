@@ -822,8 +822,17 @@ def test_a_newcomer_joins_a_model_that_fills_its_own_buffers(
         nodes[rank] = job.add("fills_tables", conf={"rank": str(rank)})
     job.trains(nodes)
     assert {tuple(one["seen"][:2]) for node in nodes for one in node.events("step")} == {(4, 6)}
-    assert len({node.last("step")["seen"][2] for node in nodes}) == 1
-    assert "_Tables.filled, _Tables.grown." in nodes[1 - rank].log
+    assert len({one["seen"][2] for node in nodes for one in node.events("step")}) == 1
+    assert "_Tables.filled, _Tables.fixed, _Tables.grown" in nodes[rank].log
+
+
+@slow
+def test_a_loss_does_not_make_ddp_broadcast_a_table_that_began_as_none(cluster: Cluster) -> None:
+    job = Job(cluster, "2:3", restarts=0)
+    nodes = [job.add("outgrows_tables") for _ in range(3)]
+    job.trains(nodes)
+    nodes.pop().kill()
+    job.trains(nodes)
 
 
 @slow

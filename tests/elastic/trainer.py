@@ -766,7 +766,7 @@ def keeps_a_group(**_: object) -> None:
 
 
 class _Tables(torch.nn.Linear):
-    """The forward pass fills one table, and grows another whose size it notes."""
+    """The forward pass fills and grows tables. An attribute or a buffer notes their sizes."""
 
     def __init__(self) -> None:
         super().__init__(1, 1)
@@ -774,11 +774,19 @@ class _Tables(torch.nn.Linear):
         self.register_buffer("filled", None, persistent=False)
         self.register_buffer("grown", torch.zeros(1), persistent=False)
         self.register_buffer("shared", torch.tensor(float(os.getpid())), persistent=False)
+        self.register_buffer("fixed", torch.zeros(8), persistent=False)
+        self.register_buffer("counted", torch.zeros(0), persistent=False)
+        self.register_buffer("count", torch.tensor(0), persistent=False)
 
     def forward(self, one: torch.Tensor) -> torch.Tensor:
         if self.length < len(one):
             self.length = len(one)
             self.filled, self.grown = torch.ones(len(one)), torch.arange(float(len(one)))
+            self.fixed[: len(one)] = 1
+        if self.count < len(one):
+            self.counted = torch.ones(len(one))
+            self.count.fill_(len(one))
+        assert self.fixed.sum() == self.counted.sum() == len(one), "a table is not this rank's"
         return super().forward(one) * self.filled * self.grown
 
 
@@ -804,3 +812,21 @@ def only_reports(**_: object) -> None:
     for world in elastic():
         with world:
             report("world")
+
+
+def outgrows_tables(**_: object) -> None:
+    """Three ranks have equal tables. Two have tables of different lengths."""
+    model = torch.nn.Linear(1, 1)
+    model.register_buffer("table", None, persistent=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    for world in elastic(model, optimizer):
+        with world:
+            ddp = DistributedDataParallel(model)
+            length = 4 if world.size == 3 else 5 + world.rank
+            while True:
+                model.table = torch.full([length], length)
+                ddp(torch.ones(1)).backward()
+                assert model.table.tolist() == [length] * length
+                optimizer.step()
+                report("step", fence=os.environ["RDZV_FENCE"], size=world.size)
+                time.sleep(PACE_S)

@@ -318,7 +318,7 @@ class _Trainer(_Ordinary):
         if source == "checkpoint" and parts.optimizers:
             self._link.tell(Did.PROGRESS)
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
-        self._caches.compare(parts)
+        self._caches.share(parts)
         self._gate.guard(parts)
         self._gate.on_iteration = functools.partial(self._check_step, parts, Rates(parts, source))
         self._restored_in = self._link.stay
@@ -445,7 +445,7 @@ class _Trainer(_Ordinary):
             self._link.pause(for_good=True)
         release_old_world(self._parts or Parts(()))
         self._groups.reap()
-        self._caches.forget()
+        self._caches.forget(stepped=steps != 0)
 
     def _begin_world(self) -> World | None:
         link, parts = self._link, self._parts
