@@ -1,8 +1,8 @@
 """Keeps compiled code right in a new world. torch assumes that a process has only one.
 
 It turns ranks and sizes into constants, and mostly does not check them again. But its compiler
-wraps each object that it meets in one place. We watch that place, and a new world drops the
-compilation of each function that has met anything of a world. All other functions keep theirs.
+wraps each object that it meets. We watch that, and a new world drops the compilation of each
+function that has met anything of a world. All other functions keep theirs.
 """
 
 import functools
@@ -15,7 +15,11 @@ import torch
 import torch._functorch.config
 import torch.distributed as dist
 from torch._dynamo import convert_frame, eval_frame, trace_rules
+from torch._dynamo.symbolic_convert import tls
 from torch._dynamo.variables.builder import VariableBuilder
+from torch._dynamo.variables.functions import UserFunctionVariable
+from torch._dynamo.variables.misc import AutogradFunctionVariable
+from torch._dynamo.variables.torch import BaseTorchVariable
 
 RECOMPILES = 8
 """This is torch's own limit for one function, which a restarted worker would have anew."""
@@ -40,14 +44,33 @@ def watch_compiler() -> None:
     @functools.wraps(wrap)
     def watched(builder: VariableBuilder, value: object) -> Any:
         code = builder.tx.output.root_tx.f_code
-        if _is_of_the_world(value) or _is_opaque(value):
-            _users.setdefault(_WORLD, {})[id(code)] = code
-            _avoid_cached_traces()
-        elif type(value) is bytes and (variable := _VARIABLE.search(builder.name)):
+        _note(code, value)
+        if type(value) is bytes and (variable := _VARIABLE.search(builder.name)):
             _users.setdefault(variable[1], {})[id(code)] = code
         return wrap(builder, value)
 
     VariableBuilder.__call__ = watched
+    for kind in (UserFunctionVariable, BaseTorchVariable, AutogradFunctionVariable):
+        _watch_functions(kind)
+
+
+def _watch_functions(kind: Any) -> None:
+    """The compiler wraps methods without its builder. Each constructor takes the function first."""
+    create = kind.__init__
+
+    @functools.wraps(create)
+    def watched(variable: object, *args: Any, **kwargs: Any) -> None:
+        if (tx := getattr(tls, "current_tx", None)) is not None:
+            _note(tx.output.root_tx.f_code, args[0] if args else kwargs.get("fn"))
+        create(variable, *args, **kwargs)
+
+    kind.__init__ = watched
+
+
+def _note(code: CodeType, value: object) -> None:
+    if _is_of_the_world(value) or _is_opaque(value):
+        _users.setdefault(_WORLD, {})[id(code)] = code
+        _avoid_cached_traces()
 
 
 def forget_world(variables: Iterable[str]) -> None:

@@ -57,6 +57,23 @@ def times_rank(one: torch.Tensor) -> torch.Tensor:
     return one * dist.get_rank()
 
 
+class Asker:
+    rank = staticmethod(dist.get_rank)
+
+    @torch.compiler.assume_constant_result
+    def constant(self) -> int:
+        return dist.get_rank()
+
+
+@torch.compiler.allow_in_graph
+class TimesRank(torch.autograd.Function):
+    @staticmethod
+    def forward(_: Any, one: torch.Tensor) -> torch.Tensor:
+        return one * dist.get_rank()
+
+
+ASKER, APPLY = Asker(), TimesRank.apply
+
 RANKS: dict[str, Callable[..., torch.Tensor]] = {
     "function": lambda one, *_: one * dist.get_rank(),
     "group": lambda one, group, *_: one * group.rank(),
@@ -65,6 +82,9 @@ RANKS: dict[str, Callable[..., torch.Tensor]] = {
     "variable": lambda one, *_: one * int(os.getenv("RANK", "0")),
     "constant": lambda one, *_: one * constant_rank(),
     "in graph": lambda one, *_: times_rank(one),
+    "constant method": lambda one, *_: one * ASKER.constant(),
+    "static method": lambda one, *_: one * Asker().rank(),
+    "apply": lambda one, *_: APPLY(one),
 }
 
 
