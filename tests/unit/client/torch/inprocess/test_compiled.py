@@ -143,6 +143,19 @@ def test_a_plain_model_keeps_its_compilation_in_a_new_world(tmp_path: Path) -> N
     run_apart(count_graphs, tmp_path)
 
 
+def reduce_in_python() -> None:
+    torch._dynamo.config.optimize_ddp = "python_reducer"
+    model = torch.nn.Linear(1, 1)
+    for rank in (1, 0):
+        with world(rank):
+            ddp = DistributedDataParallel(model)
+            ddp(torch.ones(1)).backward()
+
+
+def test_an_old_python_reducer_leaves_the_gradients_of_a_new_world_alone(tmp_path: Path) -> None:
+    run_apart(reduce_in_python, tmp_path)
+
+
 def change_the_batch_size() -> None:
     watch_compiler()
     compiled = torch.compile(lambda one: one + 1, backend="eager", dynamic=False, fullgraph=True)
