@@ -88,7 +88,9 @@ def _home(function: object) -> str:
     return str(getattr(function, "__module__", ""))
 
 
-def _is_of_the_world(value: object) -> bool:
+def _is_of_the_world(value: Any) -> bool:
+    if value is dist.is_initialized:
+        return not dist.is_initialized()  # It is true in every world, but may not be before.
     kind = type(value)
     if issubclass(kind, torch.nn.Module | dist.Reducer | dist.Logger):
         return False  # The compiler looks inside modules, and leaves the parts of DDP uncompiled.
