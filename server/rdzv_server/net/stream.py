@@ -5,9 +5,7 @@ Output leaves in one write per turn of the loop. A peer that does not read it is
 
 import asyncio
 import contextlib
-import fcntl
 import socket
-import struct
 import sys
 from collections import deque
 from collections.abc import Callable
@@ -53,11 +51,8 @@ CLOSE_S = 1.0
 
 CLOSED_MS = 10_000
 """The kernel may try this long to deliver what a closed connection has left. It would otherwise
-keep that memory and a store's port for as long as the peer likes, and no quota would see them.
+keep that memory and a store's port while the peer stays without reading, outside all quotas.
 """
-
-_UNSENT = 0x894B
-"""Linux's SIOCOUTQNSD asks for the bytes that a socket could not send yet."""
 
 
 class Stream(Abortable):
@@ -272,20 +267,11 @@ class Stream(Abortable):
         """Release everything after the socket has closed."""
         self._closing = True
         self._set_tcp_timeout(CLOSED_MS)
-        self._reset_if_unread()
         self._transport = None
         self._pace.slow_peers.gone(self)
         self._drop_unsent()
         self._count(0)
         self.count_input(0)
-
-    def _reset_if_unread(self) -> None:
-        """Each byte that the peer reads would start the kernel's timeout again."""
-        if self._written_bytes and self._transport is not None:
-            sock = self._transport.get_extra_info("socket")
-            with contextlib.suppress(OSError, ValueError):  # Only Linux has the request.
-                if sock is not None and any(fcntl.ioctl(sock.fileno(), _UNSENT, bytes(4))):
-                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     def _drop_unsent(self) -> None:
         self._out, self._out_bytes = [], 0

@@ -383,7 +383,9 @@ def release_old_world(kept: Parts) -> None:
             wrapper.reducer._remove_autograd_hooks()
             wrapper.reducer = wrapper.logger = _RetiredReducer()
             wrapper.process_group = None
-            for hook in () if wrapper in kept.wrappers else wrapper._accum_grad_hooks:
+            for hook in (
+                () if wrapper in kept.wrappers else vars(wrapper).get("_accum_grad_hooks", ())
+            ):
                 hook.remove()  # These are the reducer under `optimize_ddp="python_reducer"`.
     if (tensors := sys.modules.get("torch.distributed.tensor")) is not None:
         _clear_mesh_caches(tensors)

@@ -1,6 +1,5 @@
 """Hello, challenge and proof on real sockets."""
 
-import errno
 import math
 import socket
 
@@ -16,6 +15,7 @@ from rdzv_server.core.rules import descriptors
 from rdzv_server.net.admission import Admission, Stage
 from rdzv_server.net.auth import Delays, Gate
 from rdzv_server.net.pacing import NO_RUN
+from rdzv_server.net.stream import CLOSED_MS
 from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import MASTER, M, Peer, Rig, hello_of, join_of, prove
 from tests.unit.server.net.waiting import until
@@ -334,14 +334,12 @@ async def test_another_fault_does_not_hide_a_repeated_field(
     assert not decoded
 
 
-async def test_a_closed_connection_leaves_the_kernel_nothing_that_its_peer_has_not_read(
-    rig: Rig,
-) -> None:
-    peer = await rig.node("a", 3_600)
-    peer.writer.transport.pause_reading()  # type: ignore[attr-defined]
+async def test_a_long_lease_does_not_outlast_its_connection_in_the_kernel(rig: Rig) -> None:
+    await rig.node("a", 3_600)
     (connection,) = rig.server._connections.values()
-    connection.send_shared(bytes(20 << 20))
-    connection.flush()
-    connection.abort()
-    sock = peer.writer.get_extra_info("socket")
-    await until(lambda: sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)
+    assert connection._transport is not None
+    own = connection._transport.get_extra_info("socket")
+    with socket.fromfd(own.fileno(), own.family, own.type) as sock:
+        connection.finish()
+        option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+        await until(lambda: sock.getsockopt(*option) == CLOSED_MS)

@@ -307,19 +307,6 @@ async def test_the_kernel_gets_a_deadline_for_a_closed_connection(
         await until(lambda: sock.getsockopt(*option) == CLOSED_MS)
 
 
-async def test_a_closed_connection_leaves_the_kernel_nothing_that_its_peer_has_not_read(
-    rig: Rig, port: int
-) -> None:
-    peer = await rig.connect(HELLO + set_(b"/k", bytes(1 << 20)), port=port)
-    peer.writer.transport.pause_reading()  # type: ignore[attr-defined]
-    peer.writer.write(multi_get(*[b"/k"] * 20))
-    await until(lambda: any(one.unsent_bytes for one in rig.server._streams.values()))
-    (stream,) = (one for one in rig.server._streams.values() if one.unsent_bytes)
-    stream.abort()
-    sock = peer.writer.get_extra_info("socket")
-    await until(lambda: sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)
-
-
 async def test_an_answer_counts_in_full_until_its_last_byte_is_sent(rig: Rig, port: int) -> None:
     peer = await rig.connect(HELLO + set_(b"/k", bytes(1 << 20)), port=port)
     peer.writer.write(multi_get(*[b"/k"] * 60))
