@@ -449,8 +449,9 @@ def _spare_if_cut_with_others(tables: Tables, session: Session) -> None:
     if session.member is not None:
         cut = run is not None and run.disconnects.follows(dropped_at)
     else:
-        in_use = session.role is Role.NODE and bool(session.parked or session.replies)
-        cut = in_use and tables.silence.disconnects.explains(dropped_at)
+        # Short-lived clients that close one after another look like a burst, but wait for nothing.
+        waiting = session.role is Role.NODE and bool(session.parked)
+        cut = waiting and tables.silence.disconnects.explains(dropped_at)
         cut = cut or (run is not None and run.disconnects.explains(dropped_at))
     if cut:
         _give_time_to_return(tables, run, session)

@@ -383,6 +383,18 @@ def test_b32_the_first_nodes_of_a_fault_get_their_lease_too(lab: Lab) -> None:
     assert lab.run().live is not None
 
 
+def test_clients_that_write_a_key_and_close_in_quick_succession_get_only_their_grace(
+    lab: Lab,
+) -> None:
+    for number in range(10):
+        client = lab.node("w", run=f"sweep-{number}")
+        client.ask(msg.KvAdd(key="n", delta=1))
+        assert client.session.replies
+        client.lose()
+    lab.advance(1.5)
+    assert not lab.core.tables.nodes
+
+
 def test_b32_clients_without_a_place_help_to_show_that_the_network_failed(lab: Lab) -> None:
     nodes, (waiting, *idle) = lab.world("a", "b"), lab.nodes(*"wxyz", run="keys")
     assert waiting.ask(msg.KvWait(fence=None, keys=["k"], timeout_ms=60_000)) is None
