@@ -115,9 +115,9 @@ class Silence(Struct):
     ended_at: float = float("-inf")
     checked_at: float = -1.0
     disconnects: Disconnects = field(default_factory=Disconnects)
+    """Those of all runs."""
     absent: set[int] = field(default_factory=set)
     """The sessions of nodes that have lost their connection, in that burst or earlier."""
-    """Those of all runs."""
 
 
 class Tables:
