@@ -1,10 +1,11 @@
 """Runs work that may hang, such as reading a file or looking up a name, outside the event loop."""
 
+import asyncio
 import errno
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
@@ -29,3 +30,21 @@ def in_thread(name: str, work: Callable[[], T]) -> Future[T]:
     except RuntimeError as error:
         result.set_exception(OSError(errno.EAGAIN, str(error)))
     return result
+
+
+class SingleFlight(Generic[T]):
+    """Work that is repeated, but never twice at once. A hang then costs only one thread."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._result: Future[T] | None = None
+
+    @property
+    def running(self) -> bool:
+        return self._result is not None and not self._result.done()
+
+    def run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+        """Start the work in a thread, or wait for the one that is still at it."""
+        if self._result is None or not self.running:
+            self._result = in_thread(self._name, work)
+        return asyncio.wrap_future(self._result)

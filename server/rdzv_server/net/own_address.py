@@ -9,11 +9,10 @@ import asyncio
 import math
 import socket
 import time
-from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from rdzv_server.background import in_thread
+from rdzv_server.background import SingleFlight
 
 CHECK_S = 0.25
 """A leader must notice a dead proxy within the second that a disconnected node has to return."""
@@ -42,7 +41,7 @@ class OwnAddress:
         self._holds = False
         """It has once kept a silent connection, so a hang-up means something."""
         self._trial_at = -math.inf
-        self._lookup: Future[list[Any]] | None = None
+        self._lookup = SingleFlight[list[Any]]("rdzv-own-address")  # Without DNS, it takes 30 s.
 
     async def refuses(self, address: str) -> bool:
         """Return True if every address behind HOST:PORT turns a connection away."""
@@ -63,11 +62,9 @@ class OwnAddress:
             return False
 
     async def _all_refuse(self, host: str, port: int, *, hold: bool) -> bool:
-        if self._lookup is None or self._lookup.done():  # Without DNS, each one takes 30 s.
-            look_up = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
-            self._lookup = in_thread("rdzv-own-address", look_up)
+        look_up = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
         loop = asyncio.get_running_loop()
-        for family, kind, _, _, to in await asyncio.wrap_future(self._lookup):
+        for family, kind, _, _, to in await self._lookup.run(look_up):
             with socket.socket(family, kind) as sock:
                 sock.setblocking(False)
                 try:

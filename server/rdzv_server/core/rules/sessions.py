@@ -156,7 +156,7 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
     run = tables.runs.get(session.run_id)
     member = session.member
     if session.role is Role.NODE:
-        tables.silence.absent.add(session.id)
+        tables.silence.disconnects.note_absent(session.id)
     if run is None or member is None:
         if session.role is Role.NODE:
             tables.silence.disconnects.add(session.id, tables.t)
@@ -276,7 +276,6 @@ def remove(tables: Tables, session: Session) -> None:
     tables.drop_session(session)
     tables.deadlines.cancel(("session", session.id, 0))
     tables.silence.disconnects.remove(session.id)
-    tables.silence.absent.discard(session.id)
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -347,7 +346,6 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     heard(tables, session)
     silence.arrived(tables, session)
     tables.silence.disconnects.remove(session.id)
-    tables.silence.absent.discard(session.id)
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
@@ -419,7 +417,7 @@ def _unknown_epoch(tables: Tables, epoch: int) -> Refused:
 def _detect_network_fault(tables: Tables, run: Run, session: Session) -> None:
     """If most of a run disconnects at once, blame the network and allow more time to return."""
     tables.silence.disconnects.add(session.id, tables.t)
-    run.disconnects.add(session.id, tables.t, among=tables.silence.disconnects)
+    run.disconnects.add(session.id, tables.t, tables.silence.disconnects)
     if run.disconnects.is_network(len(run.members)):
         _blame_network(tables, run)
     _detect_common_fault(tables)
@@ -432,10 +430,8 @@ def _detect_common_fault(tables: Tables) -> None:
     of another waiting.
     """
     disconnects = tables.silence.disconnects
-    connected = len(tables.nodes) - len(tables.silence.absent)
-    if disconnects.is_network(connected + len(disconnects)):
-        disconnects.blame_network()
-        for one in disconnects.take_new():
+    if disconnects.is_network(len(tables.nodes)):
+        for one in disconnects.blame_network():
             hit = tables.runs.get(tables.sessions[one].run_id)
             if hit is not None and 0 < len(hit.members) <= len(hit.disconnects):
                 _blame_network(tables, hit)
@@ -466,14 +462,13 @@ def _give_time_to_return(tables: Tables, run: Run | None, session: Session) -> N
 
 def _blame_network(tables: Tables, run: Run) -> None:
     disconnects = run.disconnects
-    disconnects.blame_network()
-    for one in disconnects.take_new():
+    for one in disconnects.blame_network():
         _give_time_to_return(tables, run, tables.sessions[one])
     if not disconnects.reported:
         disconnects.reported = True
         tables.report(
             "connections_lost_together", level="warning", run=run.id, fence=run.fence,
-            lost=len(disconnects.away), members=len(run.members),
+            lost=len(disconnects), members=len(run.members),
             text="the network or a proxy probably failed; each node has its lease to reconnect",
         )  # fmt: skip
 

@@ -19,6 +19,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.reasons import Reason
 from rdzv_server.core.state.barriers import Barriers
 from rdzv_server.core.state.communicators import Communicators
+from rdzv_server.core.state.disconnects import RunBurst
 from rdzv_server.core.state.domains import Domains
 from rdzv_server.core.state.first_agents import FirstAgents
 from rdzv_server.core.state.int_map import IntMap
@@ -30,20 +31,6 @@ from rdzv_server.core.state.tcpstore import Store
 
 TRACE_LINES_MAX = 64
 """This covers several generations. The memory of a run must not grow with its age."""
-
-BURST_S = 0.1
-"""Connections that break within this time of the first one have a common cause."""
-
-BURST_GAP_S = 0.03
-"""A burst goes on while each disconnect follows the last within this time. The server reads
-thousands of them one by one, between the hellos of nodes that are already back.
-"""
-
-BURST_GAP_S_EACH, BURST_GAP_S_MAX = 0.001, 0.5
-"""A large burst keeps the proxy and the server busy, so its gaps may grow with its size."""
-
-BURST_MIN = 3
-"""Two broken connections are still more likely two dead nodes."""
 
 FLAPS_MAX = 3
 """This many flaps within one window start a hold. One or two are ordinary bad luck."""
@@ -66,75 +53,6 @@ class Trace:
 
     def __str__(self) -> str:
         return "\n".join(f"{t:12.3f}  {line}" for t, line in self._lines)
-
-
-class Disconnects(Struct):
-    """The latest burst of broken connections in a run, or in all runs.
-
-    If most connections break together, the network or a proxy failed and the nodes are alive. There
-    may be thousands, so each one is counted in constant time.
-    """
-
-    _began: float = float("-inf")
-    _last: float = float("-inf")
-    _away: dict[int, None] = msgspec.field(default_factory=dict)
-    _new: dict[int, None] = msgspec.field(default_factory=dict)
-    reported: bool = False
-    """This burst was logged as a network fault."""
-    _fault: tuple[float, float] = (math.inf, -math.inf)
-    """The beginning and the end of the last burst that was blamed on the network."""
-
-    def __len__(self) -> int:
-        return len(self._away)
-
-    @property
-    def away(self) -> list[int]:
-        """The ids of the sessions that have not come back."""
-        return list(self._away)
-
-    def add(self, session_id: int, now: float, among: "Disconnects | None" = None) -> None:
-        """Count a broken connection. After a pause, it starts a new burst.
-
-        A run passes `among`, which has counted it for all runs. A time in which others disconnected
-        is then no pause, and nodes that are still away after a fault count for the next one too.
-        """
-        gap_s = max(BURST_GAP_S, min(BURST_GAP_S_EACH * len(self._away), BURST_GAP_S_MAX))
-        if among is not None and among._began <= self._last:
-            gap_s = BURST_GAP_S_MAX
-        if now - self._began > BURST_S and now - self._last > gap_s:
-            self._began, self.reported = now, False
-            for one in self.take_new():
-                del self._away[one]
-            if among is None:
-                self._away.clear()
-        self._last = now
-        self._away[session_id] = self._new[session_id] = None
-
-    def remove(self, session_id: int) -> None:
-        """Stop counting a session that has resumed or ended."""
-        self._away.pop(session_id, None)
-        self._new.pop(session_id, None)
-
-    def take_new(self) -> list[int]:
-        """Return the sessions that are away and that no earlier call returned."""
-        found = list(self._new)
-        self._new.clear()
-        return found
-
-    def blame_network(self) -> None:
-        self._fault = self._began, self._last
-
-    def explains(self, dropped_at: float) -> bool:
-        """True if a connection broke together with those that the network has cut."""
-        return self._fault[0] - BURST_GAP_S_MAX <= dropped_at <= self._fault[1] + BURST_GAP_S_MAX
-
-    def follows(self, dropped_at: float) -> bool:
-        """True if a connection broke just before those."""
-        return self.explains(dropped_at) and dropped_at < self._fault[0]
-
-    def is_network(self, members: int) -> bool:
-        """True if the burst covers more than half of the members, and more than a few."""
-        return len(self._away) >= BURST_MIN and 2 * len(self._away) > members
 
 
 class Flaps(Struct):
@@ -374,7 +292,7 @@ class Run:
     """The successors with an `order` up to this wait only for their turn to enter the next job."""
     portion_at: float | None = None
     """When the last portion of them entered."""
-    disconnects: Disconnects = field(default_factory=Disconnects)
+    disconnects: RunBurst = field(default_factory=RunBurst)
     newcomer_at: float | None = None
     """The time at which the first newcomer to the live generation arrived."""
     newcomer_last_at: float = 0.0

@@ -22,13 +22,14 @@ from rdzv_server.core.state import records
 from rdzv_server.core.state.barriers import BarrierRounds
 from rdzv_server.core.state.clock import Deadlines, RunClock
 from rdzv_server.core.state.communicators import SeenIds
+from rdzv_server.core.state.disconnects import ServerBurst
 from rdzv_server.core.state.histogram import Histogram
 from rdzv_server.core.state.history import Histories
 from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.quotas import Account, BoundedTable
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.refused_nodes import RefusedNodes
-from rdzv_server.core.state.runs import Disconnects, Generation, Phase, Run, keys_of_run
+from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
 from rdzv_server.core.state.tcpstore import Store, StoreClient
 
@@ -114,10 +115,7 @@ class Silence(Struct):
     """The time since which the server is cut off, if it is."""
     ended_at: float = float("-inf")
     checked_at: float = -1.0
-    disconnects: Disconnects = field(default_factory=Disconnects)
-    """Those of all runs."""
-    absent: set[int] = field(default_factory=set)
-    """The sessions of nodes that have lost their connection, in that burst or earlier."""
+    disconnects: ServerBurst = field(default_factory=ServerBurst)
 
 
 class Tables:

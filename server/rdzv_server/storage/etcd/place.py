@@ -3,14 +3,13 @@
 import asyncio
 import contextlib
 import ssl
-from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rdzv_proto import files
 from rdzv_proto.auth import check_private
 from rdzv_server import certificates
-from rdzv_server.background import in_thread
+from rdzv_server.background import SingleFlight
 from rdzv_server.storage.base import StorageError
 from rdzv_server.tls import load_chain
 
@@ -100,7 +99,9 @@ class EtcdCredentials:
     """The Unix time at which `cert` expires, or an issuer's in its file."""
     _context: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     _password: str = field(default="", init=False, repr=False)
-    _reading: Future[str] | None = field(default=None, init=False, repr=False)
+    _reading: SingleFlight[str] = field(
+        default_factory=lambda: SingleFlight("rdzv-password"), init=False, repr=False
+    )
 
     @property
     def tls(self) -> bool:
@@ -131,11 +132,9 @@ class EtcdCredentials:
 
     async def fresh_password(self, timeout_s: float) -> str:
         """Read the file in a thread, because its disk may hang. Then the last value applies."""
-        if self._reading is None or self._reading.done():
-            self._reading = in_thread("rdzv-password", self.password)
         with contextlib.suppress(asyncio.TimeoutError, OSError):
             timeout_s = READ_S if self._password else timeout_s
-            return await asyncio.wait_for(asyncio.wrap_future(self._reading), timeout_s)
+            return await asyncio.wait_for(self._reading.run(self.password), timeout_s)
         if not self._password:
             raise StorageError(f"{self.password_file}: cannot be read: its disk hangs", "io")
         return self._password

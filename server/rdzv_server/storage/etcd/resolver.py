@@ -3,12 +3,11 @@
 import asyncio
 import contextlib
 import socket
-from concurrent.futures import Future
 from functools import partial
 
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from rdzv_server.background import in_thread
+from rdzv_server.background import SingleFlight
 
 FRESH_S = 0.25
 """A working name server answers within this time, and most of an attempt is left for etcd."""
@@ -16,7 +15,7 @@ FRESH_S = 0.25
 _known: dict[tuple[str, int], list[ResolveResult]] = {}
 """The last answers. They outlive a term, because an outage may end one."""
 
-_asking: dict[tuple[str, int], Future[None]] = {}
+_asking: dict[tuple[str, int], SingleFlight[None]] = {}
 """The last lookups. One that hangs outlives its term too, and must not delay the next."""
 
 
@@ -27,13 +26,13 @@ class MemberResolver(AbstractResolver):
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
         name = host, port
-        if is_new := name not in _asking or _asking[name].done():
-            _asking[name] = in_thread("rdzv-etcd-name", partial(_look_up, host, port, family))
+        asking = _asking.setdefault(name, SingleFlight("rdzv-etcd-name"))
+        look_up = partial(_look_up, host, port, family)
         if name not in _known:
-            await asyncio.wrap_future(_asking[name])
-        elif is_new:
+            await asking.run(look_up)
+        elif not asking.running:
             with contextlib.suppress(OSError, asyncio.TimeoutError):
-                await asyncio.wait_for(asyncio.wrap_future(_asking[name]), FRESH_S)
+                await asyncio.wait_for(asking.run(look_up), FRESH_S)
         return _known[name]
 
     async def close(self) -> None:

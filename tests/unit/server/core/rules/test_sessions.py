@@ -8,7 +8,7 @@ from rdzv_server.core.events import AcceptBacklog, Lost, PeerActive, StorageTrou
 from rdzv_server.core.rules import leases
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
-from rdzv_server.core.state.runs import BURST_S
+from rdzv_server.core.state.disconnects import BURST_S
 from tests.lab import EPOCH, RUN, Lab, Node, beat_all, code, expect, policy, refused, some
 
 GRACE_S = 1.0

@@ -1,10 +1,10 @@
-"""A run tolerates nodes that flap, and recognizes connections that break together."""
+"""A run tolerates nodes that flap."""
 
 import pytest
 
 from rdzv_proto.messages import Error, Join
 from rdzv_server.core.settings import Settings
-from rdzv_server.core.state.runs import BURST_GAP_S, BURST_MIN, BURST_S, Disconnects, Flaps
+from rdzv_server.core.state.runs import Flaps
 from tests.lab import Lab, Node, policy, some
 
 
@@ -134,50 +134,3 @@ def test_nodes_that_joined_together_and_leave_one_by_one_count_once() -> None:
         for node in nodes:
             node.join()
     assert not lab.reported("newcomers_held_back")
-
-
-# --- disconnects --------------------------------------------------------------------------------
-
-
-def broken(*times: float) -> Disconnects:
-    burst = Disconnects()
-    for number, at in enumerate(times):
-        burst.add(number, at)
-    return burst
-
-
-@pytest.mark.parametrize(
-    ("times", "members", "network"),
-    [
-        ((0, 0.01, 0.02), 5, True),
-        ((0, 0.01, 0.02), 6, False),
-        ((0, 0.01), 2, False),
-        ((0, BURST_S * 0.9, BURST_S), 5, True),
-        ((0, BURST_S + 0.01, 2 * BURST_S + 0.02), 3, False),
-    ],
-)
-def test_b32_a_burst_of_more_than_half_is_a_network_fault(
-    times: tuple[float, ...], members: int, network: bool
-) -> None:
-    assert broken(*times).is_network(members) is network
-
-
-def test_disconnects_in_quick_succession_are_one_burst() -> None:
-    times = [n * BURST_GAP_S * 0.9 for n in range(1000)]
-    assert broken(*times).is_network(1999)
-
-
-def test_a_pause_starts_a_new_burst() -> None:
-    burst = broken(0, 0.01, 0.02)
-    burst.add(9, 0.02 + BURST_S + 0.01)
-    assert burst.away == [9]
-    assert not burst.is_network(1)
-
-
-def test_resumed_sessions_leave_the_burst() -> None:
-    burst = broken(*[0.0] * BURST_MIN)
-    burst.remove(0)
-    burst.remove(77)
-    assert not burst.is_network(BURST_MIN)
-    burst.add(0, 0.05)
-    assert burst.is_network(BURST_MIN)
