@@ -733,6 +733,23 @@ def test_s39_a_newcomer_with_another_learning_rate_fails_alone(
 
 
 @slow
+@pytest.mark.parametrize(
+    ("mistake", "store"), [("no-ddp", "rank0"), ("shared-noise", "server"), ("", "rank0")]
+)
+def test_replicas_that_drift_apart_after_a_newcomer_get_a_warning(
+    cluster: Cluster, mistake: str, store: str
+) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0", "worker_store": store})
+    nodes = []
+    for _ in range(2):
+        nodes.append(job.add("drifts", environment={"MISTAKE": mistake}))
+        job.trains(nodes)
+    until(lambda: all(one.last("step")["step"] > 8 for one in nodes), TIMEOUT_S, "nine steps")
+    warnings = sum(one.log.count("other weights than its replicas") for one in nodes)
+    assert warnings in ((1, 2) if mistake else (0,))
+
+
+@slow
 def test_a_scheduler_that_is_created_inside_the_loop_gets_one_warning(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("new_scheduler")
     succeed([node])

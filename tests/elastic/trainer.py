@@ -7,6 +7,7 @@ world start from the right weights. Any other can get them only from a peer or a
 import contextlib
 import datetime
 import hashlib
+import itertools
 import multiprocessing
 import os
 import signal
@@ -665,6 +666,25 @@ def own_rate(**_: object) -> None:
                 ddp(torch.zeros(1)).sum().backward()
                 optimizer.step()
                 report("step", size=world.size, fence=os.environ["RDZV_FENCE"])
+                time.sleep(PACE_S)
+
+
+def drifts(**_: object) -> None:
+    """Make the mistake that the variable MISTAKE names, if any."""
+    mistake = os.environ["MISTAKE"]
+    torch.manual_seed(0)
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for world in elastic(model, optimizer):
+        with world:
+            trained = model if mistake == "no-ddp" else DistributedDataParallel(model)
+            for step in itertools.count(1):
+                optimizer.zero_grad()
+                trained(torch.full((2,), world.rank + 1.0)).sum().backward()
+                if mistake == "shared-noise":
+                    model.bias.grad += torch.randn(2)
+                optimizer.step()
+                report("step", step=step, size=world.size, fence=os.environ["RDZV_FENCE"])
                 time.sleep(PACE_S)
 
 

@@ -23,7 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
-from rdzv.torch.inprocess.parts import STATISTICS, Parts
+from rdzv.torch.inprocess.parts import STATISTICS, Parts, first_values
 
 log = logging.getLogger("rdzv")
 
@@ -123,8 +123,7 @@ class Modes:
         self.note_step()
 
     def _read(self) -> torch.Tensor:
-        local = getattr(self._witness, "_local_tensor", self._witness)
-        return torch.atleast_1d(local.detach())[:1].flatten()[:SAMPLE_VALUES]
+        return first_values(self._witness, SAMPLE_VALUES)
 
     def note_start(self) -> None:
         """Keep a mode that the script trains in, such as that of a frozen batch norm."""

@@ -25,6 +25,7 @@ from rdzv.torch.inprocess.caches import Caches
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
+from rdzv.torch.inprocess.drift import Rates, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import GLOO_SOURCE, Groups, is_collective_error
@@ -37,7 +38,6 @@ from rdzv.torch.inprocess.link import (
 )
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
-from rdzv.torch.inprocess.rates import Rates
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 
@@ -320,7 +320,8 @@ class _Trainer(_Ordinary):
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._caches.share(parts)
         self._gate.guard(parts)
-        self._gate.on_iteration = functools.partial(self._check_step, parts, Rates(parts, source))
+        rates, weights = Rates(parts, source), Weights(parts)
+        self._gate.on_iteration = functools.partial(self._check_step, parts, rates, weights)
         self._restored_in = self._link.stay
         self._link.tell(Did.RESTORE)
         return source
@@ -371,13 +372,14 @@ class _Trainer(_Ordinary):
         if self._world is not None and not self._world._entered:
             raise RuntimeError("the body of the loop must be inside `with world:`")
 
-    def _check_step(self, parts: Parts, rates: Rates, number: int) -> None:
+    def _check_step(self, parts: Parts, rates: Rates, weights: Weights, number: int) -> None:
         self._check_entered()
         if not self._stepped:  # This finds only what the block has created. The rest is frozen.
             self._stepped = True
             with contextlib.suppress(TypeError, ValueError):  # The end of the world reports that.
                 check_forgotten(parts)
         rates.note_step(number)
+        weights.note_step(number)
 
     def _exit_if_stateless(self, error: BaseException) -> None:
         """A `finally` block would save untrained or half-loaded weights over the checkpoint."""

@@ -148,6 +148,11 @@ class Parts:
         optimized = set(self._optimized())
         return [one for one in self.modules if not optimized.isdisjoint(one.parameters())]
 
+    def trained_parameters(self) -> list[torch.Tensor]:
+        """Return them in the order of the modules, which is the same on all ranks."""
+        optimized = set(self._optimized())
+        return [one for one in self.parameters if one in optimized]
+
     def bare_weights(self) -> list[torch.Tensor]:
         """Return the parameters that the script may still wrap in DDP."""
         wrapped = {one for wrapper in self.wrappers for one in wrapper.parameters()}
@@ -374,6 +379,12 @@ class _RetiredReducer:
             "this DistributedDataParallel belongs to an earlier world: pass it to elastic(), or "
             "create a new one in each world"
         )
+
+
+def first_values(weight: torch.Tensor, count: int) -> torch.Tensor:
+    """Return a few of this rank's values, without a copy of the whole weight."""
+    local = getattr(weight, "_local_tensor", weight)
+    return torch.atleast_1d(local.detach())[:1].flatten()[:count]
 
 
 def release_old_world(kept: Parts) -> None:
