@@ -77,7 +77,7 @@ def workers_started(tables: Tables, session: Session, report: WorkersStarted) ->
         raise Refused(
             ErrorCode.MALFORMED, f"{len(report.ranks)} ranks and {len(report.pids)} process ids"
         )
-    workers = dict(zip(report.pids, report.ranks, strict=True))
+    workers = dict(zip(map(str, report.pids), report.ranks, strict=True))
     grown = len(workers) - len(generation.worker_pids.get(session.id, ()))
     if generation.workers_reported + grown > limits.RANKS_MAX:
         raise Refused(

@@ -24,6 +24,7 @@ from rdzv_server.core.rules import (
 )
 from rdzv_server.core.rules.views import missing_names, reason_of
 from rdzv_server.core.state.barriers import BarrierRounds
+from rdzv_server.core.state.int_map import IntMap
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Kind, Member
@@ -253,10 +254,12 @@ def _store_status(tables: Tables, run: Run) -> msg.StoreStatus | None:
     generation = run.live
     if generation is None or (store := generation.store) is None:
         return None
-    ranks = _connected_ranks(tables, generation, store)
+    found = _connected_ranks(tables, generation, store)
+    ranks = IntMap[None]()
+    ranks.update((rank, None) for rank in found if rank is not None)
     world = _world_size(generation)
     # An unidentified client could be any rank, so then none is known to be missing.
-    absent = () if None in ranks else (rank for rank in range(world) if rank not in ranks)
+    absent = () if None in found else (rank for rank in range(world) if rank not in ranks)
     missing = set(islice(absent, words.NAMES_SHOWN_MAX))
     node_of = {
         rank: generation.participants[generation.rank_of[session_id]].name
@@ -267,7 +270,7 @@ def _store_status(tables: Tables, run: Run) -> msg.StoreStatus | None:
         port=store.port,
         clients=len(store.clients),
         world_size=world,
-        ranks=sorted(rank for rank in ranks if rank is not None),
+        ranks=sorted(ranks),
         missing=[
             f"rank {rank} on {node_of[rank]}" if rank in node_of else f"rank {rank}"
             for rank in sorted(missing)
@@ -277,29 +280,29 @@ def _store_status(tables: Tables, run: Run) -> msg.StoreStatus | None:
     )
 
 
-def _connected_ranks(tables: Tables, generation: Generation, store: Store) -> set[int | None]:
+def _connected_ranks(tables: Tables, generation: Generation, store: Store) -> list[int | None]:
     """Return the ranks of a store's clients, with None for those that cannot be identified.
 
     A client is identified by its keys, or by a host and process id that only one rank claims.
     """
-    unknown: defaultdict[str, dict[int | None, set[int]]] = defaultdict(dict)
+    unknown: defaultdict[str, dict[str, list[int]]] = defaultdict(dict)
     for client in store.clients.values():
         if client.rank is None:
-            unknown[client.peer_host][client.pid] = set()
+            unknown[client.peer_host][str(client.pid)] = []
     # The work follows the clients, because the nodes may report a million workers.
     for session_id, workers in generation.worker_pids.items():
         session = tables.sessions.get(session_id)
         if session is not None and (claims := unknown.get(session.peer_host)):
             for pid in workers.keys() & claims.keys():
-                claims[pid].add(workers[pid])
-    found: set[int | None] = set()
+                claims[pid].append(workers[pid])
+    found: list[int | None] = []
     for client in store.clients.values():
         if client.rank is not None:
-            found.add(client.rank)
-            if client.pid is not None and client.pid in unknown[client.peer_host]:
-                unknown[client.peer_host][client.pid].add(client.rank)
+            found.append(client.rank)
+            if client.pid is not None and str(client.pid) in unknown[client.peer_host]:
+                unknown[client.peer_host][str(client.pid)].append(client.rank)
     claimed = (ranks for claims in unknown.values() for ranks in claims.values())
-    return found | {ranks.pop() if len(ranks) == 1 else None for ranks in claimed}
+    return found + [ranks[0] if ranks and min(ranks) == max(ranks) else None for ranks in claimed]
 
 
 def _world_size(generation: Generation) -> int:

@@ -17,6 +17,7 @@ from msgspec import Struct
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, Released
+from rdzv_server.core.state.int_map import IntMap
 from rdzv_server.core.state.quotas import bytes_of
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.sessions import Session
@@ -110,7 +111,7 @@ class BarrierRounds(Struct, eq=False):
     """The open round, or the next one."""
     terms: Terms | None = None
     """None while no round is open."""
-    arrivals: dict[int, Arrival] = msgspec.field(default_factory=dict)
+    arrivals: IntMap[Arrival] = msgspec.field(default_factory=IntMap)
     payload_bytes: int = 0
     began_at: float = 0.0
     timeout_s: float = 0.0

@@ -36,5 +36,12 @@ class IntMap(MutableMapping[int, V]):
     def __len__(self) -> int:
         return len(self._rows)
 
+    def get(self, key: int, default: V | None = None) -> V | None:  # type: ignore[override]
+        """Most lookups miss, and the inherited method would raise and catch for each."""
+        return self._rows.get(str(key), default)
+
     def values(self) -> ValuesView[V]:
         return self._rows.values()
+
+    def clear(self) -> None:
+        self._rows.clear()

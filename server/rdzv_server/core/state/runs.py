@@ -179,8 +179,8 @@ class Generation(Struct):
     """Those of them that were then killed. Not stored, since a next job is the safer guess."""
     probes: dict[int, msg.MasterProbe] = msgspec.field(default_factory=dict)
     """Each node's latest probe of MASTER_ADDR and MASTER_PORT, by session id."""
-    worker_pids: dict[int, dict[int, int]] = msgspec.field(default_factory=dict)
-    """By session id: process id to global rank of the node's workers."""
+    worker_pids: dict[int, dict[str, int]] = msgspec.field(default_factory=dict)
+    """By session id: each worker's rank by its process id, a text as in `IntMap`."""
     workers_reported: int = 0
     """Entries of all nodes in `worker_pids`."""
     worker_world: int = 0

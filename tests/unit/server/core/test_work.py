@@ -1,5 +1,6 @@
 """The core's work, counted in executed lines, must not grow with the numbers that clients name."""
 
+import gc
 import os
 import subprocess
 import sys
@@ -285,6 +286,24 @@ def test_numbers_that_clients_choose_cannot_collide() -> None:
     table = Paged((number, 1) for number in numbers)
     assert list(table) == numbers
     assert len(set(map(hash, table._page_of._rows))) == len(numbers)
+
+
+@pytest.mark.parametrize("what", NAMING)
+def test_no_table_has_a_number_that_a_client_chose_as_its_key(what: str) -> None:
+    chosen, lab = 777_777, Lab()
+    (node,) = lab.world("a", rules=policy(1, worker_store="server"))
+    ask = NAMING[what](node.live_fence(), chosen + 1)
+    wire = node.wire if isinstance(ask, msg.WorkersStarted) else node.worker(chosen)[0]
+    assert not isinstance(lab.send(wire, 9, ask), msg.Error)
+    found: list[Any] = [lab.run()]
+    seen = set()
+    while found:
+        if id(one := found.pop()) not in seen and not callable(one):
+            seen.add(id(one))
+            if isinstance(one, dict | set | frozenset):
+                assert chosen not in one
+                assert chosen + 1 not in one
+            found += gc.get_referents(one)
 
 
 def test_a_client_cannot_predict_the_hash_of_its_wait() -> None:

@@ -114,7 +114,7 @@ def test_the_processes_of_the_workers_are_kept_by_session(lab: Lab) -> None:
         assert node.ask(ask) == msg.Done()
     now = some(lab.run().live)
     (first, second) = (p.session_id for p in now.participants)
-    assert now.worker_pids == {first: {4_000_000: 0, 900: 1}, second: {4_000_001: 2, 901: 3}}
+    assert now.worker_pids == {first: {"4000000": 0, "900": 1}, second: {"4000001": 2, "901": 3}}
     assert now.worker_world == 4
 
 
