@@ -421,6 +421,8 @@ def _exit_now() -> None:
 
 
 async def _is_cut_off(server: Server, own: OwnAddress, address: str) -> bool:
-    """In a flood, the server itself hangs up early. So nobody may have arrived meanwhile."""
-    before = server.accepted
-    return await own.refuses(address) and server.accepted == before
+    """In a flood, the server itself hangs up early. A tool or a monitor's check is no flood."""
+    admission = server.admission
+    before = admission.evicted, admission.turned_away
+    refused = await own.refuses(address) and before == (admission.evicted, admission.turned_away)
+    return refused and silence.deserted(server.tables)

@@ -104,6 +104,10 @@ class InFlight:
     def sent(self, request_id: int) -> None:
         self._unsent.discard(request_id)
 
+    @property
+    def none_sent(self) -> bool:
+        return len(self._unsent) == len(self._requests)
+
     def get(self, request_id: int) -> msg.AnyRequest | None:
         return self._requests.get(request_id)
 

@@ -467,8 +467,9 @@ class ClientSession:
             self._settle(request_id, self._in_flight.without_answer(request_id, unsupported))
 
     def _session_gone(self, why: msg.Error) -> None:
-        """Handle a session that the server has lost. Only joins carry over to the next one.
+        """Handle a session that the server has lost. Joins carry over to the next one.
 
+        So do a key client's requests, if it has sent none of them: it had no place to lose.
         A worker's generation can outlive its session. The next welcome reports its state.
         """
         self._resume = None
@@ -477,6 +478,8 @@ class ClientSession:
             why = replace(why, message=f"{why.message}; {stall[1]}")
         # A server on an old backup keeps its epoch, but it may not know the job either.
         self._stood_by = self._stands_by or self._stood_by
+        goes_on = why.code == ErrorCode.SESSION_LOST and self._in_flight.none_sent
+        goes_on &= isinstance(self._hello, msg.HelloNode) and self.cache.view.fence is None
         if why.code == ErrorCode.UNKNOWN_EPOCH:
             self._note(self.cache.end("server_restarted", why.message))
         elif not isinstance(self._hello, msg.HelloWorker):
@@ -484,7 +487,7 @@ class ClientSession:
         for request_id, message in self._in_flight:
             if isinstance(message, msg.Leave | msg.Finished):
                 self._settle(request_id, msg.Done())
-            elif not isinstance(message, msg.Join):
+            elif not (goes_on or isinstance(message, msg.Join)):
                 self._settle(request_id, why)
 
     def _note(self, changed: bool) -> None:

@@ -157,7 +157,8 @@ class Admission:
             return
         self._release_ticket(opening)
         if stage is Stage.CREDIBLE and ticket is not None:
-            if 2 * self._by_ticket[ticket] >= self.openings_max:
+            left = self.connections_max - len(self._connections) + len(self._openings)
+            if 2 * self._by_ticket[ticket] >= min(self.openings_max, left):
                 stage = Stage.SPOKE
             else:
                 self._by_ticket[ticket] += 1

@@ -141,7 +141,7 @@ class Server:
         self._starvation = Starvation(self.tables.clock, time.monotonic())
         self._memory, self._crowds = Memory(), log.Crowds()
 
-        self.accepted = 0
+        self._accepted = 0
         """The number of connections so far, which is also the id of the last."""
         self._streams: dict[int, Stream] = {}
         """All open sockets, of both protocols."""
@@ -165,12 +165,12 @@ class Server:
         return self.pace.requests
 
     def protocol(self) -> Connection:
-        self.accepted += 1
-        return Connection(self, self.accepted)
+        self._accepted += 1
+        return Connection(self, self._accepted)
 
     def _store_protocol(self, listener: int) -> StoreConnection:
-        self.accepted += 1
-        return StoreConnection(self, self.accepted, listener)
+        self._accepted += 1
+        return StoreConnection(self, self._accepted, listener)
 
     def behind(self, behind: bool) -> None:
         """Tell the core whether connections are waiting to be accepted."""
@@ -239,6 +239,8 @@ class Server:
         self._streams.pop(stream.conn, None)
         if not self._streams:
             self._empty.set()
+        if isinstance(stream, StoreConnection):  # Its wait may have thousands of keys.
+            self.pace.spend_later(stream.share, partial(self._store_lost, stream))
         # A paused node must keep its lease, and not only its grace. So the core sees a dead link,
         # which it closes when the session resumes or expires.
         if (connection := self._connections.get(stream.conn)) is not None and not connection.unread:
@@ -252,6 +254,11 @@ class Server:
     def lost(self, connection: Connection, reason: str) -> None:
         if self._connections.pop(connection.conn, None) is not None:
             self.handle(events.Lost(connection.conn, reason))
+            self.pace.flush()
+
+    def _store_lost(self, stream: StoreConnection) -> None:
+        if not self._stopped:
+            self.handle(events.StoreLost(stream.conn))
             self.pace.flush()
 
     def shared_store(self, conn: int) -> Stream | None:

@@ -159,8 +159,6 @@ class StoreConnection(Stream):
         if self.backlog is not None:
             self.backlog.cancel(self._has_room)
         self._host.disconnected(self, "connection closed")
-        self._host.handle(events.StoreLost(self.conn))
-        self._pace.flush()
 
 
 class StorePorts(Struct, frozen=True):

@@ -7,6 +7,7 @@ share of their connection. The socket is not read while input waits.
 
 import asyncio
 import contextlib
+import math
 import ssl
 from collections import OrderedDict, deque
 from collections.abc import Callable
@@ -35,6 +36,9 @@ KNOWN_HOSTS_MAX = 65_536
 STUCK_S = 0.1
 """An honest chain takes a millisecond."""
 
+DISTRUST_S = 3600.0
+"""An address that got stuck counts as a stranger for this long. A tenant can get in from many."""
+
 _NOTHING = memoryview(b"")
 
 Verify = Callable[[], "asyncio.Future[None]"]
@@ -52,7 +56,8 @@ class Verifiers:
         self._on_stuck = on_stuck
         self._waiting: dict[str, deque[Verify]] = {}
         self._busy: dict[str, asyncio.TimerHandle] = {}
-        self._known: OrderedDict[str, None] = OrderedDict()
+        self._trusted_from: OrderedDict[str, float] = OrderedDict()
+        """The addresses that have got in or got stuck."""
         self.stuck: set[str] = set()
 
     def add(self, host: str, verify: Verify) -> None:
@@ -66,9 +71,11 @@ class Verifiers:
                 del self._waiting[host]
 
     def _serve(self) -> None:
+        loop = asyncio.get_running_loop()
         for host in [one for one in self._waiting if one not in self._busy]:
-            if len(self._busy) < VERIFIERS * (2 if host in self._known else 1):
-                line, loop = self._waiting.pop(host), asyncio.get_running_loop()
+            trusted = self._trusted_from.get(host, math.inf) <= loop.time()
+            if len(self._busy) < VERIFIERS * (2 if trusted else 1):
+                line = self._waiting.pop(host)
                 self._busy[host] = loop.call_later(STUCK_S, self._takes_long, host)
                 line.popleft()().add_done_callback(partial(self._done, host))
                 if line:
@@ -80,11 +87,13 @@ class Verifiers:
 
     def _done(self, host: str, work: "asyncio.Future[None]") -> None:
         self._busy.pop(host).cancel()
-        self.stuck.discard(host)
-        if work.exception() is None:
-            self._known[host] = None
-            if len(self._known) > KNOWN_HOSTS_MAX:
-                self._known.popitem(last=False)
+        if host in self.stuck:
+            self.stuck.remove(host)
+            self._trusted_from[host] = asyncio.get_running_loop().time() + DISTRUST_S
+        elif work.exception() is None:
+            self._trusted_from.setdefault(host, -math.inf)
+        if len(self._trusted_from) > KNOWN_HOSTS_MAX:
+            self._trusted_from.popitem(last=False)
         if host in self._waiting:
             self._waiting[host] = self._waiting.pop(host)  # It goes to the end of the line.
         self._serve()

@@ -282,7 +282,7 @@ def _withdraw_disconnected(barrier: BarrierRounds) -> None:
     """
     for arrival in [a for a in barrier.arrivals.values() if a.session.suspect]:
         barrier.withdraw(arrival.member)
-        del arrival.session.parked[arrival.request_id]
+        arrival.session.unpark(arrival.request_id)
 
 
 def _release(barrier: BarrierRounds) -> Released:

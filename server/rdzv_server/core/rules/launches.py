@@ -75,7 +75,7 @@ def dismissal(run: Run, session: Session, launch: Launch | None, last: Fence | N
         same = any(_same_start(launch, other) for other in others)
         if last is None:  # One launch starts one agent on each host.
             first = session.member is not None and session.member.first_on_host
-            alone = first and all(p.name != session.name for p in generation.participants)
+            alone = first and not generation.on_host(session.name)
             same = same and bool(launch.job) and alone and not mixture(generation)
     return _Finished(f"run {run.id!r}: {generation.ended.reason}", same_launch=same)
 
@@ -121,7 +121,12 @@ def comes_too_late(run: Run, session: Session, ask: Join) -> bool:
 
 def mixture(generation: Generation) -> str:
     """Return a warning if the participants come from different launches, or an empty string."""
-    for one, other in itertools.combinations(generation.launches, 2):
+    return _mixture(generation.launches)
+
+
+@lru_cache(maxsize=1)  # The end of a job asks once for each standby.
+def _mixture(launches: tuple[Launch, ...]) -> str:
+    for one, other in itertools.combinations(launches, 2):
         if (one.spare or other.spare) and same_command(one, other):
             continue  # A spare often has a scheduler job of its own.
         if not _possibly_same(one, other) or (
@@ -174,7 +179,7 @@ def is_successor(run: Run, session: Session, launch: Launch | None) -> bool:
         return False
     if launch is not None and launch.spare:
         return False
-    ranks = {p.session_id for p in generation.participants if p.name == session.name}
+    ranks = generation.on_host(session.name)
     places = len(ranks & generation.finished)
     for member in run.members.values():
         other = member.session
@@ -197,7 +202,7 @@ def is_restart(run: Run, session: Session, launch: Launch | None) -> bool:
     if launch is None or launch.opaque or launch.step or generation is None:
         return False
     killed = generation.interrupted | {m.session.id for m in run.members.values() if _dropped(m)}
-    if not any(p.name == session.name and p.session_id in killed for p in generation.participants):
+    if killed.isdisjoint(generation.on_host(session.name)):
         return False
     return any(_same_start(launch, other) for other in generation.launches)
 

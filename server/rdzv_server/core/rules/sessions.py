@@ -37,6 +37,9 @@ GIVEN_UP_S = 7.5
 stall, the kernel may take as long again to deliver the close.
 """
 
+RELAPSE_S = 3.0
+"""Clients retry every two seconds. Until all are back, too few can break to show a second fault."""
+
 JOINS_SETTLED_AT_ONCE, SETTLE_AFTER_S = 256, 0.1
 """Settling a run takes longer with each waiting join, and thousands of nodes can reconnect at once.
 So a run with more joins is settled after a delay, for all nodes that came and went meanwhile.
@@ -342,6 +345,8 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     session.grant, session.protocol = connection.grant, connection.protocol
     tables.deadlines.cancel(("hello", connection.id, 0))
     was_suspect_since, session.dropped_at = session.dropped_at, None
+    if session.recover_until > tables.t:
+        session.returned_at = tables.t
     session.recover_until = 0.0  # The next disconnect gets the usual grace period.
     heard(tables, session)
     silence.arrived(tables, session)
@@ -449,7 +454,8 @@ def _spare_if_cut_with_others(tables: Tables, session: Session) -> None:
         waiting = session.role is Role.NODE and bool(session.parked)
         cut = waiting and tables.silence.disconnects.explains(dropped_at)
         cut = cut or (run is not None and run.disconnects.explains(dropped_at))
-    if cut:
+    deserted = run is not None and 0 < len(run.members) == len(run.suspects)
+    if cut or (deserted and dropped_at < session.returned_at + RELAPSE_S):
         _give_time_to_return(tables, run, session)
 
 

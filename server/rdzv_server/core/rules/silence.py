@@ -109,8 +109,8 @@ def _in_doubt(tables: Tables, session: Session) -> bool:
 
 
 def _on_several_hosts(sessions: list[Session]) -> bool:
-    """Behind a proxy or NAT, only their names tell the hosts apart."""
-    names = {one.name for one in sessions if one.member and one.peer_host != one.local_host}
+    """Behind a proxy or NAT, even one on this host, only their names tell the hosts apart."""
+    names = {one.name for one in sessions if one.member}
     return len(names) > 1 or len({one.peer_host for one in sessions}) > 1
 
 

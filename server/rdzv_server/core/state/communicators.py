@@ -24,7 +24,7 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.state.int_map import IntMap
 from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.paged import Paged
-from rdzv_server.core.state.quotas import BoundedTable, text_bytes
+from rdzv_server.core.state.quotas import BoundedTable, shrunk, text_bytes
 from rdzv_server.core.state.records import Key, StoredSeen
 from rdzv_server.core.state.refusal import Refused
 
@@ -430,7 +430,9 @@ class Communicators:
         if attempt is None:
             return None
         self.bytes_used -= WAIT_BYTES
-        return attempt, attempt.waits.pop(waiter)
+        wait = attempt.waits.pop(waiter)
+        attempt.waits = shrunk(attempt.waits)
+        return attempt, wait
 
     def minting(self, attempt: Attempt, at: float) -> None:
         attempt.state, attempt.since = AttemptState.MINTING, at

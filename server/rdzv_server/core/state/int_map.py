@@ -3,6 +3,8 @@
 from collections.abc import Iterator, MutableMapping, ValuesView
 from typing import TypeVar
 
+from rdzv_server.core.state.quotas import shrunk
+
 V = TypeVar("V")
 
 
@@ -26,6 +28,7 @@ class IntMap(MutableMapping[int, V]):
 
     def __delitem__(self, key: int) -> None:
         del self._rows[str(key)]
+        self._rows = shrunk(self._rows)
 
     def __contains__(self, key: object) -> bool:
         return str(key) in self._rows

@@ -194,6 +194,14 @@ class Generation(Struct):
     trained: bool = True
     """False for an elastic generation until its workers are up. It has written no checkpoint."""
     _incarnations: frozenset[bytes] = frozenset()
+    _by_host: dict[str, set[int]] = msgspec.field(default_factory=dict)
+
+    def on_host(self, name: str) -> set[int]:
+        """Return the session ids of the participants with this name. It takes constant time."""
+        if not self._by_host:
+            for one in self.participants:
+                self._by_host.setdefault(one.name, set()).add(one.session_id)
+        return self._by_host.get(name) or set()
 
     def had(self, incarnation: bytes) -> bool:
         """Return True if this process was a participant. Thousands may ask in one step."""

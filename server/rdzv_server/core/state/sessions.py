@@ -5,6 +5,7 @@ becomes a member of its run when it joins. All times are running seconds (see `c
 """
 
 import enum
+import math
 from dataclasses import dataclass, field
 
 from msgspec import Struct
@@ -12,7 +13,7 @@ from msgspec import Struct
 from rdzv_proto import PROTOCOL_VERSION
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant
-from rdzv_server.core.state.quotas import Account, LargeReply, has_content
+from rdzv_server.core.state.quotas import Account, LargeReply, has_content, shrunk
 
 
 class Role(enum.Enum):
@@ -79,6 +80,8 @@ class Session:
     """The start of the extra lease that it got when the storage recovered."""
     round_trip_s: float = 0.0
     """The round trip time that the client reported in its last heartbeat."""
+    returned_at: float = -math.inf
+    """The time of its last return from a network fault or a server restart."""
     recover_until: float = 0.0
     """Until this time, a closed connection does not mean that the process died. It is set after a
     network fault or a server restart, when refused clients retry only every two seconds.
@@ -123,6 +126,13 @@ class Session:
     def seen_since_start(self) -> bool:
         """False for a restored session whose process may have left while the server was down."""
         return self.protocol != 0
+
+    def unpark(self, request_id: int) -> bool:
+        """Return False if the request was not waiting."""
+        if self.parked.pop(request_id, None) is None:
+            return False
+        self.parked = shrunk(self.parked)
+        return True
 
     def record(self, request_id: int, reply: msg.AnyReply, *, apart: bool = False) -> None:
         """Keep a reply for a retry. With `apart`, it is not stored with the session."""

@@ -278,7 +278,7 @@ class Tables:
 
     def settle(self, session: Session, request_id: int, message: AnyReply, *, keep: bool) -> None:
         """Unpark a request without sending its reply. With `keep`, record and store the reply."""
-        if session.parked.pop(request_id, None) is not None:
+        if session.unpark(request_id):
             self.deadlines.cancel(("wait", session.id, request_id))
         if keep and session.replies.get(request_id) is not message:
             session.record(request_id, message)
@@ -295,7 +295,7 @@ class Tables:
         to = []
         for session, request_id in waiting:
             if keep:  # The round has the deadline, and the barrier stores the decision.
-                session.parked.pop(request_id, None)
+                session.unpark(request_id)
                 session.record(request_id, message, apart=True)
             else:
                 self.settle(session, request_id, message, keep=False)

@@ -97,6 +97,22 @@ def test_a_sent_request_never_fails_with_a_definite_error(member: Driver, code: 
     assert reply.message.startswith("it is over")
 
 
+@pytest.mark.parametrize("one_was_sent", [False, True])
+def test_a_key_clients_unsent_write_goes_to_its_next_session(
+    online: Driver, one_was_sent: bool
+) -> None:
+    """Behind a write with an unknown outcome, it would break their order."""
+    add = msg.KvAdd(key="k", delta=1)
+    asked = [online.ask(add) for _ in range(one_was_sent)]
+    online.sent()
+    online.drop()
+    asked.append(online.ask(add))
+    online.answer_hello(error(ErrorCode.SESSION_LOST))
+    assert list(online.answers()) == (asked if one_was_sent else [])
+    ((hello_id, _),) = online.sent()
+    assert online.greet(hello_id, session=9) == ([] if one_was_sent else [(asked[0], add)])
+
+
 def test_a_worker_learns_that_its_write_may_have_been_applied() -> None:
     driver = Driver(WORKER)
     driver.welcome()

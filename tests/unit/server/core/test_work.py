@@ -372,3 +372,32 @@ def test_a_stranger_at_the_workers_store_costs_the_same_in_any_world() -> None:
         return lines_of(lambda: lab.store(port, "10.0.0.66", hello=False))
 
     assert lines(100) <= lines(2) + 20
+
+
+def test_the_end_of_a_job_costs_the_same_for_each_spare_of_a_larger_run() -> None:
+    def lines_each(size: int) -> float:
+        lab, rules = Lab(), policy(size)
+        launch = msg.Launch(script="s", job="slurm 1")
+        nodes = [lab.node(f"n{n}", rules=rules).join(launch=launch) for n in range(size)]
+        spares = [lab.node(f"s{n}", rules=rules).join(launch=launch) for n in range(size)]
+        for node in nodes[1:]:
+            node.finish()
+        lines = lines_of(nodes[0].finish)
+        assert all(one.code == ErrorCode.RUN_FINISHED for one in spares)
+        return lines / size
+
+    assert lines_each(200) < 1.2 * lines_each(40)
+
+
+def test_s25_tables_keep_no_room_for_waits_that_have_ended() -> None:
+    lab = Lab()
+    (node,) = lab.world("a")
+    wire, _ = node.worker(1)
+    for number in range(1_000):
+        lab.send(wire, 10 + number, get(node.live_fence(), 2_000, rank=1 + number))
+    (worker,) = lab.core.tables.workers.values()
+    (attempt,) = some(lab.run().live).communicators.groups["g"].attempts.values()
+    assert len(worker.parked) == len(attempt.waits) == 1_000
+    lab.advance(0.5)
+    assert sys.getsizeof(worker.parked) < 1_000
+    assert sys.getsizeof(attempt.waits) < 1_000

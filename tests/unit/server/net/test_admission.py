@@ -337,8 +337,13 @@ def test_handshakes_that_finish_late_and_never_prove_a_token_are_set_aside_too()
     assert (admission.set_aside(0), admission.set_aside(LATE)) == ([], slow)
 
 
-def test_t11_a_flood_with_one_ticket_leaves_half_of_the_places_to_others() -> None:
-    admission = Admission(1000, openings_max=8)
+@pytest.mark.parametrize(("openings_max", "in_use"), [(8, 0), (256, 992)])
+def test_t11_a_flood_with_one_ticket_leaves_half_of_the_places_to_others(
+    openings_max: int, in_use: int
+) -> None:
+    admission = Admission(1000, openings_max=openings_max)
+    for _ in range(in_use):
+        admission.hold(object())
     for number, ticket in enumerate("eeeeeeev"):
         admission.opened(number, "host", 0.0, lambda: None)
         admission.advanced(number, Stage.CREDIBLE, ticket)

@@ -252,6 +252,26 @@ async def test_certificates_are_checked_even_if_no_thread_can_be_started(
     await acceptor.close()
 
 
+async def test_an_address_that_got_stuck_loses_its_right_to_the_further_threads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    verifiers, started = Verifiers(), dict[str, asyncio.Future[None]]()
+
+    def add(host: str) -> None:
+        work = asyncio.get_running_loop().create_future()
+        verifiers.add(host, lambda: started.setdefault(host, work))
+
+    for host, stuck_s in (("honest", 60), ("tenant", 60), ("tenant", 0), ("tenant", 60)):
+        monkeypatch.setattr("rdzv_server.net.tls_transport.STUCK_S", stuck_s)
+        add(host)
+        await until(partial(lambda stuck_s: stuck_s or verifiers.stuck, stuck_s))
+        started.pop(host).set_result(None)
+        await until(lambda: not verifiers._busy)
+    for host in (*map(str, range(VERIFIERS)), "tenant", "honest"):
+        add(host)
+    assert list(started)[VERIFIERS:] == ["honest"]
+
+
 async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_the_line() -> None:
     verifiers, started = Verifiers(), dict[str, asyncio.Future[None]]()
 

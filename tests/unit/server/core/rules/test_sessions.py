@@ -6,6 +6,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.events import AcceptBacklog, Lost, PeerActive, StorageTrouble
 from rdzv_server.core.rules import leases
+from rdzv_server.core.rules.sessions import RELAPSE_S
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
 from rdzv_server.core.state.disconnects import BURST_S
@@ -295,6 +296,19 @@ def test_b32_small_runs_get_their_lease_if_most_of_the_server_disconnects(
     assert {report.run for report in lab.reported("connections_lost_together")} == set(sizes)
     lab.advance(nodes[0].session.lease_s)
     assert all(lab.run(run).live is None for run in sizes)
+
+
+@pytest.mark.parametrize(("back_for_s", "spared"), [(0.3, True), (RELAPSE_S + 1, False)])
+@pytest.mark.parametrize("size", [2, 8])
+def test_b32_a_second_fault_is_survived_although_few_nodes_were_back(
+    lab: Lab, size: int, back_for_s: float, spared: bool
+) -> None:
+    first, *_ = lab.world(*"abcdefgh"[:size])
+    lab.restart()
+    beat_all(lab, [first.resume()], back_for_s)
+    first.lose()
+    lab.advance(3)
+    assert (lab.run().live is not None) is spared
 
 
 @pytest.mark.parametrize("last_first", [False, True])

@@ -157,12 +157,13 @@ def test_s32_a_connection_that_was_given_up_during_a_stall_is_no_death(
 
 
 @pytest.mark.parametrize(("names", "steps_down"), [("ab", True), ("aa", False)])
+@pytest.mark.parametrize("proxy", ["10.0.0.9", "10.0.0.1"], ids=["remote", "local"])
 def test_l7_a_server_tells_the_hosts_behind_a_proxy_by_their_names(
-    names: str, steps_down: bool
+    names: str, steps_down: bool, proxy: str
 ) -> None:
     lab = Lab()
     for n, name in enumerate(names):
-        lab.node(name, node_id=f"n{n}", peer="10.0.0.9", rules=policy(2)).join()
+        lab.node(name, node_id=f"n{n}", peer=proxy, rules=policy(2)).join()
     lab.advance(25)
     assert out_of_reach(lab.core.tables) is steps_down
     assert bool(lab.reported("node_lost")) is not steps_down
