@@ -750,6 +750,18 @@ def test_replicas_that_drift_apart_after_a_newcomer_get_a_warning(
 
 
 @slow
+def test_a_newcomer_with_another_format_of_the_state_fails_alone(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0"}, restarts=0)
+    (old,) = job.start(1)
+    new = job.add("other_format", conf={"elastic": "yes"})
+    new.logs("Install the same version of rdzv on all nodes", 2 * TIMEOUT_S)
+    assert new.wait() == 1
+    job.trains([old])
+    assert old.starts == 1
+    assert not job.wrong()
+
+
+@slow
 def test_a_scheduler_that_is_created_inside_the_loop_gets_one_warning(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("new_scheduler")
     succeed([node])

@@ -669,6 +669,12 @@ def own_rate(**_: object) -> None:
                 time.sleep(PACE_S)
 
 
+def other_format(**options: Any) -> None:
+    """Act as a later version of rdzv."""
+    vars(sys.modules["rdzv.torch.inprocess.state"])["EXCHANGE_FORMAT"] += 1
+    main(**options)
+
+
 def drifts(**_: object) -> None:
     """Make the mistake that the variable MISTAKE names, if any."""
     mistake = os.environ["MISTAKE"]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rdzv_proto import messages as msg
+from rdzv_proto.auth import ALL_RUNS
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core import events, requests
 from rdzv_server.core.durable import restoring
@@ -255,9 +256,11 @@ class Coordinator:
         connection = self.tables.connections.get(conn)
         if connection is None or connection.role is None:
             return None
-        # Tools have their own account, so that a dashboard cannot delay a run's heartbeats. A run
-        # id cannot contain a tab.
-        return self.run_of(conn) or f"tools\t{connection.grant.run}"
+        # Tools have their own account, so that a dashboard cannot delay a run's heartbeats, nor
+        # an operator's commands. A run id cannot contain a tab.
+        grant = connection.grant
+        tools = grant.run if grant.run != ALL_RUNS else f"\t{grant.scope.value}"
+        return self.run_of(conn) or f"tools\t{tools}"
 
     def store_greeted(self, conn: int) -> bool:
         """Return True if this TCPStore client has sent its hello."""
@@ -340,6 +343,8 @@ def _on_connection_event(tables: Tables, event: events.ConnectionEvent) -> None:
         case events.PeerActive(conn) if conn in connections:
             if (session := connections[conn].session) is not None:
                 sessions.heard(tables, session)
+        case events.Unread(conn):
+            sessions.unread(tables, connections.get(conn))
         case events.Lost(conn, reason) if conn in connections:
             sessions.connection_lost(tables, connections[conn], reason)
         case events.VersionAgreed() | events.Authenticated() | events.PeerActive() | events.Lost():

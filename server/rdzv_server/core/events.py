@@ -104,6 +104,12 @@ class Received(Struct, frozen=True):
     message: AnyRequest
 
 
+class Unread(Struct, frozen=True):
+    """The network layer has cut a peer that reads nothing. It keeps its lease."""
+
+    conn: int
+
+
 class Lost(Struct, frozen=True):
     """A connection was closed by the peer or by the network layer."""
 
@@ -149,7 +155,7 @@ class StoreLost(Struct, frozen=True):
     conn: int
 
 
-ConnectionEvent = Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | Lost
+ConnectionEvent = Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | Unread | Lost
 ProcessEvent = AcceptBacklog | StorageTrouble | ProcessHealth | TokensRemoved | WakeMore
 StoreEvent = StoreReceived | StoreOpened | StoreLost | ListenerOpened | ListenerFailed
 Event = Received | ConnectionEvent | ProcessEvent | StoreEvent

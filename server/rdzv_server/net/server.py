@@ -241,9 +241,13 @@ class Server:
             self._empty.set()
         if isinstance(stream, StoreConnection):  # Its wait may have thousands of keys.
             self.pace.spend_later(stream.share, partial(self._store_lost, stream))
-        # A paused node must keep its lease, and not only its grace. So the core sees a dead link,
-        # which it closes when the session resumes or expires.
-        if (connection := self._connections.get(stream.conn)) is not None and not connection.unread:
+        if (connection := self._connections.get(stream.conn)) is None:
+            return
+        if connection.unread:
+            # A paused node must keep its lease, and not only its grace. So the core keeps a dead
+            # link, which it closes when the session resumes or expires.
+            self.handle(events.Unread(connection.conn))
+        else:
             share = self.pace.presence(self.core.run_of(connection.conn))
             self.pace.spend_later(share, partial(self.lost, connection, reason))
 

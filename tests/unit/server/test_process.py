@@ -1,14 +1,17 @@
-"""A term that follows an earlier one, while etcd does not answer."""
+"""A term that follows an earlier one, and the reasons to end a term."""
 
 import asyncio
 import contextlib
+from unittest.mock import Mock
 
 import pytest
 
 from rdzv_server.config import Config
-from rdzv_server.process import Process, Term
+from rdzv_server.net.admission import Admission
+from rdzv_server.process import Process, Term, _is_cut_off
 from rdzv_server.startup import Resources, ServerAccess
 from rdzv_server.systemd import Notifier
+from tests.lab import Lab
 from tests.ports import free_port
 from tests.unit.server.net.waiting import PATIENCE_S
 
@@ -30,3 +33,23 @@ async def test_a_deposed_leader_pings_the_watchdog_before_etcd_has_answered(
         term.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await term
+
+
+@pytest.mark.parametrize("meanwhile", ["a tool", "an eviction", "a node"])
+async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came(
+    meanwhile: str,
+) -> None:
+    lab, admission = Lab(), Admission(100)
+    (node,) = lab.world("a")
+    node.lose()
+
+    async def refuses(address: str) -> bool:
+        admission.opened("visitor", "host", 0.0, lambda: None)
+        if meanwhile == "an eviction":
+            admission.evict(60.0)
+        elif meanwhile == "a node":
+            node.resume()
+        return True
+
+    server = Mock(admission=admission, tables=lab.core.tables)
+    assert await _is_cut_off(server, Mock(refuses=refuses), "proxy:1") is (meanwhile == "a tool")

@@ -113,7 +113,9 @@ T = TypeVar("T", Order, Update)
 
 def new_socket() -> socket.socket:
     """Packets keep their boundaries, so threads and signal handlers can send without a lock."""
-    return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    sock.settimeout(None)  # With a script's default timeout, a full backlog would refuse it.
+    return sock
 
 
 def own_peer(sock: socket.socket) -> int | None:

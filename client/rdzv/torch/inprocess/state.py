@@ -20,6 +20,11 @@ OUTDATED = -1
 TORN = -2
 """A step or a load was interrupted."""
 
+EXCHANGE_FORMAT = 1
+"""Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
+that disagree on those abort each other. Only the first one, which compares this, never changes.
+"""
+
 
 class StateLostError(Exception):
     """No rank can provide the state."""
@@ -78,6 +83,17 @@ def choose(offers: Sequence[Offer]) -> Handover | None:
     return None
 
 
+def check_format(rows: Sequence[Sequence[int]]) -> None:
+    """Fail unless the newest state has our format. Each row is a format and a version."""
+    theirs, _ = max(rows, key=lambda row: row[1])
+    if theirs != EXCHANGE_FORMAT:
+        raise ValueError(
+            f"this worker's rdzv exchanges state in format {EXCHANGE_FORMAT}, and that of the job "
+            f"in format {theirs}. Install the same version of rdzv on all nodes. To upgrade an "
+            "elastic job, stop all its nodes and start them again"
+        )
+
+
 class TrainingState:
     """This rank's state between two worlds."""
 
@@ -98,6 +114,7 @@ class TrainingState:
 
     def restore(self, parts: Parts, load: Callable[[], object] | None, *, rebuilt: bool) -> str:
         """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
+        check_format(self._courier.gather((EXCHANGE_FORMAT, self.version)))
         self._rebuilt = rebuilt
         if self._capture is None:
             self._capture = parts.capture()

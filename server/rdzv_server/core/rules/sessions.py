@@ -146,6 +146,13 @@ def heard(tables: Tables, session: Session) -> None:
     leases.arm(tables, session)
 
 
+def unread(tables: Tables, connection: ConnectionState | None) -> None:
+    """Note a node whose socket is gone. It must not pass for one that a fault has spared."""
+    session = None if connection is None else connection.session
+    if session is not None and session.role is Role.NODE:
+        tables.silence.disconnects.note_absent(session.id)
+
+
 def connection_lost(tables: Tables, connection: ConnectionState, reason: str) -> None:
     """Forget a closed connection. If its session was still using it, start the grace period."""
     session = connection.session

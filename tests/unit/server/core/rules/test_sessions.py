@@ -4,6 +4,7 @@ import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from rdzv_server.core import events
 from rdzv_server.core.events import AcceptBacklog, Lost, PeerActive, StorageTrouble
 from rdzv_server.core.rules import leases
 from rdzv_server.core.rules.sessions import RELAPSE_S
@@ -309,6 +310,16 @@ def test_b32_a_second_fault_is_survived_although_few_nodes_were_back(
     first.lose()
     lab.advance(3)
     assert (lab.run().live is not None) is spared
+
+
+def test_b32_clients_that_were_cut_for_not_reading_do_not_hide_a_fault(lab: Lab) -> None:
+    for number in range(8):
+        ghost = lab.node(f"g{number}", run="neighbour")
+        lab.core.handle(lab.now, events.Unread(ghost.wire.conn))
+    for node in [node for run in "xy" for node in lab.world(*"ab", run=run)]:
+        node.lose()
+    lab.advance(3)
+    assert all(lab.run(run).live is not None for run in "xy")
 
 
 @pytest.mark.parametrize("last_first", [False, True])
