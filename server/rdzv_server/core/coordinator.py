@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rdzv_proto import messages as msg
-from rdzv_proto.auth import ALL_RUNS
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core import events, requests
 from rdzv_server.core.durable import restoring
@@ -256,11 +255,8 @@ class Coordinator:
         connection = self.tables.connections.get(conn)
         if connection is None or connection.role is None:
             return None
-        # Tools have their own account, so that a dashboard cannot delay a run's heartbeats, nor
-        # an operator's commands. A run id cannot contain a tab.
-        grant = connection.grant
-        tools = grant.run if grant.run != ALL_RUNS else f"\t{grant.scope.value}"
-        return self.run_of(conn) or f"tools\t{tools}"
+        # Tools have their own account, so that a dashboard cannot delay a run's heartbeats.
+        return self.run_of(conn) or f"tools\t{connection.tool_account}"
 
     def store_greeted(self, conn: int) -> bool:
         """Return True if this TCPStore client has sent its hello."""

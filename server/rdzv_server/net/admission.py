@@ -138,6 +138,11 @@ class Admission:
         return len(self._connections) >= self.connections_max
 
     @property
+    def scarce(self) -> bool:
+        """True if the free descriptors may be needed for hellos."""
+        return len(self._connections) + self.openings_max >= self.connections_max
+
+    @property
     def crowded(self) -> bool:
         return len(self._openings) >= self.openings_max
 

@@ -303,7 +303,7 @@ class Connection(FrameStream):
             self.abort()
             return
         self.send(self.codec.encode(0, goodbye))
-        self.finish()
+        self.finish(linger=not self._host.admission.scarce)
 
     def redirect(self, goodbye: msg.Goodbye) -> None:
         self.goodbye(replace(goodbye, proof=self._proof))

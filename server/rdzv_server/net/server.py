@@ -479,7 +479,7 @@ class Server:
         if stream is None:
             return
         if isinstance(effect, events.StoreClose):
-            stream.finish()
+            stream.finish(linger=not self.admission.scarce)
         elif len(effect.data) > SMALL_BYTES_MAX:
             stream.send_counted(effect.data)
         else:

@@ -237,13 +237,18 @@ class Stream(Abortable):
         if self._closing and not self._pieces and self._transport is not None:
             self._transport.close()
 
-    def finish(self) -> None:
-        """Send what is queued and close. Abort if that takes too long."""
+    def finish(self, *, linger: bool = True) -> None:
+        """Send what is queued and close. Abort if that takes too long.
+
+        A closing connection counts for no run. So without `linger`, it does not wait for its peer.
+        """
         self._ignoring_input = True
         self.flush()
         self._closing = True
         self._write_pieces()
-        if self._transport is not None:
+        if self.unsent_bytes and not linger:
+            self.abort()
+        elif self._transport is not None:
             self._pace.later(CLOSE_S, self.abort)
 
     def made_progress(self) -> None:

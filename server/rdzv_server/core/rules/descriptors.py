@@ -21,7 +21,7 @@ RETRY_AFTER_MS = 1_000
 def shortage(tables: Tables, run_id: str, *, is_tool: bool = False) -> str:
     """Return why a run may not open another connection, or an empty string if it may.
 
-    A tool counts for the run of its token. Tools with a token for all runs count as one more run.
+    For a tool, `run_id` is its `tool_account`.
     """
     settings = tables.settings
     used = len(tables.sessions) + len(tables.stores) + len(tables.store_clients)
@@ -44,7 +44,7 @@ def shortage(tables: Tables, run_id: str, *, is_tool: bool = False) -> str:
         held += account.sessions.total()
     if held < most:
         return ""
-    who = f"run {run_id!r} holds" if run_id else "clients without a run hold"
+    who = f"run {run_id!r} holds" if run_id[:1].strip() else "clients without a run hold"
     return (
         f"{who} {held} of the server's {settings.connections_max} connections, and the rest is in "
         "use or kept for other runs; close unused clients, or raise the limit of open files of "

@@ -16,6 +16,7 @@ from rdzv_server.core.rules import (
     missing,
     refused_nodes,
     roster,
+    silence,
     tcpstore,
     words,
 )
@@ -168,7 +169,7 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
 
 def _kept_nodes_out(tables: Tables) -> bool:
     """Return True if the server itself may be the reason that nodes are missing."""
-    if tables.read_only or tables.silence.since is not None:
+    if tables.read_only or silence.is_outage(tables):
         return True
     return tables.t < max(tables.writable_at, tables.silence.ended_at) + RETURN_S
 

@@ -19,6 +19,9 @@ CHECK_S = 0.5
 RETURN_S = 15.0
 """Nodes with the default lease find a new leader within this time, even if the old one froze."""
 
+OUTAGE_S = 7.5
+"""Half of the default lease. Two nodes with a short lease can fake any shorter silence."""
+
 OUT_OF_REACH_S = 15.0
 """A leader that is cut off for this long steps down. A shorter outage is not worth a failover."""
 
@@ -53,7 +56,7 @@ def check(tables: Tables) -> list[Session]:
     several_hosts = _on_several_hosts(overdue)
     overdue += absent
     if state.since is None and (absent or several_hosts):
-        state.since = tables.t
+        state.since, state.heard_at = tables.t, heard_at
         tables.report(
             "all_nodes_silent", level="warning", sessions=len(overdue), wait_s=CUT_OFF_S_MAX,
             text="this server may have lost its network; no node expires until one is heard again",
@@ -81,6 +84,11 @@ def cut_off_s(tables: Tables) -> float:
     """Return for how long the server has been cut off, or 0 if it is not."""
     since = tables.silence.since
     return 0.0 if since is None else tables.t - since
+
+
+def is_outage(tables: Tables) -> bool:
+    """Return True if the server is cut off, and nodes with the default lease would have spoken."""
+    return tables.silence.since is not None and tables.t >= tables.silence.heard_at + OUTAGE_S
 
 
 def out_of_reach(tables: Tables) -> bool:
@@ -149,7 +157,9 @@ def _is_witness(tables: Tables, session: Session) -> bool:
 
 def _end(tables: Tables) -> None:
     """The network works, so the others get the same time to return as after a restart."""
-    tables.silence.since, tables.silence.ended_at = None, tables.t
+    if is_outage(tables):
+        tables.silence.ended_at = tables.t
+    tables.silence.since = None
     recovery_s = len(tables.sessions) * leases.RECOVERY_S_PER_NODE
     for session in tables.sessions.values():
         if session.cut_off and session.suspect:

@@ -247,10 +247,10 @@ def hello_timed_out(tables: Tables, conn: int) -> None:
 
 def discard(tables: Tables, store: Store) -> None:
     """Close the clients of a store and delete its keys."""
+    store.keys.clear()  # This comes first, or each wait would be cancelled key by key.
     for client in list(store.clients.values()):
         tables.effects.append(events.StoreClose(client.conn))
         _drop(tables, client)
-    store.keys.clear()
     tables.stores.pop(store.listener, None)
     tables.deadlines.cancel(("store", store.listener, 0))
     tables.deadlines.cancel(("wake", store.listener, 0))
@@ -269,11 +269,13 @@ def _execute(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
     """Collect answers up to the first bad request. Returns the error, or an empty string."""
     store, parser = client.store, client.parser
     size, done, client.paused = 0, 0, False
+    ticked_max = store.keys.ticked + TICKED_PER_STEP // 2
     try:
         while not client.paused and (ask := parser.next()) is not None:
             done += REQUESTS_PER_STEP if type(ask) is ListKeys else 1
-            client.paused = done >= REQUESTS_PER_STEP and len(parser) > 0
             answer = store.keys.do(client, ask)
+            enough = done >= REQUESTS_PER_STEP or store.keys.ticked >= ticked_max
+            client.paused = enough and len(parser) > 0
             _identify(client, ask)
             for other in store.keys.woken():
                 if other is client:  # It woke itself, and torch's server sends that first.

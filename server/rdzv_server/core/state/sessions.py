@@ -44,6 +44,13 @@ class ConnectionState(Struct):
     user: str = ""
     """The person that a tool named in its hello."""
 
+    @property
+    def tool_account(self) -> str:
+        """What a tool counts for: the run of its token, or else the token's scope. So a dashboard
+        cannot keep an operator out. A run id cannot contain a tab.
+        """
+        return self.grant.run or f"\t{self.grant.scope.value}"
+
 
 @dataclass(slots=True)
 class Session:

@@ -113,7 +113,10 @@ class Silence(Struct):
     """A node has connected since the server started."""
     since: float | None = None
     """The time since which the server is cut off, if it is."""
+    heard_at: float = float("-inf")
+    """When a node was last heard before that."""
     ended_at: float = float("-inf")
+    """The end of the last silence that was long enough for an outage."""
     checked_at: float = -1.0
     disconnects: ServerBurst = field(default_factory=ServerBurst)
 
@@ -316,9 +319,9 @@ class Tables:
         """Remove a connection from the tables; its session outlives it."""
         known = self.connections.pop(connection.id, None) is not None
         if known and connection.role is Role.ADMIN:
-            self.tools[connection.grant.run] -= 1
-            if not self.tools[connection.grant.run]:
-                del self.tools[connection.grant.run]
+            self.tools[connection.tool_account] -= 1
+            if not self.tools[connection.tool_account]:
+                del self.tools[connection.tool_account]
         for kind in ("hello", "idle"):
             self.deadlines.cancel((kind, connection.id, 0))
         if connection.session is not None and connection.session.connection is connection:

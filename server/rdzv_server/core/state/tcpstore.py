@@ -78,6 +78,7 @@ class StoreKeys(Generic[C]):
         "_waits",
         "_woken",
         "due",
+        "ticked",
     )
 
     def __init__(self, quota: Quota) -> None:
@@ -89,6 +90,8 @@ class StoreKeys(Generic[C]):
         """The waits for each key, oldest first."""
         self.due: deque[tuple[bytes, Iterator[StoreWait[C]]]] = deque()
         """Written keys, with the waits that `tick_off` has not told yet."""
+        self.ticked = 0
+        """How many keys of waits were ever ticked off or cancelled. It measures work."""
         self._woken: list[C] = []
         self._bytes = self._keys = self._wait_bytes = 0
 
@@ -348,6 +351,7 @@ class StoreKeys(Generic[C]):
         return True
 
     def _unlist(self, wait: StoreWait[C], key: bytes) -> None:
+        self.ticked += 1
         waiters = self._waiters.get(key, {})
         if wait not in waiters:
             return  # The key is due.

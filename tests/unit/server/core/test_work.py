@@ -12,6 +12,8 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from rdzv_server.core import events
+from rdzv_server.core.rules import tcpstore
 from rdzv_server.core.rules.communicator_ends import RESENT_MAX
 from rdzv_server.core.rules.membership import HEIRS_MAX
 from rdzv_server.core.rules.quorum import Candidate, arrange
@@ -21,6 +23,7 @@ from rdzv_server.core.state.runs import Seat
 from tests import lab as lab_module
 from tests.ids import Process, processes, unique_id
 from tests.lab import RUN, Lab, Wire, policy, some
+from tests.unit.proto.tcpstore_bytes import set_, wait
 
 
 @pytest.fixture(autouse=True)
@@ -401,3 +404,21 @@ def test_s25_tables_keep_no_room_for_waits_that_have_ended() -> None:
     lab.advance(0.5)
     assert sys.getsizeof(worker.parked) < 1_000
     assert sys.getsizeof(attempt.waits) < 1_000
+
+
+@pytest.mark.parametrize("end", ["writes", "discard"])
+def test_one_step_does_not_tick_off_all_keys_of_a_stores_waits(end: str) -> None:
+    def lines(keys: int) -> int:
+        lab = Lab()
+        lab.world("a", rules=policy(1, worker_store="server"))
+        writer, *waiting = (lab.store(lab.port_last) for _ in range(100))
+        names = [b"%d" % number for number in range(keys)]
+        for wire in waiting:
+            wire.send(wait(*names, b"never"))
+        tables = lab.core.tables
+        if end == "discard":
+            return lines_of(lambda: tcpstore.discard(tables, *tables.stores.values()))
+        event = events.StoreReceived(writer.conn, b"".join(set_(name, b"") for name in names))
+        return lines_of(lambda: tcpstore.received(tables, event))
+
+    assert lines(400) < 1.2 * lines(50)

@@ -181,6 +181,24 @@ async def test_a_reader_that_falls_behind_is_cut(
     await other.beat()
 
 
+async def test_a_replaced_connection_does_not_linger_while_descriptors_are_scarce(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv_server.net.stream.CLOSE_S", 3600)
+    monkeypatch.setattr("rdzv_server.net.pacing.UNREAD_SWEEPS", 3600)
+    slow, admission = await rig.node("slow"), rig.server.admission
+    slow.send(msg.KvSet(key="k", value=b"x" * limits.VALUE_BYTES_MAX))
+    await slow.until(msg.Done)
+    slow.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    for _ in range(60):
+        slow.send(msg.KvGet(key="k"))
+    (connection,) = rig.server._connections.values()
+    await until(lambda: connection.unsent_bytes)
+    admission.connections_max = admission.openings_max
+    connection.goodbye(msg.Goodbye(code=ErrorCode.FENCED, message="replaced"))
+    await until(lambda: not admission.connections)
+
+
 async def test_a_closed_connection_is_seen_while_its_join_waits(rig: Rig, logged: Logged) -> None:
     peer = await rig.node("a")
     peer.send(join_of(2))

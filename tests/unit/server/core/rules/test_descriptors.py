@@ -40,6 +40,16 @@ def test_a_greedy_run_leaves_room_for_others_and_for_its_own_members(kind: str) 
     assert lab.node("a", incarnation=2).refused is None
 
 
+def test_a_dashboard_for_all_runs_leaves_room_and_time_for_the_operator() -> None:
+    lab, payers = Lab(SMALL), {}
+    for scope in [Scope.READ] * 32 + [Scope.ADMIN]:
+        wire = lab.connect()
+        lab.handle(Authenticated(wire.conn, Grant(scope), None))
+        if isinstance(lab.send(wire, 1, HelloAdmin()), Welcome):
+            payers[scope] = lab.core.payer(wire.conn)
+    assert payers[Scope.READ] != payers[Scope.ADMIN]
+
+
 def test_a_disconnected_session_counts_until_it_expires() -> None:
     lab = Lab(SMALL)
     for n in range(28):

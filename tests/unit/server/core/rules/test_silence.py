@@ -43,6 +43,17 @@ def test_a_join_times_out_only_when_the_missing_nodes_could_have_come(
         assert lab.reported("join_timeout")
 
 
+def test_silent_neighbours_with_a_short_lease_do_not_put_off_a_joins_timeout(lab: Lab) -> None:
+    waiting = lab.node("a", lease_s=15, rules=policy(2, join_timeout_s=10)).join()
+    for n in range(2):
+        lab.node(f"n{n}", run="other", lease_s=1.5, rules=policy(2)).join()
+    for _ in range(3):
+        lab.advance(4)
+        waiting.beat()
+    assert lab.reported("all_nodes_silent")
+    assert lab.reported("join_timeout")
+
+
 def test_l2_a_node_that_died_meanwhile_is_lost_a_lease_later(lab: Lab, nodes: list[Node]) -> None:
     lab.advance(25)
     beat_all(lab, [node.resume() for node in nodes[:2]], 6)
