@@ -51,7 +51,7 @@ def replies_not_stored(patch: Patch) -> None:
     _never_saved(patch, "reply")
 
 
-@mutant("S5", Mode.DURABLE, seed=1)
+@mutant("S5", Mode.DURABLE, seed=2)
 def fences_not_stored(patch: Patch) -> None:
     """Processes that were superseded are not written."""
     _never_saved(patch, "fenced")
