@@ -178,15 +178,15 @@ class Supervisor:
             self._pool.order(Do.RELEASE)
             if self._completed and self._leave_asked:
                 self._let_workers_finish()
-            stop_at = time.monotonic() + self._timeout_s if self._failure else math.inf
+            stop_at = min(kill_at, time.monotonic() + self._timeout_s) if self._failure else kill_at
             while not self._closed:
                 self.left = self.left or self._leave_asked
                 if self.left or self._signalled:  # torchrun has its own deadline for those.
                     kill_at = stop_at = math.inf
-                if time.monotonic() >= stop_at:
+                if (now := time.monotonic()) >= stop_at:
                     self._pool.stop_the_rest()
                     stop_at = math.inf
-                if time.monotonic() >= kill_at:
+                if now >= kill_at:
                     self._log(logging.WARNING, "killing the workers, which have not exited since")
                     self._pool.kill()
                     kill_at = math.inf
