@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import math
 import ssl
+import time
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import partial
@@ -37,7 +38,7 @@ STUCK_S = 0.1
 """An honest chain takes a millisecond."""
 
 DISTRUST_S = 3600.0
-"""An address that got stuck counts as a stranger for this long. A tenant can get in from many."""
+"""A costly chain makes its address a stranger for this long. A tenant has many known ones."""
 
 _NOTHING = memoryview(b"")
 
@@ -57,7 +58,7 @@ class Verifiers:
         self._waiting: dict[str, deque[Verify]] = {}
         self._busy: dict[str, asyncio.TimerHandle] = {}
         self._trusted_from: OrderedDict[str, float] = OrderedDict()
-        """The addresses that have got in or got stuck."""
+        """The addresses that have got in, or sent a costly chain."""
         self.stuck: set[str] = set()
 
     def add(self, host: str, verify: Verify) -> None:
@@ -69,6 +70,11 @@ class Verifiers:
             line.remove(verify)
             if not line:
                 del self._waiting[host]
+
+    def charge(self, host: str, cpu_s: float) -> None:
+        """Judge an address by its thread's own time. A busy server makes honest ones slow too."""
+        if cpu_s > STUCK_S:
+            self._trusted_from[host] = asyncio.get_running_loop().time() + DISTRUST_S
 
     def _serve(self) -> None:
         loop = asyncio.get_running_loop()
@@ -87,10 +93,8 @@ class Verifiers:
 
     def _done(self, host: str, work: "asyncio.Future[None]") -> None:
         self._busy.pop(host).cancel()
-        if host in self.stuck:
-            self.stuck.remove(host)
-            self._trusted_from[host] = asyncio.get_running_loop().time() + DISTRUST_S
-        elif work.exception() is None:
+        self.stuck.discard(host)
+        if work.exception() is None:
             self._trusted_from.setdefault(host, -math.inf)
         if len(self._trusted_from) > KNOWN_HOSTS_MAX:
             self._trusted_from.popitem(last=False)
@@ -127,6 +131,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._verifiers, self._host = verifiers, ""
         self._needs_thread = context.verify_mode is not ssl.CERT_NONE
         """The client's certificate is still to come."""
+        self._thread_s = 0.0
         self._verified = False
         """A thread has completed the handshake."""
         self._shaken = asyncio.Event()
@@ -248,11 +253,18 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._schedule()
 
     def _verify(self) -> "asyncio.Future[None]":
-        work = asyncio.wrap_future(in_thread("rdzv-certificate", self._tls.do_handshake))
+        work = asyncio.wrap_future(in_thread("rdzv-certificate", self._shake))
         work.add_done_callback(self._thread_done)
         return work
 
+    def _shake(self) -> None:
+        try:
+            self._tls.do_handshake()
+        finally:
+            self._thread_s = time.thread_time()  # The thread is new.
+
     def _thread_done(self, work: "asyncio.Future[None]") -> None:
+        self._verifiers.charge(self._host, self._thread_s)
         error, self._deferred = work.exception(), False
         if error is None or isinstance(error, BlockingIOError):  # No thread could be started.
             self._verified, self._needs_thread = error is None, False

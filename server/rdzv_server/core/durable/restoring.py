@@ -204,6 +204,7 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         tables.add_session(session)
         if session.role is Role.NODE:
             tables.nodes[(record.run, record.node_id)] = session
+            tables.silence.disconnects.note_absent(session.id)
         else:
             tables.workers[(record.run, record.node_id, record.incarnation)] = session
             if record.run in tables.runs:

@@ -252,21 +252,22 @@ async def test_certificates_are_checked_even_if_no_thread_can_be_started(
     await acceptor.close()
 
 
-async def test_an_address_that_got_stuck_loses_its_right_to_the_further_threads(
+async def test_a_costly_chain_costs_an_address_its_reserved_threads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("rdzv_server.net.tls_transport.STUCK_S", 0)
     verifiers, started = Verifiers(), dict[str, asyncio.Future[None]]()
 
     def add(host: str) -> None:
         work = asyncio.get_running_loop().create_future()
         verifiers.add(host, lambda: started.setdefault(host, work))
 
-    for host, stuck_s in (("honest", 60), ("tenant", 60), ("tenant", 0), ("tenant", 60)):
-        monkeypatch.setattr("rdzv_server.net.tls_transport.STUCK_S", stuck_s)
+    for host, cpu_s in (("honest", 0), ("tenant", 0), ("tenant", 10), ("tenant", 0)):
         add(host)
-        await until(partial(lambda stuck_s: stuck_s or verifiers.stuck, stuck_s))
+        await until(lambda: verifiers.stuck)  # The server is slow for all of them.
+        verifiers.charge(host, cpu_s)
         started.pop(host).set_result(None)
-        await until(lambda: not verifiers._busy)
+        await until(lambda: not verifiers.stuck)
     for host in (*map(str, range(VERIFIERS)), "tenant", "honest"):
         add(host)
     assert list(started)[VERIFIERS:] == ["honest"]

@@ -312,10 +312,14 @@ def test_b32_a_second_fault_is_survived_although_few_nodes_were_back(
     assert (lab.run().live is not None) is spared
 
 
-def test_b32_clients_that_were_cut_for_not_reading_do_not_hide_a_fault(lab: Lab) -> None:
+@pytest.mark.parametrize("gone_by", ["not reading", "a restart"])
+def test_b32_clients_without_a_socket_do_not_hide_a_fault(lab: Lab, gone_by: str) -> None:
     for number in range(8):
-        ghost = lab.node(f"g{number}", run="neighbour")
-        lab.core.handle(lab.now, events.Unread(ghost.wire.conn))
+        ghost = lab.node(f"g{number}", run="neighbour", lease_s=3600).join()
+        if gone_by == "not reading":
+            lab.handle(events.Unread(ghost.wire.conn))
+    if gone_by == "a restart":
+        lab.restart()
     for node in [node for run in "xy" for node in lab.world(*"ab", run=run)]:
         node.lose()
     lab.advance(3)
