@@ -87,6 +87,8 @@ class WorkerExport:
         if not self._removed:
             self._removed = True
             vars(_agent).clear()
+            if os.environ.get(channel.VARIABLE) == self.variables[channel.VARIABLE]:
+                os.environ[channel.VARIABLE] = ""  # This process may live on, and is no worker.
             with contextlib.suppress(OSError):
                 os.unlink(self._path)
             with contextlib.suppress(OSError):

@@ -7,6 +7,7 @@ only to complete an orderly departure.
 
 import atexit
 import contextlib
+import functools
 import logging
 import os
 import signal
@@ -15,6 +16,7 @@ import threading
 from collections.abc import Iterator
 from datetime import timedelta
 from types import FrameType
+from typing import Any
 
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import (
@@ -94,6 +96,23 @@ def termination_raises() -> Iterator[None]:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
+@functools.cache
+def _leave_after_signals() -> None:
+    """After a signal torch calls no `shutdown()`, but the process may live on, as in a notebook."""
+    run = LocalElasticAgent.run
+
+    @functools.wraps(run)
+    def run_and_leave(agent: LocalElasticAgent, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return run(agent, *args, **kwargs)
+        except SignalException:  # The workers have been stopped.
+            if isinstance(handler := agent.get_worker_group().spec.rdzv_handler, RdzvHandler):
+                handler._at_exit()
+            raise
+
+    LocalElasticAgent.run = run_and_leave
+
+
 class RdzvHandler(RendezvousHandler):
     """Connects one torchrun agent to the server."""
 
@@ -122,6 +141,7 @@ class RdzvHandler(RendezvousHandler):
         self._shutdown_s = shutdown_timeout_s()
         self._warm_up_port: ReservedPort | None = None
         atexit.register(self._at_exit)
+        _leave_after_signals()
 
     @classmethod
     def create(cls, params: RendezvousParameters) -> "RdzvHandler":
@@ -446,7 +466,7 @@ class RdzvHandler(RendezvousHandler):
         return "finished" if self._finished and not self._finish_confirmed else "drained"
 
     def _at_exit(self) -> None:
-        """Leave at interpreter exit, because torch does not call `shutdown()` after a signal."""
+        """Leave when the agent or the interpreter ends without a call of `shutdown()`."""
         # A forked child must not leave on behalf of its parent.
         if self._node.ended or os.getpid() != self._pid:
             return

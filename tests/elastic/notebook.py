@@ -1,0 +1,67 @@
+"""A process that lives on and calls `elastic_launch`, as a notebook does. It forks its workers."""
+
+import os
+import signal
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+from torch.distributed.elastic.multiprocessing.api import SignalException
+from torch.distributed.launcher import LaunchConfig, elastic_launch
+
+from rdzv.torch import elastic
+from tests.elastic.job import PATIENT, RUN
+from tests.elastic.trainer import PACE_S
+from tests.kit.roles import report
+
+
+def main(endpoint: str, work: str, *, cells: int = 1, method: str = "fork", **conf: str) -> None:
+    for _ in range(cells):
+        config = LaunchConfig(
+            1, 2, 1, run_id=RUN, rdzv_backend="rdzv", rdzv_endpoint=endpoint, max_restarts=0,
+            rdzv_configs={**PATIENT, "last_call_timeout": "0.1", **conf}, start_method=method,
+        )  # fmt: skip
+        try:
+            elastic_launch(config, globals()[work])()
+        except SignalException:
+            report("interrupted")
+            for _world in elastic():  # This process must not take itself for a worker.
+                dist.destroy_process_group()
+    report("idle")
+    signal.pause()
+
+
+def holds() -> None:
+    report("start")
+    signal.pause()
+
+
+def saves_on_signal() -> None:
+    def save(*_: object) -> None:
+        report("saved")
+        sys.exit(1)
+
+    signal.signal(signal.SIGTERM, save)
+    holds()
+
+
+def steps() -> None:
+    size = torch.compile(lambda one: one * dist.get_world_size(), backend="eager")
+    optimizer = torch.optim.SGD([torch.ones(1)])
+    try:
+        for world in elastic(optimizer):
+            with world:
+                while True:
+                    dist.barrier()
+                    optimizer.step()
+                    report("step", size=world.size, compiled=int(size(torch.ones(1))))
+                    time.sleep(PACE_S)
+    finally:
+        report("cleanup", error=type(sys.exc_info()[1]).__name__)
+
+
+def completes() -> None:
+    for world in elastic():
+        with world:
+            report("world", fence=os.environ["RDZV_FENCE"])
