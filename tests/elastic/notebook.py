@@ -48,9 +48,10 @@ def saves_on_signal() -> None:
 
 def steps() -> None:
     size = torch.compile(lambda one: one * dist.get_world_size(), backend="eager")
-    optimizer = torch.optim.SGD([torch.ones(1)])
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
     try:
-        for world in elastic(optimizer):
+        for world in elastic(model, optimizer):
             with world:
                 while True:
                     dist.barrier()

@@ -9,7 +9,7 @@ from tests.elastic.job import RUN
 from tests.kit.cluster import Cluster
 from tests.kit.processes import Process
 from tests.kit.server import Server
-from tests.kit.wait import TIMEOUT_S
+from tests.kit.wait import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -28,3 +28,36 @@ def test_an_interrupted_launch_leaves_the_run_and_can_be_repeated(cluster: Clust
         assert "running" not in [member.state for member in server.members(RUN)]
     kernel.wait_for("idle")
     assert "every change will restart" not in kernel.log
+
+
+def test_a_forked_worker_compiles_again_for_a_new_world(cluster: Cluster) -> None:
+    server = cluster.server()
+    first = notebook(cluster, server, "steps")
+    first.wait_for("step", timeout_s=2 * TIMEOUT_S)
+    notebook(cluster, server, "steps", elastic="yes")
+    until(lambda: first.last("step")["size"] == 2, 2 * TIMEOUT_S, "a world of two")
+    assert {(one["size"], one["compiled"]) for one in first.events("step")} == {(1, 1), (2, 2)}
+
+
+def test_a_forked_worker_that_warms_up_does_not_run_its_handler(cluster: Cluster) -> None:
+    kernel = notebook(cluster, cluster.server(), "saves_on_signal", elastic="yes")
+    kernel.wait_for("start", timeout_s=2 * TIMEOUT_S)
+    kernel.signal(signal.SIGTERM)
+    kernel.wait_for("idle")
+    assert not kernel.events("saved")
+
+
+def test_a_forked_worker_leaves_after_its_step_when_the_agent_gets_sigterm(
+    cluster: Cluster,
+) -> None:
+    kernel = notebook(cluster, cluster.server(), "steps")
+    kernel.wait_for("step", count=20, timeout_s=2 * TIMEOUT_S)
+    kernel.signal(signal.SIGTERM)
+    assert kernel.wait_for("cleanup")["error"] == "SystemExit"
+
+
+def test_a_fork_server_is_not_taken_for_a_shell(cluster: Cluster) -> None:
+    kernel = notebook(cluster, cluster.server(), "completes", method="forkserver", elastic="yes")
+    kernel.wait_for("idle", timeout_s=2 * TIMEOUT_S)
+    assert kernel.events("world")
+    assert "the shell around" not in kernel.log

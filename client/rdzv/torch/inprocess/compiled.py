@@ -35,6 +35,7 @@ _users: dict[str, dict[int, CodeType]] = {}
 """The functions that have met the world, or an environment variable. Code compares by content."""
 
 
+@functools.cache
 def watch_compiler() -> None:
     """Note from now on what each function depends on. Earlier ones may depend on anything."""
     earlier = (reference() for reference in convert_frame.input_codes.seen)

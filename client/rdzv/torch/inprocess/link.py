@@ -143,7 +143,8 @@ class Link:
             sock.close()
             raise PermissionError("its socket belongs to another user")
         self._channel = Channel(sock, Order)
-        self.is_wrapped = agent != os.getppid()
+        parent = multiprocessing.parent_process()  # A fork server may stand in between.
+        self.is_wrapped = agent not in (os.getppid(), parent and parent.pid)
         """The worker is another program, such as a shell, which has started this one."""
         self.changed = threading.Condition()
         self.stay = Stay(-1, "", over="no world has begun")

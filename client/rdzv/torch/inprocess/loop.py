@@ -5,6 +5,7 @@ import contextlib
 import functools
 import gc
 import logging
+import multiprocessing.util
 import os
 import sys
 import traceback
@@ -55,9 +56,24 @@ TIMEOUT_MIN = timedelta(milliseconds=1)
 
 _called = False
 
-guard_handlers()  # A script may load its data for minutes before it calls `elastic`.
-if os.environ.get(channel.VARIABLE):
-    watch_compiler()  # It may compile its model by then, too.
+
+def _prepare() -> None:
+    """A script may load its data for minutes before it calls `elastic`, and compile its model."""
+    if os.environ.get(channel.VARIABLE):
+        guard_handlers()
+        watch_compiler()
+
+
+def _prepare_child(_: object) -> None:
+    """A launcher that forks its workers has imported this module before they had an agent."""
+    parent = multiprocessing.parent_process()
+    in_agent = os.environ.get(worker.TOKEN_LINK, "")  # This path names the agent's process.
+    if parent is not None and in_agent.startswith(f"/proc/{parent.pid}/"):
+        _prepare()
+
+
+_prepare()
+multiprocessing.util.register_after_fork(_prepare, _prepare_child)
 
 
 class World:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from torch.distributed.elastic.multiprocessing.api import _terminate_process_handler
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from rdzv import worker
@@ -59,8 +60,11 @@ def guard_handlers() -> None:
     is_worker = os.environ.get(channel.VARIABLE) and worker.FENCE in os.environ
     if is_worker and threading.current_thread() is threading.main_thread():
         _guarded_pid = os.getpid()
-        if os.environ[worker.FENCE]:
-            _untrained = True
+        _untrained = bool(os.environ[worker.FENCE])
+        _guarded.update(WITHOUT_CLEANUP)  # A fork server may have been here with another fence.
+        if unguarded(signal.getsignal(signal.SIGTERM)) is _terminate_process_handler:
+            _install(signal.SIGTERM, signal.SIG_DFL)  # A forked worker inherits it from its agent.
+        if _untrained:
             _guarded.intersection_update({signal.SIGTERM})
             _hooks.enter_context(register_optimizer_step_post_hook(_note_training))
         signal.signal = _install_guarded
