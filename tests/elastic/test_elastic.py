@@ -856,6 +856,32 @@ def test_a_newcomer_joins_a_model_that_fills_its_own_buffers(
 
 
 @slow
+@pytest.mark.parametrize("style", ["inside", "inside, local", "before", "before, local"])
+def test_a_newcomer_gets_the_constants_that_ddp_shares_but_no_replaced_table(
+    cluster: Cluster, style: str
+) -> None:
+    job = Job(cluster, "1:2", style=style, restarts=0, conf={"last_call_timeout": "0.1"})
+    old = job.add("stretches_a_table")
+    job.trains([old])
+    new = job.add("stretches_a_table")
+    job.trains([old, new])
+    step = new.last("step")
+    assert step["table"] == old.last("step")["table"] == 1
+    assert step["random"] == (step if "local" in style else old.last("step"))["pid"]
+    assert ("_Stretches.random" in new.log) == ("local" not in style)
+
+
+@slow
+def test_a_model_with_a_table_keeps_its_compilation(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", restarts=0)
+    survivor, lost = (job.add("compiles_with_a_table") for _ in range(2))
+    job.trains([survivor, lost])
+    lost.kill()
+    job.trains([survivor])
+    assert {one["graphs"] for one in survivor.events("step")} == {1}
+
+
+@slow
 def test_a_loss_does_not_make_ddp_broadcast_a_table_that_began_as_none(cluster: Cluster) -> None:
     job = Job(cluster, "2:3", restarts=0)
     nodes = [job.add("outgrows_tables") for _ in range(3)]

@@ -856,3 +856,68 @@ def outgrows_tables(**_: object) -> None:
                 optimizer.step()
                 report("step", fence=os.environ["RDZV_FENCE"], size=world.size)
                 time.sleep(PACE_S)
+
+
+class _Stretches(torch.nn.Linear):
+    """Like dynamic RoPE, it replaces a table with one of the same shape, and notes that."""
+
+    def __init__(self) -> None:
+        super().__init__(1, 1)
+        self.length = 1
+        self.register_buffer("table", torch.ones(1), persistent=False)
+        random = torch.nn.Parameter(torch.tensor(float(os.getpid())), requires_grad=False)
+        self.register_buffer("random", random, persistent=False)
+
+    def forward(self, one: torch.Tensor) -> torch.Tensor:
+        if self.length != len(one):
+            self.length, self.table = len(one), torch.full([1], float(len(one)))
+        return super().forward(one)
+
+
+def stretches_a_table(style: str, **_: object) -> None:
+    """The batch is long only while a rank is alone."""
+    model = _Stretches()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    wrap = partial(DistributedDataParallel, model, broadcast_buffers="local" not in style)
+    before = None
+    if "before" in style:
+        dist.init_process_group("gloo")
+        before = wrap()
+    for world in elastic(before or model, optimizer):
+        with world:
+            ddp = before or wrap()
+            while True:
+                ddp(torch.ones(4 if world.size == 1 else 1, 1)).sum().backward()
+                optimizer.step()
+                seen = {name: int(one) for name, one in model.named_buffers()}
+                report("step", fence=os.environ["RDZV_FENCE"], size=world.size, **seen)
+                time.sleep(PACE_S)
+
+
+class _Sliced(torch.nn.Module):
+    """A slice makes a new module, so the compiler looks at the hooks for new modules."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = torch.nn.ModuleList([torch.nn.Linear(1, 1)])
+        self.register_buffer("table", torch.ones(1), persistent=False)
+
+    def forward(self, one: torch.Tensor) -> torch.Tensor:
+        for layer in self.layers[:1]:
+            one = layer(one)
+        return one * self.table
+
+
+def compiles_with_a_table(**_: object) -> None:
+    model = _Sliced()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    compiled = torch.compile(model, backend="eager")
+    for world in elastic(model, optimizer):
+        with world:
+            ddp = DistributedDataParallel(compiled)
+            while True:
+                ddp(torch.ones(1)).sum().backward()
+                optimizer.step()
+                graphs = torch._dynamo.utils.counters["stats"]["unique_graphs"]
+                report("step", fence=os.environ["RDZV_FENCE"], size=world.size, graphs=graphs)
+                time.sleep(PACE_S)

@@ -1,13 +1,17 @@
 """Keeps DDP from broadcasting the `persistent=False` buffers of a model from an earlier world.
 
 A forward pass may fill or grow such a buffer, as with a rotary table, and note elsewhere how far it
-has got. Another rank's table would not fit that note. So each rank keeps its own. A newcomer gets
-a copy of what fits, because a buffer may also be a random constant.
+has got. Another rank's table would not fit that note. So each rank keeps its own.
+
+A buffer may also be a random constant, which DDP's first broadcast makes the same on all ranks. So
+a newcomer gets a copy, unless DDP would not broadcast it or the sender has replaced the tensor.
 """
 
 import contextlib
+import functools
 import logging
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -23,6 +27,33 @@ log = logging.getLogger("rdzv")
 Values = dict[str, torch.Tensor | None]
 """The buffers of one module. Those that are not plain tensors count as None."""
 
+ById = weakref.WeakValueDictionary[int, Any]
+"""A set of objects. Tensors and some modules cannot be compared."""
+
+_wrapped: dict[bool, ById] = {True: ById(), False: ById()}
+"""The modules in a DDP object that broadcasts buffers, and those in one that never does."""
+
+_hooks: list[Callable[..., None]] = []
+"""These see DDP's constructor take its model."""
+
+
+@functools.cache
+def watch_wrappers() -> None:
+    """Wrap DDP's constructor. A hook that outlasted it would make torch compile models again."""
+    create = DistributedDataParallel.__init__
+
+    @functools.wraps(create)
+    def watched(wrapper: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        with contextlib.ExitStack() as stack:
+            for hook in _hooks:
+                stack.enter_context(register_module_module_registration_hook(hook))
+            create(wrapper, *args, **kwargs)
+        at_first = kwargs.get("forward_sync_buffers") is not None  # False still broadcasts once.
+        modules = {id(one): one for one in wrapper.module.modules()}
+        _wrapped[bool(wrapper.broadcast_buffers or at_first)].update(modules)
+
+    DistributedDataParallel.__init__ = watched
+
 
 class Caches:
     """The buffers that each rank keeps for itself in this world."""
@@ -30,8 +61,10 @@ class Caches:
     def __init__(self, courier: Courier) -> None:
         self._courier = courier
         self._modules: list[torch.nn.Module] = []
-        self._used: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        """The modules whose buffers have the job's values, by their ids."""
+        self._used = ById()
+        """The modules whose buffers have the job's values."""
+        self._built = ById()
+        """The modules that have been in a world, and the buffers with which they first came."""
         self._names: dict[int, dict[str, bool]] = {}
         """The buffers to hide in each module, and whether they differed from a survivor's."""
         self._undo = contextlib.ExitStack()
@@ -40,18 +73,23 @@ class Caches:
     def share(self, parts: Parts) -> None:
         """Fill a newcomer's buffers, and hide them from each DDP object. All ranks call it."""
         self._modules = parts.all_modules
-        for at, theirs in self._from_survivor(parts).items():
+        for module in self._modules:
+            if id(module) not in self._built:
+                first = (module, *_values(module).values())
+                self._built.update({id(one): one for one in first if one is not None})
+        for at, (theirs, replaced) in self._from_survivor(parts).items():
             module = self._modules[at]
             own = _values(module)
             differ = {name: not _equal(own.get(name), one) for name, one in theirs.items()}
             self._names[id(module)] = differ
             if id(module) not in self._used:
-                _fill(own, {name: one for name, one in theirs.items() if differ[name]})
+                _fill(own, {name: one for name, one in theirs.items() if differ[name]}, replaced)
                 self._used[id(module)] = module
         if self._names:
             for wrapper in parts.wrappers:
                 self._hide(wrapper, "module", wrapper.module)
-            self._undo.enter_context(register_module_module_registration_hook(self._hide))
+            _hooks.append(self._hide)
+            self._undo.callback(_hooks.clear)
 
     def forget(self, *, stepped: bool) -> None:
         """End a world. Without a step, DDP may have yet to make its first broadcast."""
@@ -60,12 +98,16 @@ class Caches:
         self._undo.close()
         self._modules, self._names = [], {}
 
-    def _from_survivor(self, parts: Parts) -> dict[int, Values]:
-        """Return the buffers of the first rank with this shard that has used its modules."""
-        found = (
-            (at, _values(one)) for at, one in enumerate(self._modules) if id(one) in self._used
-        )
-        result = {at: values for at, values in found if values}
+    def _from_survivor(self, parts: Parts) -> dict[int, tuple[Values, list[str]]]:
+        """Return the buffers of the first rank with this shard that has used its modules.
+
+        The list names those that it has replaced.
+        """
+        result = {
+            at: (values, [name for name, one in values.items() if id(one) not in self._built])
+            for at, module in enumerate(self._modules)
+            if id(module) in self._used and not _is_local(module) and (values := _values(module))
+        }
         packed, me = [pack(result, "buffers")], dist.get_rank()
         rows = self._courier.gather((parts.shard, len(result), self._courier.checksum(packed)))
         senders: dict[int, int] = {}
@@ -104,9 +146,14 @@ class Caches:
             )
 
 
+def _is_local(module: torch.nn.Module) -> bool:
+    """With `broadcast_buffers=False`, each rank has its own buffers in any job."""
+    return id(module) in _wrapped[False] and id(module) not in _wrapped[True]
+
+
 def _values(module: torch.nn.Module) -> Values:
     return {
-        name: one if type(one) is torch.Tensor and _is_dense(one) else None
+        name: one if type(one) in (torch.Tensor, torch.nn.Parameter) and _is_dense(one) else None
         for name, one in module._buffers.items()
         if name in module._non_persistent_buffers_set
     }
@@ -127,9 +174,13 @@ def _equal(own: torch.Tensor | None, theirs: torch.Tensor | None) -> bool:
 
 
 @torch.inference_mode()  # An evaluation may have created a buffer.
-def _fill(own: Values, theirs: Values) -> None:
-    """Copy what has the same shape. Beside a table that has not, an integer may be its size."""
-    grown = {name for name, one in theirs.items() if _form(own.get(name)) != _form(one)}
+def _fill(own: Values, theirs: Values, replaced: list[str]) -> None:
+    """Skip a table that was replaced or has grown. An integer beside one may be its size."""
+    grown = {
+        name
+        for name, one in theirs.items()
+        if name in replaced or _form(own.get(name)) != _form(one)
+    }
     for name, value in theirs.items():
         if name in grown or (one := own.get(name)) is None or value is None:
             continue

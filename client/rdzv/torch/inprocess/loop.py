@@ -22,7 +22,7 @@ from rdzv import arguments, worker
 from rdzv.exits import is_success
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
-from rdzv.torch.inprocess.caches import Caches
+from rdzv.torch.inprocess.caches import Caches, watch_wrappers
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
@@ -58,10 +58,11 @@ _called = False
 
 
 def _prepare() -> None:
-    """A script may load its data for minutes before it calls `elastic`, and compile its model."""
+    """A script may load its data for minutes before it calls `elastic`, and wrap its model."""
     if os.environ.get(channel.VARIABLE):
         guard_handlers()
         watch_compiler()
+        watch_wrappers()
 
 
 def _prepare_child(_: object) -> None:
