@@ -827,6 +827,18 @@ def test_a_node_that_dies_while_the_saving_processes_start_costs_no_restart(
 
 
 @slow
+def test_a_save_after_sigterm_starts_a_new_saving_process(cluster: Cluster) -> None:
+    if pytest.importorskip("torch").__version__ < (2, 7):
+        pytest.skip("this torch has no such way to save")
+    patient = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "120"}  # The new process has to import torch.
+    node = Job(cluster, "1").add("saves_in_a_process_at_the_end", environment=patient)
+    node.wait_for("saved", timeout_s=2 * TIMEOUT_S)
+    node.signal(signal.SIGTERM)
+    node.wait(3 * TIMEOUT_S)
+    assert (cluster.folder / "saved-last" / ".metadata").exists(), node.log
+
+
+@slow
 def test_the_use_of_a_group_from_an_earlier_world_is_an_error(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", restarts=0)
     survivor, lost = (job.add("keeps_a_group") for _ in range(2))

@@ -921,3 +921,11 @@ def compiles_with_a_table(**_: object) -> None:
                 graphs = torch._dynamo.utils.counters["stats"]["unique_graphs"]
                 report("step", fence=os.environ["RDZV_FENCE"], size=world.size, graphs=graphs)
                 time.sleep(PACE_S)
+
+
+def saves_in_a_process_at_the_end(**_: object) -> None:
+    try:
+        saves_in_a_process()
+    finally:
+        folder = Path(os.environ[EVENTS]).with_name("saved-last")
+        _save_in_a_process({"a": torch.ones(1)}, checkpoint_id=folder)

@@ -82,6 +82,14 @@ def forget_helper() -> None:
         vars(sys.modules[type(helper).__module__])["_CHECKPOINT_PROCESS"] = None
 
 
+def forget_terminated_helper() -> None:
+    """torchrun's SIGTERM reaches that process too. If ours did not, it may be writing a save."""
+    if (helper := _loaded(HELPER, "_CHECKPOINT_PROCESS")) is not None:
+        helper._save_process.join(HELPER_S)
+        if not helper._save_process.is_alive():
+            forget_helper()
+
+
 def is_from_helper(error: BaseException) -> bool:
     return _uses_helper(frame for frame, _ in traceback.walk_tb(error.__traceback__))
 

@@ -24,7 +24,7 @@ from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.caches import Caches, watch_wrappers
 from rdzv.torch.inprocess.channel import Did
-from rdzv.torch.inprocess.checkpoints import is_from_helper
+from rdzv.torch.inprocess.checkpoints import forget_terminated_helper, is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.drift import Rates, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten
@@ -516,6 +516,8 @@ class _Trainer(_Ordinary):
         self._link.close(failed=how is Did.FAIL)
         self._groups.join()
         self._gate.remove()
+        if self._link.signalled:
+            forget_terminated_helper()  # A `finally` block may save once more.
 
 
 def _describe(error: BaseException) -> str:
