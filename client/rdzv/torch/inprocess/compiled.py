@@ -102,7 +102,8 @@ def _is_of_the_world(value: Any) -> bool:
 def _is_opaque(value: object) -> bool:
     """The script has told the compiler to call this function without looking inside."""
     if type(value) in (FunctionType, MethodType) and hasattr(value, "_dynamo_marked_constant"):
-        return not _home(value).startswith("torch.")
+        # Transformers marks its checks for packages and hardware. Many plain models call one.
+        return not _home(value).startswith(("torch.", "transformers."))
     allowed = id(value) in trace_rules._allowed_callable_ids
     return allowed and not _home(value).startswith(("torch.", "einops."))
 

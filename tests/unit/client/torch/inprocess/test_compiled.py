@@ -109,6 +109,14 @@ def test_s39_compiled_code_follows_its_rank_wherever_that_comes_from(tmp_path: P
     run_apart(ask_for_ranks, tmp_path)
 
 
+@torch.compiler.assume_constant_result
+def is_library_available() -> bool:
+    return True
+
+
+is_library_available.__module__ = "transformers.utils.import_utils"
+
+
 class Plain(torch.nn.Module):
     """It comes close to the world in several ways, and depends on it in none."""
 
@@ -119,6 +127,7 @@ class Plain(torch.nn.Module):
     def forward(self, one: torch.Tensor) -> Any:
         assert dist.is_available()
         assert dist.is_initialized()
+        assert is_library_available()
         assert not isinstance(one, DTensor)
         return self.layer(one) * len(os.getenv("PATH", ""))
 
