@@ -161,7 +161,9 @@ class RdzvHandler(RendezvousHandler):
             options["node_id"] = os.environ.get(NODE_ID_VARIABLE, "")
         for warning in settings.warnings:
             log.warning("rdzv[%s] %s", run, warning)
-        given = settings.endpoint or params.endpoint or os.environ.get(endpoint.VARIABLE, "")
+        # Accelerate without --main_process_ip puts Python's None into the flag.
+        flag = "" if (params.endpoint or "").startswith("None:") else params.endpoint
+        given = settings.endpoint or flag or os.environ.get(endpoint.VARIABLE, "")
         if not given:
             raise ValueError(
                 "--rdzv-endpoint is missing: it must name the machine where rdzv-server runs, "

@@ -121,6 +121,7 @@ def test_settings_without_effect_and_the_default_port_are_logged(
     ("settings", "words"),
     [
         ({"endpoint": ""}, "--rdzv-endpoint is missing"),
+        ({"endpoint": "None:29500"}, "--rdzv-endpoint is missing"),
         ({"endpoint": "::1:29500"}, "[::1]:29500"),
         ({"join_timout": "1"}, "did you mean 'join_timeout'"),
         ({"join_timeout": "soon"}, "join_timeout=soon"),
