@@ -3,6 +3,7 @@
 An error is one line on stderr, never a traceback. `common` has the exit codes.
 """
 
+import contextlib
 import os
 import secrets
 import stat
@@ -14,7 +15,7 @@ import click
 
 from rdzv import endpoint, operations
 from rdzv.cli import actions, history, show, status, wait
-from rdzv.cli.common import EXIT_FAILED, EXIT_USAGE, Target, exit_code, say
+from rdzv.cli.common import EXIT_FAILED, EXIT_USAGE, Seconds, Target, exit_code, say
 from rdzv.cli.doctor.command import doctor
 from rdzv.cli.ui.command import ui
 from rdzv.credentials import Credentials, shown, variable
@@ -58,6 +59,16 @@ class _Group(click.Group):
         except ValueError as error:
             say(f"rdzv: {error}", err=True)
             sys.exit(EXIT_USAGE)
+        except BrokenPipeError:
+            raise  # click ends in silence, as `| head` expects.
+        except OSError as error:
+            say(f"rdzv: {error}", err=True)
+            try:
+                sys.stdout.flush()
+            except OSError:  # The disk is full. Python would report that again at its exit.
+                with contextlib.suppress(OSError):
+                    sys.stdout.close()
+            sys.exit(EXIT_FAILED)
         except click.NoSuchOption as error:
             name = error.option_name
             if any(name in option.opts for option in self.params):
@@ -78,9 +89,9 @@ class _Group(click.Group):
 )
 @click.option(
     "--timeout",
-    type=click.FloatRange(min=0.1),
+    type=Seconds(min=0.1),
     default=3.0,
-    help="Seconds to wait for the server.",
+    help="How long to wait for the server.",
 )
 @credential_options
 @click.version_option(__version__, prog_name="rdzv", message="%(prog)s %(version)s")
@@ -97,9 +108,9 @@ def command(ctx: click.Context, /, server: str | None, timeout: float, **files: 
 @click.option(
     "--timeout",
     "timeout_s",
-    type=click.FloatRange(min=0),
+    type=Seconds(min=0),
     default=operations.BARRIER_S,
-    help="Seconds to wait after the first arrival. The first client's value applies to all.",
+    help="How long to wait after the first arrival. The first client's value applies to all.",
 )
 @click.option(
     "--as",
@@ -132,8 +143,8 @@ def kv() -> None:
 @click.argument("run")
 @click.argument("key")
 @click.option(
-    "--wait", "wait_s", type=click.FloatRange(min=0), default=0.0,
-    help="Seconds to wait for the key.",
+    "--wait", "wait_s", type=Seconds(min=0), default=0.0,
+    help="How long to wait for the key, as in 30s or 10m.",
 )  # fmt: skip
 @click.pass_obj
 def kv_get(target: Target, run: str, key: str, wait_s: float) -> None:

@@ -1,9 +1,10 @@
 """What the subcommands share: their server, their way to print, and their exit codes."""
 
+import sys
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -12,6 +13,7 @@ from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
 from rdzv.errors import RdzvError, RequestTimeout, UnknownRun, Unreachable
 from rdzv_proto.auth import Scope
+from rdzv_proto.durations import duration
 from rdzv_proto.messages import ANY_SHARD
 from rdzv_proto.text import visible
 
@@ -21,6 +23,9 @@ EXIT_NO_RUN = 3
 EXIT_NO_SERVER = 4
 EXIT_TIMEOUT = 124
 """timeout(1) uses the same code."""
+
+PLAIN_MARKS = str.maketrans("✓✗·–…", "+x--.")
+"""These stand in where the locale lacks a character."""
 
 T = TypeVar("T")
 
@@ -80,6 +85,17 @@ class Target:
         return client
 
 
+class Seconds(click.FloatRange):
+    """A number of seconds, or a duration such as `10m`."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        with suppress(ValueError):
+            value = duration(str(value))
+        return super().convert(value, param, ctx)
+
+
 output_option = click.option(
     "-o",
     "--output",
@@ -91,7 +107,13 @@ output_option = click.option(
 
 def say(text: str, *, err: bool = False) -> None:
     """Print text for people, and escape control characters that a peer may have put into it."""
-    click.echo("\n".join(visible(line) for line in text.split("\n")), err=err)
+    text = "\n".join(visible(line) for line in text.split("\n"))
+    try:
+        click.echo(text, err=err)
+    except UnicodeEncodeError:
+        encoding = (sys.stderr if err else sys.stdout).encoding
+        plain = text.translate(PLAIN_MARKS).encode(encoding, "replace")
+        click.echo(plain.decode(encoding), err=err)
 
 
 def exit_code(error: RdzvError) -> int:

@@ -1,15 +1,18 @@
 """The command `rdzv`: what it prints, and its exit codes."""
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
 
+import click
 import pytest
 from click.testing import CliRunner, Result
 
 from rdzv.cli import commands
+from rdzv.cli.common import say
 from rdzv_proto import __version__
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -236,3 +239,26 @@ def test_details_are_left_out_if_the_server_is_too_old(
     result = at(server, "status", "llama")
     assert result.exit_code == 0
     assert "llama is RUNNING" in result.output
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("10m", 600), ("500ms", 0.5), ("1e3", 1000)])
+def test_each_wait_takes_a_duration(text: str, seconds: float) -> None:
+    for command, name, arguments in (
+        (commands.barrier, "timeout_s", ["r", "b", "--count", "2", "--timeout", text]),
+        (commands.kv_get, "wait_s", ["r", "k", "--wait", text]),
+        (commands.command, "timeout", ["--timeout", text, "status"]),
+    ):
+        assert command.make_context("rdzv", arguments).params[name] == seconds
+
+
+def test_a_terminal_without_unicode_still_tells_the_marks_apart() -> None:
+    command = click.Command("say", callback=lambda: say("✓ é ✗ ≥"))
+    assert CliRunner(charset="latin-1").invoke(command).output == "+ é x ?\n"
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
+def test_output_that_cannot_be_written_is_an_error_of_one_line() -> None:
+    command = [sys.executable, "-m", "rdzv", "token", "new"]
+    with open("/dev/full", "w") as full:
+        run = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
+    assert (run.returncode, run.stderr) == (1, "rdzv: [Errno 28] No space left on device\n")
