@@ -32,6 +32,11 @@ def main(endpoint: str, work: str, *, cells: int = 1, method: str = "fork", **co
     signal.pause()
 
 
+def with_a_group(endpoint: str) -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    main(endpoint, "completes")
+
+
 def holds() -> None:
     report("start")
     signal.pause()

@@ -61,3 +61,9 @@ def test_a_fork_server_is_not_taken_for_a_shell(cluster: Cluster) -> None:
     kernel.wait_for("idle", timeout_s=2 * TIMEOUT_S)
     assert kernel.events("world")
     assert "the shell around" not in kernel.log
+
+
+def test_a_worker_that_inherits_a_group_fails_and_says_why(cluster: Cluster) -> None:
+    kernel = cluster.start("tests.elastic.notebook:with_a_group", cluster.server().endpoint)
+    assert kernel.wait(2 * TIMEOUT_S) != 0
+    assert "Call destroy_process_group() before the launch" in kernel.log

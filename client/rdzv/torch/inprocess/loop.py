@@ -55,6 +55,8 @@ TIMEOUT_MIN = timedelta(milliseconds=1)
 """torch counts in milliseconds. With 0, some of its waits fail at once and others never end."""
 
 _called = False
+_inherited: list[dist.ProcessGroup] = []
+"""A fork has copied these groups without their threads. To destroy one would hang."""
 
 
 def _prepare() -> None:
@@ -70,6 +72,7 @@ def _prepare_child(_: object) -> None:
     parent = multiprocessing.parent_process()
     in_agent = os.environ.get(worker.TOKEN_LINK, "")  # This path names the agent's process.
     if parent is not None and in_agent.startswith(f"/proc/{parent.pid}/"):
+        _inherited.extend(c10d._world.pg_map)
         _prepare()
 
 
@@ -145,6 +148,11 @@ def elastic(
     """
     parts = Parts(state)
     parts.check_portable()
+    if dist.group.WORLD in _inherited:
+        raise RuntimeError(
+            "this worker was forked from a process with a process group, which cannot work here. "
+            "Call destroy_process_group() before the launch"
+        )
     if any(one is not dist.group.WORLD for one in c10d._world.pg_map):
         raise ValueError(
             "a process group or a mesh belongs to one world, and would leave out newcomers: create "
