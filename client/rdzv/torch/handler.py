@@ -99,18 +99,19 @@ def termination_raises() -> Iterator[None]:
 @functools.cache
 def _leave_after_signals() -> None:
     """After a signal torch calls no `shutdown()`, but the process may live on, as in a notebook."""
-    run = LocalElasticAgent.run
+    stop_workers = LocalElasticAgent._shutdown
 
-    @functools.wraps(run)
-    def run_and_leave(agent: LocalElasticAgent, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return run(agent, *args, **kwargs)
-        except SignalException:  # The workers have been stopped.
-            if isinstance(handler := agent.get_worker_group().spec.rdzv_handler, RdzvHandler):
-                handler._at_exit()
-            raise
+    @functools.wraps(stop_workers)
+    def stop_and_leave(agent: LocalElasticAgent, *args: Any, **kwargs: Any) -> None:
+        stop_workers(agent, *args, **kwargs)
+        _, error, trace = sys.exc_info()
+        # The caller may have begun this launch while it handles the signal of an earlier one.
+        is_own = trace is not None and trace.tb_frame.f_locals.get("self") is agent
+        handler = agent.get_worker_group().spec.rdzv_handler
+        if is_own and isinstance(error, SignalException) and isinstance(handler, RdzvHandler):
+            handler._at_exit()
 
-    LocalElasticAgent.run = run_and_leave
+    LocalElasticAgent._shutdown = stop_and_leave
 
 
 class RdzvHandler(RendezvousHandler):
