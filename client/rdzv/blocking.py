@@ -290,8 +290,8 @@ class Worker:
             environment.hello(),
             environment.endpoints,
             ClientAccess(Credentials.find(), Grant(Scope.JOIN, environment.run)),
-            connect_timeout_s=operations.OPERATION_S,
-            reconnect_timeout_s=operations.GET_S,
+            connect_timeout_s=max(operations.OPERATION_S, environment.reconnect_timeout_s),
+            reconnect_timeout_s=environment.reconnect_timeout_s,
             on_view=router.apply,
         )
         calls = Calls(self._engine)

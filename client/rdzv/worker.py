@@ -19,7 +19,7 @@ RUN, FENCE, NODE_ID = "RDZV_RUN", "RDZV_FENCE", "RDZV_WORKER_NODE"
 TOKEN_FILE = "RDZV_WORKER_TOKEN_FILE"
 TOKEN_LINK = "RDZV_WORKER_TOKEN_LINK"
 """The agent's descriptor of the token file in /proc. It still works after /tmp was cleaned."""
-LEASE = "RDZV_LEASE_MS"
+LEASE, RECONNECT = "RDZV_LEASE_MS", "RDZV_WORKER_RECONNECT_S"
 
 
 @dataclass(frozen=True)
@@ -34,6 +34,8 @@ class WorkerEnvironment:
     world_size: int
     lease_ms: int
     token: bytes
+    reconnect_timeout_s: float = 300.0
+    """The agent's. A worker must outlast every outage that its job does, also as it connects."""
 
     @classmethod
     def read(cls, environ: Mapping[str, str] | None = None) -> "WorkerEnvironment":
@@ -65,6 +67,7 @@ class WorkerEnvironment:
                 world_size=int(need("WORLD_SIZE")),
                 lease_ms=int(environ.get(LEASE, "15000")),
                 token=token,
+                reconnect_timeout_s=float(environ.get(RECONNECT, cls.reconnect_timeout_s)),
             )
         except ValueError as error:
             raise ValueError(f"this worker's environment is invalid: {error}") from None

@@ -53,8 +53,8 @@ Durations are in seconds.
 ## Environment
 
 {_meanings("Variable", _VARIABLES)}
-An agent sets `RDZV_RUN`, `RDZV_FENCE`, `RDZV_LEASE_MS`, `RDZV_WORKER_NODE`, `RDZV_WORKER_TOKEN_FILE`
-and `RDZV_WORKER_TOKEN_LINK` for `Client.from_env()` in its workers, and `RDZV_AGENT_SOCKET` for
+An agent sets `RDZV_RUN`, `RDZV_FENCE`, `RDZV_LEASE_MS`, `RDZV_WORKER_NODE`, `RDZV_WORKER_RECONNECT_S`,
+`RDZV_WORKER_TOKEN_FILE` and `RDZV_WORKER_TOKEN_LINK` for `Client.from_env()` in its workers, and `RDZV_AGENT_SOCKET` for
 `elastic()`. Do not set them yourself.
 
 ## Scheduler variables

@@ -255,7 +255,7 @@ class Term:
         cluster, own = self._cluster, self._process.own_address
         while cluster is not None and self._config.advertise and not lead.over.is_set():
             if not own.reached:
-                own.reached = not await own.refuses(cluster.address)
+                await own.try_reaching(cluster.address)
             elif not silence.deserted(server.tables):
                 await own.try_holding(cluster.address)
             elif await _is_cut_off(server, own, cluster.address):
@@ -425,4 +425,4 @@ async def _is_cut_off(server: Server, own: OwnAddress, address: str) -> bool:
     admission = server.admission
     before = admission.evicted, admission.turned_away
     refused = await own.refuses(address) and before == (admission.evicted, admission.turned_away)
-    return refused and silence.deserted(server.tables)
+    return refused and silence.none_connected(server.tables)

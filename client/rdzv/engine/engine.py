@@ -43,6 +43,7 @@ from rdzv_proto.messages import (
     Error,
     HelloAdmin,
     HelloNode,
+    HelloWorker,
     NcclRevoked,
     View,
     Welcome,
@@ -105,6 +106,7 @@ class Engine:
         self._connection: Transport | None = None
         self._servers, self._resolver = ServerList(self.endpoints), Resolver()
         self._epochs_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
+        self._names_due = isinstance(hello, HelloWorker)
         self._epochs: dict[Endpoint, int] = {}
         self._closed: Latch[Error] = Latch()
         """The reason why this process closed the client."""
@@ -447,6 +449,9 @@ class Engine:
                 return
             if found:
                 self._servers.prefer(next(iter(found)))
+        elif self._names_due:
+            self._names_due = False
+            self._resolver.learn(self.endpoints[1:])
         to = self._servers.next(self.session.reconnect)
         timeout_s = self.session.reconnect.attempt_s
         handshake_s = self.session.reconnect.handshake_s(time.monotonic(), self.session.lease_s)
@@ -461,6 +466,7 @@ class Engine:
         if self._closed.is_set():
             sock.close()
             return
+        self.session.reconnect.looked_up_s = self._resolver.waited_s
         self._connection = Transport(sock, self._access.tls)
         self._interest = selectors.EVENT_READ
         self._selector.register(sock, self._interest)

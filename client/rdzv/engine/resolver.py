@@ -2,6 +2,8 @@
 
 import contextlib
 import socket
+import time
+from collections.abc import Sequence
 from typing import Any
 
 from rdzv.endpoint import Endpoint
@@ -19,6 +21,15 @@ class Resolver:
     def __init__(self) -> None:
         self._known: dict[tuple[str, int], list[Any]] = {}
         self._asking: dict[tuple[str, int], Refresher] = {}
+        self.waited_s = 0.0
+        """The time that successful first lookups have taken."""
+
+    def learn(self, endpoints: Sequence[Endpoint]) -> None:
+        """Look the standbys up now. The name server may fail together with the leader."""
+        for one in endpoints:
+            if one[:2] not in self._known:
+                with contextlib.suppress(OSError, ValueError):
+                    self.addresses(one, optional=True)
 
     def addresses(self, to: Endpoint, *, fresh: bool = True, optional: bool = False) -> list[Any]:
         """Only the first lookup can fail or take long. A later one may finish in the background.
@@ -28,7 +39,9 @@ class Resolver:
         name = to[:2]
         known = self._known.get(name)
         if not known and not optional:
+            began = time.monotonic()
             self._ask(name)
+            self.waited_s += time.monotonic() - began
         elif fresh or not known:
             again = Refresher("rdzv-lookup", lambda: self._ask_again(name))
             if not self._asking.setdefault(name, again).run(FRESH_S) and not known:
@@ -42,5 +55,5 @@ class Resolver:
         self._known[name] = socket.getaddrinfo(*name, type=socket.SOCK_STREAM)
 
     def _ask_again(self, name: tuple[str, int]) -> None:
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError, ValueError):
             self._ask(name)

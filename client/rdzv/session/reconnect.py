@@ -89,6 +89,8 @@ class Reconnect:
         """The last connection ended because the server did not answer."""
         self._only_broke = False
         """The server has neither sent us away nor fallen silent since the connection broke."""
+        self.looked_up_s = 0.0
+        """A slow name server must not use up the time for the first hello."""
         self.away_since = now
         self.attempt_at: float | None = now
         """The time of the next attempt, or None if none is planned."""
@@ -106,7 +108,7 @@ class Reconnect:
     def give_up_at(self) -> float:
         if not (self._connect_timeout_s or self._had_contact or self._failures):
             return self.away_since + CONNECT_S + HELLO_S  # A timeout of 0 allows one attempt.
-        return self.away_since + self.timeout_s
+        return self.away_since + self.timeout_s + (0.0 if self._had_contact else self.looked_up_s)
 
     @property
     def share_s(self) -> float:

@@ -64,9 +64,10 @@ class TokenBook:
         try:
             return files.read_tokens(str(self.path))
         except OSError as error:
+            missing = isinstance(error, FileNotFoundError)  # Otherwise that would overwrite it.
+            hint = f"`rdzv token new > {self.path}` makes one" if missing else "check its owner"
             raise ValueError(
-                f"cannot read token file {self.path}: {error.strerror or error} "
-                f"(`rdzv token new > {self.path}` makes one)"
+                f"cannot read token file {self.path}: {error.strerror or error} ({hint})"
             ) from None
 
 

@@ -6,6 +6,7 @@ this machine, or a NAT may forward the port only for others.
 """
 
 import asyncio
+import contextlib
 import math
 import socket
 import time
@@ -41,7 +42,13 @@ class OwnAddress:
         self._holds = False
         """It has once kept a silent connection, so a hang-up means something."""
         self._trial_at = -math.inf
-        self._lookup = SingleFlight[list[Any]]("rdzv-own-address")  # Without DNS, it takes 30 s.
+        self._lookup = SingleFlight[None]("rdzv-own-address")  # Without DNS, it takes 30 s.
+        self._found: list[Any] = []
+        """The last answer of the name server."""
+
+    async def try_reaching(self, address: str) -> None:
+        """A lookup that fails shows nothing."""
+        self.reached = not await self.refuses(address) and bool(self._found)
 
     async def refuses(self, address: str) -> bool:
         """Return True if every address behind HOST:PORT turns a connection away."""
@@ -61,10 +68,18 @@ class OwnAddress:
         except (OSError, ValueError, asyncio.TimeoutError):
             return False
 
+    def _look_up(self, host: str, port: int) -> None:
+        self._found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
     async def _all_refuse(self, host: str, port: int, *, hold: bool) -> bool:
-        look_up = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+        look_up = partial(self._look_up, host, port)
+        if not self._found:
+            await self._lookup.run(look_up)
+        elif not self._lookup.running:
+            with contextlib.suppress(OSError, asyncio.TimeoutError):  # The last answer will do.
+                await asyncio.wait_for(self._lookup.run(look_up), CHECK_S)
         loop = asyncio.get_running_loop()
-        for family, kind, _, _, to in await self._lookup.run(look_up):
+        for family, kind, _, _, to in self._found:
             with socket.socket(family, kind) as sock:
                 sock.setblocking(False)
                 try:

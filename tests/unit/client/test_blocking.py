@@ -1,5 +1,6 @@
 """Behaviour that only the blocking client has: workers, `connect` and Ctrl-C."""
 
+import dataclasses
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from rdzv.errors import GenerationEnded
 from rdzv.worker import WorkerEnvironment
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from tests.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.kit import signal_in_join
 
@@ -166,3 +168,14 @@ def test_a_process_that_waits_in_a_join_can_be_interrupted() -> None:
             break
         assert out == "interrupted\n"
         assert server.all(msg.Leave) == [WITHDRAWN]
+
+
+def test_a_worker_is_as_patient_as_its_agent_and_knows_the_standby_before_it_needs_it(
+    server: FakeServer,
+) -> None:
+    both = parse(f"{server.address},localhost:1")
+    given = dataclasses.replace(environment(server), endpoints=both, reconnect_timeout_s=3600)
+    with Worker(given) as worker:
+        plan = worker._engine.session.reconnect
+        assert plan.timeout_s == plan._connect_timeout_s == 3600
+        until(lambda: ("localhost", 1) in worker._engine._resolver._known, PATIENCE_S, "a lookup")

@@ -35,7 +35,7 @@ async def test_a_deposed_leader_pings_the_watchdog_before_etcd_has_answered(
             await term
 
 
-@pytest.mark.parametrize("meanwhile", ["a tool", "an eviction", "a node"])
+@pytest.mark.parametrize("meanwhile", ["a tool", "an expiry", "an eviction", "a node"])
 async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came(
     meanwhile: str,
 ) -> None:
@@ -49,7 +49,10 @@ async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came
             admission.evict(60.0)
         elif meanwhile == "a node":
             node.resume()
+        elif meanwhile == "an expiry":
+            lab.advance(3)
         return True
 
     server = Mock(admission=admission, tables=lab.core.tables)
-    assert await _is_cut_off(server, Mock(refuses=refuses), "proxy:1") is (meanwhile == "a tool")
+    counts = meanwhile in ("a tool", "an expiry")
+    assert await _is_cut_off(server, Mock(refuses=refuses), "proxy:1") is counts

@@ -96,7 +96,11 @@ def out_of_reach(tables: Tables) -> bool:
     waited_s = cut_off_s(tables)
     if waited_s < OUT_OF_REACH_S:
         return False
-    return waited_s >= QUIET_S_MAX or all(one.suspect for one in _witnesses(tables))
+    return waited_s >= QUIET_S_MAX or none_connected(tables)
+
+
+def none_connected(tables: Tables) -> bool:
+    return all(one.suspect for one in _witnesses(tables))
 
 
 def deserted(tables: Tables) -> bool:

@@ -2,10 +2,12 @@
 
 import logging
 import re
+import socket
 import threading
 import time
 from collections.abc import Callable
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -324,3 +326,24 @@ def test_a_replayed_view_never_overwrites_a_newer_one(server: FakeServer) -> Non
         engine.wait_connected(PATIENCE_S)
         engine.replay_view()
         assert seen == [newer, msg.View(), newer]
+
+
+def test_a_slow_first_lookup_does_not_use_up_the_connect_timeout(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    look_up, lost_s = socket.getaddrinfo, [0.0]
+
+    def slowly(*given: Any, **more: Any) -> object:
+        lost_s[0] = 3600
+        return look_up(*given, **more)
+
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + lost_s[0])
+    monkeypatch.setattr(socket, "getaddrinfo", slowly)
+    for module in ("engine", "resolver"):
+        monkeypatch.setattr(f"rdzv.engine.{module}.time", clock)
+    engine = new_engine(server.address, connect_timeout_s=60.0)
+    try:
+        assert engine.wait_connected(PATIENCE_S)
+        assert engine.session.failure is None
+    finally:
+        engine.stop()

@@ -26,7 +26,7 @@ from tests.unit.client.fake_server import FENCE, FakeServer, joined
 
 NAMES = (
     "RDZV_ENDPOINT", "RDZV_RUN", "RDZV_FENCE", "RDZV_WORKER_NODE", "RDZV_WORKER_TOKEN_FILE",
-    "RDZV_LEASE_MS", "RDZV_WORKER_TOKEN_LINK", "RDZV_AGENT_SOCKET",
+    "RDZV_LEASE_MS", "RDZV_WORKER_TOKEN_LINK", "RDZV_AGENT_SOCKET", "RDZV_WORKER_RECONNECT_S",
 )  # fmt: skip
 
 

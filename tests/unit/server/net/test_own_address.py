@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -38,3 +39,16 @@ async def test_a_proxy_that_has_always_hung_up_on_silent_connections_shows_nothi
         await own.try_holding(address)
         assert not await own.refuses(address)
     assert await own.refuses(address)
+
+
+async def test_a_failed_lookup_neither_counts_as_reaching_nor_hides_a_refusal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    own, down = own_address.OwnAddress(), socket.gaierror(socket.EAI_AGAIN, "Try again")
+    async with await asyncio.start_server(lambda _, out: out.close(), "127.0.0.1", 0) as proxy:
+        found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", proxy.sockets[0].getsockname())]
+        monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=[down, found, down]))
+        for reached in (False, True):
+            await own.try_reaching("proxy:1")
+            assert own.reached is reached
+    assert await own.refuses("proxy:1")
