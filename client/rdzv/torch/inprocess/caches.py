@@ -27,6 +27,9 @@ log = logging.getLogger("rdzv")
 Values = dict[str, torch.Tensor | None]
 """The buffers of one module. Those that are not plain tensors count as None."""
 
+ROUNDINGS = (torch.float16, torch.bfloat16, torch.float32)
+"""A script may convert its model to one of these and back, as for an export."""
+
 ById = weakref.WeakValueDictionary[int, Any]
 """A set of objects. Tensors and some modules cannot be compared."""
 
@@ -64,7 +67,9 @@ class Caches:
         self._used = ById()
         """The modules whose buffers have the job's values."""
         self._built = ById()
-        """The modules that have been in a world, and the buffers with which they first came."""
+        """The modules that have been in a world."""
+        self._first: dict[int, Values] = {}
+        """The buffers with which the present ones first came."""
         self._names: dict[int, dict[str, bool]] = {}
         """The buffers to hide in each module, and whether they differed from a survivor's."""
         self._undo = contextlib.ExitStack()
@@ -73,10 +78,11 @@ class Caches:
     def share(self, parts: Parts) -> None:
         """Fill a newcomer's buffers, and hide them from each DDP object. All ranks call it."""
         self._modules = parts.all_modules
-        for module in self._modules:
-            if id(module) not in self._built:
-                first = (module, *_values(module).values())
-                self._built.update({id(one): one for one in first if one is not None})
+        known = {at: first for at, first in self._first.items() if at in self._built}
+        self._first = {
+            id(one): known[id(one)] if id(one) in known else _values(one) for one in self._modules
+        }
+        self._built.update({id(one): one for one in self._modules})
         for at, (theirs, replaced) in self._from_survivor(parts).items():
             module = self._modules[at]
             own = _values(module)
@@ -104,7 +110,7 @@ class Caches:
         The list names those that it has replaced.
         """
         result = {
-            at: (values, [name for name, one in values.items() if id(one) not in self._built])
+            at: (values, _replaced(values, self._first[id(module)]))
             for at, module in enumerate(self._modules)
             if id(module) in self._used and not _is_local(module) and (values := _values(module))
         }
@@ -149,6 +155,18 @@ class Caches:
 def _is_local(module: torch.nn.Module) -> bool:
     """With `broadcast_buffers=False`, each rank has its own buffers in any job."""
     return id(module) in _wrapped[False] and id(module) not in _wrapped[True]
+
+
+def _replaced(now: Values, first: Values) -> list[str]:
+    """Name the buffers that were computed again. `to()` and `half()` also make new tensors."""
+
+    def is_copy(one: torch.Tensor | None, old: torch.Tensor | None) -> bool:
+        if one is None or old is None or one is old:
+            return one is old
+        kinds = (old.dtype, *ROUNDINGS) if old.is_floating_point() else (old.dtype,)
+        return any(_equal(one, old.to(kind).to(one)) for kind in kinds)
+
+    return [name for name, one in now.items() if not is_copy(one, first.get(name))]
 
 
 def _values(module: torch.nn.Module) -> Values:

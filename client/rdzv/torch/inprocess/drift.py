@@ -88,8 +88,7 @@ class Weights:
         if number != self._due:
             return
         # Under DDP's join(), ranks reach the same number at different times.
-        collectives = dist.group.WORLD._get_sequence_number_for_group()
-        key, own = f"rdzv/weights/{self._shard}/{number}/{collectives}", self._read()
+        key, own = f"rdzv/weights/{self._shard}/{number}/{_collectives()}", self._read()
         first = _ask_store(lambda store: store.compare_set(key, "", msgspec.msgpack.encode(own)))
         self._due = number * SPACING if first else None
         if first and self._differ(own, msgspec.msgpack.decode(first, type=list[float])):
@@ -113,6 +112,14 @@ class Weights:
             return False
         rounding = max(torch.finfo(one.dtype).eps for one in self._tensors) * math.hypot(*own)
         return math.dist(own, theirs) > TOLERANCE * math.dist(own, self._start) + rounding
+
+
+def _collectives() -> int:
+    """Count those of the default group. With a backend such as `cpu:gloo`, torch may refuse."""
+    try:
+        return int(dist.group.WORLD._get_sequence_number_for_group())
+    except RuntimeError:
+        return 0
 
 
 def _is_readable(weight: torch.Tensor) -> bool:

@@ -104,3 +104,12 @@ def test_a_store_that_has_failed_is_not_asked_again(monkeypatch: pytest.MonkeyPa
     pair.store.compare_set.side_effect = torch.distributed.DistNetworkError("reset")
     pair.train(40, lambda rank, step: 0)
     assert pair.store.compare_set.call_count == len(pair.ranks)
+
+
+def test_a_group_that_does_not_count_its_collectives_is_compared_too(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    pair = Pair(monkeypatch)
+    pair.group._get_sequence_number_for_group = Mock(side_effect=RuntimeError("not supported"))
+    pair.train(2, lambda rank, step: rank)
+    assert len(caplog.records) == 1

@@ -1,0 +1,28 @@
+"""A buffer that was converted is told from one that was computed again."""
+
+from collections.abc import Callable
+
+import pytest
+import torch
+
+from rdzv.torch.inprocess.caches import _replaced
+
+pytestmark = pytest.mark.torch
+
+
+@pytest.mark.parametrize(
+    ("change", "replaced"),
+    [
+        (lambda one: one, False),
+        (lambda one: one.half().float(), False),
+        (lambda one: one.bfloat16(), False),
+        (lambda one: one * 1.001, True),
+        (lambda one: one.repeat(2), True),
+        (lambda one: None, True),
+    ],
+)
+def test_only_other_values_count_as_a_replacement(
+    change: Callable[[torch.Tensor], torch.Tensor | None], replaced: bool
+) -> None:
+    first = torch.linspace(0.1, 0.9, 7)
+    assert _replaced({"table": change(first)}, {"table": first}) == ["table"] * replaced
