@@ -47,13 +47,16 @@ def test_a_forked_worker_that_warms_up_does_not_run_its_handler(cluster: Cluster
     assert not kernel.events("saved")
 
 
-def test_a_forked_worker_leaves_after_its_step_when_the_agent_gets_sigterm(
-    cluster: Cluster,
+@pytest.mark.parametrize(
+    ("number", "error"), [(signal.SIGTERM, "SystemExit"), (signal.SIGINT, "KeyboardInterrupt")]
+)
+def test_a_forked_worker_ends_as_a_spawned_one_when_the_agent_gets_a_signal(
+    cluster: Cluster, number: signal.Signals, error: str
 ) -> None:
     kernel = notebook(cluster, cluster.server(), "steps")
     kernel.wait_for("step", count=20, timeout_s=2 * TIMEOUT_S)
-    kernel.signal(signal.SIGTERM)
-    assert kernel.wait_for("cleanup")["error"] == "SystemExit"
+    kernel.signal(number)
+    assert kernel.wait_for("cleanup")["error"] == error
 
 
 def test_a_fork_server_is_not_taken_for_a_shell(cluster: Cluster) -> None:

@@ -103,13 +103,15 @@ def _leave_after_signals() -> None:
 
     @functools.wraps(stop_workers)
     def stop_and_leave(agent: LocalElasticAgent, *args: Any, **kwargs: Any) -> None:
-        stop_workers(agent, *args, **kwargs)
         _, error, trace = sys.exc_info()
         # The caller may have begun this launch while it handles the signal of an earlier one.
         is_own = trace is not None and trace.tb_frame.f_locals.get("self") is agent
         handler = agent.get_worker_group().spec.rdzv_handler
-        if is_own and isinstance(error, SignalException) and isinstance(handler, RdzvHandler):
-            handler._at_exit()
+        try:
+            stop_workers(agent, *args, **kwargs)
+        finally:  # An impatient user sends more signals.
+            if is_own and isinstance(error, SignalException) and isinstance(handler, RdzvHandler):
+                handler._at_exit()
 
     LocalElasticAgent._shutdown = stop_and_leave
 

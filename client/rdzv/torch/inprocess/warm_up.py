@@ -54,6 +54,14 @@ class _GuardedHandler:
             os.kill(_guarded_pid, number)
 
 
+def _drop_agents_handlers() -> None:
+    """A forked worker inherits them. Their exception would look like the end of a world."""
+    for number in signal.valid_signals():
+        if unguarded(signal.getsignal(number)) is _terminate_process_handler:
+            usual = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
+            _install(number, usual)
+
+
 def guard_handlers() -> None:
     """Guard the handlers that a worker has, and those that it installs."""
     global _guarded_pid, _untrained
@@ -62,8 +70,7 @@ def guard_handlers() -> None:
         _guarded_pid = os.getpid()
         _untrained = bool(os.environ[worker.FENCE])
         _guarded.update(WITHOUT_CLEANUP)  # A fork server may have been here with another fence.
-        if unguarded(signal.getsignal(signal.SIGTERM)) is _terminate_process_handler:
-            _install(signal.SIGTERM, signal.SIG_DFL)  # A forked worker inherits it from its agent.
+        _drop_agents_handlers()
         if _untrained:
             _guarded.intersection_update({signal.SIGTERM})
             _hooks.enter_context(register_optimizer_step_post_hook(_note_training))
