@@ -25,7 +25,7 @@ class Resolver:
         """The time that successful first lookups have taken."""
 
     def learn(self, endpoints: Sequence[Endpoint]) -> None:
-        """Look the standbys up now. The name server may fail together with the leader."""
+        """Look the other servers up now. The name server may fail together with the leader."""
         for one in endpoints:
             if one[:2] not in self._known:
                 with contextlib.suppress(OSError, ValueError):

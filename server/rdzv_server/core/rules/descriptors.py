@@ -44,7 +44,7 @@ def shortage(tables: Tables, run_id: str, *, is_tool: bool = False) -> str:
         held += account.sessions.total()
     if held < most:
         return ""
-    who = f"run {run_id!r} holds" if run_id[:1].strip() else "clients without a run hold"
+    who = "clients without a run hold" if run_id.startswith("\t") else f"run {run_id!r} holds"
     return (
         f"{who} {held} of the server's {settings.connections_max} connections, and the rest is in "
         "use or kept for other runs; close unused clients, or raise the limit of open files of "
