@@ -1,6 +1,7 @@
 """Runs work that may hang, such as reading a file or looking up a name, outside the event loop."""
 
 import asyncio
+import contextlib
 import errno
 import threading
 from collections.abc import Callable
@@ -40,11 +41,17 @@ class SingleFlight(Generic[T]):
         self._result: Future[T] | None = None
 
     @property
-    def running(self) -> bool:
+    def _running(self) -> bool:
         return self._result is not None and not self._result.done()
 
     def run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
         """Start the work in a thread, or wait for the one that is still at it."""
-        if self._result is None or not self.running:
+        if self._result is None or not self._running:
             self._result = in_thread(self._name, work)
         return asyncio.wrap_future(self._result)
+
+    async def refresh(self, work: Callable[[], T], wait_s: float) -> None:
+        """Renew an answer that the caller has. If that is slow or fails, the last one will do."""
+        if not self._running:
+            with contextlib.suppress(OSError, asyncio.TimeoutError):
+                await asyncio.wait_for(self.run(work), wait_s)

@@ -6,7 +6,6 @@ this machine, or a NAT may forward the port only for others.
 """
 
 import asyncio
-import contextlib
 import math
 import socket
 import time
@@ -75,9 +74,8 @@ class OwnAddress:
         look_up = partial(self._look_up, host, port)
         if not self._found:
             await self._lookup.run(look_up)
-        elif not self._lookup.running:
-            with contextlib.suppress(OSError, asyncio.TimeoutError):  # The last answer will do.
-                await asyncio.wait_for(self._lookup.run(look_up), CHECK_S)
+        else:
+            await self._lookup.refresh(look_up, CHECK_S)
         loop = asyncio.get_running_loop()
         for family, kind, _, _, to in self._found:
             with socket.socket(family, kind) as sock:

@@ -1,7 +1,5 @@
 """Looks up the names of etcd's members. A leader must outlive a slow or failed name server."""
 
-import asyncio
-import contextlib
 import socket
 from functools import partial
 
@@ -30,9 +28,8 @@ class MemberResolver(AbstractResolver):
         look_up = partial(_look_up, host, port, family)
         if name not in _known:
             await asking.run(look_up)
-        elif not asking.running:
-            with contextlib.suppress(OSError, asyncio.TimeoutError):
-                await asyncio.wait_for(asking.run(look_up), FRESH_S)
+        else:
+            await asking.refresh(look_up, FRESH_S)
         return _known[name]
 
     async def close(self) -> None:
