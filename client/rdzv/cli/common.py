@@ -1,5 +1,6 @@
 """What the subcommands share: their server, their way to print, and their exit codes."""
 
+import math
 import sys
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -93,7 +94,9 @@ class Seconds(click.FloatRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         with suppress(ValueError):
             value = duration(str(value))
-        return super().convert(value, param, ctx)
+        if math.isnan(seconds := super().convert(value, param, ctx)):
+            self.fail(f"{value!r} is not a valid duration.", param, ctx)
+        return seconds
 
 
 output_option = click.option(

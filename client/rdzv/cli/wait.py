@@ -9,9 +9,16 @@ import click
 
 from rdzv import options
 from rdzv.cli import show
-from rdzv.cli.common import EXIT_FAILED, EXIT_NO_RUN, EXIT_NO_SERVER, EXIT_TIMEOUT, Target, say
+from rdzv.cli.common import (
+    EXIT_FAILED,
+    EXIT_NO_RUN,
+    EXIT_NO_SERVER,
+    EXIT_TIMEOUT,
+    Seconds,
+    Target,
+    say,
+)
 from rdzv.errors import RequestTimeout, UnknownRun, Unreachable
-from rdzv_proto.durations import duration
 from rdzv_proto.limits import DURATION_MS_MAX
 from rdzv_proto.messages import RunStatus
 from rdzv_proto.reasons import Reason
@@ -43,7 +50,7 @@ class Sighting(NamedTuple):
     help="The state to wait for.",
 )  # fmt: skip
 @click.option(
-    "--timeout", "timeout_s", type=duration, default="10m", metavar="DURATION",
+    "--timeout", "timeout_s", type=Seconds(min=0), default="10m",
     help="How long to wait, as in 30s, 2h or 7d. With 0, look once.",
 )  # fmt: skip
 @click.pass_obj

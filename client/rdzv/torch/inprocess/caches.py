@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.weak import WeakIdKeyDictionary
 
 from rdzv.torch.inprocess.packing import Courier, pack, unpack
 from rdzv.torch.inprocess.parts import Parts
@@ -66,10 +67,8 @@ class Caches:
         self._modules: list[torch.nn.Module] = []
         self._used = ById()
         """The modules whose buffers have the job's values."""
-        self._built = ById()
-        """The modules that have been in a world."""
-        self._first: dict[int, Values] = {}
-        """The buffers with which the present ones first came."""
+        self._first = WeakIdKeyDictionary()
+        """The buffers with which each module came into its first world."""
         self._names: dict[int, dict[str, bool]] = {}
         """The buffers to hide in each module, and whether they differed from a survivor's."""
         self._undo = contextlib.ExitStack()
@@ -78,11 +77,8 @@ class Caches:
     def share(self, parts: Parts) -> None:
         """Fill a newcomer's buffers, and hide them from each DDP object. All ranks call it."""
         self._modules = parts.all_modules
-        known = {at: first for at, first in self._first.items() if at in self._built}
-        self._first = {
-            id(one): known[id(one)] if id(one) in known else _values(one) for one in self._modules
-        }
-        self._built.update({id(one): one for one in self._modules})
+        for module in self._modules:
+            self._first.setdefault(module, _values(module))
         for at, (theirs, replaced) in self._from_survivor(parts).items():
             module = self._modules[at]
             own = _values(module)
@@ -110,7 +106,7 @@ class Caches:
         The list names those that it has replaced.
         """
         result = {
-            at: (values, _replaced(values, self._first[id(module)]))
+            at: (values, _replaced(values, self._first[module]))
             for at, module in enumerate(self._modules)
             if id(module) in self._used and not _is_local(module) and (values := _values(module))
         }

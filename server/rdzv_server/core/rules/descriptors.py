@@ -7,6 +7,7 @@ them a client can use any number of run ids.
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.sessions import SCOPE_ACCOUNTS
 from rdzv_server.core.state.tables import Tables
 
 HELD_PER_FREE = 7
@@ -44,7 +45,8 @@ def shortage(tables: Tables, run_id: str, *, is_tool: bool = False) -> str:
         held += account.sessions.total()
     if held < most:
         return ""
-    who = "clients without a run hold" if run_id.startswith("\t") else f"run {run_id!r} holds"
+    is_run = run_id not in SCOPE_ACCOUNTS.values()
+    who = f"run {run_id!r} holds" if is_run else "clients without a run hold"
     return (
         f"{who} {held} of the server's {settings.connections_max} connections, and the rest is in "
         "use or kept for other runs; close unused clients, or raise the limit of open files of "

@@ -508,9 +508,10 @@ class Communicators:
         self.changed.update(dict.fromkeys(attempt.parts()))
         attempt.ids, attempt.holders = [], Paged()
         self._count_text(attempt, "" if why is None else why.message)
-        waits = list(attempt.waits.values())
+        waits, attempt.waits = list(attempt.waits.values()), {}
+        self.bytes_used -= WAIT_BYTES * len(waits)
         for wait in waits:
-            self.drop(wait.waiter)
+            del self._waits[wait.waiter]
         self._active.pop(attempt.serial, None)
         return waits
 

@@ -1,6 +1,5 @@
 """Accounting that keeps one run from using up the server's memory."""
 
-import sys
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping
 from typing import TypeVar
@@ -33,13 +32,14 @@ V = TypeVar("V")
 SHARES = 2
 """A table holds this many times the limit of one run, so a run evicts at most the older half."""
 
-TABLE_BYTES, ENTRY_BYTES = 400, 150
+TABLE_BYTES, ENTRY_BYTES = 384, 150
 """A dict that has only grown takes less than this for itself, and for each entry."""
 
 
 def shrunk(table: dict[K, V]) -> dict[K, V]:
     """Return a smaller copy if most entries are gone. No quota counts the room they leave."""
-    return dict(table) if sys.getsizeof(table) > TABLE_BYTES + ENTRY_BYTES * len(table) else table
+    size = table.__sizeof__()  # `sys.getsizeof` costs five times as much, at each answer.
+    return dict(table) if size > TABLE_BYTES + ENTRY_BYTES * len(table) else table
 
 
 class Quota:

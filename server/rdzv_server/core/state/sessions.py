@@ -12,8 +12,11 @@ from msgspec import Struct
 
 from rdzv_proto import PROTOCOL_VERSION
 from rdzv_proto import messages as msg
-from rdzv_proto.auth import EVERYTHING, Grant
+from rdzv_proto.auth import EVERYTHING, Grant, Scope
 from rdzv_server.core.state.quotas import Account, LargeReply, has_content, shrunk
+
+SCOPE_ACCOUNTS = {scope: f"\t{scope.value}" for scope in Scope}
+"""The accounts of tools whose tokens are for all runs. A run id cannot contain a tab."""
 
 
 class Role(enum.Enum):
@@ -47,9 +50,9 @@ class ConnectionState(Struct):
     @property
     def tool_account(self) -> str:
         """What a tool counts for: the run of its token, or else the token's scope. So a dashboard
-        cannot keep an operator out. A run id cannot contain a tab.
+        cannot keep an operator out.
         """
-        return self.grant.run or f"\t{self.grant.scope.value}"
+        return self.grant.run or SCOPE_ACCOUNTS[self.grant.scope]
 
 
 @dataclass(slots=True)

@@ -12,6 +12,7 @@ import json
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 
@@ -19,7 +20,7 @@ from rdzv_proto.text import visible
 from rdzv_server.first_of import first_of
 from rdzv_server.storage.base import Cause, StorageError
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
-from rdzv_server.storage.etcd.resolver import MemberResolver
+from rdzv_server.storage.etcd.resolver import MemberResolver, is_unresolved
 
 ATTEMPT_S = 1.5
 """The usual wait for one member. It exceeds the second that etcd's own election takes."""
@@ -212,10 +213,21 @@ class Gateway:
         return await self._attempt(url, path, body, left_s)
 
     async def _sign_in(self, url: str, left_s: float) -> None:
-        password = await self._credentials.fresh_password(left_s)
+        credentials = self._credentials
+        password = await credentials.fresh_password(left_s)
+        if credentials.accepted not in ("", password):
+            try:
+                return await self._sign_in_with(credentials.accepted, url, left_s)
+            except RefusedError as error:
+                if _cause(error) != "access":
+                    raise
+        return await self._sign_in_with(password, url, left_s)
+
+    async def _sign_in_with(self, password: str, url: str, left_s: float) -> None:
         body = {"name": self._credentials.user, "password": password}
         try:
             self._token = str((await self._attempt(url, _SIGN_IN, body, left_s)).get("token", ""))
+            self._credentials.accepted = password
         except RefusedError as error:
             if _NO_AUTH not in str(error):
                 raise
@@ -232,6 +244,8 @@ class Gateway:
             if wait_s >= SLOW_ATTEMPT_S:  # After a restore, etcd never answers a newer token.
                 self._token = None
             what = " to the sign-in" if path == _SIGN_IN else ""
+            if is_unresolved(host := urlsplit(url).hostname or ""):
+                what = f" from the name server for {host}"
             raise RefusedError(_TIMEOUT, f"no answer{what} within {timeout_s:.1f} s") from None
         # Only this member's growth counts. If another one was silent, it may still be.
         self._waits_s = {key: s for key, s in self._waits_s.items() if key[1] != path}

@@ -97,6 +97,8 @@ class EtcdCredentials:
     password_file: Path | None = None
     expires_at: float | None = field(default=None, init=False)
     """The Unix time at which `cert` expires, or an issuer's in its file."""
+    accepted: str = field(default="", init=False, repr=False)
+    """The password that etcd took last. The file may get a new one before etcd does."""
     _context: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     _password: str = field(default="", init=False, repr=False)
     _reading: SingleFlight[str] = field(

@@ -36,6 +36,11 @@ class MemberResolver(AbstractResolver):
         pass
 
 
+def is_unresolved(host: str) -> bool:
+    """True if this name was asked for, and has never had an answer."""
+    return any(name[0] == host and name not in _known for name in _asking)
+
+
 def _look_up(host: str, port: int, family: socket.AddressFamily) -> None:
     found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
     _known[host, port] = [

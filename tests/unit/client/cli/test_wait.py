@@ -77,7 +77,7 @@ def test_an_outage_after_the_first_answer_is_waited_out() -> None:
 
 
 @pytest.mark.parametrize(
-    ("timeout", "code", "text"), [("1h", 4, "cannot reach"), ("soon", 2, "soon")]
+    ("timeout", "code", "text"), [("1h", 4, "cannot reach"), ("soon", 2, "soon"), ("nan", 2, "nan")]
 )
 def test_a_wrong_server_or_timeout_fails_at_once(timeout: str, code: int, text: str) -> None:
     arguments = f"--server 127.0.0.1:{free_port()} --timeout 0.1 wait r --timeout {timeout}"

@@ -182,6 +182,34 @@ async def test_it_signs_in_first_and_again_when_its_token_has_expired(
         assert given == ["t0", "t1"]
 
 
+async def test_the_old_password_serves_until_etcd_has_the_new_one(tmp_path: Path) -> None:
+    valid, tried = "pw", list[str]()
+
+    def answer(request: web.Request, body: dict[str, Any]) -> web.Response:
+        if not request.path.endswith("authenticate"):
+            return web.json_response({"ok": "yes"})
+        tried.append(body["password"])
+        if body["password"] == valid:
+            return web.json_response({"token": "t"})
+        return error(3, "etcdserver: authentication failed, invalid user ID")(request, body)
+
+    async def sign_in() -> list[str]:
+        tried.clear()
+        async with members(1, credentials) as (made, gateway):
+            made.answer[0] = answer
+            assert await gateway.call("kv/range", {}, 30.0) == {"ok": "yes"}
+        return tried
+
+    credentials = with_password(tmp_path)
+    assert await sign_in() == ["pw"]
+    (tmp_path / "password").write_text("new")
+    credentials.reload_password()
+    assert await sign_in() == ["pw"]
+    valid = "new"
+    assert await sign_in() == ["pw", "new"]
+    assert await sign_in() == ["new"]
+
+
 async def test_a_text_from_etcd_cannot_forge_a_line(tmp_path: Path) -> None:
     async with members(1) as (made, gateway):
         made.answer[0] = error(3, "a\nlevel=info " + "x" * 1000)
@@ -292,6 +320,20 @@ async def test_a_later_term_reaches_etcd_without_the_name_server(
     ended.set()
     await until(lambda: daemons)
     assert daemons == [True], "the end of a term must not wait for a lookup"
+
+
+async def test_a_silent_name_server_is_not_taken_for_a_silent_etcd(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    ended = threading.Event()
+    monkeypatch.setattr("socket.getaddrinfo", lambda *_, **more: ended.wait(30) and [])
+    gateway = Gateway(Place((f"Etcd.invalid:{free_port()}",), "p"), EtcdCredentials(), 5.0)
+    try:
+        with pytest.raises(StorageError, match=r"from the name server for etcd\.invalid"):
+            await gateway.call("kv/range", {}, 0.5)
+    finally:
+        ended.set()
+        await gateway.close()
 
 
 async def test_a_missing_gateway_is_final_only_if_no_member_has_one() -> None:

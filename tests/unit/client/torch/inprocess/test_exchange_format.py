@@ -1,0 +1,70 @@
+"""Builds that begin a world with different collectives must have different format numbers."""
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
+
+from rdzv.torch.inprocess import caches, packing, state
+from rdzv.torch.inprocess.origin import Origin
+from rdzv.torch.inprocess.packing import Courier, Packed
+from rdzv.torch.inprocess.parts import Parts
+
+pytestmark = pytest.mark.torch
+
+FORMATS: dict[int, dict[str, Any]] = {
+    1: {
+        "calls": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3, send [1]",
+        "fields": ["version has needs by_hand checksum statistics", "script text arguments"],
+        "broadcasts": [8, 106, 8],
+        "checksum": 28227826753688004,
+        "chunk": 64 * 1024 * 1024,
+    },
+}
+"""Never edit an entry. Raise `EXCHANGE_FORMAT`, and add one."""
+
+
+class Survivor(Courier):
+    """Notes the collectives of rank 0. The other rank is a newcomer."""
+
+    def __init__(self) -> None:
+        super().__init__(torch.device("cpu"), lambda: None)
+        self.calls: list[str] = []
+
+    def gather(self, numbers: tuple[int, ...]) -> list[list[int]]:
+        self.calls.append(f"gather {len(numbers)}")
+        theirs = list(numbers)
+        theirs[0 if isinstance(numbers, state.Offer) else 1] = 0  # It has no version or buffer.
+        return [list(numbers), theirs]
+
+    def send(self, values: list[Packed]) -> None:
+        self.calls.append(f"send {[len(one.tensors) for one in values]}")
+
+
+def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    dist = Mock(get_rank=lambda: 0, get_world_size=lambda: 2)
+    for module in (caches, packing, state):
+        monkeypatch.setattr(module, "dist", dist)
+    model = torch.nn.BatchNorm1d(2)
+    model.register_buffer("table", torch.ones(3), persistent=False)
+    courier, parts = Survivor(), Parts((model, torch.optim.SGD(model.parameters()), {"step": 7}))
+    own, buffers = state.TrainingState(courier), caches.Caches(courier)
+    own.version = 1
+    buffers.share(parts)
+    buffers.forget(stepped=True)
+    courier.calls.clear()
+    own.restore(parts, None, rebuilt=False)
+    buffers.share(parts)
+    buffers.forget(stepped=True)
+
+    sample = [packing.pack({"a": (1, 2**70, [0.5], {None}), 3: torch.ones(2)}, "sample")]
+    Courier.send(courier, sample)
+    assert {
+        "calls": ", ".join(courier.calls),
+        "fields": [" ".join(one._fields) for one in (state.Offer, Origin)],
+        "broadcasts": [len(one.args[0]) for one in dist.broadcast.call_args_list],
+        "checksum": courier.checksum(sample),
+        "chunk": packing.CHUNK_BYTES,
+    } == FORMATS[state.EXCHANGE_FORMAT]
