@@ -256,7 +256,8 @@ class Admission:
                 chosen = entry
             if greedy or not self._greedy:
                 break
-        if chosen is None and among is None and self.flooded(now):
+        # A full server would turn a client away instead, so there a few idle ones are a flood.
+        if chosen is None and among is None and (self.flooded(now) or self.full):
             return self._victim_of_flood(now)
         return chosen
 

@@ -355,3 +355,17 @@ def test_t11_a_flood_with_one_ticket_leaves_half_of_the_places_to_others(
     for number in range(8):
         admission.closed(number)
     assert not admission._by_ticket
+
+
+@pytest.mark.parametrize("stage", list(Stage))
+def test_a_full_server_closes_idle_openings_before_it_turns_a_client_away(stage: Stage) -> None:
+    admission = Admission(100)
+    entries = filled(admission, 8)
+    for entry in entries:
+        admission.advanced(entry, stage)
+    for number in range(91):
+        admission.hold(number)
+    assert not admission.evict(0.1)
+    admission.hold("the last")
+    admission.evict(0.1)
+    assert cut(entries) == ([0] if stage in (Stage.SILENT, Stage.SPOKE) else [])
