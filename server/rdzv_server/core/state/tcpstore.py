@@ -6,9 +6,10 @@ implementation, which tests/e2e/test_tcpstore_wire.py lists.
 
 import enum
 import re
-from collections import deque
-from collections.abc import Hashable, Iterable, Iterator
+from collections import OrderedDict, deque
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
+from itertools import islice
 from typing import Generic, TypeVar
 
 import msgspec
@@ -88,8 +89,10 @@ class StoreKeys(Generic[C]):
         self._waits: dict[C, StoreWait[C]] = {}
         self._waiters: dict[bytes, dict[StoreWait[C], None]] = {}
         """The waits for each key, oldest first."""
-        self.due: deque[tuple[bytes, Iterator[StoreWait[C]]]] = deque()
-        """Written keys, with the waits that `tick_off` has not told yet."""
+        self.due: OrderedDict[bytes, dict[StoreWait[C], None]] = OrderedDict()
+        """Written keys, with the waits that `tick_off` has not told yet. A run can put that off,
+        so a cancelled wait must not stay here, where no quota would count it.
+        """
         self.ticked = 0
         """How many keys of waits were ever ticked off or cancelled. It measures work."""
         self._woken: list[C] = []
@@ -156,18 +159,13 @@ class StoreKeys(Generic[C]):
         self._account_waits(-wait.table_bytes)
         for key in wait.missing:
             self._unlist(wait, key)
-        wait.missing.clear()  # It may still be due.
 
     def tick_off(self) -> None:
         """Tell as many due waits of their keys as one step allows. Call `woken` afterwards."""
-        for _ in range(TICKED_PER_STEP):
-            if not self.due:
-                return
-            key, waits = self.due[0]
-            if (wait := next(waits, None)) is None:
-                self.due.popleft()
-                self._account_waits(-WAITED_KEY_BYTES)
-            elif key in wait.missing:
+        until = self.ticked + TICKED_PER_STEP
+        while self.due and self.ticked < until:
+            key, waits = next(iter(self.due.items()))
+            for wait in list(islice(waits, until - self.ticked)):
                 self._seen(wait, key)
 
     def clear(self) -> None:
@@ -335,8 +333,10 @@ class StoreKeys(Generic[C]):
     def _wake(self, keys: Iterable[bytes]) -> None:
         idle = not self.due  # Otherwise each request of a step would do a portion.
         for key in keys:
-            if waiters := self._waiters.pop(key, None):
-                self.due.append((key, iter(waiters)))
+            waiters = self._waiters.pop(key, None)
+            if waiters and self.due.setdefault(key, waiters) is not waiters:
+                self.due[key].update(waiters)
+                self._account_waits(-WAITED_KEY_BYTES)
         if idle:
             self.tick_off()
 
@@ -352,14 +352,13 @@ class StoreKeys(Generic[C]):
 
     def _unlist(self, wait: StoreWait[C], key: bytes) -> None:
         self.ticked += 1
-        waiters = self._waiters.get(key, {})
-        if wait not in waiters:
-            return  # The key is due.
+        table = self._waiters if wait in self._waiters.get(key, ()) else self.due
+        waiters = table[key]
         del waiters[wait]
         if waiters:
-            self._waiters[key] = shrunk(waiters)
+            table[key] = shrunk(waiters)
         else:
-            del self._waiters[key]
+            del table[key]
             self._account_waits(-WAITED_KEY_BYTES)
 
     # --- quota ----------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ after the step. A request of None only reads, and `CLOSED` means that the connec
 
 import sys
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -429,3 +430,27 @@ def test_s25_a_key_keeps_no_room_for_waits_that_have_ended() -> None:
     assert sys.getsizeof(keys._waiters[b"k"]) < 1_000
     keys.do(0, Set(b"k", b""))
     assert keys.woken() == [0, 1]
+
+
+FEW_KEYS = st.lists(st.sampled_from([b"a", b"b", b"c"]), min_size=1, unique=True).map(tuple)
+
+
+@given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from(["wait", "write", "end"]), FEW_KEYS)))
+def test_a_store_keeps_nothing_of_clients_that_have_ended(
+    steps: list[tuple[int, str, tuple[bytes, ...]]],
+) -> None:
+    quota = Quota(ROOM, ROOM)
+    keys = StoreKeys[int](quota)
+    with patch("rdzv_server.core.state.tcpstore.TICKED_PER_STEP", 1):
+        for client, what, names in steps:
+            if what == "wait":
+                keys.do(client, Wait(names))
+            elif what == "end":
+                keys.drop(client)
+            else:
+                for name in names:  # This stores nothing, but the waits become due.
+                    keys.do(client, CompareSet(name, b"other", b""))
+    for client in range(6):
+        keys.drop(client)
+    assert not keys.due
+    assert quota.wait_bytes == quota.bytes_used == 0
