@@ -71,3 +71,10 @@ def completes() -> None:
     for world in elastic():
         with world:
             report("world", fence=os.environ["RDZV_FENCE"])
+
+
+def saves_slowly() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: report("saving"))
+    report("start")
+    while True:
+        signal.pause()

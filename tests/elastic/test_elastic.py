@@ -868,10 +868,10 @@ def test_a_newcomer_joins_a_model_that_fills_its_own_buffers(
 
 
 @slow
-@pytest.mark.parametrize("style", ["inside", "inside, local", "before", "before, local"])
-def test_a_newcomer_gets_the_constants_that_ddp_shares_but_no_replaced_table(
-    cluster: Cluster, style: str
-) -> None:
+@pytest.mark.parametrize(
+    "style", ["inside", "inside, local", "inside, double", "before", "before, local"]
+)
+def test_a_newcomer_gets_the_constants_but_no_replaced_table(cluster: Cluster, style: str) -> None:
     job = Job(cluster, "1:2", style=style, restarts=0, conf={"last_call_timeout": "0.1"})
     old = job.add("stretches_a_table")
     job.trains([old])
@@ -879,8 +879,8 @@ def test_a_newcomer_gets_the_constants_that_ddp_shares_but_no_replaced_table(
     job.trains([old, new])
     step = new.last("step")
     assert step["table"] == old.last("step")["table"] == 1
-    assert step["random"] == (step if "local" in style else old.last("step"))["pid"]
-    assert ("_Stretches.random" in new.log) == ("local" not in style)
+    assert step["random"] == old.last("step")["pid"]
+    assert "_Stretches.random" in new.log
 
 
 @slow

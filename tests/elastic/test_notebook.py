@@ -1,5 +1,6 @@
 """Jobs that `elastic_launch` starts from a process which outlives them."""
 
+import os
 import signal
 from typing import Any
 
@@ -28,6 +29,19 @@ def test_an_interrupted_launch_leaves_the_run_and_can_be_repeated(cluster: Clust
         assert "running" not in [member.state for member in server.members(RUN)]
     kernel.wait_for("idle")
     assert "every change will restart" not in kernel.log
+
+
+def test_a_second_signal_does_not_free_the_place_of_workers_that_save(cluster: Cluster) -> None:
+    server = cluster.server()
+    kernel = notebook(cluster, server, "saves_slowly", elastic="no")
+    worker = kernel.wait_for("start", timeout_s=2 * TIMEOUT_S)["pid"]
+    for count in (1, 2):
+        kernel.signal(signal.SIGTERM)
+        kernel.wait_for("saving", count=count)
+    assert [member.state for member in server.members(RUN)] == ["participant"]
+    os.kill(worker, signal.SIGKILL)
+    kernel.wait_for("interrupted")
+    assert "participant" not in [member.state for member in server.members(RUN)]
 
 
 def test_a_forked_worker_compiles_again_for_a_new_world(cluster: Cluster) -> None:

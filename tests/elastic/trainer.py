@@ -885,9 +885,10 @@ def stretches_a_table(style: str, **_: object) -> None:
         before = wrap()
     for world in elastic(before or model, optimizer):
         with world:
+            model.to(kind := torch.float64 if "double" in style else torch.float32)
             ddp = before or wrap()
             while True:
-                ddp(torch.ones(4 if world.size == 1 else 1, 1)).sum().backward()
+                ddp(torch.ones(4 if world.size == 1 else 1, 1, dtype=kind)).sum().backward()
                 optimizer.step()
                 seen = {name: int(one) for name, one in model.named_buffers()}
                 report("step", fence=os.environ["RDZV_FENCE"], size=world.size, **seen)

@@ -461,12 +461,13 @@ class Engine:
                 to, timeout_s, self._access.tls, handshake_s, self._servers, self._resolver
             )
         except (OSError, ValueError) as error:
+            self.session.reconnect.looked_up_s = self._resolver.waited_s
             self._lost(f"{to}: {transport.reason(error)}", error)
             return
+        self.session.reconnect.looked_up_s = self._resolver.waited_s
         if self._closed.is_set():
             sock.close()
             return
-        self.session.reconnect.looked_up_s = self._resolver.waited_s
         self._connection = Transport(sock, self._access.tls)
         self._interest = selectors.EVENT_READ
         self._selector.register(sock, self._interest)

@@ -107,10 +107,16 @@ def _leave_after_signals() -> None:
         # The caller may have begun this launch while it handles the signal of an earlier one.
         is_own = trace is not None and trace.tb_frame.f_locals.get("self") is agent
         handler = agent.get_worker_group().spec.rdzv_handler
+        if not (is_own and isinstance(error, SignalException) and isinstance(handler, RdzvHandler)):
+            stop_workers(agent, *args, **kwargs)
+            return
+        # After a second signal torch waits once more, and the workers may still be saving.
+        is_last, handler._stopping = handler._stopping, True
         try:
             stop_workers(agent, *args, **kwargs)
-        finally:  # An impatient user sends more signals.
-            if is_own and isinstance(error, SignalException) and isinstance(handler, RdzvHandler):
+            is_last = True
+        finally:
+            if is_last:
                 handler._at_exit()
 
     LocalElasticAgent._shutdown = stop_and_leave
@@ -133,6 +139,8 @@ class RdzvHandler(RendezvousHandler):
         self._finished = False
         self._finish_confirmed = False
         self._reason_follows = False
+        self._stopping = False
+        """A signal has made torch begin to stop the workers."""
         self._pid = os.getpid()
         self._nat_warned = False
         self._store: AgentStore | None = None
@@ -482,7 +490,9 @@ class RdzvHandler(RendezvousHandler):
         self._end(kind, left or "the agent ended", None, LEAVE_S)
 
     def _end(self, kind: LeaveKind, detail: str, exit_code: int | None, limit_s: float) -> None:
-        self._stop_supervising()
-        self._node.close(kind, detail, exit_code, limit_s)
-        self._export.remove()
-        atexit.unregister(self._at_exit)
+        try:
+            self._stop_supervising()
+        finally:  # A signal may end the wait for the workers.
+            self._node.close(kind, detail, exit_code, limit_s)
+            self._export.remove()
+            atexit.unregister(self._at_exit)

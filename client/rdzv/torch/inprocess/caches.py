@@ -4,13 +4,12 @@ A forward pass may fill or grow such a buffer, as with a rotary table, and note 
 has got. Another rank's table would not fit that note. So each rank keeps its own.
 
 A buffer may also be a random constant, which DDP's first broadcast makes the same on all ranks. So
-a newcomer gets a copy, unless DDP would not broadcast it or the sender has replaced the tensor.
+a newcomer gets a copy, unless the sender has replaced the tensor.
 """
 
 import contextlib
 import functools
 import logging
-import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -31,12 +30,6 @@ Values = dict[str, torch.Tensor | None]
 ROUNDINGS = (torch.float16, torch.bfloat16, torch.float32)
 """A script may convert its model to one of these and back, as for an export."""
 
-ById = weakref.WeakValueDictionary[int, Any]
-"""A set of objects. Tensors and some modules cannot be compared."""
-
-_wrapped: dict[bool, ById] = {True: ById(), False: ById()}
-"""The modules in a DDP object that broadcasts buffers, and those in one that never does."""
-
 _hooks: list[Callable[..., None]] = []
 """These see DDP's constructor take its model."""
 
@@ -52,9 +45,6 @@ def watch_wrappers() -> None:
             for hook in _hooks:
                 stack.enter_context(register_module_module_registration_hook(hook))
             create(wrapper, *args, **kwargs)
-        at_first = kwargs.get("forward_sync_buffers") is not None  # False still broadcasts once.
-        modules = {id(one): one for one in wrapper.module.modules()}
-        _wrapped[bool(wrapper.broadcast_buffers or at_first)].update(modules)
 
     DistributedDataParallel.__init__ = watched
 
@@ -65,7 +55,7 @@ class Caches:
     def __init__(self, courier: Courier) -> None:
         self._courier = courier
         self._modules: list[torch.nn.Module] = []
-        self._used = ById()
+        self._used = WeakIdKeyDictionary()
         """The modules whose buffers have the job's values."""
         self._first = WeakIdKeyDictionary()
         """The buffers with which each module came into its first world."""
@@ -84,9 +74,9 @@ class Caches:
             own = _values(module)
             differ = {name: not _equal(own.get(name), one) for name, one in theirs.items()}
             self._names[id(module)] = differ
-            if id(module) not in self._used:
+            if module not in self._used:
                 _fill(own, {name: one for name, one in theirs.items() if differ[name]}, replaced)
-                self._used[id(module)] = module
+                self._used[module] = True
         if self._names:
             for wrapper in parts.wrappers:
                 self._hide(wrapper, "module", wrapper.module)
@@ -96,7 +86,8 @@ class Caches:
     def forget(self, *, stepped: bool) -> None:
         """End a world. Without a step, DDP may have yet to make its first broadcast."""
         if stepped:
-            self._used.update({id(one): one for one in self._modules})
+            for module in self._modules:
+                self._used[module] = True
         self._undo.close()
         self._modules, self._names = [], {}
 
@@ -108,7 +99,7 @@ class Caches:
         result = {
             at: (values, _replaced(values, self._first[module]))
             for at, module in enumerate(self._modules)
-            if id(module) in self._used and not _is_local(module) and (values := _values(module))
+            if module in self._used and (values := _values(module))
         }
         packed, me = [pack(result, "buffers")], dist.get_rank()
         rows = self._courier.gather((parts.shard, len(result), self._courier.checksum(packed)))
@@ -148,11 +139,6 @@ class Caches:
             )
 
 
-def _is_local(module: torch.nn.Module) -> bool:
-    """With `broadcast_buffers=False`, each rank has its own buffers in any job."""
-    return id(module) in _wrapped[False] and id(module) not in _wrapped[True]
-
-
 def _replaced(now: Values, first: Values) -> list[str]:
     """Name the buffers that were computed again. `to()` and `half()` also make new tensors."""
 
@@ -178,13 +164,14 @@ def _is_dense(one: torch.Tensor) -> bool:
 
 
 def _form(one: torch.Tensor | None) -> object:
-    return None if one is None else (one.dtype, one.shape)
+    """Floats of any width are alike, because a newcomer may have yet to convert its model."""
+    return None if one is None else (one.is_floating_point() or one.dtype, one.shape)
 
 
 def _equal(own: torch.Tensor | None, theirs: torch.Tensor | None) -> bool:
     if own is None or theirs is None or own is theirs:
         return own is theirs
-    return _form(own) == _form(theirs) and torch.equal(own, theirs.to(own.device))
+    return _form(own) == _form(theirs) and torch.equal(own.to(theirs.dtype), theirs.to(own.device))
 
 
 @torch.inference_mode()  # An evaluation may have created a buffer.

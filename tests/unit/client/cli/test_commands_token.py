@@ -114,11 +114,13 @@ def test_show_reports_a_missing_token_file() -> None:
 # --- output -----------------------------------------------------------------------------------
 
 
-def into(path: Path, flags: int = os.O_TRUNC) -> str:
+def into(path: Path, flags: int = os.O_TRUNC, umask: int = 0o022) -> str:
     """Run the command as a shell does with `>` or `>>`, and return its stderr."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | flags, 0o644)
     try:
-        run = subprocess.run(COMMAND, stdout=file, stderr=subprocess.PIPE, text=True, check=True)
+        run = subprocess.run(
+            COMMAND, stdout=file, stderr=subprocess.PIPE, text=True, check=True, umask=umask
+        )
     finally:
         os.close(file)
     return run.stderr
@@ -130,6 +132,17 @@ def test_a_file_created_by_the_shell_is_made_private(tmp_path: Path) -> None:
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     (token,) = auth.read(path.read_bytes(), path.stat().st_mode, str(path))
     assert token.master
+
+
+@pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o640), (0o077, 0o640), (0o027, 0o600)])
+def test_a_rotation_keeps_group_access_or_says_that_it_has_gone(
+    tmp_path: Path, umask: int, mode: int
+) -> None:
+    path = tmp_path / "token"
+    into(path)
+    path.chmod(0o640)
+    assert ("chmod 640" in into(path, umask=umask)) == (mode == 0o600)
+    assert stat.S_IMODE(path.stat().st_mode) == mode
 
 
 def test_appending_to_a_file_keeps_its_group_access(tmp_path: Path) -> None:

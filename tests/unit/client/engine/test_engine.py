@@ -16,6 +16,7 @@ from rdzv.engine.engine import Engine
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from tests.kit.wait import until
+from tests.ports import free_port
 from tests.unit.client.driver import JOIN
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.kit import Inbox, engine_to, new_engine, submit
@@ -65,7 +66,8 @@ def test_the_connect_timeout_starts_at_the_first_call(monkeypatch: pytest.Monkey
         until(lambda: engine.session.last_error != "no attempt yet", PATIENCE_S, "an attempt")
         since = engine.session.reconnect.away_since
         assert since >= time.monotonic() + ahead_s - PATIENCE_S
-        assert engine.session.reconnect.give_up_at == since + 60.0
+        looked_up_s = engine.session.reconnect.looked_up_s
+        assert engine.session.reconnect.give_up_at == since + 60.0 + looked_up_s
         assert engine.session.failure is None
     finally:
         engine.stop()
@@ -328,8 +330,9 @@ def test_a_replayed_view_never_overwrites_a_newer_one(server: FakeServer) -> Non
         assert seen == [newer, msg.View(), newer]
 
 
+@pytest.mark.parametrize("dead_first", [False, True])
 def test_a_slow_first_lookup_does_not_use_up_the_connect_timeout(
-    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, dead_first: bool
 ) -> None:
     look_up, lost_s = socket.getaddrinfo, [0.0]
 
@@ -341,7 +344,8 @@ def test_a_slow_first_lookup_does_not_use_up_the_connect_timeout(
     monkeypatch.setattr(socket, "getaddrinfo", slowly)
     for module in ("engine", "resolver"):
         monkeypatch.setattr(f"rdzv.engine.{module}.time", clock)
-    engine = new_engine(server.address, connect_timeout_s=60.0)
+    dead = f"127.0.0.1:{free_port()}," * dead_first
+    engine = new_engine(dead + server.address, connect_timeout_s=60.0)
     try:
         assert engine.wait_connected(PATIENCE_S)
         assert engine.session.failure is None
