@@ -26,6 +26,11 @@ REPACKED = 8
 that rest is this many times larger still. Writing it again would then cost more than it saves.
 """
 
+REWRITTEN_BYTES = 256
+"""Each record of that commit pays for this much of the rest. Otherwise a run could have a bundle of
+long keys written again and again, and fill etcd far beyond its rate.
+"""
+
 
 class Bundle:
     """The changes that still have to be moved. There is one bundle at a time."""
@@ -40,8 +45,7 @@ class Bundle:
 
     def next_commit(self, changes: Changes) -> Changes:
         """Return what to store for these changes. The results must be stored in their order."""
-        again_min = max(REPACKED * RECORDS_MIN, len(self._left) // REPACKED)
-        if len(changes) >= (again_min if self._left else RECORDS_MIN):
+        if self._is_worth_packing(len(changes)):
             merged = {key: value for key, (_, value) in self._left.items()} | dict(changes)
             small = {k: v for k, v in merged.items() if len(k) + len(v or b"") <= RECORD_BYTES_MAX}
             if len(small) >= RECORDS_MIN:
@@ -57,6 +61,14 @@ class Bundle:
         commit |= changes
         commit |= {DONE: bytes(self._done)} if self._left else {CHANGES: None, DONE: None}
         return commit
+
+    def _is_worth_packing(self, records: int) -> bool:
+        if not self._left:
+            return records >= RECORDS_MIN
+        if records < max(REPACKED * RECORDS_MIN, len(self._left) // REPACKED):
+            return False
+        rest = sum(len(key) + len(value or b"") for key, (_, value) in self._left.items())
+        return rest <= REWRITTEN_BYTES * records
 
     def _pack(self, changes: Changes, small: Changes) -> Changes:
         self._left = dict(zip(small, enumerate(small.values()), strict=True))

@@ -101,3 +101,10 @@ def test_a_huge_commit_is_spread_even_while_a_bundle_is_left() -> None:
     pending.next_commit(MANY)
     deletions = dict.fromkeys(b"gone%d" % number for number in range(10_000))
     assert pending.next_commit(deletions).keys() == {bundle.CHANGES, bundle.DONE}
+
+
+def test_short_keys_do_not_have_a_bundle_of_long_ones_written_again() -> None:
+    pending = Bundle(10)
+    pending.next_commit(dict.fromkeys(b"%2000d" % number for number in range(5_000)))
+    short = dict.fromkeys(b"%d" % number for number in range(10_000))
+    assert bundle.CHANGES not in pending.next_commit(short)
