@@ -5,6 +5,8 @@ CONDA ?= micromamba
 TORCH_SPEC ?= torch==2.13.0
 # The NCCL for tests without a GPU. It gets its own folder, so that it cannot replace torch's copy.
 NCCL_SPEC ?= nvidia-nccl-cu13==2.28.9
+# The oldest version that pyproject.toml allows of each dependency. A test runs with these.
+OLDEST := $(shell sed -nE 's/^    "([a-z-]+)>=([0-9.]+).*/\1==\2/p' pyproject.toml)
 SEEDS ?= 0-1999
 MINUTES ?= 30
 HASHED ?= 0-249
@@ -202,6 +204,8 @@ $(VENV)/ready-test: $(VENV)/ready Makefile
 	@rm -rf $(VENV)/nccl
 	@$(PIP) --no-deps --target $(VENV)/nccl $(NCCL_SPEC) \
 	  || echo "no wheel $(NCCL_SPEC) for this platform: tests that need NCCL are skipped"
+	@rm -rf $(VENV)/oldest
+	@$(BIN)/python -m pip --disable-pip-version-check install -qq --no-warn-conflicts --target $(VENV)/oldest $(OLDEST)
 	@touch $@
 
 $(VENV)/ready-fuzz: $(VENV)/ready-test

@@ -29,7 +29,7 @@ than the largest world creates. The server makes little cyclic garbage.
 _INSTALL = f'make wheel && pip install "dist/rdzv-{__version__}-py3-none-any.whl[server]"'
 
 
-class Duration(click.ParamType[float]):
+class Duration(click.ParamType):  # type: ignore[type-arg]  # It is generic only since click 8.4.
     """`500ms`, `10s`, `2m`, `1h`, `7d`, or a number of seconds."""
 
     name = "duration"

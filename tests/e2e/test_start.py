@@ -2,6 +2,7 @@
 
 import sys
 import urllib.request
+from pathlib import Path
 
 import pytest
 
@@ -63,3 +64,16 @@ def test_the_status_loads_no_more_than_it_needs(cluster: Cluster) -> None:
     assert libraries(modules) <= BASIC
     assert not modules & {"asyncio", "rdzv.blocking", "rdzv_server"}
     assert 100 < len(modules) < 250  # There are about 200.
+
+
+def test_both_programs_work_with_the_oldest_dependencies(cluster: Cluster) -> None:
+    """An install keeps the versions that a training image has, if pyproject.toml allows them."""
+    oldest = Path(sys.prefix, "oldest")
+    assert (oldest / "click").is_dir(), "`make test` installs these"
+    server = cluster.durable_server("--http-port", "0", environment={"PYTHONPATH": str(oldest)})
+    cluster.client(server, "job").join()
+    assert readyz(server) == b"ok\n"
+    for words in ("status job", "history job -o json", "kv set job a b", "wait job", "ui --help"):
+        done = execute(*RDZV, "--server", server.endpoint, *words.split(), PYTHONPATH=str(oldest))
+        assert done.returncode == 0, done.stderr
+    assert server.stop() == 0
