@@ -1,5 +1,6 @@
 """Elastic jobs under real torchrun agents. `job.wrong()` compares every step with a plain run."""
 
+import os
 import signal
 
 import pytest
@@ -836,6 +837,18 @@ def test_a_save_after_sigterm_starts_a_new_saving_process(cluster: Cluster) -> N
     node.signal(signal.SIGTERM)
     node.wait(3 * TIMEOUT_S)
     assert (cluster.folder / "saved-last" / ".metadata").exists(), node.log
+
+
+@slow
+def test_torchruns_signal_after_a_schedulers_spares_the_cleanup(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("uploads_at_the_end")
+    worker = node.wait_for("step", count=3, timeout_s=2 * TIMEOUT_S)["pid"]
+    node.signal(signal.SIGTERM)
+    os.kill(worker, signal.SIGTERM)
+    node.wait_for("uploading")
+    until(lambda: "closing signal" in node.log, TIMEOUT_S, "torchrun's signal")
+    (cluster.folder / "go").touch()
+    assert node.wait_for("uploaded")["code"] == 0
 
 
 @slow

@@ -930,3 +930,15 @@ def saves_in_a_process_at_the_end(**_: object) -> None:
     finally:
         folder = Path(os.environ[EVENTS]).with_name("saved-last")
         _save_in_a_process({"a": torch.ones(1)}, checkpoint_id=folder)
+
+
+def uploads_at_the_end(**options: Any) -> None:
+    """The upload lasts until a file appears, which it may do only after torchrun's signal."""
+    try:
+        main(**options)
+    finally:
+        folder = Path(os.environ[EVENTS]).parent
+        script = "until test -e go; do sleep 0.05; done"
+        with subprocess.Popen(["sh", "-c", script], cwd=folder) as upload:
+            report("uploading")
+        report("uploaded", code=upload.returncode)

@@ -436,6 +436,7 @@ class Engine:
             text = "rdzv[%s] %s; this client keeps the credentials that it read last"
             self.log.log(logging.WARNING, text, self.run, self._file_trouble)
         if (welcome := self.session.welcome) is not None:
+            self._resolver.has_lease = True
             self._servers.related(
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch
             )

@@ -23,6 +23,8 @@ class Resolver:
         self._asking: dict[tuple[str, int], Refresher] = {}
         self.waited_s = 0.0
         """The time that successful first lookups have taken."""
+        self.has_lease = False
+        """A name has worked, and the lease must not run out during the lookup of another."""
 
     def learn(self, endpoints: Sequence[Endpoint]) -> None:
         """Look the other servers up now. The name server may fail together with the leader."""
@@ -38,7 +40,7 @@ class Resolver:
         """
         name = to[:2]
         known = self._known.get(name)
-        if not known and not optional:
+        if not (known or optional or self.has_lease):
             began = time.monotonic()
             self._ask(name)
             self.waited_s += time.monotonic() - began

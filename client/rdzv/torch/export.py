@@ -13,6 +13,10 @@ from rdzv.torch.inprocess import channel
 
 _agent = threading.local()
 
+_exporting: set["WorkerExport"] = set()
+_users_own: dict[str, str | None] = {}
+"""The settings that the process had before its first agent. A later launch must get those."""
+
 
 def _own_variables() -> dict[str, str]:
     """Agents in several threads share one environment. A child gets those of its own thread."""
@@ -40,6 +44,9 @@ class WorkerExport:
         self._create_file(folder)
         self._removed = False
         children.pass_on("agent", _own_variables)
+        for name in (endpoint.VARIABLE, *client.credentials.environment()):
+            _users_own.setdefault(name, os.environ.get(name))
+        _exporting.add(self)
         self.set(
             {
                 endpoint.VARIABLE: endpoint.show(client._engine.endpoints),
@@ -90,10 +97,22 @@ class WorkerExport:
             vars(_agent).clear()
             if os.environ.get(channel.VARIABLE) == self.variables[channel.VARIABLE]:
                 os.environ[channel.VARIABLE] = ""  # This process may live on, and is no worker.
+            _exporting.discard(self)
+            if not _exporting:
+                _restore_settings()
             with contextlib.suppress(OSError):
                 os.unlink(self._path)
             with contextlib.suppress(OSError):
                 os.close(self._file)
+
+
+def _restore_settings() -> None:
+    while _users_own:
+        name, value = _users_own.popitem()
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
 
 
 def _folder() -> str:

@@ -30,6 +30,9 @@ LASTING = {
 OUTLAST_POLL_S = 0.005
 """Each restart may wait once, because the thread that polls has yet to see the workers' exit."""
 
+SECOND_SIGNAL_S = 1.0
+"""torchrun looks ten times a second by default. More would take too much of the time for a save."""
+
 
 @dataclass
 class LocalWorker:
@@ -102,6 +105,18 @@ class Pool:
             if not worker.gone and worker.said.keys().isdisjoint((Did.FAIL, Did.EXIT, Did.SIGTERM)):
                 with contextlib.suppress(OSError):
                     os.kill(worker.pid, signal.SIGTERM)
+
+    def await_second_signal(self) -> None:
+        """Hold workers that have had a scheduler's SIGTERM until they have had torchrun's.
+
+        That one goes to their process groups, and would kill what their cleanup has started.
+        """
+        due = [worker for worker in self.workers if worker.said.pop(Did.SIGTERM, None)]
+        deadline = time.monotonic() + SECOND_SIGNAL_S
+        while not all(one.gone or Did.SIGTERM in one.said for one in due):
+            if (left_s := deadline - time.monotonic()) <= 0:
+                return
+            self.poll(left_s)
 
     def outlast(self, timeout_s: float) -> None:
         """Wait for the workers that torchrun has stopped, and kill those that take too long.

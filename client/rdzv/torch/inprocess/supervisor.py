@@ -175,6 +175,8 @@ class Supervisor:
         try:
             kill_at = self._supervise()
             self._over = True
+            if (self.left or self._restart) and not self._signalled:
+                self._pool.await_second_signal()
             self._pool.order(Do.RELEASE)
             if self._completed and self._leave_asked:
                 self._let_workers_finish()

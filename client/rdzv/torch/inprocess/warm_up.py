@@ -58,8 +58,12 @@ def _drop_agents_handlers() -> None:
     """A forked worker inherits them. Their exception would look like the end of a world."""
     for number in signal.valid_signals():
         if unguarded(signal.getsignal(number)) is _terminate_process_handler:
-            usual = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
-            _install(number, usual)
+            _install(number, _exit_interrupted if number == signal.SIGINT else signal.SIG_DFL)
+
+
+def _exit_interrupted(number: int, frame: FrameType | None) -> None:
+    """torch turns a function's KeyboardInterrupt into code 0, and then waits for its result."""
+    raise SystemExit(128 + number)
 
 
 def guard_handlers() -> None:

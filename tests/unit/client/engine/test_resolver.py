@@ -60,3 +60,15 @@ def test_an_optional_name_is_not_awaited_and_is_known_later(
     answers.set()
     until(lambda: names._known, TIMEOUT_S, "the late answer")
     assert names.addresses(TO, fresh=False, optional=True) == ["new"]
+
+
+def test_a_client_with_a_lease_awaits_no_new_name(
+    lookup: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names, answers = Resolver(), threading.Event()
+    names.has_lease = True
+    monkeypatch.setattr(resolver, "FRESH_S", 0)
+    lookup.side_effect = lambda *_, **__: answers.wait(TIMEOUT_S) and ["new"]
+    with pytest.raises(socket.gaierror):
+        names.addresses(TO)
+    answers.set()

@@ -259,3 +259,18 @@ def test_a_worker_refuses_the_variables_of_another_agent_in_its_process(client: 
             WorkerEnvironment.read({**os.environ, "TORCHELASTIC_RUN_ID": "another trial"})
     finally:
         export.remove()
+
+
+def test_the_last_agent_gives_the_process_its_own_settings_back(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.torch.export._exporting", set())
+    monkeypatch.setattr("rdzv.torch.export._users_own", {})
+    monkeypatch.setenv("RDZV_TOKEN_FILE", "the user's")
+    monkeypatch.delenv("RDZV_ENDPOINT")
+    first, second = WorkerExport(client), WorkerExport(client)
+    first.remove()
+    assert ("RDZV_ENDPOINT" in os.environ, "RDZV_TOKEN_FILE" in os.environ) == (True, False)
+    second.remove()
+    assert "RDZV_ENDPOINT" not in os.environ
+    assert os.environ["RDZV_TOKEN_FILE"] == "the user's"
