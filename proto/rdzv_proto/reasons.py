@@ -27,6 +27,10 @@ class Reason(enum.Enum):
         "The server cannot open a port for the workers' store.",
         "Widen the server's --store-ports, or use worker_store=rank0.",
     )
+    SERVER_READ_ONLY = (
+        "The server cannot store its state, so no node learns of a change.",
+        "Free the server's disk, or look at its etcd. The nodes are not at fault.",
+    )
     STOPPING_WORKERS = (
         "Nodes are alive but have not joined again, because their old workers are still running.",
         "Find out why those workers take so long to exit after SIGTERM.",

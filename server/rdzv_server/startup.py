@@ -110,7 +110,8 @@ def open_stored(config: Config) -> Stored | None:
     try:
         return _open(path, config)
     except StorageError as error:
-        if error.cause not in _FALLBACK_CAUSES or os.path.exists(path):
+        is_service = bool(os.environ.get("STATE_DIRECTORY"))  # Nobody would read its warning.
+        if error.cause not in _FALLBACK_CAUSES or os.path.exists(path) or is_service:
             raise
         text = (
             f"{error}; a restart of the server will end all generations (--data-dir selects a "

@@ -48,6 +48,24 @@ def test_a_hanging_disk_is_reported_like_a_failing_one(cluster: Cluster) -> None
 
 
 @pytest.mark.slow
+def test_nodes_are_told_of_a_long_outage_of_the_disk(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    switch = cluster.folder / "hang"
+    flags = ("--data-dir", str(cluster.folder / "data"))
+    server = cluster.server(*flags, command=roles.command("hanging_server", switch=str(switch)))
+    keys = cluster.client(server, "job").join().kv
+    switch.touch()
+    with ThreadPoolExecutor(1) as pool:
+        written = pool.submit(keys.set, "key", b"value")
+        try:
+            until(lambda: "cannot store its state" in caplog.text, PATIENCE_S, "the notice")
+        finally:
+            switch.unlink()
+        written.result(PATIENCE_S)
+
+
+@pytest.mark.slow
 @pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
 def test_a_hanging_etcd_is_reported_like_a_failing_one(cluster: Cluster) -> None:
     store = cluster.etcd()

@@ -39,6 +39,7 @@ _LIVE = {
     Reason.WORKERS_STARTING: "starting",
     Reason.NEWCOMERS_CONNECTING: "paused",
     Reason.MASTER_UNREACHABLE: "stuck",
+    Reason.SERVER_READ_ONLY: "stuck",
     Reason.STOPPING_WORKERS: "restarting",
 }
 _UNNAMED = {
@@ -169,6 +170,8 @@ def _cause(run: msg.RunStatus, reason: Reason | None) -> str:
         case Reason.RESTARTS_OFTEN if found.change is not None:
             last = history.headline(found.change)
             return f"{found.recent_restarts} restarts in 10 min, last: {last}"
+        case Reason.SERVER_READ_ONLY:
+            return "the server cannot store its state"
         case Reason.JOIN_TIMEOUT:
             return "its nodes have given up waiting"
         case Reason.RUNNING | Reason.TOO_FEW_NODES | Reason.LAST_CALL:

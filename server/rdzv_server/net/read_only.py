@@ -8,9 +8,12 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Error, ServerStatus, ViewChanged, Welcome
+from rdzv_proto.messages import Error, Notice, ServerStatus, ViewChanged, Welcome
 from rdzv_server.core.events import Effect, Send
 from rdzv_server.storage import group_commit
+
+NOTICE_AFTER_S = 10.0
+"""All nodes log an outage that lasts this long. A disk that only stutters would fill their logs."""
 
 _GONE = (ErrorCode.SESSION_LOST, ErrorCode.UNKNOWN_EPOCH)
 
@@ -22,6 +25,13 @@ def refusal(why: str) -> Error:
         message=f"the server takes no new clients until it can store its state: {why}",
         action="Contact the server's operator.",
         retry_after_ms=round(group_commit.RETRY_S * 1000),
+    )
+
+
+def notice(why: str) -> Notice:
+    return Notice(
+        message="the server cannot store its state. Running workers go on, but a start, a restart "
+        f"or a write waits until it can. Contact the server's operator: {why}"
     )
 
 

@@ -6,6 +6,7 @@ The core is entered at least once per tick. That is how it notices that the proc
 import asyncio
 import contextlib
 import dataclasses
+import math
 import random
 import secrets
 import time
@@ -153,6 +154,8 @@ class Server:
         self._empty = asyncio.Event()
         self._empty.set()
         self._stopped = self._accepts_wait = False
+        self._notice_at = math.inf
+        """When to tell the nodes that the storage has failed."""
 
         if stored is not None and (stored.unsaved or stored.full):
             # On a full disk, this commit keeps failing until there is room.
@@ -356,6 +359,13 @@ class Server:
             self.handle(health)
         if self.gate is not None and (removed := self.gate.removed()):
             self.handle(events.TokensRemoved(removed))
+        if now >= self._notice_at:
+            self._notice_at = math.inf
+            nodes = (one.connection for one in self.tables.sessions.values() if one.member)
+            conns = (one.id for one in nodes if one is not None)
+            self._broadcast(
+                read_only.notice(self.tables.read_only), filter(self._is_greeted, conns)
+            )
         self.pace.flush()
         if silence.out_of_reach(self.tables):
             self.out_of_reach()
@@ -373,6 +383,8 @@ class Server:
         """Handle a failure of the storage, or its recovery if `why` is empty."""
         self.commits.failures += bool(why) and not self._health.read_only
         self._health.read_only = why
+        due_at = min(self._notice_at, time.monotonic() + read_only.NOTICE_AFTER_S)
+        self._notice_at = due_at if why else math.inf
         self.handle(events.StorageTrouble(why))
         if why:
             log.event(
@@ -382,6 +394,9 @@ class Server:
                 self._bypass_storage(effects)
         else:
             log.event("storage_works_again", "warning")
+
+    def _is_greeted(self, conn: int) -> bool:
+        return conn in self._connections and self._connections[conn].greeted
 
     def _bypass_storage(self, effects: list[events.Effect]) -> None:
         """Take out and send the answers that must not wait for a failed storage."""

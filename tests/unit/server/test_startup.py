@@ -186,8 +186,12 @@ def test_an_unusable_default_directory_is_a_warning(
     def refuse(path: Path, *, force_network_fs: bool) -> SqliteStore:
         raise StorageError(f"{path}: not for you", cause)
 
-    monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr(Config, "state_path_default", lambda *_: tmp_path / DATABASE)
     monkeypatch.setattr(startup, "SqliteStore", refuse)
+    with monkeypatch.context() as service:
+        service.setenv("STATE_DIRECTORY", str(tmp_path))
+        with pytest.raises(StorageError):
+            open_stored(Config())
     assert open_stored(Config()) is None
     ((event, level, more),) = lines
     assert (event, level) == ("state_in_memory", "warning")

@@ -65,8 +65,11 @@ CURRENT: Schema = Schema(version=2, migrations={1: lambda records: {}})
 etcd. A server of version 1 would misread them, so the number keeps it out.
 """
 
-SQLITE_MIN = (3, 37, 0)
-"""The first version with STRICT tables."""
+SQLITE_MIN = (3, 34, 0)
+"""RHEL 9 has this. Much older ones take too few variables for `ROWS_PER_STATEMENT`."""
+
+_STRICT = " STRICT" if sqlite3.sqlite_version_info >= (3, 37, 0) else ""
+"""Without it, the checksums still find a value of the wrong type."""
 
 PAGE_BYTES = 4096
 """This is SQLite's default. It is set explicitly because it cannot be changed later."""
@@ -82,7 +85,7 @@ ROW_BYTES_MAX = 1024
 _CREATE_META = (
     "CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), schema INTEGER NOT NULL,"
     " number INTEGER NOT NULL, rows INTEGER NOT NULL, identity BLOB NOT NULL, chain BLOB NOT NULL,"
-    " digest BLOB NOT NULL, seal BLOB NOT NULL) STRICT"
+    f" digest BLOB NOT NULL, seal BLOB NOT NULL){_STRICT}"
 )
 # WITHOUT ROWID would put the values into the tree of keys, where SQLite reads a whole row to
 # compare its key. One run's large values would then slow every lookup. Older databases are like
@@ -90,7 +93,7 @@ _CREATE_META = (
 # The checksum comes before the value, so that replacing an 8 MiB record does not read it.
 _CREATE_RECORDS = (
     "CREATE TABLE records (key BLOB PRIMARY KEY, number INTEGER NOT NULL, checksum BLOB NOT NULL,"
-    " value BLOB NOT NULL) STRICT"
+    f" value BLOB NOT NULL){_STRICT}"
 )
 _FIND = "SELECT group_concat(hex(checksum)) FROM (VALUES {}) CROSS JOIN records ON key = column1"
 _DELETE = "DELETE FROM records WHERE key IN (VALUES {})"

@@ -8,7 +8,7 @@ from rdzv_proto import hostlist
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.events import Authenticated, AuthFailed
+from rdzv_server.core.events import Authenticated, AuthFailed, StorageTrouble
 from rdzv_server.core.rules.refused_nodes import without_run
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import refused_nodes
@@ -242,3 +242,13 @@ def test_the_schedulers_list_survives_a_restart(lab: Lab) -> None:
     lab.advance(3)
     lab.restart()
     assert (found(lab).missing, found(lab).missing_from) == (["n1", "n3", "n4"], "LIST")
+
+
+def test_no_node_is_blamed_while_the_server_cannot_store_its_state(lab: Lab) -> None:
+    first, _ = lab.world("a", "b")
+    lab.handle(StorageTrouble("the disk is full"))
+    assert blamed(lab) == ("Running", [])
+    first.join()
+    assert blamed(lab) == ("ServerReadOnly", [])
+    lab.handle(StorageTrouble(""))
+    assert blamed(lab) == ("StoppingWorkers", ["b"])

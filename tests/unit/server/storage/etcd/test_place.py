@@ -1,6 +1,7 @@
 """The etcd URL and the credential files."""
 
 import os
+import ssl
 from pathlib import Path
 
 import pytest
@@ -120,3 +121,11 @@ def test_an_encrypted_key_does_not_prompt_for_a_password(tmp_path: Path) -> None
     key.chmod(0o600)
     with pytest.raises(StorageError, match="the key is encrypted"):
         EtcdCredentials(cert=cert, key=key).context()
+
+
+def test_a_newer_python_asks_no_more_of_a_ca(monkeypatch: pytest.MonkeyPatch) -> None:
+    strict = ssl.create_default_context()
+    strict.verify_flags |= ssl.VERIFY_X509_STRICT
+    monkeypatch.setattr(ssl, "create_default_context", lambda cafile: strict)
+    assert EtcdCredentials(ca=Path("ca.pem")).context() is strict
+    assert not strict.verify_flags & ssl.VERIFY_X509_STRICT

@@ -154,8 +154,8 @@ def test_t20_links_are_refused(tmp_path: Path, ending: str) -> None:
 
 
 def test_an_old_sqlite_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 36, 0))
-    with pytest.raises(StorageError, match=r"3\.37 or later") as caught:
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 33, 0))
+    with pytest.raises(StorageError, match=r"3\.34 or later") as caught:
         SqliteStore(tmp_path / NAME)
     assert caught.value.cause == "unsupported"
 
