@@ -33,7 +33,7 @@ class Reason(enum.Enum):
     )
     STOPPING_WORKERS = (
         "Nodes are alive but have not joined again, because their old workers are still running.",
-        "Find out why those workers take so long to exit after SIGTERM.",
+        "Find out why those workers take so long to exit after SIGTERM. Only torchrun sends one.",
     )
     WARMING_UP = (
         "An elastic run needs nodes whose workers have not reached `elastic()` yet.",

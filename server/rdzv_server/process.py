@@ -28,6 +28,7 @@ from rdzv_server.health import Health
 from rdzv_server.log import Throttle
 from rdzv_server.net.accept import Acceptor, first_connection
 from rdzv_server.net.auth import Gate
+from rdzv_server.net.listen import is_misleading
 from rdzv_server.net.own_address import CHECK_S, RETRY_S, OwnAddress
 from rdzv_server.net.server import Loaded, Server, load_core
 from rdzv_server.net.standby import Redirector, Standby
@@ -294,6 +295,10 @@ class Term:
         if self._config.insecure_no_auth:
             text = "no authentication: anyone who reaches this port can join and end runs"
             log.event("insecure", "warning", host=host, port=port, text=text)
+        if is_misleading(host):
+            text = "here this name has only loopback addresses, so no other machine can connect; "
+            text += "give --host an address of this machine, or 0.0.0.0"
+            log.event("loopback_only", "warning", host=host, text=text)
         http_port = resources.http[0].getsockname()[1] if resources.http else "off"
         sys.stdout.write(
             f"READY host={host} port={port} http_port={http_port} instance={self._instance} "

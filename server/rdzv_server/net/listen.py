@@ -106,6 +106,14 @@ def is_loopback(host: str) -> bool:
         raise ListenError(f"cannot resolve {host!r}: {error.strerror or error}") from None
 
 
+def is_misleading(host: str) -> bool:
+    """True for a name that looks public and is not. Debian maps a machine's own to 127.0.1.1."""
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host)
+        return False
+    return "localhost" not in host and is_loopback(host)
+
+
 _Address = tuple[str, int] | tuple[str, int, int, int] | tuple[int, bytes]
 
 

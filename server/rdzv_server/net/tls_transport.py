@@ -58,7 +58,7 @@ class Verifiers:
         self._waiting: dict[str, deque[Verify]] = {}
         self._busy: dict[str, asyncio.TimerHandle] = {}
         self._trusted_from: OrderedDict[str, float] = OrderedDict()
-        """The addresses that have got in, or sent a costly chain."""
+        """The addresses that have got in. A costly chain puts their time off."""
         self.stuck: set[str] = set()
 
     def add(self, host: str, verify: Verify) -> None:
@@ -73,7 +73,7 @@ class Verifiers:
 
     def charge(self, host: str, cpu_s: float) -> None:
         """Judge an address by its thread's own time. A busy server makes honest ones slow too."""
-        if cpu_s > STUCK_S:
+        if cpu_s > STUCK_S and host in self._trusted_from:
             self._trusted_from[host] = asyncio.get_running_loop().time() + DISTRUST_S
 
     def _serve(self) -> None:

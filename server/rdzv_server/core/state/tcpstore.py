@@ -120,7 +120,7 @@ class StoreKeys(Generic[C]):
         """
         match ask:
             case tcpstore.Get():
-                return blob(self._values.get(ask.key, b""))
+                return self._multi_get((ask.key,))
             case tcpstore.MultiGet():
                 return self._multi_get(ask.keys)
             case tcpstore.Check():
@@ -246,14 +246,14 @@ class StoreKeys(Generic[C]):
     def _compare_set(self, ask: tcpstore.CompareSet) -> bytes:
         present = self._values.get(ask.key)
         if present is None and ask.expected:
-            answer: bytes | bytearray = ask.expected  # c10d depends on it
+            answer = blob(ask.expected)  # c10d depends on it
         elif present is None or present == ask.expected:
             self._put({ask.key: ask.desired})
             return blob(ask.desired)
         else:
-            answer = present
+            answer = self._multi_get((ask.key,))
         self._wake((ask.key,))
-        return blob(answer)
+        return answer
 
     def _delete(self, key: bytes) -> int:
         value = self._values.pop(key, None)

@@ -130,3 +130,19 @@ def test_a_later_term_listens_on_an_address_that_is_gone() -> None:
         listeners("192.0.2.1", 0)
     with listeners("192.0.2.1", 0, again=True)[0] as sock:
         assert sock.getsockname()[0] == "192.0.2.1"
+
+
+@pytest.mark.parametrize(
+    ("host", "address", "misleading"),
+    [
+        ("head1", "127.0.1.1", True),
+        ("head1", "10.0.0.1", False),
+        ("localhost", "127.0.0.1", False),
+        ("127.0.0.1", "127.0.0.1", False),
+    ],
+)
+def test_a_machines_name_for_loopback_is_noticed(
+    monkeypatch: pytest.MonkeyPatch, host: str, address: str, misleading: bool
+) -> None:
+    monkeypatch.setattr(listen, "_resolve", lambda _: [(socket.AF_INET, (address, 0))])
+    assert listen.is_misleading(host) == misleading

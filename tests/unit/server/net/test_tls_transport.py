@@ -273,6 +273,22 @@ async def test_a_costly_chain_costs_an_address_its_reserved_threads(
     assert list(started)[VERIFIERS:] == ["honest"]
 
 
+async def test_a_costly_chain_does_not_make_a_stranger_known(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("rdzv_server.net.tls_transport.DISTRUST_S", 0)
+    verifiers, started = Verifiers(), list[asyncio.Future[None]]()
+
+    def verify() -> "asyncio.Future[None]":
+        started.append(asyncio.get_running_loop().create_future())
+        return started[-1]
+
+    verifiers.charge("stranger", 10)
+    for host in (*map(str, range(VERIFIERS)), "stranger"):
+        verifiers.add(host, verify)
+    assert len(started) == VERIFIERS
+
+
 async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_the_line() -> None:
     verifiers, started = Verifiers(), dict[str, asyncio.Future[None]]()
 

@@ -229,6 +229,15 @@ def test_unread_answers_are_bounded(lab: Lab, port: int) -> None:
     assert wire.closed
 
 
+def test_a_value_that_has_outgrown_the_bound_is_not_copied(lab: Lab, port: int) -> None:
+    wire, part = lab.store(port), b"v" * (4 << 20)
+    for _ in range(limits.STORE_ANSWER_BYTES_MAX // len(part) + 1):
+        wire.send(append(b"/k", part))
+    assert not wire.closed
+    assert wire.send(get(b"/k")) == b""
+    assert wire.closed
+
+
 def test_one_answer_cannot_exceed_the_bound(lab: Lab, port: int) -> None:
     wire = lab.store(port)
     wire.send(set_(b"/k", b"v" * (4 << 20)))
