@@ -35,6 +35,14 @@ def read(path: Path) -> list[Certificate]:
         raise ValueError("it contains a damaged certificate") from None
 
 
+def last_expiry(path: Path) -> float | None:
+    """Return when no authority of a file is valid any more. A bundle may keep expired ones."""
+    try:
+        return max(one.expires_at for one in read(path))
+    except (OSError, ValueError):  # OpenSSL has accepted the file, and only a metric needs this.
+        return None
+
+
 def _parse(der: bytes) -> Certificate:
     """The signed part holds three sequences first: algorithm, issuer and validity (RFC 5280)."""
     whole = _sequences(der)[0]

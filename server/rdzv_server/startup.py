@@ -82,10 +82,11 @@ class ServerAccess:
 
     def expiries(self) -> dict[str, float]:
         """Return when each certificate in use expires, by the name of its flag."""
-        found = {} if self.tls is None else {"tls-cert": self.tls.context.expires_at}
-        return (
-            found if self.etcd.expires_at is None else found | {"etcd-cert": self.etcd.expires_at}
-        )
+        found = {"etcd-cert": self.etcd.expires_at, "etcd-ca": self.etcd.ca_expires_at}
+        if self.tls is not None:
+            context = self.tls.context
+            found |= {"tls-cert": context.expires_at, "tls-client-ca": context.ca_expires_at}
+        return {flag: at for flag, at in found.items() if at is not None}
 
     def reloader(self, *more: Reloadable) -> Reloader:
         """Return a reloader for the credentials and the given settings."""

@@ -180,6 +180,7 @@ class TlsContext(ssl.SSLContext):
     valid_from: float
     expires_at: float
     """The Unix time at which the certificate expires, or an issuer's in its file."""
+    ca_expires_at: float | None = None
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, *args: Any, **kw: Any) -> TlsConnection:
         admitted = ssl.MemoryBIO()
@@ -232,6 +233,7 @@ class ServerTls:
                 what, path = "client CA", self.client_ca
                 context.load_verify_locations(path)
                 context.verify_mode = ssl.CERT_REQUIRED
+                context.ca_expires_at = certificates.last_expiry(path)
         except ssl.SSLError as error:
             raise ValueError(f"TLS {what} {path}: {_reason(error)}") from None
         except (OSError, ValueError) as error:

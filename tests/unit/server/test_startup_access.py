@@ -195,6 +195,13 @@ def test_the_expiry_of_the_certificate_for_etcd_is_known(cert: Path) -> None:
     assert ServerAccess(Config()).expiries() == {}
 
 
+def test_the_expiry_of_the_authorities_is_known(cert: Path, tmp_path: Path) -> None:
+    trustme.CA().cert_pem.write_to_path(ca := str(tmp_path / "ca.pem"))
+    config = Config(state="etcd://e/p", tls_cert=str(cert), tls_client_ca=ca, etcd_ca=ca)
+    expiries = ServerAccess(config).expiries()
+    assert expiries["etcd-ca"] == expiries["tls-client-ca"] > 0
+
+
 def test_a_start_with_a_certificate_from_the_future_is_logged(
     cert: Path, lines: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:

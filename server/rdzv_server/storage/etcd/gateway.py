@@ -61,6 +61,12 @@ _OLD_TOKEN = (
 operator may also turn authentication off and on.
 """
 
+_GATEWAY_HINTS = {
+    "CommonName": " (with users in etcd, give --etcd-cert a certificate without a common name)",
+    "connection closed": " (with --client-cert-auth, etcd's own certificate needs clientAuth)",
+}
+"""These texts look like an outage, but may come from a setup that etcdctl accepts."""
+
 _TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests", "learner")
 
 Body = Mapping[str, Any]
@@ -166,7 +172,9 @@ class Gateway:
                 break
         if refusal is not None:
             raise _translate(self._place, refusal)
-        failure = visible(failure, TEXT_CHARS_MAX)
+        hints = (hint for text, hint in _GATEWAY_HINTS.items() if text in failure)
+        hint = next(hints, "") if self._credentials.cert else ""
+        failure = visible(failure, TEXT_CHARS_MAX) + hint
         raise StorageError(
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
             "io",

@@ -97,6 +97,7 @@ class EtcdCredentials:
     password_file: Path | None = None
     expires_at: float | None = field(default=None, init=False)
     """The Unix time at which `cert` expires, or an issuer's in its file."""
+    ca_expires_at: float | None = field(default=None, init=False)
     accepted: str = field(default="", init=False, repr=False)
     """The password that etcd took last. The file may get a new one before etcd does."""
     _context: ssl.SSLContext | None = field(default=None, init=False, repr=False)
@@ -158,6 +159,8 @@ class EtcdCredentials:
             if self.cert is not None:
                 load_chain(context, self.cert, self.key)
                 self.expires_at = min(one.expires_at for one in certificates.read(self.cert))
+            if self.ca is not None:
+                self.ca_expires_at = certificates.last_expiry(self.ca)
         except (OSError, ssl.SSLError, ValueError) as error:
             names = ", ".join(str(path) for path in self.tls_files)
             why = getattr(error, "strerror", None) or str(error)

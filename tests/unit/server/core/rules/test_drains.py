@@ -64,7 +64,7 @@ def test_an_undrain_withdraws_the_announcement_or_lets_the_node_back_in(lab: Lab
     assert a.view == msg.View(fence=a.live_fence())
     drain(lab, "c", now=True)
     assert rejoin(a, b, c) == [0, 1, None]
-    assert "rejoin, with 3 nodes" in effect(undrain(lab, "c"))
+    assert "now, with 3 nodes" in effect(undrain(lab, "c"))
     assert (a.waiting, lab.status().changing) == (1, True)
     assert (rejoin(a, b), c.rank) == ([0, 1], 2)
 

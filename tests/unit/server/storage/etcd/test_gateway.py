@@ -447,3 +447,17 @@ async def test_a_password_file_that_hangs_does_not_stop_the_loop(
     finally:
         disk.set()
     assert await credentials.fresh_password(30.0) in ("pw", "new")
+
+
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [("CommonName is ignored", "common name"), ("connection closed", "clientAuth")],
+)
+async def test_a_setup_that_only_the_gateway_refuses_gets_advice(text: str, hint: str) -> None:
+    class Plain(EtcdCredentials):
+        tls = False
+
+    async with members(1, Plain(cert=Path("cert.pem"))) as (made, gateway):
+        made.answer[0] = error(14, text, 503)
+        with pytest.raises(StorageError, match=hint):
+            await gateway.call("kv/range", {}, 1.0)
