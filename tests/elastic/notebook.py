@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import time
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -35,6 +36,12 @@ def main(endpoint: str, work: str, *, cells: int = 1, method: str = "fork", **co
 def with_a_group(endpoint: str) -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     main(endpoint, "completes")
+
+
+def after_a_trial(endpoint: str, work: str, **conf: Any) -> None:
+    for _world in elastic():
+        dist.destroy_process_group()
+    main(endpoint, work, **conf)
 
 
 def holds() -> None:

@@ -295,6 +295,13 @@ def test_the_death_of_the_data_loaders_does_not_cut_the_cleanup_short(cluster: C
 
 
 @slow
+def test_the_death_of_a_data_loader_after_sigterm_does_not_tear_a_step(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=0).add("loses_its_loader_in_a_step")
+    node.error()
+    assert node.events("stepped")
+
+
+@slow
 def test_the_death_of_a_data_loader_does_not_cut_a_periodic_save_short(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("saves_slowly", environment={"LEAVES": "1"})
     node.error()

@@ -53,8 +53,12 @@ def test_a_forked_worker_compiles_again_for_a_new_world(cluster: Cluster) -> Non
     assert {(one["size"], one["compiled"]) for one in first.events("step")} == {(1, 1), (2, 2)}
 
 
-def test_a_forked_worker_that_warms_up_does_not_run_its_handler(cluster: Cluster) -> None:
-    kernel = notebook(cluster, cluster.server(), "saves_on_signal", elastic="yes")
+@pytest.mark.parametrize("cell", ["main", "after_a_trial"])
+def test_a_forked_worker_that_warms_up_does_not_run_its_handler(
+    cluster: Cluster, cell: str
+) -> None:
+    role, endpoint = f"tests.elastic.notebook:{cell}", cluster.server().endpoint
+    kernel = cluster.start(role, endpoint, "saves_on_signal", elastic="yes")
     kernel.wait_for("start", timeout_s=2 * TIMEOUT_S)
     kernel.signal(signal.SIGTERM)
     kernel.wait_for("idle")

@@ -942,3 +942,22 @@ def uploads_at_the_end(**options: Any) -> None:
         with subprocess.Popen(["sh", "-c", script], cwd=folder) as upload:
             report("uploading")
         report("uploaded", code=upload.returncode)
+
+
+def loses_its_loader_in_a_step(**_: object) -> None:
+    """A scheduler signals all processes, in the middle of a step."""
+    loader = iter(torch.utils.data.DataLoader(cast("Any", range(9)), num_workers=1))
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+
+    def interrupt() -> None:
+        os.kill(os.getpid(), signal.SIGTERM)
+        os.kill(pid := loader._workers[0].pid, signal.SIGKILL)
+        while alive(pid):
+            time.sleep(PACE_S)
+        report("stepped")
+
+    for world in elastic(model, optimizer):
+        with world:
+            optimizer.step(interrupt)
+            sys.exit(1)

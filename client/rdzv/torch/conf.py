@@ -3,6 +3,7 @@
 Keys can also be set in the environment as `RDZV_<KEY>`, but the command line wins.
 """
 
+import contextlib
 import difflib
 import re
 from collections.abc import Iterable, Mapping
@@ -11,6 +12,7 @@ from typing import Any
 
 from rdzv.credentials import Credentials
 from rdzv.torch.topology import find_domain
+from rdzv_proto.durations import duration
 
 KEYS: dict[str, str] = {
     "join_timeout": "seconds to wait for the minimum number of nodes (600)",
@@ -159,10 +161,10 @@ def _number(values: Mapping[str, str], key: str, default: float) -> float:
     text = values.get(key)
     if text is None:
         return default
-    try:
-        number = float(text)
-    except ValueError:
-        number = -1.0
+    number = -1.0
+    for parse in (float, duration):  # The server reads RDZV_RECONNECT_GRACE too, with a unit.
+        with contextlib.suppress(ValueError):
+            number = parse(text)
     if not 0 <= number < float("inf"):
         raise ValueError(f"--rdzv-conf {key}={text}: must be a number of seconds, 0 or more")
     return number

@@ -74,6 +74,7 @@ class Stay:
 
 def _ignore(number: int, frame: object) -> None:
     """Keep SIGTERM from killing the process. The link's thread learns of it through a socket."""
+    overlook_data_loaders()  # Python runs this before the handler for their SIGCHLD.
     if signal.getsignal(number) is not _ignore:  # A later handler asks for the default action.
         raise SystemExit(TERMINATED)
 
@@ -94,7 +95,7 @@ def _is_saving() -> bool:
 
 
 def overlook_data_loaders() -> None:
-    """torchrun's signal kills them too, and torch would raise that in the middle of a save.
+    """SIGTERM kills them too, and torch would raise that in the middle of a step or a save.
 
     Only the main thread could replace torch's handler for SIGCHLD, so replace what it calls.
     """
@@ -377,6 +378,7 @@ class Link:
 
     def _on_sigterm(self) -> None:
         self.signalled = True
+        overlook_data_loaders()
         if self.paused or self._released or signal.getsignal(signal.SIGTERM) is _ignore:
             self._terminated = True
             self.tell(Did.SIGTERM)

@@ -68,10 +68,10 @@ def _exit_interrupted(number: int, frame: FrameType | None) -> None:
 
 def guard_handlers() -> None:
     """Guard the handlers that a worker has, and those that it installs."""
-    global _guarded_pid, _untrained
+    global _guarded_pid, _untrained, _wraps
     is_worker = os.environ.get(channel.VARIABLE) and worker.FENCE in os.environ
     if is_worker and threading.current_thread() is threading.main_thread():
-        _guarded_pid = os.getpid()
+        _guarded_pid, _wraps = os.getpid(), True  # Its parent may have had a loop of its own.
         _untrained = bool(os.environ[worker.FENCE])
         _guarded.update(WITHOUT_CLEANUP)  # A fork server may have been here with another fence.
         _drop_agents_handlers()

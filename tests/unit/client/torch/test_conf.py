@@ -191,3 +191,8 @@ def test_every_key_is_explained() -> None:
 def test_a_pause_timeout_that_no_worker_can_meet_is_refused() -> None:
     with pytest.raises(ValueError, match="pause_timeout=0: must be above 0"):
         read({"pause_timeout": "0"}, {})
+
+
+def test_the_servers_way_to_write_a_duration_works_too() -> None:
+    with_unit, plain = ({"RDZV_RECONNECT_GRACE": text} for text in ("500ms", "0.5"))
+    assert conf.read({}, with_unit) == conf.read({}, plain) != conf.read({}, {})
