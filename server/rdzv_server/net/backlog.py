@@ -40,9 +40,10 @@ PILED_BYTES_MAX = 64 << 20
 much, which is a few pushes of the longest texts for each node of the largest world.
 """
 
-WRITE_BYTES_PER_S, WRITE_BURST_BYTES = 1 << 20, 128 << 20
+WRITE_BYTES_PER_S, WRITE_BURST_BYTES = 512 << 10, 128 << 20
 """etcd keeps old versions for up to ten minutes with the advised compaction, and has room for 2 GiB
-by default. At this rate a run fills a third of that. The burst is twice what its keys can hold.
+by default. A record may get there three times: in a staged commit, in a bundle, and in its place.
+At this rate a run then fills two thirds of it. The burst is twice what its keys can hold.
 """
 
 INPUT_BYTES_MAX = 256 << 20

@@ -1,19 +1,22 @@
 """Keeps a commit of thousands of records from holding up the commits behind it.
 
 A store takes its time for each record: etcd needs over a second for the keys of the largest
-`multi_set`. So such changes are first stored as one record, the bundle, which makes them durable.
+`multi_set`. So such changes are first stored as one record, a bundle, which makes them durable.
 Each later commit moves a slice of them to their own records, and the last one deletes the bundle.
 
 A second record has one bit for each change in the bundle. The bit is set when the change is moved
-or overwritten. A server that finds a bundle at its start applies the other changes.
+or overwritten, so only one bundle counts for a key. A server that finds bundles at its start
+applies the other changes. No bundle is written again, or a run could fill etcd with its copies.
 """
+
+from itertools import count, islice
 
 import msgspec
 
 from rdzv_server.storage.base import Changes, StorageError
 
-CHANGES, DONE = b"bundle\0\x91\x00", b"bundle\0\x91\x01"
-"""An older server takes these for records of an unknown kind, and refuses to start."""
+_PREFIX = b"bundle\0"
+"""An older server takes this for a record of an unknown kind, and refuses to start."""
 
 RECORDS_MIN = 1024
 """Fewer records take SQLite 10 ms and etcd 100 ms, which is not worth writing them twice."""
@@ -21,71 +24,88 @@ RECORDS_MIN = 1024
 RECORD_BYTES_MAX = 2048
 """A larger record takes its time for its bytes, so it stays outside the bundle."""
 
-REPACKED = 8
-"""A commit of this many times `RECORDS_MIN` is packed together with the rest of a bundle, unless
-that rest is this many times larger still. Writing it again would then cost more than it saves.
-"""
-
-REWRITTEN_BYTES = 256
-"""Each record of that commit pays for this much of the rest. Otherwise a run could have a bundle of
-long keys written again and again, and fill etcd far beyond its rate.
+FURTHER = 8
+"""A further bundle needs this many times `RECORDS_MIN`, and this part of what is left. Smaller
+commits are stored as they are, so that changes cannot pile up faster than they are moved.
 """
 
 
-class Bundle:
-    """The changes that still have to be moved. There is one bundle at a time."""
+def keys(number: int) -> tuple[bytes, bytes]:
+    """Return the keys of a bundle's changes and of its bits."""
+    changes, done = (_PREFIX + msgspec.msgpack.encode([2 * number + odd]) for odd in (0, 1))
+    return changes, done
+
+
+class _Bundle:
+    def __init__(self, changes: Changes) -> None:
+        self.left = dict(zip(changes, enumerate(changes.values()), strict=True))
+        self.done = bytearray(len(changes) // 8 + 1)
+
+    def take(self, key: bytes) -> bytes | None:
+        index, value = self.left.pop(key)
+        self.done[index // 8] |= 1 << index % 8
+        return value
+
+
+class Bundles:
+    """The changes that still have to be moved."""
 
     def __init__(self, slice_records: int) -> None:
         self._slice_records = slice_records
-        self._left: dict[bytes, tuple[int, bytes | None]] = {}
-        self._done = bytearray()
+        self._open: dict[int, _Bundle] = {}
+        """The bundles by number, oldest first."""
 
     def __bool__(self) -> bool:
-        return bool(self._left)
+        return bool(self._open)
 
     def next_commit(self, changes: Changes) -> Changes:
         """Return what to store for these changes. The results must be stored in their order."""
-        if self._is_worth_packing(len(changes)):
-            merged = {key: value for key, (_, value) in self._left.items()} | dict(changes)
-            small = {k: v for k, v in merged.items() if len(k) + len(v or b"") <= RECORD_BYTES_MAX}
-            if len(small) >= RECORDS_MIN:
-                return self._pack(merged, small)
-        if not self._left:
-            return changes
-        moved = [(key, self._left.pop(key)) for key in changes if key in self._left]
-        moved += [self._left.popitem() for _ in range(min(self._slice_records, len(self._left)))]
+        small = self._worth_packing(changes)
         commit: dict[bytes, bytes | None] = {}
-        for key, (index, value) in moved:
-            self._done[index // 8] |= 1 << index % 8
-            commit[key] = value
-        commit |= changes
-        commit |= {DONE: bytes(self._done)} if self._left else {CHANGES: None, DONE: None}
-        return commit
+        room = 0 if small else self._slice_records
+        for number, bundle in list(self._open.items()):
+            before = len(bundle.left)
+            for key in [key for key in changes if key in bundle.left]:
+                bundle.take(key)
+            for key in list(islice(reversed(bundle.left), room)):
+                commit[key], room = bundle.take(key), room - 1
+            if not bundle.left:
+                del self._open[number]
+                commit |= dict.fromkeys(keys(number))
+            elif len(bundle.left) < before:
+                commit[keys(number)[1]] = bytes(bundle.done)
+        if not small:
+            return commit | dict(changes) if commit else changes
+        number = next(one for one in count() if one not in self._open)
+        bundle = self._open[number] = _Bundle(small)
+        commit |= zip(
+            keys(number), (msgspec.msgpack.encode(small), bytes(bundle.done)), strict=True
+        )
+        return commit | {key: value for key, value in changes.items() if key not in small}
 
-    def _is_worth_packing(self, records: int) -> bool:
-        if not self._left:
-            return records >= RECORDS_MIN
-        if records < max(REPACKED * RECORDS_MIN, len(self._left) // REPACKED):
-            return False
-        rest = sum(len(key) + len(value or b"") for key, (_, value) in self._left.items())
-        return rest <= REWRITTEN_BYTES * records
-
-    def _pack(self, changes: Changes, small: Changes) -> Changes:
-        self._left = dict(zip(small, enumerate(small.values()), strict=True))
-        self._done = bytearray(len(small) // 8 + 1)
-        large = {key: value for key, value in changes.items() if key not in small}
-        return {**large, CHANGES: msgspec.msgpack.encode(small), DONE: bytes(self._done)}
+    def _worth_packing(self, changes: Changes) -> Changes:
+        """Return the changes for a new bundle, if they are enough for one."""
+        left = sum(len(bundle.left) for bundle in self._open.values())
+        if len(changes) < (max(FURTHER * RECORDS_MIN, left // FURTHER) if left else RECORDS_MIN):
+            return {}
+        small = {k: v for k, v in changes.items() if len(k) + len(v or b"") <= RECORD_BYTES_MAX}
+        return small if len(small) >= RECORDS_MIN else {}
 
 
 def unpack(records: dict[bytes, bytes]) -> Changes:
-    """Return the changes that complete and delete a stored bundle, if there is one."""
-    if CHANGES not in records:
-        return {DONE: None} if DONE in records else {}  # A repair may find one without the other.
+    """Return the changes that complete and delete the stored bundles."""
+    own = [key for key in records if key.startswith(_PREFIX)]
+    result: dict[bytes, bytes | None] = dict.fromkeys(own)  # A repair may find only the bits.
     try:
-        changes = msgspec.msgpack.decode(records[CHANGES], type=dict[bytes, bytes | None])
+        for key in own:
+            (number,) = msgspec.msgpack.decode(key[len(_PREFIX) :], type=tuple[int])
+            if number % 2:
+                continue
+            changes = msgspec.msgpack.decode(records[key], type=dict[bytes, bytes | None])
+            done = records.get(keys(number // 2)[1], b"").ljust(len(changes), b"\0")
+            rows = enumerate(changes.items())
+            result |= (row for at, row in rows if not done[at // 8] >> at % 8 & 1)
     except msgspec.MsgspecError as error:
         text = f"the record of a large commit is damaged ({error}): restore a backup"
         raise StorageError(text, "corrupt") from None
-    done = records.get(DONE, b"").ljust(len(changes), b"\0")
-    left = (row for at, row in enumerate(changes.items()) if not done[at // 8] >> at % 8 & 1)
-    return {**dict(left), CHANGES: None, DONE: None}
+    return result

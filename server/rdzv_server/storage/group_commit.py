@@ -16,7 +16,7 @@ from typing import Protocol
 
 from rdzv_server.core.events import Effect, Persist
 from rdzv_server.storage.base import RecordStore, StorageError
-from rdzv_server.storage.bundle import Bundle
+from rdzv_server.storage.bundle import Bundles
 
 RETRY_S = 1.0
 """A failed commit is retried after this long, since space may have been freed."""
@@ -70,7 +70,7 @@ class GroupCommit:
         self._execute, self._released = execute, released
         self._trouble, self._took, self._unpacking = trouble, took, unpacking
         on_etcd = store is not None and store.name == "etcd"
-        self._bundle = Bundle(ETCD_SLICE_RECORDS if on_etcd else SLICE_RECORDS)
+        self._bundles = Bundles(ETCD_SLICE_RECORDS if on_etcd else SLICE_RECORDS)
         self._loop = asyncio.get_running_loop()
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._closed = False
@@ -173,7 +173,7 @@ class GroupCommit:
     def _commit(self) -> None:
         if self._closed:
             return
-        changes = {**self._again, **self._bundle.next_commit(self._changes)}
+        changes = {**self._again, **self._bundles.next_commit(self._changes)}
         self._again, self._changes = {}, {}
         self._hold_large_writes()
         number, self._next = self._next, self._next + 1
@@ -183,10 +183,10 @@ class GroupCommit:
 
     def _hold_large_writes(self) -> None:
         now, since = self._loop.time(), self._holding_since
-        if since is None and self._bundle:
+        if since is None and self._bundles:
             self._holding_since = now
             self._unpacking(True)
-        elif since is not None and (not self._bundle or now >= since + HOLD_S_MAX):
+        elif since is not None and (not self._bundles or now >= since + HOLD_S_MAX):
             self._holding_since = None
             self._unpacking(False)
 
@@ -240,7 +240,7 @@ class GroupCommit:
         self._released()
 
     def _start_next(self) -> None:
-        if self._changes or self._bundle:
+        if self._changes or self._bundles:
             self._start()
         elif not self._busy:
             self.clean = not self._waiting  # effects are left over if one of them raised

@@ -475,12 +475,12 @@ async def test_l10_a_bundle_that_never_ends_does_not_starve_bulk_writes(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_commit, "HOLD_S_MAX", 0.05)
-    monkeypatch.setattr(rig.server._group_commit._bundle, "_slice_records", 0)
+    monkeypatch.setattr(rig.server._group_commit._bundles, "_slice_records", 0)
     keys = [f"key-{number}" for number in range(2_000)]
     for run in "ab":
         peer = await rig.node(run, 60, run)
         await peer.ask(msg.KvMultiSet(keys=keys, values=[b""] * len(keys)), msg.Done)
-    rig.server._group_commit._bundle._slice_records = len(keys)
+    rig.server._group_commit._bundles._slice_records = len(keys)
 
 
 def test_a_run_writes_a_burst_and_then_at_its_rate_even_if_it_reconnects() -> None:
@@ -496,6 +496,7 @@ def test_a_run_writes_a_burst_and_then_at_its_rate_even_if_it_reconnects() -> No
     allowed = backlog.WRITE_BURST_BYTES + 600 * backlog.WRITE_BYTES_PER_S
     assert written == pytest.approx(allowed, abs=2 * backlog.UNSTORED_BYTES_MAX)
     assert not rate.charge("other", some(backlogs.of("other", Share())), write)
+    assert 3 * written < 2 << 30, "etcd may get three copies, and has this quota"
 
 
 @pytest.mark.parametrize(("leader", "writes"), [("10.0.0.1:29500", 1), ("", 2)])

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from rdzv_server.core.durable import restoring
 from rdzv_server.storage import bundle
 from rdzv_server.storage.base import Changes, StorageError
-from rdzv_server.storage.bundle import Bundle
+from rdzv_server.storage.bundle import Bundles
 from rdzv_server.storage.sqlite.repair import repair
 from rdzv_server.storage.sqlite.schema import Schema
 from tests.unit.server.storage.etcd.test_store import Cluster, off
@@ -30,7 +30,7 @@ def applied(records: dict[bytes, bytes], changes: Changes) -> dict[bytes, bytes]
 
 def interrupted() -> list[Changes]:
     """Return the commits of a server that died with most of a bundle left."""
-    pending = Bundle(10)
+    pending = Bundles(10)
     return [pending.next_commit(MANY), pending.next_commit({b"k0": b"new"})]
 
 
@@ -42,7 +42,7 @@ def test_s26_a_start_after_any_commit_finds_the_latest_values(commits: list[Chan
 def play(commits: list[Changes]) -> None:
     stored: dict[bytes, bytes] = {}
     expected: dict[bytes, bytes] = {}
-    pending = Bundle(1)
+    pending = Bundles(1)
     with patch.object(bundle, "RECORDS_MIN", 3):
         while commits or pending:
             changes = commits.pop() if commits else {}
@@ -87,24 +87,28 @@ def test_a_server_that_knows_no_bundles_refuses_the_state() -> None:
 
 def test_a_damaged_bundle_is_reported() -> None:
     with pytest.raises(StorageError, match="damaged"):
-        bundle.unpack({bundle.CHANGES: b"\xc1"})
+        bundle.unpack({bundle.keys(0)[0]: b"\xc1"})
 
 
 @given(st.lists(st.dictionaries(KEYS, VALUES)))
-def test_s26_packing_a_bundle_again_loses_nothing(commits: list[Changes]) -> None:
-    with patch.object(bundle, "REPACKED", 2):
+def test_s26_further_bundles_lose_nothing(commits: list[Changes]) -> None:
+    with patch.object(bundle, "FURTHER", 1):
         play(commits)
 
 
 def test_a_huge_commit_is_spread_even_while_a_bundle_is_left() -> None:
-    pending = Bundle(10)
+    pending = Bundles(10)
     pending.next_commit(MANY)
     deletions = dict.fromkeys(b"gone%d" % number for number in range(10_000))
-    assert pending.next_commit(deletions).keys() == {bundle.CHANGES, bundle.DONE}
+    assert pending.next_commit(deletions).keys() == set(bundle.keys(1))
 
 
 def test_short_keys_do_not_have_a_bundle_of_long_ones_written_again() -> None:
-    pending = Bundle(10)
+    pending = Bundles(10)
     pending.next_commit(dict.fromkeys(b"%2000d" % number for number in range(5_000)))
     short = dict.fromkeys(b"%d" % number for number in range(10_000))
-    assert bundle.CHANGES not in pending.next_commit(short)
+    assert pending.next_commit(short).keys() == set(bundle.keys(1))
+
+
+def test_the_first_bundle_has_the_keys_of_earlier_servers() -> None:
+    assert bundle.keys(0) == (b"bundle\0\x91\x00", b"bundle\0\x91\x01")
