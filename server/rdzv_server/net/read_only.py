@@ -8,8 +8,17 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Error, Notice, ServerStatus, ViewChanged, Welcome
-from rdzv_server.core.events import Effect, Send
+from rdzv_proto.messages import (
+    AnyRequest,
+    Error,
+    Heartbeat,
+    Notice,
+    ServerStatus,
+    ViewChanged,
+    Welcome,
+)
+from rdzv_server.core.events import Close, Effect, Send
+from rdzv_server.net.auth import Hello
 from rdzv_server.storage import group_commit
 
 NOTICE_AFTER_S = 10.0
@@ -32,6 +41,17 @@ def notice(why: str) -> Notice:
     return Notice(
         message="the server cannot store its state. Running workers go on, but a start, a restart "
         f"or a write waits until it can. Contact the server's operator: {why}"
+    )
+
+
+def is_mere_refusal(has_payer: bool, request: AnyRequest, effects: list[Effect]) -> bool:
+    """True if a step only refuses a request that no limit holds back, and reveals no state.
+
+    Behind a commit that hangs, such answers would pile up without end.
+    """
+    unlimited = isinstance(request, Heartbeat) or not (has_payer or isinstance(request, Hello))
+    return unlimited and all(
+        isinstance(one, Send) and isinstance(one.message, Error) for one in effects
     )
 
 
@@ -65,6 +85,9 @@ def take_answers(
                     kept.append(Send(conn, 0, ViewChanged(view=welcome.view)))
                     welcome = replace(welcome, view=None)
                 answers.append(Send(conn, request_id, welcome))
+                # The session's old connection counts in no quota any more, so it must not stay.
+                answers += [one for one in kept if isinstance(one, Close)]
+                kept = [one for one in kept if not isinstance(one, Close)]
             case Send(conn, request_id, Error(code=code)) if code in _GONE and resuming(conn):
                 answers.append(Send(conn, request_id, refusal(why)))
             case _:

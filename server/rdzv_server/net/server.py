@@ -277,9 +277,12 @@ class Server:
         if reply is not None:
             connection.answer(request_id, reply)
         elif effects := self.core.outcome():
+            payer = self.core.payer(connection.conn)
+            if not commit.clean and read_only.is_mere_refusal(bool(payer), message, effects):
+                self._execute(effects)
+                return
             if not connection.greeted and self.tables.read_only:
                 self._bypass_storage(effects)
-            payer = self.core.payer(connection.conn)
             commit.take(effects)
             # A reply that merely waits for an earlier commit holds memory too.
             if not commit.clean and payer is not None:
