@@ -295,13 +295,6 @@ def test_the_death_of_the_data_loaders_does_not_cut_the_cleanup_short(cluster: C
 
 
 @slow
-def test_the_death_of_a_data_loader_after_sigterm_does_not_tear_a_step(cluster: Cluster) -> None:
-    node = Job(cluster, "1", restarts=0).add("loses_its_loader_in_a_step")
-    node.error()
-    assert node.events("stepped")
-
-
-@slow
 def test_the_death_of_a_data_loader_does_not_cut_a_periodic_save_short(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("saves_slowly", environment={"LEAVES": "1"})
     node.error()
@@ -847,8 +840,11 @@ def test_a_save_after_sigterm_starts_a_new_saving_process(cluster: Cluster) -> N
 
 
 @slow
-def test_torchruns_signal_after_a_schedulers_spares_the_cleanup(cluster: Cluster) -> None:
-    node = Job(cluster, "1").add("uploads_at_the_end")
+@pytest.mark.parametrize("before", ["nothing", "asyncio"])
+def test_torchruns_signal_after_a_schedulers_spares_the_cleanup(
+    cluster: Cluster, before: str
+) -> None:
+    node = Job(cluster, "1").add("uploads_at_the_end", environment={"BEFORE": before})
     worker = node.wait_for("step", count=3, timeout_s=2 * TIMEOUT_S)["pid"]
     node.signal(signal.SIGTERM)
     os.kill(worker, signal.SIGTERM)
@@ -856,6 +852,22 @@ def test_torchruns_signal_after_a_schedulers_spares_the_cleanup(cluster: Cluster
     until(lambda: "closing signal" in node.log, TIMEOUT_S, "torchrun's signal")
     (cluster.folder / "go").touch()
     assert node.wait_for("uploaded")["code"] == 0
+
+
+@slow
+def test_nodes_that_get_sigterm_a_moment_apart_stay_until_they_have_saved(cluster: Cluster) -> None:
+    job = Job(cluster, "2")
+    nodes = [job.add("lingers_in_its_last_step") for _ in range(2)]
+    for node in nodes:
+        node.wait_for("step", timeout_s=2 * TIMEOUT_S)
+    for node in nodes:
+        node.signal(signal.SIGTERM)
+        for one in nodes:
+            one.wait_for("last")
+    (cluster.folder / "last").touch()
+    for node in nodes:
+        node.wait_for("saving")
+    assert len(job.server.members(RUN)) == 2
 
 
 @slow

@@ -65,14 +65,16 @@ def test_a_forked_worker_that_warms_up_does_not_run_its_handler(
     assert not kernel.events("saved")
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_forked_worker_cleans_up_when_the_agent_gets_a_signal(
-    cluster: Cluster, number: signal.Signals
+@pytest.mark.parametrize(
+    ("number", "error"), [(signal.SIGTERM, "SystemExit"), (signal.SIGINT, "KeyboardInterrupt")]
+)
+def test_a_forked_worker_ends_as_a_spawned_one_when_the_agent_gets_a_signal(
+    cluster: Cluster, number: signal.Signals, error: str
 ) -> None:
     kernel = notebook(cluster, cluster.server(), "steps")
     kernel.wait_for("step", count=20, timeout_s=2 * TIMEOUT_S)
     kernel.signal(number)
-    assert kernel.wait_for("cleanup")["error"] == "SystemExit"
+    assert kernel.wait_for("cleanup")["error"] == error
 
 
 def test_an_interrupted_forked_worker_fails_its_launch(cluster: Cluster) -> None:

@@ -27,6 +27,7 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from rdzv import Client
 from rdzv.torch import World, elastic, reconfigure_needed, reconfigure_store, rendezvous_reconfigure
@@ -934,6 +935,8 @@ def saves_in_a_process_at_the_end(**_: object) -> None:
 
 def uploads_at_the_end(**options: Any) -> None:
     """The upload lasts until a file appears, which it may do only after torchrun's signal."""
+    if os.environ["BEFORE"] == "asyncio":  # It does this when a loop with a signal handler closes.
+        register_optimizer_step_post_hook(lambda *_: signal.set_wakeup_fd(-1))
     try:
         main(**options)
     finally:
@@ -944,20 +947,25 @@ def uploads_at_the_end(**options: Any) -> None:
         report("uploaded", code=upload.returncode)
 
 
-def loses_its_loader_in_a_step(**_: object) -> None:
-    """A scheduler signals all processes, in the middle of a step."""
-    loader = iter(torch.utils.data.DataLoader(cast("Any", range(9)), num_workers=1))
-    model = torch.nn.Linear(1, 1)
+def lingers_in_its_last_step(**_: object) -> None:
+    """The test ends that step, and then the save."""
+    model, folder = torch.nn.Linear(1, 1), Path(os.environ[EVENTS]).parent
     optimizer = torch.optim.SGD(model.parameters())
 
-    def interrupt() -> None:
-        os.kill(os.getpid(), signal.SIGTERM)
-        os.kill(pid := loader._workers[0].pid, signal.SIGKILL)
-        while alive(pid):
+    def hold(event: str) -> None:
+        report(event)
+        while not (folder / event).exists():
             time.sleep(PACE_S)
-        report("stepped")
 
-    for world in elastic(model, optimizer):
-        with world:
-            optimizer.step(interrupt)
-            sys.exit(1)
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                stay = vars(world._trainer)["_link"].stay
+                while True:
+                    optimizer.step()
+                    report("step", fence=os.environ["RDZV_FENCE"], size=world.size)
+                    while stay.last is None:
+                        time.sleep(PACE_S)
+                    hold("last")
+    finally:
+        hold("saving")

@@ -31,6 +31,7 @@ from rdzv.torch.inprocess.channel import (
     new_socket,
     own_peer,
 )
+from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
 from rdzv.torch.inprocess.warm_up import WITHOUT_CLEANUP, stop_wrapping, unguarded
 
 TERMINATED = 128 + signal.SIGTERM
@@ -74,7 +75,6 @@ class Stay:
 
 def _ignore(number: int, frame: object) -> None:
     """Keep SIGTERM from killing the process. The link's thread learns of it through a socket."""
-    overlook_data_loaders()  # Python runs this before the handler for their SIGCHLD.
     if signal.getsignal(number) is not _ignore:  # A later handler asks for the default action.
         raise SystemExit(TERMINATED)
 
@@ -95,7 +95,10 @@ def _is_saving() -> bool:
 
 
 def overlook_data_loaders() -> None:
-    """SIGTERM kills them too, and torch would raise that in the middle of a step or a save.
+    """torchrun's signal kills them too, and torch would raise that in the middle of a save.
+
+    Call this only when the script needs no more batches. That error alone frees it from a pipe in
+    which a dead loader has left half of one.
 
     Only the main thread could replace torch's handler for SIGCHLD, so replace what it calls.
     """
@@ -164,6 +167,7 @@ class Link:
         self.interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = False
+        self._sigterms = 0
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
         self._thread = threading.Thread(target=self._main, name="rdzv-link", daemon=True)
@@ -247,6 +251,12 @@ class Link:
         self._stop_listening(keep_handler=self._terminated or failed)
         self._channel.sock.detach()
 
+    def await_second_signal(self) -> None:
+        """Like the pool's, for a worker that a scheduler's SIGTERM has made fail by its loader."""
+        with self.changed:
+            if not self._released and signal.getsignal(signal.SIGTERM) is _ignore:
+                self.changed.wait_for(lambda: self._sigterms != 1, SECOND_SIGNAL_S)
+
     def forked(self) -> None:
         """A child, such as a data loader's, must not hide this process's death or act for it."""
         self.closed = True
@@ -254,6 +264,8 @@ class Link:
         self._channel.sock.close()
 
     def _idle(self, condition: Callable[[], object]) -> None:
+        if self._hears_signals:  # An asyncio loop with a signal handler ends our wakeups.
+            self._take_wakeups()
         with self.changed:
             self.paused = True
             self.changed.notify_all()
@@ -299,10 +311,8 @@ class Link:
         if threading.current_thread() is not threading.main_thread():
             return
         self._signals_in.setblocking(False)
-        taken = signal.set_wakeup_fd(self._signals_in.fileno(), warn_on_full_buffer=False)
-        self._hears_signals = taken == -1
+        self._hears_signals = self._take_wakeups()
         if not self._hears_signals:
-            signal.set_wakeup_fd(taken)
             return
         os.register_at_fork(
             before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm
@@ -311,6 +321,14 @@ class Link:
             signal.signal(signal.SIGTERM, _ignore)
         if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
+
+    def _take_wakeups(self) -> bool:
+        """Return False if other code has the process's only descriptor for signals."""
+        own = self._signals_in.fileno()
+        if (taken := signal.set_wakeup_fd(own, warn_on_full_buffer=False)) in (-1, own):
+            return True
+        signal.set_wakeup_fd(taken)
+        return False
 
     def _stop_listening(self, *, keep_handler: bool) -> None:
         if self._hears_signals:
@@ -373,12 +391,12 @@ class Link:
 
     def _on_signals(self, numbers: bytes) -> None:
         self.interrupted |= signal.SIGINT in numbers
+        self._sigterms += numbers.count(signal.SIGTERM)
         if signal.SIGTERM in numbers:
             self._on_sigterm()
 
     def _on_sigterm(self) -> None:
         self.signalled = True
-        overlook_data_loaders()
         if self.paused or self._released or signal.getsignal(signal.SIGTERM) is _ignore:
             self._terminated = True
             self.tell(Did.SIGTERM)

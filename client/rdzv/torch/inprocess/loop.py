@@ -521,6 +521,8 @@ class _Trainer(_Ordinary):
             overlook_data_loaders()
             self._groups.never_abort()
         self._link.tell(how, text)
+        if how is Did.FAIL:
+            self._link.await_second_signal()
         self._link.close(failed=how is Did.FAIL)
         self._groups.join()
         self._gate.remove()

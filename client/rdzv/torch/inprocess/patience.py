@@ -25,6 +25,9 @@ CHECK_S = 1.0
 STARTUP_S = 0.5
 """No worker reads a checkpoint sooner than this after its start, because it imports torch first."""
 
+SECOND_SIGNAL_S = 1.0
+"""torchrun's SIGTERM follows a scheduler's within 0.1 s by default. A save needs the other time."""
+
 UNREACHABLE = (
     "this node is new, and the ranks did not connect in time since it joined. Look for a firewall "
     "or a wrong interface between it and the others. If they are only slow, raise pause_timeout"

@@ -20,6 +20,7 @@ from rdzv.torch.inprocess.channel import (
     new_socket,
     own_peer,
 )
+from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
 
 LASTING = {
     Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP,
@@ -30,8 +31,8 @@ LASTING = {
 OUTLAST_POLL_S = 0.005
 """Each restart may wait once, because the thread that polls has yet to see the workers' exit."""
 
-SECOND_SIGNAL_S = 1.0
-"""torchrun looks ten times a second by default. More would take too much of the time for a save."""
+POLL_S_MAX = 86_400.0
+"""`poll` cannot wait for more than 24 days. Its callers ask again."""
 
 
 @dataclass
@@ -141,7 +142,7 @@ class Pool:
 
     def poll(self, timeout_s: float | None) -> None:
         """Wait for a message or a call of `wake`."""
-        for key, _ in self._selector.select(timeout_s):
+        for key, _ in self._selector.select(timeout_s and min(timeout_s, POLL_S_MAX)):
             if key.fileobj is self._wake_out:
                 self._wake_out.recv(4096)
             elif key.fileobj is self._listener:

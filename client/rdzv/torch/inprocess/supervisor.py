@@ -17,6 +17,7 @@ from rdzv.blocking import Generation
 from rdzv.engine.background import LazyThread
 from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
+from rdzv.torch.inprocess.endings import ClosedError, DetachedError, FailedError, RestartError
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.patience import (
     AGREE_S,
@@ -41,22 +42,6 @@ PAUSE_KEY = "rdzv/elastic/pause"
 
 STATE_KEY = "rdzv/elastic/state"
 """A node sets this key of the generation once its workers have entered it with the state."""
-
-
-class _RestartError(Exception):
-    """torchrun must restart the workers. This does not count against --max-restarts."""
-
-
-class _FailedError(Exception):
-    """A worker has failed, and torchrun will see it exit."""
-
-
-class _DetachedError(Exception):
-    """The workers are ordinary ones from now on."""
-
-
-class _ClosedError(Exception):
-    """The agent has no more use for this supervisor."""
 
 
 class Supervisor:
@@ -214,19 +199,19 @@ class Supervisor:
                 why = reason or generation.ended.reason
                 self._shut(generation, why)
                 generation = self._rejoin(reason, why)
-        except _DetachedError as detached:
+        except DetachedError as detached:
             self._detached = True
             if str(detached):
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
-        except _FailedError as failure:
+        except FailedError as failure:
             self._failure = str(failure)
             self._step_aside(str(failure))
             only_state = self._none_stays or self._needed  # A `finally` block may be saving it.
             return time.monotonic() + (self._patience_s if only_state else self._timeout_s)
-        except _RestartError as restart:
+        except RestartError as restart:
             self._step_aside(str(restart))
             self._restart = True
-        except _ClosedError:
+        except ClosedError:
             pass
         except Exception as error:  # noqa: BLE001 (a restart is always a way out)
             self._step_aside(f"{type(error).__name__} in the supervisor: {error}")
@@ -284,13 +269,13 @@ class Supervisor:
                     message=f"the workers did not all call elastic() within {limit_s:g} s",
                     action="Raise join_timeout, or set elastic=no if the script does not use it.",
                 )
-                raise _RestartError
+                raise RestartError
             return
         while not (pool.complete or in_charge.is_set() or self._closed or self._leaving()):
             self._poll(math.inf)
         in_charge.set(pool.complete)
         if not in_charge.value:
-            raise _DetachedError
+            raise DetachedError
 
     def _train(self, generation: Generation) -> str:
         """Wait until the world must end. Return the reason, unless the server knows it."""
@@ -359,6 +344,12 @@ class Supervisor:
             until(lambda: pool.first(Did.PAUSE) or self._node.engine.view.draining)
             if until(lambda: pool.first(Did.PAUSE), self._timeout_s):
                 until(lambda: not pool.silent(Did.PAUSE), FOLLOW_S)
+            if any(leaves for _, leaves in said) and not self._none_stays:
+                # The others may have got their signals during that step.
+                again = self._meet(generation, "stopped", bool(self._leaving()), FOLLOW_S)
+                until(again.is_set, FOLLOW_S)
+                if isinstance(again.value, msg.Released):
+                    self._none_stays = all(payloads(again.value, bool))
 
     def _note_entry(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
         """Break a world whose ranks do not connect. Behind a firewall they would only wait.
@@ -415,7 +406,7 @@ class Supervisor:
             if isinstance(reply, msg.Released):
                 self._spared_until = time.monotonic() + COMPLETE_S
             self._pool.order(Do.FINISH)
-            raise _DetachedError
+            raise DetachedError
 
     def _shut(self, generation: Generation, reason: str) -> None:
         if self._up is self._generation:
@@ -432,7 +423,7 @@ class Supervisor:
             limit_s = self._patience_s
         self._wait(lambda: not self._pool.silent(Did.SHUT), began + limit_s - time.monotonic())
         if worker := self._pool.silent(Did.SHUT):
-            raise _RestartError(f"{worker} did not answer for {limit_s:g} s")
+            raise RestartError(f"{worker} did not answer for {limit_s:g} s")
 
     def _rejoin(self, reason: str, why: str) -> Generation:
         """Join until a generation lasts long enough to hand out ranks."""
@@ -457,11 +448,11 @@ class Supervisor:
                 self._newcomers = newcomers(shapes)
                 if self._new and self._newcomers and self._retries and any(s.late for s in shapes):
                     self._pool.kill()  # Each further try would hold up the others for as long.
-                    raise _FailedError(UNREACHABLE)
+                    raise FailedError(UNREACHABLE)
                 self._enter(generation, shapes, why)
                 return generation
             reason = "the nodes did not exchange their ranks"
-        raise _RestartError(self._leaving())
+        raise RestartError(self._leaving())
 
     def _shape(self, *, survivor: bool) -> NodeShape:
         place, broken = self._pool.workers[0].place, self._pool.first(Did.BREAK)
@@ -522,22 +513,22 @@ class Supervisor:
     def _check(self) -> None:
         pool, now = self._pool, time.monotonic()
         if self._closed:
-            raise _ClosedError
+            raise ClosedError
         if found := pool.first(Did.FAIL):
-            raise _FailedError(f"{found[0]} failed: {found[1].text}")
+            raise FailedError(f"{found[0]} failed: {found[1].text}")
         if found := pool.first(Did.DETACH):
             if self._join.stage is not None:
-                raise _RestartError(f"{found[0]} left the loop between two worlds")
+                raise RestartError(f"{found[0]} left the loop between two worlds")
             pool.order(Do.FINISH)
-            raise _DetachedError(found[1].text)
+            raise DetachedError(found[1].text)
         if self._between_worlds and (found := pool.first(Did.EXIT)):
-            raise _FailedError(f"{found[0]} left the loop before the others")
+            raise FailedError(f"{found[0]} left the loop before the others")
         if gone := next((w for w in pool.workers if w.gone and Did.EXIT not in w.said), None):
-            raise _FailedError(f"{gone} has died")
+            raise FailedError(f"{gone} has died")
         if found := pool.first(Did.GIVE_UP):
-            raise _RestartError(found[1].text)
+            raise RestartError(found[1].text)
         if self._join.needs_restart:
-            raise _RestartError(
+            raise RestartError(
                 "a node of the new generation is not known to be elastic. If its script uses "
                 "elastic() with other arguments, start it with --rdzv-conf=elastic=yes"
             )
@@ -554,13 +545,13 @@ class Supervisor:
             self._enter_by = self._busy_since = math.inf
         elif now >= self._enter_by and self._retries:  # It may hang again, so this must count.
             self._pool.kill()
-            raise _FailedError(f"{stuck} hangs, and has made a collective fail")
+            raise FailedError(f"{stuck} hangs, and has made a collective fail")
         elif now >= self._enter_by:
-            raise _RestartError(f"{stuck} did not leave the old world within {limit}")
+            raise RestartError(f"{stuck} did not leave the old world within {limit}")
         if leaving := self._leaving():
             self._leave_by = min(self._leave_by, now + LEAVING_S)
             if now >= self._leave_by:
-                raise _RestartError(leaving)
+                raise RestartError(leaving)
 
     @property
     def _patience_s(self) -> float:

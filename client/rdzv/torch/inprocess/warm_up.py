@@ -10,8 +10,10 @@ for that time. Blocking the signals instead would also block them in every child
 import contextlib
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
+from multiprocessing.util import Finalize
 from types import FrameType
 from typing import Any
 
@@ -58,12 +60,23 @@ def _drop_agents_handlers() -> None:
     """A forked worker inherits them. Their exception would look like the end of a world."""
     for number in signal.valid_signals():
         if unguarded(signal.getsignal(number)) is _terminate_process_handler:
-            _install(number, _exit_interrupted if number == signal.SIGINT else signal.SIG_DFL)
+            _install(number, _interrupt if number == signal.SIGINT else signal.SIG_DFL)
 
 
-def _exit_interrupted(number: int, frame: FrameType | None) -> None:
+def _interrupt(number: int, frame: FrameType | None) -> None:
     """torch turns a function's KeyboardInterrupt into code 0, and then waits for its result."""
-    raise SystemExit(128 + number)
+    error = KeyboardInterrupt()
+    Finalize(None, _exit_if_swallowed, (error,), exitpriority=-sys.maxsize)
+    raise error
+
+
+def _exit_if_swallowed(error: KeyboardInterrupt) -> None:
+    """A traceback begins at the frame that has caught its exception."""
+    trace = error.__traceback__
+    if trace is not None and trace.tb_frame.f_globals["__name__"] == "torch.multiprocessing.spawn":
+        with contextlib.suppress(OSError, ValueError):
+            sys.stdout.flush()
+        os._exit(128 + signal.SIGINT)
 
 
 def guard_handlers() -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from rdzv.torch.inprocess.caches import _replaced
+from rdzv.torch.inprocess.caches import _fill, _replaced
 
 pytestmark = pytest.mark.torch
 
@@ -26,3 +26,9 @@ def test_only_other_values_count_as_a_replacement(
 ) -> None:
     first = torch.linspace(0.1, 0.9, 7)
     assert _replaced({"table": change(first)}, {"table": first}) == ["table"] * replaced
+
+
+def test_an_expanded_buffer_can_be_filled() -> None:
+    own, theirs = torch.zeros(1).expand(3), torch.arange(3.0)
+    _fill({"table": own}, {"table": theirs}, [])
+    assert torch.equal(own, theirs)
