@@ -29,7 +29,7 @@ class Reason(enum.Enum):
     )
     SERVER_READ_ONLY = (
         "The server cannot store its state, so no node learns of a change.",
-        "Free the server's disk, or look at its etcd. The nodes are not at fault.",
+        "Free the server's disk, or look at its etcd.",
     )
     STOPPING_WORKERS = (
         "Nodes are alive but have not joined again, because their old workers are still running.",

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from rdzv_proto import __version__
 from rdzv_proto.addresses import host_port
 from rdzv_proto.text import visible
-from rdzv_server import certificates, log
+from rdzv_server import log, tls
 from rdzv_server.config import OFF, Config
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.settings import Identity
@@ -74,7 +74,7 @@ class ServerAccess:
                 key, ca = (Path(p) if p else None for p in (config.tls_key, config.tls_client_ca))
                 self.tls = ServerTls(Path(config.tls_cert), key, ca)
                 self._files.append(Reloadable("certificate", self.tls.paths, self.tls.reload))
-                if certificates.now() < self.tls.context.valid_from:
+                if tls.now() < self.tls.context.valid_from:
                     text = "it is not valid yet, so clients will refuse it; check it and the clock"
                     log.event("certificate_not_valid_yet", "error", file=config.tls_cert, text=text)
         except ValueError as error:

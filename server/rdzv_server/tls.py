@@ -2,12 +2,13 @@
 
 import os
 import ssl
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
+from rdzv_proto import certificates
 from rdzv_proto.auth import certificate_digest, check_private
-from rdzv_server import certificates
 
 TLS_HEADER_BYTES = 5
 """A TLS record begins with its type, two bytes of version and two of length."""
@@ -43,6 +44,10 @@ LAST_MOMENT_S = 120.0
 
 class NotYetValidError(ValueError):
     """The same files will work later."""
+
+
+def now() -> float:
+    return time.time()  # noqa: TID251 (certificates are dated by the wall clock)
 
 
 def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
@@ -207,10 +212,10 @@ class ServerTls:
     def reload(self) -> None:
         """Use the current files for new connections. On failure the old certificate stays."""
         context = self._load()
-        if certificates.now() < context.valid_from:
+        if now() < context.valid_from:
             raise NotYetValidError(f"TLS certificate {self.cert}: it is not valid yet")
         # Clients may not need that issuer. So this is still better than an expired certificate.
-        if context.expires_at < certificates.now() < self.context.expires_at - LAST_MOMENT_S:
+        if context.expires_at < now() < self.context.expires_at - LAST_MOMENT_S:
             text = "an issuer's certificate in it has expired; renew or remove that one"
             raise NotYetValidError(f"TLS certificate {self.cert}: {text}")
         self.context = context
@@ -239,7 +244,7 @@ class ServerTls:
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ValueError(f"TLS {what} {path}: {reason}") from None
-        if own.expires_at < certificates.now():
+        if own.expires_at < now():
             raise ValueError(f"TLS certificate {self.cert}: it has expired; renew it")
         return context
 

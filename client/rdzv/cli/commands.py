@@ -326,14 +326,14 @@ def _guard_stdout() -> None:
         return
     # An existing file may be shared with a group on purpose. A new one is only for its owner.
     if found.st_uid == os.geteuid():
-        os.umask(mask := os.umask(0o077))
-        mode = stat.S_IMODE(found.st_mode)
-        # `>` empties an existing file too, so only its mode can tell it from a new one.
-        if mode & (stat.S_IRWXO | stat.S_IWGRP):
+        if not found.st_size or found.st_mode & (stat.S_IRWXO | stat.S_IWGRP):
             os.fchmod(file, 0o600)
-        elif mode & stat.S_IRGRP and mode == 0o666 & ~mask and not found.st_size:
-            os.fchmod(file, 0o600)
-            say("rdzv: the token's file is now private. For its group, `chmod 640` it", err=True)
+            # `>` empties an existing file too, so it looks like a new one.
+            if found.st_mode & stat.S_IRGRP and not found.st_mode & stat.S_IRWXO:
+                say(
+                    "rdzv: the file's group can no longer read it; `chmod 640` undoes that",
+                    err=True,
+                )
     elif found.st_mode & (stat.S_IRWXO | stat.S_IRWXG):
         say("rdzv: others can read the file this token goes to: `chmod 600` it", err=True)
 

@@ -39,7 +39,6 @@ _LIVE = {
     Reason.WORKERS_STARTING: "starting",
     Reason.NEWCOMERS_CONNECTING: "paused",
     Reason.MASTER_UNREACHABLE: "stuck",
-    Reason.SERVER_READ_ONLY: "stuck",
     Reason.STOPPING_WORKERS: "restarting",
 }
 _UNNAMED = {

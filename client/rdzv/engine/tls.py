@@ -4,13 +4,17 @@ Only TLS 1.3 is used, and the server's certificate and name are always verified.
 when they change, so certificates can be rotated while a job runs.
 """
 
+import contextlib
 import errno
 import os
 import socket
 import ssl
+import time
+from pathlib import Path
 
 from rdzv.credentials import SYSTEM, Credentials
 from rdzv.engine import forks
+from rdzv_proto import certificates
 from rdzv_proto.auth import check_private
 
 ACTION = (
@@ -117,7 +121,10 @@ class ClientTls:
         """Rebuild the context only if a file has changed. Loading a trust store is slow."""
         stamp = [_stamp(path) for path in self._files()]
         if stamp != self._stamp:
-            self._context, self._stamp = context(self._credentials), stamp
+            made = context(self._credentials)
+            if self._stamp is not None and (cert := self._credentials.tls_cert):
+                _check_date(cert)
+            self._context, self._stamp = made, stamp
 
     def _files(self) -> list[str]:
         named = self._credentials
@@ -143,6 +150,15 @@ def context(credentials: Credentials) -> ssl.SSLContext:
     if credentials.tls_cert:
         _load_certificate(ctx, credentials.tls_cert, credentials.tls_key)
     return ctx
+
+
+def _check_date(cert: str) -> None:
+    """A renewal may come early. The server would refuse it, and the last one still works."""
+    fault = ""
+    with contextlib.suppress(OSError, ValueError):  # OpenSSL has accepted the file.
+        fault = certificates.date_fault(Path(cert), time.time())  # noqa: TID251 (a date)
+    if fault:
+        raise ValueError(f"tls_cert {cert}: {fault}")
 
 
 def _load_certificate(ctx: ssl.SSLContext, cert: str, key: str) -> None:

@@ -195,6 +195,18 @@ def test_the_expiry_of_the_certificate_for_etcd_is_known(cert: Path) -> None:
     assert ServerAccess(Config()).expiries() == {}
 
 
+@pytest.mark.parametrize(("at", "why"), [(0.0, "not valid yet"), (1e12, "has expired")])
+def test_a_certificate_for_etcd_with_a_bad_date_does_not_replace_the_good_one(
+    cert: Path, monkeypatch: pytest.MonkeyPatch, at: float, why: str
+) -> None:
+    etcd = ServerAccess(Config(state="etcd://e/p", etcd_cert=str(cert))).etcd
+    good = etcd.context()
+    monkeypatch.setattr("rdzv_server.storage.etcd.place.now", lambda: at)
+    with pytest.raises(ValueError, match=why):
+        etcd.reload()
+    assert etcd.context() is good
+
+
 def test_the_expiry_of_the_authorities_is_known(cert: Path, tmp_path: Path) -> None:
     trustme.CA().cert_pem.write_to_path(ca := str(tmp_path / "ca.pem"))
     config = Config(state="etcd://e/p", tls_cert=str(cert), tls_client_ca=ca, etcd_ca=ca)
@@ -205,7 +217,7 @@ def test_the_expiry_of_the_authorities_is_known(cert: Path, tmp_path: Path) -> N
 def test_a_start_with_a_certificate_from_the_future_is_logged(
     cert: Path, lines: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rdzv_server.certificates.now", lambda: 0.0)
+    monkeypatch.setattr("rdzv_server.tls.now", lambda: 0.0)
     ServerAccess(Config(tls_cert=str(cert)))
     assert [name for name, _ in lines] == ["certificate_not_valid_yet"]
 

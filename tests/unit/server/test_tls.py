@@ -246,7 +246,7 @@ def test_a_certificate_from_the_future_takes_over_when_it_is_valid(
     files.write("s.pem", files.ca.issue_cert("server", not_before=tomorrow))
     reloader.reload_all()
     assert server.context is before
-    monkeypatch.setattr("rdzv_server.certificates.now", tomorrow.timestamp)
+    monkeypatch.setattr("rdzv_server.tls.now", tomorrow.timestamp)
     reloader.reload_changed()
     assert server.context is not before
 

@@ -153,10 +153,9 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
             f"the run forms again after its current step, with {words.nodes(size)}; "
             "it waits for that step at most pause_timeout"
         )
-    if ask.now and live is not None and not live.launches:  # No agent would stop the work.
-        return f"the run forms again once its scripts rejoin, with {words.nodes(size)}"
     if ask.now:
-        return f"the run forms again now, with {words.nodes(size)}"
+        unaided = "without torchrun, only once its scripts rejoin"
+        return f"the run forms again now, with {words.nodes(size)} ({unaided})"
     return f"it takes effect at the run's next change, which then has {words.nodes(size)}"
 
 

@@ -61,12 +61,6 @@ _OLD_TOKEN = (
 operator may also turn authentication off and on.
 """
 
-_GATEWAY_HINTS = {
-    "CommonName": " (with users in etcd, give --etcd-cert a certificate without a common name)",
-    "connection closed": " (with --client-cert-auth, etcd's own certificate needs clientAuth)",
-}
-"""These texts look like an outage, but may come from a setup that etcdctl accepts."""
-
 _TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests", "learner")
 
 Body = Mapping[str, Any]
@@ -172,8 +166,9 @@ class Gateway:
                 break
         if refusal is not None:
             raise _translate(self._place, refusal)
-        hints = (hint for text, hint in _GATEWAY_HINTS.items() if text in failure)
-        hint = next(hints, "") if self._credentials.cert else ""
+        hint = ""
+        if self._credentials.cert and "connection closed" in failure:  # etcdctl may still work.
+            hint = " (with --client-cert-auth, etcd's own certificate needs clientAuth)"
         failure = visible(failure, TEXT_CHARS_MAX) + hint
         raise StorageError(
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
@@ -326,6 +321,8 @@ def _translate(place: Place, error: RefusedError) -> StorageError:
         "`etcdctl alarm disarm`; --auto-compaction-retention=5m prevents it)",
         "access": " (--etcd-user, --etcd-password-file, --etcd-cert)",
     }.get(cause, "")
+    if "CommonName" in text:
+        hint = " (with users in etcd, give --etcd-cert a certificate without a common name)"
     return StorageError(f"{place.name}: etcd refuses: {text}{hint}", cause)
 
 

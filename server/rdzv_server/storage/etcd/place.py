@@ -6,12 +6,11 @@ import ssl
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from rdzv_proto import files
+from rdzv_proto import certificates, files
 from rdzv_proto.auth import check_private
-from rdzv_server import certificates
 from rdzv_server.background import SingleFlight
 from rdzv_server.storage.base import StorageError
-from rdzv_server.tls import load_chain
+from rdzv_server.tls import NotYetValidError, load_chain, now
 
 SCHEME = "etcd://"
 PORT_DEFAULT = 2379
@@ -121,6 +120,11 @@ class EtcdCredentials:
 
     def reload(self) -> None:
         """Reload the TLS files from any thread, or keep the old ones and raise `ValueError`."""
+        fault = ""
+        with contextlib.suppress(OSError, ValueError):  # The next step says more about those.
+            fault = certificates.date_fault(self.cert, now()) if self.cert else ""
+        if fault:  # A new context closes the connections, and would leave no leader.
+            raise NotYetValidError(f"certificate for etcd {self.cert}: {fault}")
         try:
             self._context = self._read_context()
         except StorageError as error:

@@ -114,13 +114,11 @@ def test_show_reports_a_missing_token_file() -> None:
 # --- output -----------------------------------------------------------------------------------
 
 
-def into(path: Path, flags: int = os.O_TRUNC, umask: int = 0o022) -> str:
+def into(path: Path, flags: int = os.O_TRUNC) -> str:
     """Run the command as a shell does with `>` or `>>`, and return its stderr."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | flags, 0o644)
     try:
-        run = subprocess.run(
-            COMMAND, stdout=file, stderr=subprocess.PIPE, text=True, check=True, umask=umask
-        )
+        run = subprocess.run(COMMAND, stdout=file, stderr=subprocess.PIPE, text=True, check=True)
     finally:
         os.close(file)
     return run.stderr
@@ -134,15 +132,12 @@ def test_a_file_created_by_the_shell_is_made_private(tmp_path: Path) -> None:
     assert token.master
 
 
-@pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o640), (0o077, 0o640), (0o027, 0o600)])
-def test_a_rotation_keeps_group_access_or_says_that_it_has_gone(
-    tmp_path: Path, umask: int, mode: int
-) -> None:
+def test_a_rotation_says_that_a_group_has_lost_its_access(tmp_path: Path) -> None:
     path = tmp_path / "token"
     into(path)
     path.chmod(0o640)
-    assert ("chmod 640" in into(path, umask=umask)) == (mode == 0o600)
-    assert stat.S_IMODE(path.stat().st_mode) == mode
+    assert "chmod 640" in into(path)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
 def test_appending_to_a_file_keeps_its_group_access(tmp_path: Path) -> None:

@@ -315,3 +315,13 @@ def test_certificate_and_key_may_share_a_file(ca: Authority, damaged: dict[str, 
     os.chmod(damaged["both"], 0o600)
     given = Credentials(tls_ca=ca.file, tls_cert=damaged["both"])
     assert outcome(given, server_context(ca.issue(*NAMES), ca)) == "hello"
+
+
+def test_a_certificate_that_is_not_valid_now_does_not_replace_a_good_one(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    good, bad = authority.client("node"), authority.client("other", valid=False)
+    tls = ClientTls(good)
+    for new, old in ((bad.tls_cert, good.tls_cert), (bad.tls_key, good.tls_key)):
+        Path(new).replace(old)
+    with pytest.raises(ValueError, match="expired"):
+        tls.reload()

@@ -252,3 +252,10 @@ def test_no_node_is_blamed_while_the_server_cannot_store_its_state(lab: Lab) -> 
     assert blamed(lab) == ("ServerReadOnly", [])
     lab.handle(StorageTrouble(""))
     assert blamed(lab) == ("StoppingWorkers", ["b"])
+
+
+def test_a_failing_storage_hides_no_lost_connection(lab: Lab) -> None:
+    _, second = lab.world("a", "b")
+    lab.handle(StorageTrouble("the disk is full"))
+    second.lose()
+    assert blamed(lab) == ("NodeDisconnected", ["b"])

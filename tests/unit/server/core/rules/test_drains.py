@@ -38,7 +38,7 @@ def rejoin(*nodes: Node) -> list[int | None]:
 def test_s36_the_first_rejoin_ends_the_generation_and_names_the_drain(lab: Lab, first: int) -> None:
     nodes = lab.world("a", "b", "c", rules=RULES)
     worker, _ = nodes[0].worker()
-    assert "rejoin, with 2 nodes" in effect(drain(lab, "c", now=True, detail="bad fan"))
+    assert "now, with 2 nodes" in effect(drain(lab, "c", now=True, detail="bad fan"))
     why = "c (group rank 2) was drained by an operator at 10.0.0.9: bad fan"
     for view in (*(node.view for node in nodes), worker.all(msg.ViewChanged)[-1].view):
         assert (view.waiting, view.ended) == (1, None)
@@ -305,7 +305,7 @@ def test_a_change_of_size_waits_until_the_drained_node_has_stopped(lab: Lab) -> 
 @pytest.mark.parametrize("name", ["h1", "h1.dc", "h1.dc.org"])
 def test_a_drain_covers_all_names_of_a_host(lab: Lab, name: str, back: str) -> None:
     *_, spare = (generated(lab, host, 1) for host in ("h10", "h1-b.dc", "h1.dc", "h1"))
-    assert "rejoin, with 2 nodes" in effect(drain(lab, name, now=True))
+    assert "now, with 2 nodes" in effect(drain(lab, name, now=True))
     assert set(lab.run().drains) == {"h1", "h1.dc", name}
     spare.leave("drained")
     undrain(lab, back)
@@ -338,14 +338,3 @@ def test_a_node_that_still_trains_gets_its_rank_hint_back(lab: Lab, restart: boo
     c.leave("drained")
     undrain(lab, "b")
     lab.node("d", hint=0).join().refusal(ErrorCode.DUPLICATE_RANK)
-
-
-@pytest.mark.parametrize(
-    ("launch", "when"), [(msg.Launch(script="train.py"), "now"), (None, "once its scripts rejoin")]
-)
-def test_a_change_is_promised_at_once_only_if_agents_make_it(
-    lab: Lab, launch: msg.Launch | None, when: str
-) -> None:
-    for name in "abc":
-        lab.node(name, rules=RULES).join(launch=launch)
-    assert effect(drain(lab, "c", now=True)) == f"the run forms again {when}, with 2 nodes"

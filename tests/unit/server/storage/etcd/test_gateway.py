@@ -451,7 +451,10 @@ async def test_a_password_file_that_hangs_does_not_stop_the_loop(
 
 @pytest.mark.parametrize(
     ("text", "hint"),
-    [("CommonName is ignored", "common name"), ("connection closed", "clientAuth")],
+    [
+        ("CommonName of client sending a request against gateway will be ignored", "common name"),
+        ("connection closed", "clientAuth"),
+    ],
 )
 async def test_a_setup_that_only_the_gateway_refuses_gets_advice(text: str, hint: str) -> None:
     class Plain(EtcdCredentials):

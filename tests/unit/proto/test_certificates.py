@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from rdzv_server import certificates
+from rdzv_proto import certificates
 
 
 @pytest.mark.parametrize("years", [(1999, 2049), (2020, 2050), (2050, 9999)])

@@ -2,7 +2,6 @@
 
 import base64
 import re
-import time
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
@@ -20,10 +19,6 @@ class Certificate(NamedTuple):
     expires_at: float
 
 
-def now() -> float:
-    return time.time()  # noqa: TID251 (certificates are dated by the wall clock)
-
-
 def read(path: Path) -> list[Certificate]:
     """Return the certificates of a PEM file in order, or raise OSError or ValueError."""
     blocks = _PEM.findall(path.read_text("ascii", "replace"))
@@ -33,6 +28,14 @@ def read(path: Path) -> list[Certificate]:
         return [_parse(base64.b64decode(block)) for block in blocks]
     except (ValueError, IndexError):
         raise ValueError("it contains a damaged certificate") from None
+
+
+def date_fault(path: Path, now: float) -> str:
+    """Return why a file's own certificate is not valid at this Unix time, if it is not."""
+    own = read(path)[0]
+    if now < own.valid_from:
+        return "it is not valid yet"
+    return "it has expired; renew it" if own.expires_at < now else ""
 
 
 def last_expiry(path: Path) -> float | None:
