@@ -62,6 +62,10 @@ class ServerAccess:
         try:
             if config.etcd_place() and self.etcd.tls:
                 self.etcd.reload()
+                if fault := self.etcd.date_fault():  # The clock may be behind after a boot.
+                    log.event(
+                        "etcd_certificate_not_valid", "error", file=config.etcd_cert, text=fault
+                    )
                 what = "certificate for etcd"
                 self._files.append(Reloadable(what, self.etcd.tls_files, self.etcd.reload))
             if config.etcd_place() and (password := self.etcd.password_file):

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import threading
 import time
 from typing import Any
 
@@ -72,6 +73,12 @@ def steps() -> None:
                     time.sleep(PACE_S)
     finally:
         report("cleanup", error=type(sys.exc_info()[1]).__name__)
+        threading.Thread(target=_outlives_the_main_thread).start()
+
+
+def _outlives_the_main_thread() -> None:
+    threading.main_thread().join()
+    report("saved")
 
 
 def completes() -> None:

@@ -82,6 +82,7 @@ def test_an_interrupted_forked_worker_fails_its_launch(cluster: Cluster) -> None
     os.kill(kernel.wait_for("step", count=20, timeout_s=2 * TIMEOUT_S)["pid"], signal.SIGINT)
     assert kernel.wait(TIMEOUT_S) != 0
     assert "ChildFailedError" in kernel.log
+    assert kernel.events("saved")
 
 
 def test_a_fork_server_is_not_taken_for_a_shell(cluster: Cluster) -> None:

@@ -207,6 +207,14 @@ def test_a_certificate_for_etcd_with_a_bad_date_does_not_replace_the_good_one(
     assert etcd.context() is good
 
 
+def test_a_start_with_an_early_certificate_for_etcd_is_logged(
+    cert: Path, lines: Lines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv_server.storage.etcd.place.now", lambda: 0.0)
+    ServerAccess(Config(state="etcd://e/p", etcd_cert=str(cert)))
+    assert [name for name, _ in lines] == ["etcd_certificate_not_valid"]
+
+
 def test_the_expiry_of_the_authorities_is_known(cert: Path, tmp_path: Path) -> None:
     trustme.CA().cert_pem.write_to_path(ca := str(tmp_path / "ca.pem"))
     config = Config(state="etcd://e/p", tls_cert=str(cert), tls_client_ca=ca, etcd_ca=ca)

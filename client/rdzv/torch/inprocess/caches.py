@@ -186,6 +186,6 @@ def _fill(own: Values, theirs: Values, replaced: list[str]) -> None:
         if name in grown or (one := own.get(name)) is None or value is None:
             continue
         if not grown or one.is_floating_point() or one.numel() > 1:
-            if 0 in one.stride():  # `expand` gives elements that share their memory.
-                one.set_(one.contiguous())
-            one.copy_(value)
+            # `expand` gives elements that share their memory, and those take only one value.
+            distinct = tuple(slice(None if stride else 1) for stride in one.stride())
+            one[distinct].copy_(value[distinct])

@@ -74,6 +74,7 @@ def _exit_if_swallowed(error: KeyboardInterrupt) -> None:
     """A traceback begins at the frame that has caught its exception."""
     trace = error.__traceback__
     if trace is not None and trace.tb_frame.f_globals["__name__"] == "torch.multiprocessing.spawn":
+        vars(threading)["_shutdown"]()  # It would come after this, and a thread may be saving.
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
         os._exit(128 + signal.SIGINT)

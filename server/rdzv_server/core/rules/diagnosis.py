@@ -46,7 +46,8 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         reason, late = _while_forming(run)
     else:
         reason, late = _while_live(tables, run, run.live, found.recent_restarts)
-    if tables.read_only and run.live is None and reason is not Reason.NODE_DISCONNECTED:
+    changes = run.live is None or reason is Reason.STOPPING_WORKERS
+    if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:
         reason, late = Reason.SERVER_READ_ONLY, []
     absent, source = _missing(run)
     absent = [name for name in absent if name not in run.drains]

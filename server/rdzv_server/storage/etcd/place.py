@@ -120,15 +120,18 @@ class EtcdCredentials:
 
     def reload(self) -> None:
         """Reload the TLS files from any thread, or keep the old ones and raise `ValueError`."""
-        fault = ""
-        with contextlib.suppress(OSError, ValueError):  # The next step says more about those.
-            fault = certificates.date_fault(self.cert, now()) if self.cert else ""
-        if fault:  # A new context closes the connections, and would leave no leader.
+        # A new context closes the connections, and this one would leave no leader.
+        if self._context is not None and (fault := self.date_fault()):
             raise NotYetValidError(f"certificate for etcd {self.cert}: {fault}")
         try:
             self._context = self._read_context()
         except StorageError as error:
             raise ValueError(str(error)) from None
+
+    def date_fault(self) -> str:
+        with contextlib.suppress(OSError, ValueError):  # Loading the file says more about those.
+            return certificates.date_fault(self.cert, now()) if self.cert else ""
+        return ""
 
     def reload_password(self) -> None:
         """Like `reload`. A bad file would otherwise show only at the next sign-in or start."""

@@ -496,7 +496,7 @@ def test_a_run_writes_a_burst_and_then_at_its_rate_even_if_it_reconnects() -> No
     allowed = backlog.WRITE_BURST_BYTES + 600 * backlog.WRITE_BYTES_PER_S
     assert written == pytest.approx(allowed, abs=2 * backlog.UNSTORED_BYTES_MAX)
     assert not rate.charge("other", some(backlogs.of("other", Share())), write)
-    assert 3 * written < 2 << 30, "etcd may get three copies, and has this quota"
+    assert 4 * written < 2 << 30, "etcd may need four times the size, and has this quota"
 
 
 @pytest.mark.parametrize(("leader", "writes"), [("10.0.0.1:29500", 1), ("", 2)])

@@ -29,6 +29,7 @@ def test_only_other_values_count_as_a_replacement(
 
 
 def test_an_expanded_buffer_can_be_filled() -> None:
-    own, theirs = torch.zeros(1).expand(3), torch.arange(3.0)
-    _fill({"table": own}, {"table": theirs}, [])
-    assert torch.equal(own, theirs)
+    base, scalar = torch.zeros(2), torch.tensor(0.0)
+    theirs = {"table": torch.tensor([1.0, 2.0]).expand(3, 2), "scalar": torch.tensor(3.0)}
+    _fill({"table": base.expand(3, 2), "scalar": scalar}, dict(theirs), [])
+    assert (base.tolist(), scalar.item()) == ([1, 2], 3)

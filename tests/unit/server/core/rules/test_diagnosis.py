@@ -259,3 +259,12 @@ def test_a_failing_storage_hides_no_lost_connection(lab: Lab) -> None:
     lab.handle(StorageTrouble("the disk is full"))
     second.lose()
     assert blamed(lab) == ("NodeDisconnected", ["b"])
+
+
+def test_nodes_that_cannot_be_told_of_a_newcomer_are_not_late(lab: Lab) -> None:
+    rules = msg.Policy(min_nodes=1, max_nodes=2, last_call_timeout_ms=0)
+    lab.node("a", rules=rules).join()
+    lab.node("b", rules=rules).join()
+    assert blamed(lab) == ("StoppingWorkers", ["a"])
+    lab.handle(StorageTrouble("the disk is full"))
+    assert blamed(lab) == ("ServerReadOnly", [])
