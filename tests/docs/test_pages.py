@@ -24,7 +24,12 @@ TORCHRUN_FLAGS = {
     "--start-method",
     *(f"--rdzv-{word}" for word in ("backend", "conf", "endpoint", "id")),
 }
-ETCD_FLAGS = {"--auto-compaction-retention", "--max-request-bytes", "--max-txn-ops"}
+ETCD_FLAGS = {
+    "--auto-compaction-retention",
+    "--client-cert-auth",
+    "--max-request-bytes",
+    "--max-txn-ops",
+}
 
 every_page = pytest.mark.parametrize("name", PAGES)
 written_pages = pytest.mark.parametrize("name", [name for name in PAGES if name not in GENERATED])
