@@ -10,6 +10,9 @@ from typing import NamedTuple
 _PEM = re.compile("-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----([^-]*)-----END")
 _SEQUENCE, _SHORT_TIME = 0x30, 0x17
 
+LAST_MOMENT_S = 120.0
+"""A server polls its files every 30 s, so there is a reload within this time before an expiry."""
+
 
 class Certificate(NamedTuple):
     """A certificate, and the Unix times between which it is valid."""
@@ -30,12 +33,24 @@ def read(path: Path) -> list[Certificate]:
         raise ValueError("it contains a damaged certificate") from None
 
 
-def date_fault(path: Path, now: float) -> str:
-    """Return why a file's own certificate is not valid at this Unix time, if it is not."""
-    own = read(path)[0]
+def first_expiry(chain: list[Certificate]) -> float:
+    return min(one.expires_at for one in chain)
+
+
+def date_fault(chain: list[Certificate], now: float, old_expires_at: float | None = None) -> str:
+    """Return why a chain should not replace the one in use at this Unix time, if it should not."""
+    own, *issuers = chain
     if now < own.valid_from:
         return "it is not valid yet"
-    return "it has expired; renew it" if own.expires_at < now else ""
+    if own.expires_at < now:
+        return "it has expired; renew it"
+    # The peer may not need a faulty issuer. So that is still better than an expired certificate.
+    if old_expires_at is not None and now < old_expires_at - LAST_MOMENT_S:
+        if any(now < one.valid_from for one in issuers):
+            return "an issuer's certificate in it is not valid yet"
+        if first_expiry(chain) < now:
+            return "an issuer's certificate in it has expired; renew or remove that one"
+    return ""
 
 
 def last_expiry(path: Path) -> float | None:

@@ -78,7 +78,7 @@ class ServerAccess:
                 key, ca = (Path(p) if p else None for p in (config.tls_key, config.tls_client_ca))
                 self.tls = ServerTls(Path(config.tls_cert), key, ca)
                 self._files.append(Reloadable("certificate", self.tls.paths, self.tls.reload))
-                if tls.now() < self.tls.context.valid_from:
+                if tls.now() < self.tls.context.chain[0].valid_from:
                     text = "it is not valid yet, so clients will refuse it; check it and the clock"
                     log.event("certificate_not_valid_yet", "error", file=config.tls_cert, text=text)
         except ValueError as error:

@@ -38,9 +38,6 @@ RECORDS_MAX = 128
 BYTES_PER_EMPTY_RECORD = 64 << 10
 """This much data earns one more record without data. Honest peers update keys after gigabytes."""
 
-LAST_MOMENT_S = 120.0
-"""Files are polled every 30 s, so there is a reload within this time before an expiry."""
-
 
 class NotYetValidError(ValueError):
     """The same files will work later."""
@@ -182,7 +179,7 @@ class TlsContext(ssl.SSLContext):
 
     digest: bytes
     """SHA-256 of the certificate (DER), for `auth.Transcript`."""
-    valid_from: float
+    chain: list[certificates.Certificate]
     expires_at: float
     """The Unix time at which the certificate expires, or an issuer's in its file."""
     ca_expires_at: float | None = None
@@ -212,12 +209,8 @@ class ServerTls:
     def reload(self) -> None:
         """Use the current files for new connections. On failure the old certificate stays."""
         context = self._load()
-        if now() < context.valid_from:
-            raise NotYetValidError(f"TLS certificate {self.cert}: it is not valid yet")
-        # Clients may not need that issuer. So this is still better than an expired certificate.
-        if context.expires_at < now() < self.context.expires_at - LAST_MOMENT_S:
-            text = "an issuer's certificate in it has expired; renew or remove that one"
-            raise NotYetValidError(f"TLS certificate {self.cert}: {text}")
+        if fault := certificates.date_fault(context.chain, now(), self.context.expires_at):
+            raise NotYetValidError(f"TLS certificate {self.cert}: {fault}")
         self.context = context
 
     def _load(self) -> TlsContext:
@@ -229,8 +222,8 @@ class ServerTls:
         what, path = "certificate", self.cert
         try:
             own, *_ = chain = certificates.read(self.cert)
-            context.digest, context.valid_from = certificate_digest(own.der), own.valid_from
-            context.expires_at = min(one.expires_at for one in chain)
+            context.digest, context.chain = certificate_digest(own.der), chain
+            context.expires_at = certificates.first_expiry(chain)
             if self.key is not None:  # the loader's error does not say which file it means
                 what, path = "key", self.key
             load_chain(context, self.cert, self.key)

@@ -4,7 +4,6 @@ Only TLS 1.3 is used, and the server's certificate and name are always verified.
 when they change, so certificates can be rotated while a job runs.
 """
 
-import contextlib
 import errno
 import os
 import socket
@@ -67,6 +66,7 @@ class ClientTls:
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
         self._stamp: object = None
+        self._expires_at: float | None = None
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.reload()
 
@@ -122,9 +122,20 @@ class ClientTls:
         stamp = [_stamp(path) for path in self._files()]
         if stamp != self._stamp:
             made = context(self._credentials)
-            if self._stamp is not None and (cert := self._credentials.tls_cert):
-                _check_date(cert)
+            if cert := self._credentials.tls_cert:
+                self._check_dates(cert)
             self._context, self._stamp = made, stamp
+
+    def _check_dates(self, cert: str) -> None:
+        """A renewal may come early. The server would refuse it, and the last one still works."""
+        try:
+            chain = certificates.read(Path(cert))
+        except (OSError, ValueError):  # OpenSSL has accepted the file.
+            return
+        fault = certificates.date_fault(chain, time.time(), self._expires_at)  # noqa: TID251 (a date)
+        if fault and self._stamp is not None:
+            raise ValueError(f"tls_cert {cert}: {fault}")
+        self._expires_at = certificates.first_expiry(chain)
 
     def _files(self) -> list[str]:
         named = self._credentials
@@ -150,15 +161,6 @@ def context(credentials: Credentials) -> ssl.SSLContext:
     if credentials.tls_cert:
         _load_certificate(ctx, credentials.tls_cert, credentials.tls_key)
     return ctx
-
-
-def _check_date(cert: str) -> None:
-    """A renewal may come early. The server would refuse it, and the last one still works."""
-    fault = ""
-    with contextlib.suppress(OSError, ValueError):  # OpenSSL has accepted the file.
-        fault = certificates.date_fault(Path(cert), time.time())  # noqa: TID251 (a date)
-    if fault:
-        raise ValueError(f"tls_cert {cert}: {fault}")
 
 
 def _load_certificate(ctx: ssl.SSLContext, cert: str, key: str) -> None:

@@ -38,3 +38,13 @@ def test_the_other_labels_of_openssl_are_read(tmp_path: Path, label: str, trust:
     text = ssl.DER_cert_to_PEM_cert(der + trust)
     path.write_text(text.replace(" CERTIFICATE", f" {label} CERTIFICATE"))
     assert [one.der for one in certificates.read(path)] == [der]
+
+
+@pytest.mark.parametrize(("issuer", "why"), [((2e3, 9e3), "not valid yet"), ((0, 9e2), "expired")])
+def test_a_faulty_issuer_counts_only_while_the_old_certificate_works(
+    issuer: tuple[float, float], why: str
+) -> None:
+    chain = [certificates.Certificate(b"", 0, 9e3), certificates.Certificate(b"", *issuer)]
+    assert why in certificates.date_fault(chain, now=1e3, old_expires_at=5e3)
+    assert not certificates.date_fault(chain, now=1e3, old_expires_at=1e3 + 60)
+    assert not certificates.date_fault(chain, now=1e3)

@@ -130,7 +130,8 @@ class EtcdCredentials:
 
     def date_fault(self) -> str:
         with contextlib.suppress(OSError, ValueError):  # Loading the file says more about those.
-            return certificates.date_fault(self.cert, now()) if self.cert else ""
+            if self.cert is not None:
+                return certificates.date_fault(certificates.read(self.cert), now(), self.expires_at)
         return ""
 
     def reload_password(self) -> None:
@@ -165,7 +166,7 @@ class EtcdCredentials:
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             if self.cert is not None:
                 load_chain(context, self.cert, self.key)
-                self.expires_at = min(one.expires_at for one in certificates.read(self.cert))
+                self.expires_at = certificates.first_expiry(certificates.read(self.cert))
             if self.ca is not None:
                 self.ca_expires_at = certificates.last_expiry(self.ca)
         except (OSError, ssl.SSLError, ValueError) as error:
