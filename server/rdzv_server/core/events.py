@@ -189,6 +189,8 @@ class Close(Struct, frozen=True):
 
     conn: int
     goodbye: Goodbye | None = None
+    had_session: bool = True
+    """Without a session, the end depends on nothing that must be stored first."""
 
 
 class OpenListener(Struct, frozen=True):

@@ -55,6 +55,16 @@ def is_mere_refusal(has_payer: bool, request: AnyRequest, effects: list[Effect])
     )
 
 
+def take_idle_closes(effects: list[Effect]) -> list[Effect]:
+    """Remove and return the ends of connections without a session. No quota counts those now."""
+    idle: list[Effect] = []
+    kept: list[Effect] = []
+    for effect in effects:
+        (idle if isinstance(effect, Close) and not effect.had_session else kept).append(effect)
+    effects[:] = kept
+    return idle
+
+
 def take_answers(
     effects: list[Effect],
     resuming: Callable[[int], bool],

@@ -312,7 +312,9 @@ class Tables:
     ) -> None:
         """Close and forget a connection. With a code, send a goodbye first."""
         goodbye = Goodbye(code=code, message=text) if code is not None else None
-        self.effects.append(events.Close(connection.id, goodbye))
+        self.effects.append(
+            events.Close(connection.id, goodbye, connection.role not in (None, Role.ADMIN))
+        )
         self.forget_connection(connection)
 
     def forget_connection(self, connection: ConnectionState) -> None:

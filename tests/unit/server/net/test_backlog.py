@@ -401,6 +401,16 @@ async def test_a_tools_queries_do_not_pile_up_behind_a_commit(
     assert msg.Error not in {type(await tool.next()) for _ in range(200)}
 
 
+async def test_an_idle_tool_is_closed_although_a_commit_fails(rig: Rig, disk: Mock) -> None:
+    node, tool = await rig.node("a", 300), await rig.connect(PREAMBLE)
+    await tool.ask(msg.HelloAdmin(), msg.Welcome)
+    disk.commit.side_effect = StorageError("no room", "io")
+    node.send(msg.KvAdd(key="n", delta=1))
+    await until(lambda: rig.server.tables.read_only)
+    rig.skip(rig.server.tables.settings.admin_idle_s)
+    assert "no request for" in (await tool.expect(msg.Goodbye)).message
+
+
 async def test_l10_leaves_pass_a_full_queue_only_a_few_times(rig: Rig, disk: Mock) -> None:
     node = await rig.node("a", 60)
     (session,) = rig.server.tables.sessions.values()
