@@ -456,12 +456,13 @@ def saves_slowly(**_: object) -> None:
 
     link.Link._shut = counted  # type: ignore[method-assign]
     model = torch.nn.Linear(1, 1)
+    if "LEAVES" in os.environ:  # torchrun's signal kills a loader from before the loop.
+        loader = iter(torch.utils.data.DataLoader(cast("Any", [0]), num_workers=1))
+        next(loader)
     try:
         for world in elastic(model, torch.optim.SGD(model.parameters())):
             with world:
-                if "LEAVES" in os.environ:  # torchrun's signal then kills the loader's worker.
-                    loader = iter(torch.utils.data.DataLoader(cast("Any", [0]), num_workers=1))
-                    next(loader)
+                if "LEAVES" in os.environ:
                     world.leave()
                 save_checkpoint()
                 report("renamed")

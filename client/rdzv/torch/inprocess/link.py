@@ -31,6 +31,7 @@ from rdzv.torch.inprocess.channel import (
     new_socket,
     own_peer,
 )
+from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
 from rdzv.torch.inprocess.warm_up import WITHOUT_CLEANUP, stop_wrapping, unguarded
 
@@ -92,18 +93,6 @@ def _is_saving() -> bool:
     top = sys._current_frames()[threading.main_thread().ident or 0]
     names = (frame.f_code.co_name for frame, _ in traceback.walk_stack(top))
     return any(name.lstrip("_").partition("_")[0] == "save" for name in names)
-
-
-def overlook_data_loaders() -> None:
-    """torchrun's signal kills them too, and torch would raise that in the middle of a save.
-
-    Call this only when the script needs no more batches. That error alone frees it from a pipe in
-    which a dead loader has left half of one.
-
-    Only the main thread could replace torch's handler for SIGCHLD, so replace what it calls.
-    """
-    if (module := sys.modules.get("torch.utils.data._utils.signal_handling")) is not None:
-        vars(module)["_error_if_any_worker_fails"] = lambda: None
 
 
 def _last_words(reason: str) -> None:
@@ -435,7 +424,7 @@ class Link:
                 self._released = True
                 if not self._finished:  # The others will abort without asking this worker.
                     self._shut(stay, "this node's workers are stopping")
-                    overlook_data_loaders()
+                    overlook_loaders()
 
     def _shut(self, stay: Stay, reason: str) -> None:
         stay.over = stay.over or reason

@@ -30,13 +30,8 @@ from rdzv.torch.inprocess.drift import Rates, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import GLOO_SOURCE, Groups, is_collective_error
-from rdzv.torch.inprocess.link import (
-    Link,
-    Stay,
-    WorldEnded,
-    exit_without_cleanup,
-    overlook_data_loaders,
-)
+from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_cleanup
+from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
@@ -308,6 +303,7 @@ class _Trainer(_Ordinary):
         release_old_world(self._parts or Parts(()))
         gc.freeze()  # Otherwise each recovery would spend 0.3 s on torch's own objects.
         link.attach()
+        protect_loaders()
         if self._load is not None:
             link.mute_handler()
         with_gradients = torch.is_grad_enabled()
@@ -518,7 +514,7 @@ class _Trainer(_Ordinary):
         if self._link.closed:
             return
         if how is not Did.DETACH:
-            overlook_data_loaders()
+            overlook_loaders()
             self._groups.never_abort()
         self._link.tell(how, text)
         if how is Did.FAIL:

@@ -1,0 +1,82 @@
+"""Keeps the processes of data loaders alive until their worker is done with them.
+
+Slurm sends SIGTERM to every process of a job, and torchrun to each worker's process group. torch
+reports a dead loader wherever the worker happens to be: in `optimizer.step()`, or in a save.
+"""
+
+import ctypes
+import functools
+import multiprocessing
+import os
+import signal
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from torch.utils.data._utils import signal_handling
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as Batches
+
+STOP = signal.SIGVTALRM
+"""Takes the place of the SIGTERM with which a worker ends its own loader. No scheduler sends it."""
+
+SIGACTION_BYTES = 512
+"""Room for C's `struct sigaction`, which has 152 bytes on 64-bit Linux."""
+
+WATCH_S = 0.25
+"""A loader outlives its worker by this long at most. It keeps the worker's sockets open."""
+
+
+def protect_loaders() -> None:
+    """Let the loaders that start from now on ignore SIGTERM."""
+    start = Batches.__init__
+
+    @functools.wraps(start)
+    def start_protected(batches: Batches, loader: Any) -> None:
+        own = loader.worker_init_fn
+        loader.worker_init_fn = functools.partial(_begin, own)
+        try:
+            start(batches, loader)
+        finally:
+            loader.worker_init_fn = own
+            for process in getattr(batches, "_workers", ()):
+                # At exit, `Process.terminate` is bypassed. A cycle would keep the pipes open.
+                process._popen.terminate = functools.partial(_stop, weakref.proxy(process._popen))
+
+    Batches.__init__ = start_protected
+
+
+def overlook_loaders() -> None:
+    """Keep torch from reporting the death of a loader that is not protected.
+
+    Call this only when the script needs no more batches. That error alone frees it from a pipe in
+    which a dead loader has left half of one.
+
+    Only the main thread could replace torch's handler for SIGCHLD, so replace what it calls.
+    """
+    vars(signal_handling)["_error_if_any_worker_fails"] = lambda: None
+
+
+def _stop(popen: Any) -> None:
+    popen._send_signal(STOP)
+
+
+def _begin(own: Callable[[int], None] | None, number: int) -> None:
+    """Run in a new loader, after torch has set its signal handlers."""
+    # torch's handler is written in C, so it also ends a loader that is stuck outside Python.
+    libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(SIGACTION_BYTES)
+    libc.sigaction(signal.SIGTERM, None, action)
+    libc.sigaction(STOP, action, None)
+    signal.signal(signal.SIGTERM, lambda *_: None)  # Programs that it starts would inherit SIG_IGN.
+    signal.siginterrupt(signal.SIGTERM, False)
+    threading.Thread(target=_end_with, args=(os.getppid(),), name="rdzv-watch", daemon=True).start()
+    if own is not None:
+        own(number)
+
+
+def _end_with(parent: int) -> None:
+    """torch notices the death of the worker only between two batches."""
+    worker = multiprocessing.parent_process()  # It differs from the parent under a fork server.
+    while worker is not None and worker.is_alive() and os.getppid() == parent:
+        worker.join(WATCH_S)
+    os._exit(0)

@@ -1,0 +1,82 @@
+"""Training scripts that get their batches from other processes."""
+
+import ctypes
+import itertools
+import os
+import signal
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader, IterableDataset
+
+from rdzv.torch import elastic
+from tests.kit.roles import EVENTS, report
+
+
+class Numbers(IterableDataset[int]):
+    """Counts, and hangs where it is told to: in C, without releasing the GIL."""
+
+    def __init__(self, hangs_at: int = -1) -> None:
+        self._hangs_at = hangs_at
+
+    def __iter__(self) -> Any:
+        for number in itertools.count():
+            if number == self._hangs_at:
+                report("hangs")
+                ctypes.PyDLL(None).sleep(600)
+            yield number
+
+
+def _announce(number: int) -> None:
+    with subprocess.Popen(["sleep", "600"]) as program:
+        program.terminate()
+    report("loader", program=program.returncode)
+
+
+def trains(**_: object) -> None:
+    """Take a batch for each step, and one more in the `finally` block."""
+    model, progress = torch.nn.Linear(1, 1), {"step": 0}
+    optimizer = torch.optim.SGD(model.parameters())
+    loader = DataLoader(
+        Numbers(), num_workers=1, worker_init_fn=_announce,
+        multiprocessing_context=os.environ["START"],
+    )  # fmt: skip
+    try:
+        for world in elastic(model, optimizer, progress):
+            with world:
+                for batch in (batches := iter(loader)):
+                    dist.all_reduce(batch)
+                    optimizer.step()
+                    progress["step"] += 1
+                    report("step", fence=os.environ["RDZV_FENCE"], size=world.size)
+    finally:
+        for _batch in range(9):  # More than it has prefetched.
+            next(batches)
+        report("saved", step=progress["step"], own_init=loader.worker_init_fn is _announce)
+
+
+def ends_beside_a_stuck_loader(**_: object) -> None:
+    """At exit, multiprocessing ends the loader and waits for it without a deadline."""
+    loader = DataLoader(Numbers(1), num_workers=1, multiprocessing_context=os.environ["START"])
+    for world in elastic():
+        with world:
+            globals()["kept"] = iter(loader)
+            while "hangs" not in Path(os.environ[EVENTS]).read_text():
+                os.sched_yield()
+
+
+def dies_beside_a_busy_loader(**_: object) -> None:
+    """The worker dies of SIGKILL, and only then does torchrun signal its process group."""
+
+    def wait(number: int) -> None:
+        report("loader")
+        os.kill(os.getppid(), signal.SIGKILL)
+        while True:
+            signal.pause()
+
+    for world in elastic():
+        with world:
+            next(iter(DataLoader(Numbers(), num_workers=1, worker_init_fn=wait)))

@@ -1,0 +1,53 @@
+"""Data loaders in an elastic loop outlive a scheduler's SIGTERM, but not their worker."""
+
+import signal
+
+import pytest
+
+from tests.elastic.job import Job
+from tests.kit import roles
+from tests.kit.agents import Agent
+from tests.kit.cluster import Cluster
+from tests.kit.processes import alive, kill, succeed
+from tests.kit.wait import TIMEOUT_S, until
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(300), pytest.mark.slow]
+
+
+def add(job: Job, role: str, **environment: str) -> Agent:
+    return job.add(
+        command=roles.command(f"tests.elastic.loading:{role}")[1:], environment=environment
+    )
+
+
+@pytest.mark.parametrize("start", ["fork", "spawn"])
+def test_a_sigterm_to_all_processes_lets_all_ranks_save_the_same_step(
+    cluster: Cluster, start: str
+) -> None:
+    job = Job(cluster, "2")
+    nodes = [add(job, "trains", START=start) for _ in range(2)]
+    job.trains(nodes)
+    loaders = [node.last("loader") for node in nodes]
+    for node, loader in zip(nodes, loaders, strict=True):
+        for pid in (loader["pid"], node.last("step")["pid"], node.pid):
+            kill(pid, signal.SIGTERM)
+    for node in nodes:
+        node.error()
+    first, second = (node.last("saved") for node in nodes)
+    assert first["step"] == second["step"]
+    assert first["own_init"]
+    assert {loader["program"] for loader in loaders} == {-signal.SIGTERM}
+    until(lambda: not any(alive(one["pid"]) for one in loaders), TIMEOUT_S, "the loaders end")
+
+
+@pytest.mark.parametrize("start", ["fork", "forkserver"])
+def test_a_stuck_loader_does_not_hold_up_the_exit(cluster: Cluster, start: str) -> None:
+    node = add(Job(cluster, "1"), "ends_beside_a_stuck_loader", START=start)
+    succeed([node])
+    assert "DataLoader worker" not in node.log
+
+
+def test_a_busy_loader_ends_with_its_worker(cluster: Cluster) -> None:
+    node = add(Job(cluster, "1"), "dies_beside_a_busy_loader")
+    pid = node.wait_for("loader")["pid"]
+    until(lambda: not alive(pid), TIMEOUT_S, "the loader ends")
