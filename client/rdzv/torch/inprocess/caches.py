@@ -8,9 +8,7 @@ a newcomer gets a copy, unless the sender has replaced the tensor.
 """
 
 import contextlib
-import functools
 import logging
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -21,6 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from rdzv.torch.inprocess.packing import Courier, pack, unpack
 from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.wrapping import AROUND_DDP, watching
 
 log = logging.getLogger("rdzv")
 
@@ -29,24 +28,6 @@ Values = dict[str, torch.Tensor | None]
 
 ROUNDINGS = (torch.float16, torch.bfloat16, torch.float32)
 """A script may convert its model to one of these and back, as for an export."""
-
-_hooks: list[Callable[..., None]] = []
-"""These see DDP's constructor take its model."""
-
-
-@functools.cache
-def watch_wrappers() -> None:
-    """Wrap DDP's constructor. A hook that outlasted it would make torch compile models again."""
-    create = DistributedDataParallel.__init__
-
-    @functools.wraps(create)
-    def watched(wrapper: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-        with contextlib.ExitStack() as stack:
-            for hook in _hooks:
-                stack.enter_context(register_module_module_registration_hook(hook))
-            create(wrapper, *args, **kwargs)
-
-    DistributedDataParallel.__init__ = watched
 
 
 class Caches:
@@ -80,8 +61,11 @@ class Caches:
         if self._names:
             for wrapper in parts.wrappers:
                 self._hide(wrapper, "module", wrapper.module)
-            _hooks.append(self._hide)
-            self._undo.callback(_hooks.clear)
+            self._undo.enter_context(
+                watching(
+                    AROUND_DDP, lambda *_: register_module_module_registration_hook(self._hide)
+                )
+            )
 
     def forget(self, *, stepped: bool) -> None:
         """End a world. Without a step, DDP may have yet to make its first broadcast."""

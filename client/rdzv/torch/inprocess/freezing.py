@@ -2,9 +2,13 @@
 
 A GAN freezes its critic for the generator's step. A world that ends meanwhile skips the code that
 thaws it, and the next world could neither wrap the critic in DDP nor train it.
+
+A layer may also be frozen for a phase of the training. The next world's DDP must still reduce it,
+as the first did, or each rank would train it alone once it is thawed.
 """
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 
 import torch
 
@@ -32,6 +36,8 @@ class Freezing:
         self._frozen_for: dict[int, int] = {}
         self.brief: set[int] = set()
         """These were frozen only for a few steps of other optimizers, and then thawed again."""
+        self.reduced: set[int] = set()
+        """These were trainable when the script wrapped them in DDP inside the loop."""
 
     def note_step(self, optimizer: torch.optim.Optimizer) -> None:
         before, self._frozen_for = self._frozen_for, {}
@@ -52,3 +58,21 @@ class Freezing:
         for at in self.brief:
             self._parameters[at].requires_grad_(True)
             self._frozen_for.pop(at, None)
+
+    @contextlib.contextmanager
+    def wrapping(self, model: torch.nn.Module, finds_unused: bool) -> Iterator[None]:
+        """Show DDP's constructor the parameters that an earlier one has seen as trainable."""
+        inside = set(model.parameters())
+        places = {at for at, one in enumerate(self._parameters) if one in inside}
+        # Otherwise DDP would wait for their gradients. It refuses a model that is all frozen.
+        may_thaw = finds_unused or not any(one.requires_grad for one in inside)
+        known = (self._parameters[at] for at in places & self.reduced)
+        frozen = [one for one in known if may_thaw and not one.requires_grad]
+        self.reduced |= {at for at in places if self._parameters[at].requires_grad}
+        for one in frozen:
+            one.requires_grad_(True)
+        try:
+            yield
+        finally:
+            for one in frozen:
+                one.requires_grad_(False)

@@ -23,7 +23,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
-from rdzv.torch.inprocess.parts import STATISTICS, Parts, first_values
+from rdzv.torch.inprocess.parts import STATISTICS, Parts, first_values, set_modes
+from rdzv.torch.inprocess.wrapping import AFTER_LOAD, AROUND_DDP, watching
 
 log = logging.getLogger("rdzv")
 
@@ -92,6 +93,13 @@ class Buffers:
         self._good, self._next = self._next, self._good
 
     @torch.no_grad()
+    def keep(self, module: torch.nn.Module) -> None:
+        """Take the present values of a module's buffers as the good ones."""
+        for one in module.buffers():
+            if (copy := self._good.get(one)) is not None and copy.shape == one.shape:
+                copy.copy_(one)
+
+    @torch.no_grad()
     def roll_back(self) -> set[str]:
         """Return the names of the buffers that lost a change which the script may not repeat."""
         undone = set()
@@ -138,16 +146,17 @@ class Modes:
         self._sample = self._read().clone()
 
     def roll_back(self) -> bool:
-        """Return False if other weights, such as an average, were swapped in for the evaluation."""
+        """Return True if an evaluation was under way."""
         evaluating = [one for one in self._trained if not one.training]
-        for module, training in zip(self._modules, self._modes, strict=True):
-            module.training = training
-        if not any(one.training for one in evaluating):
-            return True
+        set_modes(self._modules, self._modes)
+        return any(one.training for one in evaluating)
+
+    def swapped(self) -> bool:
+        """Return True if other weights, such as an average, were put in after the last step."""
         if self._between is not None and not torch.equal(*self._between):
-            return True  # This script changes the weights after each step, as clipping does.
+            return False  # This script changes the weights after each step, as clipping does.
         now = self._read()
-        return bool(((now == self._sample) | (now == 0)).all())  # Pruning is no swap either.
+        return not ((now == self._sample) | (now == 0)).all()  # Pruning is no swap either.
 
 
 class Iterations:
@@ -238,6 +247,8 @@ class StepGate:
             hook = self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
             optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
+        self._hooks.enter_context(watching(AROUND_DDP, parts.freezing.wrapping))
+        self._hooks.enter_context(watching(AFTER_LOAD, self._note_load))
         if self._flag is not None:
             # DDP's constructor broadcasts the weights in place.
             self._weights = {one: one.detach().to("cpu", copy=True) for one in parts.bare_weights()}
@@ -254,6 +265,7 @@ class StepGate:
                 "rdzv: this rank's state is lost. The world ended inside optimizer.step(), which "
                 "cannot be undone. If possible, run all collectives before the step"
             )
+        evaluated = self._modes.roll_back()  # This may change weights, so it comes first.
         with torch.no_grad():
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
@@ -265,10 +277,11 @@ class StepGate:
                 "each change of the world, so move it before the step, or keep the value in a dict",
                 ", ".join(sorted(undone)),
             )
-        if not self._modes.roll_back():
+        if evaluated and self._modes.swapped():
             log.warning(
                 "rdzv: this rank's state is lost. The world ended while the model had other "
-                "weights than after its last step. Swap them back in a `finally` block"
+                "weights than after its last step, and was in eval() mode. Swap them back in a "
+                "`finally` block. If they are meant to stay, call train() there"
             )
             steps = None
         self._parts.forget_iteration()
@@ -277,6 +290,13 @@ class StepGate:
 
     def remove(self) -> None:
         self._hooks.close()
+
+    def _note_load(self, module: torch.nn.Module) -> None:
+        """The script may go back to its best model. Half of that must not be undone."""
+        self._buffers.keep(module)
+        for one in module.parameters() if self._weights else ():
+            if one in self._weights:
+                self._weights[one] = one.detach().to("cpu", copy=True)
 
     def _set_flag(self, value: bool) -> None:
         if self._flag is not None:

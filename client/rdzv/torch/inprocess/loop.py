@@ -22,7 +22,7 @@ from rdzv import arguments, worker
 from rdzv.exits import is_success
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
-from rdzv.torch.inprocess.caches import Caches, watch_wrappers
+from rdzv.torch.inprocess.caches import Caches
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import forget_terminated_helper, is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
@@ -36,6 +36,7 @@ from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
+from rdzv.torch.inprocess.wrapping import watch_models
 
 log = logging.getLogger("rdzv")
 
@@ -59,7 +60,7 @@ def _prepare() -> None:
     if os.environ.get(channel.VARIABLE):
         guard_handlers()
         watch_compiler()
-        watch_wrappers()
+        watch_models()
 
 
 def _prepare_child(_: object) -> None:

@@ -182,8 +182,8 @@ class Parts:
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
         modes = [one.training for one in self.all_modules]
-        brief = sorted(self.freezing.brief)
-        weights.append(pack((loose, trains, brief, modes, self._places()), "parameters"))
+        brief, reduced = sorted(self.freezing.brief), sorted(self.freezing.reduced)
+        weights.append(pack((loose, trains, brief, reduced, modes, self._places()), "parameters"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
         rest += map(_read, self._objects)
@@ -213,8 +213,11 @@ class Parts:
 
     def load_weights(self, values: list[Packed]) -> None:
         *states, parameters = values
-        loose, trains, brief, modes, places = unpack(parameters, self.examples, to_gpu=False)
+        loose, trains, brief, reduced, modes, places = unpack(
+            parameters, self.examples, to_gpu=False
+        )
         self._adopt_order(places)
+        set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
         groups = [
@@ -233,9 +236,7 @@ class Parts:
                 for group, loaded in _pairs(kept, one.param_groups):
                     group.update(loaded)
                 one.param_groups = kept
-        for module, training in _pairs(self.all_modules, modes):
-            module.training = training
-        self.freezing.brief = set(brief)
+        self.freezing.brief, self.freezing.reduced = set(brief), set(reduced)
         for one, flag in _pairs([*self.parameters, *self._loose()], trains):
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
         for one, value in _pairs(self._loose(), loose):
@@ -379,6 +380,15 @@ class _RetiredReducer:
             "this DistributedDataParallel belongs to an earlier world: pass it to elastic(), or "
             "create a new one in each world"
         )
+
+
+def set_modes(modules: list[torch.nn.Module], modes: list[bool]) -> None:
+    """Use `train`, since a module may do more in it. loralib merges its weights there."""
+    for module, training in _pairs(modules, modes):  # A parent comes before its children.
+        if module.training != training:
+            module.train(training)
+    for module, training in _pairs(modules, modes):
+        module.training = training
 
 
 def first_values(weight: torch.Tensor, count: int) -> torch.Tensor:

@@ -22,6 +22,14 @@ FORMATS: dict[int, dict[str, Any]] = {
         "checksum": 28227826753688004,
         "chunk": 64 * 1024 * 1024,
     },
+    2: {
+        "calls": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3, send [1]",
+        "fields": ["version has needs by_hand checksum statistics", "script text arguments"],
+        "broadcasts": [8, 106, 8],
+        "checksum": 28227826753688004,
+        "chunk": 64 * 1024 * 1024,
+        "parameters": ([], [True, True], [], [], [True], [[0, 1]]),
+    },
 }
 """Never edit an entry. Raise `EXCHANGE_FORMAT`, and add one."""
 
@@ -67,4 +75,5 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
         "broadcasts": [len(one.args[0]) for one in dist.broadcast.call_args_list],
         "checksum": courier.checksum(sample),
         "chunk": packing.CHUNK_BYTES,
+        "parameters": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
     } == FORMATS[state.EXCHANGE_FORMAT]

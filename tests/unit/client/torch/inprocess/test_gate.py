@@ -1,5 +1,6 @@
 """The gate's logic, on CPU tensors. `python -m tests.elastic --device cuda` tests it with NCCL."""
 
+import copy
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any, cast
@@ -100,6 +101,51 @@ def test_s39_an_interrupted_evaluation_does_not_leak_into_training(
     one.model[0].weight.data.add_(float(swaps))
     assert one.gate.roll_back() == (None if swaps else 2)
     assert all(module.training for module in one.model.modules())
+
+
+@pytest.mark.usefixtures("watched_models")
+@pytest.mark.parametrize("stepped", [False, True])
+def test_a_return_to_an_earlier_model_is_not_undone(one: Guarded, stepped: bool) -> None:
+    best = copy.deepcopy(one.model.state_dict())
+    one.step()
+    if not stepped:
+        one.begin()
+    one.model.load_state_dict(best)
+    one.model(torch.eye(2))
+    one.gate.roll_back()
+    torch.testing.assert_close(one.model.state_dict(), best, rtol=0, atol=0)
+
+
+class Merging(torch.nn.Linear):
+    """Like a layer of loralib, it has other weights during an evaluation."""
+
+    merged = False
+
+    def train(self, mode: bool = True) -> Any:
+        self.weight.data += int(not mode) - int(self.merged)
+        self.merged = not mode
+        return super().train(mode)
+
+
+def merging() -> tuple[Merging, Parts]:
+    layer = Merging(1, 1)
+    layer.weight.data.fill_(1)
+    return layer, Parts((torch.nn.Sequential(layer), torch.optim.SGD(layer.parameters())))
+
+
+def test_an_evaluation_is_undone_by_the_modules_own_method(one: Guarded) -> None:
+    layer, parts = merging()
+    one.gate.guard(parts)
+    parts.modules[0].eval()
+    assert one.gate.roll_back() is not None
+    assert (layer.merged, layer.weight.item()) == (False, 1)
+
+
+def test_a_newcomer_takes_a_mode_by_the_modules_own_method() -> None:
+    (theirs, sent), (own, parts) = merging(), merging()
+    theirs.eval()
+    parts.load_weights(sent.capture().weights)
+    assert (own.merged, own.weight.item()) == (True, 2)
 
 
 def test_optimizers_that_share_a_backward_pass_step_together(one: Guarded) -> None:

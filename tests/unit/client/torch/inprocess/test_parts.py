@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
+from rdzv.torch.inprocess.wrapping import AROUND_DDP, watching
 from tests.unit.client.torch.inprocess.test_packing import over_the_wire
 
 pytestmark = pytest.mark.torch
@@ -183,6 +184,31 @@ def test_a_layer_that_was_frozen_after_wrapping_stays_in_the_reducer(early: bool
         assert len(ddp.reducer._get_local_used_map()) == 2
         assert [one.requires_grad for one in model.parameters()] == [False, False, True]
         release_old_world(parts)
+    finally:
+        dist.destroy_process_group()
+
+
+@pytest.mark.usefixtures("watched_models")
+@pytest.mark.parametrize(("finds_unused", "reduced"), [(True, 2), (False, 1)])
+def test_a_new_wrapper_reduces_a_frozen_layer_if_an_earlier_one_did(
+    finds_unused: bool, reduced: int
+) -> None:
+    ddp = torch.nn.parallel.DistributedDataParallel
+    models = [torch.nn.ParameterList(torch.ones(1) for _ in range(3)) for _ in range(2)]
+    survivor, newcomer = (Parts([one, torch.optim.SGD(one.parameters())]) for one in models)
+    models[0][0].requires_grad_(False)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        with watching(AROUND_DDP, survivor.freezing.wrapping):
+            ddp(models[0], find_unused_parameters=finds_unused)
+        models[0][1].requires_grad_(False)
+        newcomer.load_weights(survivor.capture().weights)
+        with watching(AROUND_DDP, newcomer.freezing.wrapping):
+            wrapper = ddp(models[1], find_unused_parameters=finds_unused)
+        buckets = wrapper.reducer._get_zeros_like_grad_buckets()
+        assert sum(len(one.parameters()) for one in buckets) == reduced
+        assert [one.requires_grad for one in models[1]] == [False, False, True]
+        release_old_world(newcomer)
     finally:
         dist.destroy_process_group()
 

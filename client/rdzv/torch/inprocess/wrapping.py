@@ -1,0 +1,49 @@
+"""Lets other modules see the script wrap a model in DDP, or load its state.
+
+torch's own hooks would not do. They are pickled with a model, or make torch compile it again.
+"""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+
+T = TypeVar("T")
+
+AROUND_DDP: list[Callable[[Module, bool], contextlib.AbstractContextManager[object]]] = []
+"""Each gets the model and `find_unused_parameters`. The constructor runs inside what it returns."""
+
+AFTER_LOAD: list[Callable[[Module], None]] = []
+
+
+@functools.cache
+def watch_models() -> None:
+    create, load = DistributedDataParallel.__init__, Module.load_state_dict
+
+    @functools.wraps(create)
+    def watched(wrapper: DistributedDataParallel, module: Any, *args: Any, **kwargs: Any) -> None:
+        with contextlib.ExitStack() as stack:
+            for watcher in AROUND_DDP:
+                stack.enter_context(watcher(module, bool(kwargs.get("find_unused_parameters"))))
+            create(wrapper, module, *args, **kwargs)
+
+    @functools.wraps(load)
+    def watched_load(module: Module, *args: Any, **kwargs: Any) -> Any:
+        result = load(module, *args, **kwargs)
+        for watcher in AFTER_LOAD:
+            watcher(module)
+        return result
+
+    DistributedDataParallel.__init__, Module.load_state_dict = watched, watched_load
+
+
+@contextlib.contextmanager
+def watching(watchers: list[T], watcher: T) -> Iterator[None]:
+    watchers.append(watcher)
+    try:
+        yield
+    finally:
+        watchers.remove(watcher)
