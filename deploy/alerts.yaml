@@ -124,4 +124,6 @@ groups:
         labels: {severity: info}
         annotations:
           summary: Anyone who reaches {{ $labels.instance }} can join and close runs.
-          description: Replace --insecure-no-auth with --token-file.
+          description: >-
+            Replace --insecure-no-auth with --token-file while no job runs. A running job has no
+            token, and would end.

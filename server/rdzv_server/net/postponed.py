@@ -104,7 +104,8 @@ class Postponed:
         self._handle()
 
     def _handle(self) -> None:
-        if not self._answers and not self._backlog.held:
+        # The run may have used up its room while this waited for the shared one.
+        if not self._answers and not self._backlog.unstored.exceeded:
             _, body, _ = self._requests.popleft()
             self.request_bytes -= ROW_BYTES + len(body)
             self._connection.take_postponed(body)

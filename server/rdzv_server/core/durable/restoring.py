@@ -160,7 +160,7 @@ def _run(tables: Tables, run_id: str, record: records.StoredRun) -> None:
     run.departed, run.departed_order = list(record.departed), record.departed_order
     run.due_order, run.portion_at = record.due_order, tables.t
     run.reason, run.kv_over = record.reason, record.kv_over
-    run.kv_abandoned = record.kv_abandoned
+    run.kv_abandoned, run.closed_fence = record.kv_abandoned, record.closed_fence
     run.elastic_launches = record.elastic_launches
     run.trained_until = tables.t if record.formed else None
     run.forming_at = run.renewed_at = run.used_at = tables.t

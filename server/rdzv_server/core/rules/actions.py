@@ -7,7 +7,7 @@ action that is already in effect therefore succeeds.
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.reasons import Reason
-from rdzv_server.core.rules import drains, generations, history, rights, sessions, words
+from rdzv_server.core.rules import drains, generations, history, rights, roster, sessions, words
 from rdzv_server.core.rules.phases import Cause, move
 from rdzv_server.core.state.runs import Phase, Run
 from rdzv_server.core.state.sessions import ConnectionState
@@ -75,8 +75,12 @@ def _close(tables: Tables, run: Run, by: str) -> str:
     reason = f"run {run.id!r} was closed by {by}"
     generations.end(tables, run, msg.Ended(kind="closed", reason=reason))
     move(tables, run, Cause.CLOSED)
-    run.reason = reason
+    run.reason, run.closed_fence = reason, run.fence
     generations.refuse_joins(tables, run, ErrorCode.RUN_CLOSED, reason)
+    for member in run.members.values():  # The next job may begin while their workers still stop.
+        if member.hint is not None:
+            tables.save_hints(member)
+            roster.release_hint(run, member)
     tables.report("run_closed", level="warning", run=run.id, fence=run.fence, reason=reason)
     return reason
 

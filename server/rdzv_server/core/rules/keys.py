@@ -16,7 +16,7 @@ from rdzv_server.core.rules.waits import generation_of
 from rdzv_server.core.state.keys import Entry, KeySpace, KeyWait, Read, Waiter, keys_of
 from rdzv_server.core.state.records import OF_GENERATION, OF_RUN
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.runs import Run, keys_of_space
+from rdzv_server.core.state.runs import Run, keys_of_values
 from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
 
@@ -330,7 +330,7 @@ def drop_old(tables: Tables, run: Run) -> None:
     if run.kv_over:
         run.kv_over = run.kv_abandoned = False
         tables.save("run", run.id)
-        tables.save_all(keys_of_space(run.id, OF_RUN, run.kv, run.barriers))
+        tables.save_all(keys_of_values(run.id, OF_RUN, run.kv))
         run.kv.clear()
 
 

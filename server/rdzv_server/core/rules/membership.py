@@ -282,10 +282,12 @@ def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:
             f"{run.reason} {words.seconds(ago_s)} ago; it refuses joins for another "
             f"{words.seconds(left_s)}",
         )
-    ended = run.generation and run.generation.ended
-    if ended and ended.kind == "closed" and ask.launch is not None and ask.last == run.fence:
+    if ask.launch is not None and ask.last and run.closed_fence and ask.last <= run.closed_fence:
         # Its workers were still stopping when the run was reopened for the next job.
-        raise Refused(ErrorCode.RUN_CLOSED, ended.reason)
+        raise Refused(
+            ErrorCode.RUN_CLOSED,
+            f"this node's job in run {run.id!r} was closed; `rdzv history` shows by whom",
+        )
 
 
 def _check_policy(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:

@@ -91,6 +91,7 @@ class StoredRun(_Stored, frozen=True):
     kv_abandoned: bool = False
     elastic_launches: tuple[Launch, ...] = ()
     due_order: int = 0
+    closed_fence: Fence | None = None
 
 
 class StoredParticipant(_Stored, frozen=True, gc=False):

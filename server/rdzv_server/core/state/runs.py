@@ -347,6 +347,8 @@ class Run:
     first_agents: FirstAgents = field(default_factory=FirstAgents)
     kv: KeySpace = field(init=False)
     """The run's own keys. They outlive its generations and end with the job (`keys.drop_old`)."""
+    closed_fence: msg.Fence | None = None
+    """The last generation before a close. Its agents stay out after the run is reopened."""
     kv_over: bool = False
     """The job finished or was closed. Its keys last only while its nodes are still there."""
     kv_abandoned: bool = False
@@ -458,11 +460,15 @@ def keys_of_generation(run: Run, generation: Generation) -> Iterator[Key]:
         yield from ((kind, run.id, *rest) for kind, *rest in group.parts(name))
 
 
-def keys_of_space(run_id: str, scope: int, kv: KeySpace, barriers: Barriers) -> Iterator[Key]:
-    """Yield the record keys for the values and barriers of a run or of its generation."""
+def keys_of_values(run_id: str, scope: int, kv: KeySpace) -> Iterator[Key]:
     yield ("revision", run_id, scope)
     for name in kv.names():
         yield ("key", run_id, scope, name)
+
+
+def keys_of_space(run_id: str, scope: int, kv: KeySpace, barriers: Barriers) -> Iterator[Key]:
+    """Yield the record keys for the values and barriers of a run or of its generation."""
+    yield from keys_of_values(run_id, scope, kv)
     for barrier in barriers.all():
         yield ("barrier", run_id, scope, barrier.name)
         for decision in barrier.decisions:

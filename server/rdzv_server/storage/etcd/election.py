@@ -53,6 +53,14 @@ class Claim:
     shard: int = 0
 
 
+def _copied(key: bytes) -> str:
+    """A server that removed the key itself might lead beside the leader of the original."""
+    return (
+        "the leader key has no lease and never expires, as after `etcdctl make-mirror`; stop the "
+        f"mirror and all servers of the original, then run: etcdctl del {key.decode()}"
+    )
+
+
 class Election:
     """One server's part in the election.
 
@@ -71,6 +79,8 @@ class Election:
         self._turns = itertools.cycle(self._keys)
         self._silent: dict[bytes, str] = {}
         """The leases that were overdue at their last check, by leader key."""
+        self._copied = ""
+        """The reason why a leader key will never expire, if there is such a key."""
         self._lease_s = float(lease_s)
         self.leaderless = False
         """There is no leader, and the last attempt to take over failed, as on a full etcd."""
@@ -86,6 +96,7 @@ class Election:
         answer = await self._gateway.call("kv/range", ask, self._lease_s)
         rows = {decoded(row["key"]): row for row in answer.get("kvs") or []}
         leases = {key: str(row.get("lease", "0")) for key, row in rows.items()}
+        self._copied = next((_copied(key) for key in self._keys if leases.get(key) == "0"), "")
         if (due := next(self._turns)) in rows:
             left = await self._gateway.call("lease/timetolive", {"ID": leases[due]}, self._lease_s)
             alive = float(left.get("TTL", -1)) >= float(left.get("grantedTTL", 0)) / 2
@@ -115,7 +126,7 @@ class Election:
                 vacant = [shard for shard, (leader, _) in enumerate(leaders) if not leader]
                 self.leaderless &= bool(vacant)
                 if not self.leaderless:
-                    on_trouble("")
+                    on_trouble(self._copied)
                 on_leader(leaders)
                 # By chance, so that a shard that cannot be loaded does not use up every candidate.
                 choices = [shard for shard in vacant if shard == self.preferred] or vacant

@@ -185,6 +185,22 @@ async def test_s24_a_queued_bulk_deletion_waits_for_those_portions_too(rig: Rig)
     assert revisions == [1] * 20
 
 
+async def test_a_queued_bulk_write_waits_again_if_its_run_has_no_room_left(rig: Rig) -> None:
+    node = await rig.node("a", 60)
+    (end,), backlogs = rig.server._connections.values(), rig.server.backlogs
+    keys = [str(number) for number in range(backlog.BULK_KEYS + 1)]
+    backlogs.hold_bulk(True)
+    node.send(msg.KvMultiSet(keys=keys, values=[b""] * len(keys)))
+    run = some(end.backlog)
+    await until(lambda: run._bulk_steps)
+    run.add(backlog.UNSTORED_BYTES_MAX + 1)
+    backlogs.hold_bulk(False)
+    await until(lambda: not run._bulk_steps)
+    assert all(not len(one.kv) for one in rig.server.tables.runs.values())
+    run.add(-backlog.UNSTORED_BYTES_MAX - 1)
+    await node.expect(msg.Done)
+
+
 async def test_t13_unread_answers_are_counted_and_their_cut_leaves_a_node_its_lease(
     rig: Rig, logged: Logged, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -85,3 +85,21 @@ def test_an_agent_of_a_closed_job_does_not_return_when_the_run_is_reopened(lab: 
     lab.send(lab.admin(), 2, msg.ReopenRun(run=RUN))
     assert agent.join(launch=launch).code is ErrorCode.RUN_CLOSED
     assert lab.node("next", rules=policy(1)).join(launch=launch).joined
+    assert agent.join(launch=launch).code is ErrorCode.RUN_CLOSED
+
+
+def test_the_next_job_gets_the_ranks_of_a_closed_one(lab: Lab) -> None:
+    lab.node("a", rules=policy(1), hint=0).join()
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.send(lab.admin(), 2, msg.ReopenRun(run=RUN))
+    assert lab.node("next", rules=policy(1), hint=0).join().joined
+
+
+def test_an_agent_that_was_restarting_at_the_close_does_not_return_either(lab: Lab) -> None:
+    launch = msg.Launch(user="ada", script="/train.py", arguments=bytes(16))
+    agent, other = (lab.node(name, rules=policy(2)).join(launch=launch) for name in "ab")
+    other.leave("drained")
+    assert agent.ended_kind == "drained"
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.send(lab.admin(), 2, msg.ReopenRun(run=RUN))
+    assert agent.join(launch=launch).code is ErrorCode.RUN_CLOSED

@@ -177,6 +177,17 @@ def test_b19_the_next_job_does_not_read_the_keys_of_the_last_one(lab: Lab) -> No
     assert d.ask(msg.KvCheck(keys=["k"])) == msg.KvMissing(keys=["k"])
 
 
+def test_the_next_job_does_not_store_the_results_of_barriers_again(lab: Lab) -> None:
+    (a,) = lab.world("a")
+    a.ask(msg.Barrier(name="b", of="count", count=1, timeout_ms=1000))
+    (key,) = (one for one in lab.stored if b"decision" in one)
+    before = lab.stored[key]
+    a.finish()
+    a.leave()
+    lab.world("b")
+    assert lab.stored[key] is before
+
+
 def test_keys_that_are_set_before_a_run_begins_are_there_when_it_does(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     a.ask(msg.KvSet(key="old", value=b""))

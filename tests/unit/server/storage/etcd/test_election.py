@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.election import MARGIN, Claim, Election
-from rdzv_server.storage.etcd.gateway import Gateway
+from rdzv_server.storage.etcd.gateway import Gateway, encoded
 from rdzv_server.storage.etcd.place import Place
 from tests.unit.server.net.waiting import until
 from tests.unit.server.storage.etcd.fake import FakeGateway
@@ -38,6 +38,16 @@ async def test_the_first_leads_and_the_next_one_stands_by_until_its_lease_is_ove
     term, _ = await second
     assert term.fence > first.fence
     assert seen[-1] == ("", False)
+
+
+async def test_a_leader_key_without_a_lease_is_named_and_left_alone() -> None:
+    etcd, troubles = FakeGateway(), list[str]()
+    put = {"key": encoded(PLACE.leader_keys[0]), "value": encoded(b"a:1")}
+    await etcd.call("kv/txn", {"compare": [], "success": [{"request_put": put}]}, PATIENCE_S)
+    standby = asyncio.create_task(candidate(etcd, "b:1").win(lambda _: None, troubles.append))
+    await until(lambda: len(troubles) > 1)
+    assert all(one.endswith("etcdctl del /p/leader") for one in troubles)
+    assert standby.cancel()
 
 
 async def test_a_leader_that_resigns_is_replaced_at_once() -> None:
