@@ -40,6 +40,11 @@ WAITED_KEY_BYTES = 280
 WAITER_BYTES = 110
 """The memory of one key's table of waiters, and of each entry in it."""
 
+LISTED_BYTES_MAX, LISTED_KEY_BYTES = 32 << 20, 64
+"""A list of all keys is made in one step, and each key takes time besides its bytes. This is room
+for 250,000 of torch's keys, in a tenth of a second.
+"""
+
 TICKED_PER_STEP = 4_096
 """A step ticks off this many keys of waits, in a few milliseconds. The quota allows millions."""
 
@@ -128,7 +133,7 @@ class StoreKeys(Generic[C]):
             case tcpstore.GetNumKeys():
                 return number(len(self._values))
             case tcpstore.ListKeys():
-                return number(len(self._values)) + b"".join(map(blob, self._values))
+                return self._list_keys()
             case tcpstore.QueueLen():
                 return number(len(self._queues.get(ask.key, ())))
             case tcpstore.Wait():
@@ -269,6 +274,12 @@ class StoreKeys(Generic[C]):
                 f"the values asked for exceed the limit of {limits.STORE_ANSWER_BYTES_MAX} bytes"
             )
         return b"".join(map(blob, values))
+
+    def _list_keys(self) -> bytes:
+        keys = self._values
+        if LISTED_KEY_BYTES * len(keys) + sum(map(len, keys)) > LISTED_BYTES_MAX:
+            raise BadRequestError(f"the list of keys exceeds the limit of {LISTED_BYTES_MAX} bytes")
+        return b"".join((number(len(keys)), *map(blob, keys)))
 
     # --- queues ---------------------------------------------------------------------------------
 

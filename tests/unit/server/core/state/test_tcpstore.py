@@ -454,3 +454,15 @@ def test_a_store_keeps_nothing_of_clients_that_have_ended(
         keys.drop(client)
     assert not keys.due
     assert quota.wait_bytes == quota.bytes_used == 0
+
+
+@pytest.mark.parametrize(("count", "size"), [(2, 600), (20, 1)], ids=["long", "many"])
+def test_a_list_of_keys_that_would_take_too_long_is_refused(count: int, size: int) -> None:
+    keys = StoreKeys[str](Quota(ROOM, ROOM))
+    for one in range(count):
+        keys.do("a", Set(bytes([one]) * size, b""))
+    with (
+        patch("rdzv_server.core.state.tcpstore.LISTED_BYTES_MAX", 1_000),
+        pytest.raises(tcpstore.BadRequestError, match="list of keys"),
+    ):
+        keys.do("a", ListKeys())
