@@ -3,8 +3,10 @@
 import gc
 import logging
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from torch.amp import GradScaler
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from rdzv.torch.inprocess.parts import Parts, instances
@@ -60,3 +62,28 @@ def _is_carried(one: object, number: str, parts: Parts) -> bool:
         return read() != before
     finally:
         setattr(one, number, value)
+
+
+class Leftovers:
+    """Finds an optimizer that was not passed, and that takes its state into another world."""
+
+    def __init__(self) -> None:
+        self._worlds: WeakKeyDictionary[Optimizer, int | None] = WeakKeyDictionary()
+        """The world of each one's last step, or None if it has loaded a state since."""
+        self._warned = False
+
+    def note_step(self, optimizer: Optimizer, world: int) -> None:
+        if optimizer not in self._worlds:
+            optimizer.register_load_state_dict_post_hook(self._loaded)
+        last, self._worlds[optimizer] = self._worlds.get(optimizer), world
+        if last not in (None, world) and optimizer.state and not self._warned:
+            self._warned = True
+            log.warning(
+                "rdzv: this %s has kept its state from an earlier world, but was not passed to "
+                "elastic(). A newcomer's is empty, so the replicas drift apart. Pass the model and "
+                "the optimizer themselves, not their state dicts",
+                type(optimizer).__name__,
+            )
+
+    def _loaded(self, optimizer: Optimizer) -> None:
+        self._worlds[optimizer] = None

@@ -90,10 +90,10 @@ class Parts:
                 only_wraps = inherits or type(one).__name__ == "AcceleratedOptimizer"
                 if hasattr(one, "optimizer") and not only_wraps:
                     self._outer.append(one)
+            elif isinstance(one, MutableMapping) and not hasattr(type(one), "load_state_dict"):
+                dicts.append(one)  # It may answer to any attribute.
             elif hasattr(one, "load_state_dict"):
                 self._objects.append(one)
-            elif isinstance(one, MutableMapping):
-                dicts.append(one)
             else:
                 raise TypeError(
                     f"elastic() takes dicts and objects with state_dict() and load_state_dict(), "

@@ -182,6 +182,19 @@ def test_a_forgotten_optimizer_of_the_model_is_named_once(one: Guarded, named: l
     assert named == ["SGD"]
 
 
+@pytest.mark.parametrize("loads", [False, True])
+def test_an_optimizer_that_no_world_carries_or_loads_is_named_once(
+    one: Guarded, named: list[str], loads: bool
+) -> None:
+    for world in range(3):
+        one.link.stay = Stay(world, "")
+        one.gate.guard(Parts(({},)))
+        for optimizer in one.optimizers if loads else ():
+            optimizer.load_state_dict(optimizer.state_dict())
+        one.step()
+    assert named == ([] if loads else ["AdamW"])
+
+
 def test_a_buffer_that_loses_an_update_is_named_once(one: Guarded, named: list[str]) -> None:
     one.model.register_buffer("tokens", torch.zeros(()))
     one.model.register_buffer("mask", torch.ones(2))

@@ -3,7 +3,7 @@
 import copy
 from collections import Counter, deque
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import numpy
 import pytest
@@ -211,6 +211,26 @@ def test_a_new_wrapper_reduces_a_frozen_layer_if_an_earlier_one_did(
         release_old_world(newcomer)
     finally:
         dist.destroy_process_group()
+
+
+@pytest.mark.usefixtures("watched_models")
+def test_a_new_wrapper_takes_the_model_out_of_the_last_worlds_wrapper() -> None:
+    model = inner = cast("torch.nn.Module", torch.nn.Linear(1, 1))
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        for _world in range(2):
+            model = torch.nn.parallel.DistributedDataParallel(model)
+            assert model.module is inner
+            release_old_world(Parts(()))
+    finally:
+        dist.destroy_process_group()
+
+
+def test_a_dict_whose_keys_are_attributes_is_a_dict() -> None:
+    dotted = type("Dotted", (dict,), {"__getattr__": dict.get})
+    own = dotted(step=0)
+    Parts([own]).load_rest(Parts([dotted(step=7)]).capture().rest)
+    assert own == {"step": 7}
 
 
 class MasterCopy(torch.optim.SGD):
