@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from rdzv_proto import messages as msg
 from rdzv_proto.limits import NCCL_ID_BYTES
-from rdzv_server.core.events import Effect, Persist, Send, StoreSend
+from rdzv_server.core.events import Broadcast, Effect, Persist, Release, Send, StoreSend
 from rdzv_server.core.requests import HANDLERS, QUERIES
 from rdzv_server.core.state.quotas import text_bytes
 from rdzv_server.core.state.sessions import Role
@@ -64,6 +64,11 @@ ITEM_BYTES = 1_000
 
 ROW_BYTES = 100
 """The memory overhead of a row in a page, or of a postponed request."""
+
+RECIPIENT_BYTES = 64
+"""Each recipient of a shared message counts this much, because a commit's effects are executed in
+one step. A run that is overdrawn then has a quarter of a million, which take 0.2 s.
+"""
 
 SMALL_BYTES_MAX = 4_096
 """This much unsent output costs less than its connection, and need not be counted."""
@@ -325,16 +330,23 @@ def weight(effects: Iterable[Effect]) -> int:
                 size += ITEM_BYTES + len(key) + len(record or b"")
         elif isinstance(effect, StoreSend):
             size += len(effect.data)
-        elif isinstance(effect, Send):  # it shares its values with the state
-            message = effect.message
-            if type(message) is msg.KvValues:
-                size += 8 * len(message.values)
-            elif type(message) is msg.KvPage:
-                size += ROW_BYTES * len(message.entries)
-            elif type(message) is msg.MemberPage:
-                size += ROW_BYTES * len(message.members)
-            elif type(message) in REPORTS:
-                size += REPORT_BYTES
-            elif type(message) in MOSTLY_SMALL:
-                size += carried_bytes(message)
+        elif isinstance(effect, Broadcast):
+            size += RECIPIENT_BYTES * len(effect.conns)
+        elif isinstance(effect, Release):
+            size += RECIPIENT_BYTES * len(effect.to)
+        elif isinstance(effect, Send):
+            size += _own_bytes(effect.message)
     return size
+
+
+def _own_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
+    """An answer shares its values with the state."""
+    if type(message) is msg.KvValues:
+        return 8 * len(message.values)
+    if type(message) is msg.KvPage:
+        return ROW_BYTES * len(message.entries)
+    if type(message) is msg.MemberPage:
+        return ROW_BYTES * len(message.members)
+    if type(message) in REPORTS:
+        return REPORT_BYTES
+    return carried_bytes(message) if type(message) in MOSTLY_SMALL else 0

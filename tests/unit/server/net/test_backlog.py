@@ -617,3 +617,24 @@ async def test_hellos_of_clients_that_hang_up_cannot_pile_up(
         await until(lambda: len(rig.server.tables.sessions) == 4)
     finally:
         stored.set()
+
+
+async def test_a_run_and_its_tools_share_one_write_rate(
+    serve: Serve, logged: Logged, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "WRITE_BURST_BYTES", 10_000)
+    monkeypatch.setattr(backlog, "WRITE_BYTES_PER_S", 1)
+    rig = await serve(leader="10.0.0.1:29500", stored=Stored(Mock(), {}, "disk"))
+    node, tool = await rig.node("a", 60), await rig.connect(PREAMBLE)
+    await tool.ask(msg.HelloAdmin(), msg.Welcome)
+    await node.ask(msg.KvSet(key="k", value=bytes(7_000)), msg.Done)
+    assert not logged["write_rate"]
+    await tool.ask(msg.Drain(run="r", nodes=[*"bcd"], detail="x" * 900, force=True), msg.Acted)
+    assert logged["write_rate"]
+
+
+def test_a_message_that_waits_for_a_commit_counts_for_each_recipient() -> None:
+    many = backlog.UNSTORED_BYTES_MAX // backlog.RECIPIENT_BYTES
+    push = events.Broadcast(tuple(range(many)), msg.Notice(message=""))
+    reply = events.Release(((1, 1),) * many, msg.Done())
+    assert min(backlog.weight([push]), backlog.weight([reply])) > backlog.UNSTORED_BYTES_MAX
