@@ -33,6 +33,10 @@ class Swapped(NamedTuple):
     """None if the key does not exist."""
     revision: int
 
+    def __bool__(self) -> bool:
+        """As a mere tuple, it would let every caller of `if kv.cas(...)` take the lock."""
+        return self.swapped
+
 
 class Meeting(NamedTuple):
     """The result of a barrier round. It is the same for all members."""

@@ -21,7 +21,7 @@ from typing import TypeVar
 from torch.distributed import DistNetworkError, DistStoreError
 
 from rdzv.blocking import Generation
-from rdzv.errors import GenerationEnded, NotAMember, RdzvError, RequestTimeout, Timeout
+from rdzv.errors import GenerationEnded, NotAMember, RdzvError, RequestTimeout, Timeout, WaitTimeout
 
 log = logging.getLogger("rdzv")
 
@@ -31,6 +31,11 @@ ROLE_INFO = "torchelastic/role_info/"
 ASSIGNED_RANKS = "torchelastic/assigned_ranks/"
 TERMINAL_STATE = "torchelastic/agent/terminal_state"
 NUM_MEMBERS = f"{TERMINAL_STATE}/num_members"
+
+AFTER_OUTAGE_S = 5.0
+"""While the server's storage fails, a write waits, and so does the news that a read has timed out.
+When both are released, the writer gets this long.
+"""
 
 
 class AgentStore:
@@ -113,13 +118,23 @@ class AgentStore:
             raise _torch_error(error) from None
 
     def _read(self, keys: list[str], timeout: timedelta) -> list[bytes]:
-        timeout_s = timeout.total_seconds()
         try:
-            return _until_answered(lambda: self._generation.kv.multi_get(keys, timeout_s))
+            return self._wait_for(keys, timeout.total_seconds())
         except (GenerationEnded, NotAMember):
             return [self._placeholder(key) for key in keys]
         except RdzvError as error:
             raise _torch_error(error) from None
+
+    def _wait_for(self, keys: list[str], timeout_s: float) -> list[bytes]:
+        def read(seconds: float) -> list[bytes]:
+            return _until_answered(lambda: self._generation.kv.multi_get(keys, seconds))
+
+        try:
+            return read(timeout_s)
+        except WaitTimeout:
+            with contextlib.suppress(WaitTimeout):
+                return read(min(timeout_s, AFTER_OUTAGE_S))
+            raise  # This one names the whole time.
 
     def _placeholder(self, key: str) -> bytes:
         """Return a well-formed answer for a generation that has ended."""

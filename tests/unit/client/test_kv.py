@@ -50,6 +50,10 @@ def test_keys_of_a_generation_carry_its_fence_and_those_of_the_run_none(
     assert [ask.fence for ask in asks] == [None] * 4
 
 
+def test_only_a_swap_that_took_place_is_true(kv: Kv) -> None:
+    assert [bool(kv.cas("lock", None, name)) for name in "ab"] == [True, False]
+
+
 def test_set_and_get(kv: Kv) -> None:
     assert [kv.set("a", "t\u00e4xt"), kv.set("b", b"\0\xff")] == [1, 2]
     assert kv.get("a") == b"t\xc3\xa4xt"

@@ -37,7 +37,7 @@ class Freezing:
         self.brief: set[int] = set()
         """These were frozen only for a few steps of other optimizers, and then thawed again."""
         self.reduced: set[int] = set()
-        """These were trainable when the script wrapped them in DDP inside the loop."""
+        """These were trainable when the script wrapped them in DDP. All ranks must agree."""
 
     def note_step(self, optimizer: torch.optim.Optimizer) -> None:
         before, self._frozen_for = self._frozen_for, {}

@@ -467,9 +467,9 @@ class _Trainer(_Ordinary):
         except (TypeError, ValueError) as error:  # The script has added something since its start.
             self._link.tell(Did.GIVE_UP, str(error))
             self._link.pause(for_good=True)
+        self._caches.forget(stepped=steps != 0)  # It refers to the old model.
         release_old_world(self._parts or Parts(()))
         self._groups.reap()
-        self._caches.forget(stepped=steps != 0)
 
     def _begin_world(self) -> World | None:
         link, parts = self._link, self._parts

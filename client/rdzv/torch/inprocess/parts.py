@@ -103,9 +103,10 @@ class Parts:
         self.scalers = [one for one in self._objects if isinstance(one, torch.amp.GradScaler)]
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
-        self._reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.parameters = [one for module in self.modules for one in module.parameters()]
         self.freezing = Freezing(self.parameters, self.optimizers)
+        reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
+        self.freezing.reduced = {at for at, one in enumerate(self.parameters) if one in reduced}
         self.gradients = Gradients(lambda: [*self.parameters, *self._loose()])
         self.examples = {layout_of(one): one for one in self.parameters if is_sharded(one)}
         self._check({type(one).__name__ for one in (*inner, *self.optimizers)})
@@ -312,7 +313,8 @@ class Parts:
         The old one would not do, even with a reconfigured group. It has reordered its buckets and a
         newcomer's has not, so they would add up the gradients of different parameters.
         """
-        frozen = [one for one in self._reduced if not one.requires_grad]
+        reduced = (self.parameters[at] for at in self.freezing.reduced)
+        frozen = [one for one in reduced if not one.requires_grad]
         for one in frozen:  # The script may thaw them again, and then expects them to be reduced.
             one.requires_grad_(True)
         for wrapper in self.wrappers:

@@ -102,6 +102,13 @@ def test_the_store_works_while_the_generation_is_live(bench: Bench) -> None:
     store.wait(["a"])
 
 
+def test_a_read_that_timed_out_during_an_outage_looks_once_more(bench: Bench) -> None:
+    multi_get = Mock(side_effect=[errors.WaitTimeout("a is missing"), [b"late"]])
+    vars(bench.kv)["multi_get"] = multi_get
+    assert bench.store.get("a") == b"late"
+    assert multi_get.call_args.args[1] <= 5
+
+
 def test_reads_use_the_agents_timeout(bench: Bench) -> None:
     bench.kv.values["a"] = b""
     bench.store.get("a")

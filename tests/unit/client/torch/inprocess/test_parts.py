@@ -226,6 +226,25 @@ def test_a_new_wrapper_takes_the_model_out_of_the_last_worlds_wrapper() -> None:
         dist.destroy_process_group()
 
 
+def test_a_newcomer_that_wrapped_in_a_later_phase_reduces_what_the_others_do() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        ranks = []
+        for early in (True, False):
+            model = torch.nn.ParameterList(torch.ones(1) for _ in range(2))
+            model[0].requires_grad_(early)
+            ddp = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+            ranks.append(Parts([ddp, torch.optim.SGD(model.parameters())]))
+            model[0].requires_grad_(False)
+        survivor, newcomer = ranks
+        newcomer.load_weights(survivor.capture().weights)
+        newcomer.rewrap()
+        assert len(newcomer.wrappers[0].reducer._get_local_used_map()) == 2
+        release_old_world(newcomer)
+    finally:
+        dist.destroy_process_group()
+
+
 def test_a_dict_whose_keys_are_attributes_is_a_dict() -> None:
     dotted = type("Dotted", (dict,), {"__getattr__": dict.get})
     own = dotted(step=0)
