@@ -81,6 +81,12 @@ REPORTS = frozenset((msg.ServerStatus, msg.Runs, msg.GenerationStatus, msg.Histo
 REPORT_BYTES = 512 << 10
 """Each of those answers counts as a page of the longest texts, since measuring would cost more."""
 
+_PAGES = REPORTS | {msg.MemberPage}
+"""These keep the names and texts of nodes alive that have left."""
+
+UNPINNED_AT_ONCE_MAX = 64
+"""A closed connection's waiting answers may name millions of values. Later turns free the rest."""
+
 PACED = frozenset(QUERIES) | frozenset(
     kind
     for kind in HANDLERS[Role.NODE]
@@ -164,7 +170,8 @@ class Pinned:
     def change(self, message: msg.AnyReply | msg.AnyPush, by: int) -> None:
         """Count an answer that begins to wait (1) or stops waiting (-1)."""
         values = _values(message)
-        self.used += by * 8 * len(values)
+        each = ROW_BYTES // 2 if type(message) is msg.KvPage else 8  # A row has key and value.
+        self.used += by * (REPORT_BYTES if type(message) in _PAGES else each * len(values))
         for value in filter(None, values):
             before = self._holders.pop(id(value), 0)
             if after := before + by:
@@ -181,7 +188,7 @@ def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | str | None]
         case msg.KvValues():
             return message.values
         case msg.KvPage():
-            return [entry.value for entry in message.entries]
+            return [one for entry in message.entries for one in (entry.key, entry.value)]
         case msg.Released():
             return message.payloads
         case msg.NcclIds():
@@ -243,6 +250,20 @@ class Backlog:
         self.held = True
         self.unstored.add(UNSTORED_BYTES_MAX + 1)
         self._pace.defer(self._share, step)
+
+    def unpin(self, answers: list[msg.AnyReply | msg.AnyPush]) -> None:
+        """Stop counting answers that will never be sent."""
+
+        def step() -> None:
+            self.pinned.change(answers.pop(), -1)
+            if answers:
+                self._pace.spend_later(self._share, step)
+
+        left = UNPINNED_AT_ONCE_MAX
+        while answers and (left := left - 1 - len(_values(answers[-1]))) >= 0:
+            self.pinned.change(answers.pop(), -1)
+        if answers:
+            self._pace.spend_later(self._share, step)
 
     def wait_for_bulk(self, step: Action) -> None:
         """Queue a bulk write. A run holds one place in the shared queue, so runs take turns."""

@@ -81,8 +81,8 @@ class Postponed:
 
     def end(self) -> None:
         """Drop what is left. The client asks for it again on its next connection."""
-        while self._answers:
-            self._backlog.pinned.change(self._answers.pop()[1], -1)
+        self._backlog.unpin([message for _, message in self._answers])
+        self._answers.clear()
         self._requests.clear()
         for step in (self._answer, self._request, self._handle):
             self._backlog.cancel(step)

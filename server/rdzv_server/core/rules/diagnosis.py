@@ -46,7 +46,9 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         reason, late = _while_forming(run)
     else:
         reason, late = _while_live(tables, run, run.live, found.recent_restarts)
-    changes = run.live is None or reason is Reason.STOPPING_WORKERS
+    # The nodes have not heard of a generation that formed during the outage.
+    untold = run.live is None or run.live.formed_at > tables.read_only_at
+    changes = untold or reason is Reason.STOPPING_WORKERS
     if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:
         reason, late = Reason.SERVER_READ_ONLY, []
     absent, source = _missing(run)

@@ -242,6 +242,8 @@ def set_read_only(tables: Tables, reason: str) -> None:
     At its end each session gets a new lease, but only one for each silence. Otherwise a disk that
     hangs every few seconds would keep dead nodes alive forever.
     """
+    if not tables.read_only:
+        tables.read_only_at = tables.t
     tables.read_only = reason
     if reason:
         return

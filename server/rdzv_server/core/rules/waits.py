@@ -11,7 +11,7 @@ from rdzv_server.core.events import Send
 from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.records import OF_GENERATION
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_space
+from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_values
 from rdzv_server.core.state.sessions import Role, Session
 from rdzv_server.core.state.tables import Tables
 
@@ -79,7 +79,8 @@ def fail_for_generation(tables: Tables, run: Run, generation: Generation) -> Non
         tables.close_round(barrier)
         waiting = [(a.session, a.request_id) for a in barrier.take()]
         tables.release(waiting, refusal, keep=True)
-    tables.save_all(keys_of_space(run.id, OF_GENERATION, generation.kv, generation.barriers))
+        tables.save("barrier", run.id, OF_GENERATION, barrier.name)
+    tables.save_all(keys_of_values(run.id, OF_GENERATION, generation.kv))
     generation.kv.clear()
 
 

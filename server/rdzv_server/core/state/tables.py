@@ -136,8 +136,8 @@ class Tables:
 
     cleaned_up = 0
     """The work that the deadlines of this tick have caused. See `CLEANED_UP_PER_STEP`."""
-    writable_at = float("-inf")
-    """The time at which the storage last recovered."""
+    read_only_at = writable_at = float("-inf")
+    """The times at which the storage last failed, and last recovered."""
     thawing_until = 0.0
     """Until then, a connection that closes may be one that its client gave up during a stall."""
 

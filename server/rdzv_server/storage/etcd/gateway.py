@@ -61,6 +61,9 @@ _OLD_TOKEN = (
 operator may also turn authentication off and on.
 """
 
+_HUNG_UP = ("Can not write request body", "Server disconnected", "Connection reset", "alert")
+"""With TLS 1.3, a client learns of the refusal of its certificate only after the handshake."""
+
 _TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests", "learner")
 
 Body = Mapping[str, Any]
@@ -169,6 +172,8 @@ class Gateway:
         hint = ""
         if self._credentials.cert and "connection closed" in failure:  # etcdctl may still work.
             hint = " (with --client-cert-auth, etcd's own certificate needs clientAuth)"
+        elif self._credentials.cert and any(text in failure for text in _HUNG_UP):
+            hint = f" (etcd may refuse {self._credentials.cert}; check its issuer and its dates)"
         failure = visible(failure, TEXT_CHARS_MAX) + hint
         raise StorageError(
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",

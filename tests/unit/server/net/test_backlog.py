@@ -287,7 +287,7 @@ async def test_a_reader_is_cut_only_if_its_answers_keep_too_many_old_values_aliv
     else:
         for _ in range(6):
             await reader.until(msg.KvValues)
-    assert run.pinned.used == 0
+    await until(lambda: run.pinned.used == 0)
 
 
 async def test_reads_behind_a_commit_are_not_encoded_all_at_once(rig: Rig, disk: Mock) -> None:
@@ -638,3 +638,23 @@ def test_a_message_that_waits_for_a_commit_counts_for_each_recipient() -> None:
     push = events.Broadcast(tuple(range(many)), msg.Notice(message=""))
     reply = events.Release(((1, 1),) * many, msg.Done())
     assert min(backlog.weight([push]), backlog.weight([reply])) > backlog.UNSTORED_BYTES_MAX
+
+
+def test_a_waiting_page_counts_the_keys_and_names_that_it_keeps_alive() -> None:
+    keys, members = backlog.Pinned(), backlog.Pinned()
+    keys.change(msg.KvPage(entries=[msg.KvEntry(key="k" * 1_000, revision=1)]), 1)
+    members.change(msg.MemberPage(), 1)
+    assert min(keys.used, members.used) > 1_000
+
+
+def test_the_answers_of_a_closed_connection_are_freed_in_its_runs_turns(loop: Loop) -> None:
+    run = some(Backlogs(loop.pace).of("r", Share()))
+    answer = msg.KvValues(values=[b"v"] * 1_000)
+    for _ in range(3):
+        run.pinned.change(answer, 1)
+    before = run.pinned.used
+    run.unpin([answer] * 3)
+    assert run.pinned.used == before
+    for _ in range(3):
+        loop.turn()
+    assert run.pinned.used == 0

@@ -254,6 +254,16 @@ def test_no_node_is_blamed_while_the_server_cannot_store_its_state(lab: Lab) -> 
     assert blamed(lab) == ("StoppingWorkers", ["b"])
 
 
+def test_a_generation_that_cannot_be_stored_is_not_running(lab: Lab) -> None:
+    nodes = lab.world("a", "b")
+    lab.handle(StorageTrouble("the disk is full"))
+    lab.advance(0.1)
+    for node in nodes:
+        node.join()
+    assert lab.run().live is not None
+    assert blamed(lab) == ("ServerReadOnly", [])
+
+
 def test_a_failing_storage_hides_no_lost_connection(lab: Lab) -> None:
     _, second = lab.world("a", "b")
     lab.handle(StorageTrouble("the disk is full"))

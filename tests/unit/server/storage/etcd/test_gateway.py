@@ -454,6 +454,7 @@ async def test_a_password_file_that_hangs_does_not_stop_the_loop(
     [
         ("CommonName of client sending a request against gateway will be ignored", "common name"),
         ("connection closed", "clientAuth"),
+        ("Server disconnected", "check its issuer"),
     ],
 )
 async def test_a_setup_that_only_the_gateway_refuses_gets_advice(text: str, hint: str) -> None:
