@@ -42,12 +42,15 @@ class Caches:
         """The buffers with which each module came into its first world."""
         self._names: dict[int, dict[str, bool]] = {}
         """The buffers to hide in each module, and whether they differed from a survivor's."""
+        self._last: list[tuple[type, Values]] = []
+        """The constants of the last world's modules, for a script that builds new ones."""
         self._undo = contextlib.ExitStack()
         self._reported: set[str] = set()
 
     def share(self, parts: Parts) -> None:
         """Fill a newcomer's buffers, and hide them from each DDP object. All ranks call it."""
         self._modules = parts.all_modules
+        self._compare_rebuilt()
         for module in self._modules:
             self._first.setdefault(module, _values(module))
         for at, (theirs, replaced) in self._from_survivor(parts).items():
@@ -72,8 +75,33 @@ class Caches:
         if stepped:
             for module in self._modules:
                 self._used[module] = True
+            self._last = [(type(one), self._constants(one)) for one in self._modules] or self._last
         self._undo.close()
         self._modules, self._names = [], {}
+
+    def _constants(self, module: torch.nn.Module) -> Values:
+        values = _values(module)
+        replaced = _replaced(values, self._first[module])
+        return {name: one for name, one in values.items() if name not in replaced}
+
+    def _compare_rebuilt(self) -> None:
+        """Only warn. A new model's buffer may depend on its world, and must then stay as it is."""
+        last, self._last = self._last, []
+        labels = {
+            f"{kind.__name__}.{name}"
+            for module, (kind, old) in zip(self._modules, last, strict=False)
+            if module not in self._first and type(module).__name__ == kind.__name__
+            for name, one in _values(module).items()
+            if _form(one) == _form(old.get(name)) and not _equal(one, old.get(name))
+        }
+        if new := labels - self._reported:
+            self._reported |= new
+            log.warning(
+                "rdzv: these buffers have other values than in the last world: %s. They have "
+                "persistent=False, so world.restore() does not carry them. If they are constants, "
+                "make them persistent, or fill them in each world and not only in load=",
+                ", ".join(sorted(new)),
+            )
 
     def _from_survivor(self, parts: Parts) -> dict[int, tuple[Values, list[str]]]:
         """Return the buffers of the first rank with this shard that has used its modules.

@@ -1,11 +1,14 @@
 """A buffer that was converted is told from one that was computed again."""
 
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
-from rdzv.torch.inprocess.caches import _fill, _replaced
+from rdzv.torch.inprocess.caches import Caches, _fill, _replaced
+from rdzv.torch.inprocess.parts import Parts
 
 pytestmark = pytest.mark.torch
 
@@ -33,3 +36,18 @@ def test_an_expanded_buffer_can_be_filled() -> None:
     theirs = {"table": torch.tensor([1.0, 2.0]).expand(3, 2), "scalar": torch.tensor(3.0)}
     _fill({"table": base.expand(3, 2), "scalar": scalar}, dict(theirs), [])
     assert (base.tolist(), scalar.item()) == ([1, 2], 3)
+
+
+@pytest.mark.parametrize(("tables", "named"), [((1, 1, 1), []), ((1, 2, 3), ["Linear.table"])])
+def test_a_constant_that_changes_in_a_rebuilt_model_is_named_once(
+    tables: tuple[int, ...], named: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caches, log = Caches(Mock(gather=lambda row: [row])), Mock()
+    monkeypatch.setattr("rdzv.torch.inprocess.caches.dist", Mock())
+    monkeypatch.setattr("rdzv.torch.inprocess.caches.log", log)
+    for value in tables:
+        model = torch.nn.Linear(1, 1)
+        model.register_buffer("table", torch.tensor(value), persistent=False)
+        caches.share(Parts([model, torch.optim.SGD(model.parameters())]))
+        caches.forget(stepped=True)
+    assert [call.args[1] for call in log.warning.call_args_list] == named
