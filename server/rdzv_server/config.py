@@ -238,6 +238,13 @@ class Config:
                 f"--host {self.host} with --state etcd:// needs --advertise HOST: clients are "
                 "sent to the leader, and they cannot connect to a wildcard address"
             )
+        host, _, port = self.address().rpartition(":")
+        is_port = port.isascii() and port.isdigit() and 0 < int(port) < 1 << 16
+        if host.strip("[]") in WILDCARDS or not is_port or not set(host).isdisjoint("/, "):
+            raise ValueError(
+                f"--advertise {self.advertise}: give the HOST or HOST:PORT at which clients reach "
+                "this server"
+            )
         if not LEADER_LEASE_S_MIN <= self.leader_lease_s <= LEADER_LEASE_S_MAX:
             raise ValueError(
                 f"--leader-lease {self.leader_lease_s:g}s: must be from {LEADER_LEASE_S_MIN}s to "

@@ -40,7 +40,9 @@ _LIVE = {
     Reason.NEWCOMERS_CONNECTING: "paused",
     Reason.MASTER_UNREACHABLE: "stuck",
     Reason.STOPPING_WORKERS: "restarting",
+    Reason.SERVER_READ_ONLY: "stuck",
 }
+_CHANGING = (Reason.STOPPING_WORKERS.code, Reason.SERVER_READ_ONLY.code)
 _UNNAMED = {
     Reason.TOO_FEW_NODES: "too few nodes have joined",
     Reason.LAST_CALL: "it waits a little for more nodes",
@@ -131,7 +133,7 @@ def _age_ms(run: msg.RunStatus) -> int:
     found = diagnosis(run)
     if found.change is None:
         return run.phase_age_ms
-    if run.phase == "live" and found.code != Reason.STOPPING_WORKERS.code:
+    if run.phase == "live" and found.code not in _CHANGING:
         return max(0, found.age_ms - (found.change.gathered_ms or 0))
     return found.age_ms
 

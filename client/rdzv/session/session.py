@@ -182,7 +182,8 @@ class ClientSession:
         self._out = [self.wire.opened()]
         if not self._hello_failed:  # Otherwise the previous error is more useful.
             self.last_error = (
-                f"{self.where} accepted the connection but does not answer: is it rdzv?"
+                f"{self.where} accepted the connection but does not answer: is it rdzv? "
+                "A standby is also silent during a failover"
             )
         self._send_hello(now)
 

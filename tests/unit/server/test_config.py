@@ -242,3 +242,11 @@ def test_a_negative_time_is_named(name: str) -> None:
 def test_a_configuration_is_immutable() -> None:
     with pytest.raises(AttributeError):
         Config().port = 5  # type: ignore[misc]
+
+
+@pytest.mark.parametrize(
+    "address", ["http://a:1", "0.0.0.0", "[::]", ":1", "a:b", "a:99999", "a,b"]
+)
+def test_an_advertised_address_that_no_client_could_use_is_refused(address: str) -> None:
+    with pytest.raises(ValueError, match="--advertise"):
+        Config(state="etcd://e/p", advertise=address).check()

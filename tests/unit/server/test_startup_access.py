@@ -207,6 +207,20 @@ def test_a_certificate_for_etcd_with_a_bad_date_does_not_replace_the_good_one(
     assert etcd.context() is good
 
 
+def test_the_old_certificate_for_etcd_serves_until_the_new_one_has_worked(cert: Path) -> None:
+    etcd = ServerAccess(Config(state="etcd://e/p", etcd_cert=str(cert))).etcd
+    etcd.answered(old := etcd.context())
+    etcd.reload()
+    new = etcd.context()
+    etcd.answered(old)
+    for refused, then in ((new, old), (new, old), (old, new)):
+        etcd.hung_up(refused)
+        assert etcd.context() is then
+    etcd.answered(new)
+    etcd.hung_up(new)
+    assert etcd.context() is new is not old
+
+
 def test_a_start_with_an_early_certificate_for_etcd_is_logged(
     cert: Path, lines: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:

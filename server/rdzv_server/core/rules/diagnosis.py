@@ -49,12 +49,12 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
     # The nodes have not heard of a generation that formed during the outage.
     untold = run.live is None or run.live.formed_at > tables.read_only_at
     changes = untold or reason is Reason.STOPPING_WORKERS
+    if run.live is not None and reason is Reason.STOPPING_WORKERS:  # It has no entry yet.
+        found = replace(found, age_ms=round((tables.t - run.announced_at) * 1000))
     if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:
         reason, late = Reason.SERVER_READ_ONLY, []
     absent, source = _missing(run)
     absent = [name for name in absent if name not in run.drains]
-    if run.live is not None and reason is Reason.STOPPING_WORKERS:  # It has no entry yet.
-        found = replace(found, age_ms=round((tables.t - run.announced_at) * 1000))
     most = limits.MEMBERS_PER_RUN_MAX if whole else NAMES_LISTED_MAX
     similar = missing.similar_runs(tables, run) if whole else []
     return replace(

@@ -148,8 +148,10 @@ class Gateway:
                 await pause(PAUSE_S)
             tried += 1
             member = self._member  # Calls that fail together must move on by one member only.
+            context = self._credentials.context()
             try:
                 answer = await self._ask(self._urls[member], path, body, left_s)
+                self._credentials.answered(context)
                 if await self._belongs(_cluster_of(answer), until - loop.time()):
                     return answer
                 failure = f"{self._urls[member]} is not in the etcd cluster of the other members"
@@ -164,21 +166,26 @@ class Gateway:
                 failure = failure if cut_short else str(error)
             except (aiohttp.ClientError, OSError) as error:
                 failure = str(error) or type(error).__name__
+                if _is_hang_up(failure):
+                    self._credentials.hung_up(context)
             self._member = (member + 1) % len(self._urls)
             if refusal is not None and (refusal.code != _PRECONDITION or tried >= len(self._urls)):
                 break
         if refusal is not None:
             raise _translate(self._place, refusal)
-        hint = ""
-        if self._credentials.cert and "connection closed" in failure:  # etcdctl may still work.
-            hint = " (with --client-cert-auth, etcd's own certificate needs clientAuth)"
-        elif self._credentials.cert and any(text in failure for text in _HUNG_UP):
-            hint = f" (etcd may refuse {self._credentials.cert}; check its issuer and its dates)"
-        failure = visible(failure, TEXT_CHARS_MAX) + hint
+        failure = visible(failure, TEXT_CHARS_MAX) + self._advice(failure)
         raise StorageError(
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
             "io",
         )
+
+    def _advice(self, failure: str) -> str:
+        cert = self._credentials.cert
+        if cert and "connection closed" in failure:  # etcdctl may still work.
+            return " (with --client-cert-auth, etcd's own certificate needs clientAuth)"
+        if cert and _is_hang_up(failure):
+            return f" (etcd may refuse {cert}; check its issuer and its dates)"
+        return ""
 
     async def _belongs(self, cluster: str, left_s: float) -> bool:
         """A reinstalled member may form a cluster of its own, and would elect a second leader."""
@@ -292,6 +299,10 @@ class Gateway:
         if 0 < self._raft_term < term:
             self.elected.set()
         self._raft_term = max(self._raft_term, term)
+
+
+def _is_hang_up(failure: str) -> bool:
+    return any(text in failure for text in _HUNG_UP)
 
 
 def _refusal(answer: Body, status: int) -> RefusedError:

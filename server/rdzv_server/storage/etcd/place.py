@@ -100,6 +100,8 @@ class EtcdCredentials:
     accepted: str = field(default="", init=False, repr=False)
     """The password that etcd took last. The file may get a new one before etcd does."""
     _context: ssl.SSLContext | None = field(default=None, init=False, repr=False)
+    _newest: ssl.SSLContext | None = field(default=None, init=False, repr=False)
+    _proven: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     _password: str = field(default="", init=False, repr=False)
     _reading: SingleFlight[str] = field(
         default_factory=lambda: SingleFlight("rdzv-password"), init=False, repr=False
@@ -115,7 +117,7 @@ class EtcdCredentials:
 
     def context(self) -> ssl.SSLContext | None:
         if self.tls and self._context is None:
-            self._context = self._read_context()
+            self._context = self._newest = self._read_context()
         return self._context
 
     def reload(self) -> None:
@@ -124,9 +126,18 @@ class EtcdCredentials:
         if self._context is not None and (fault := self.date_fault()):
             raise NotYetValidError(f"certificate for etcd {self.cert}: {fault}")
         try:
-            self._context = self._read_context()
+            self._context = self._newest = self._read_context()
         except StorageError as error:
             raise ValueError(str(error)) from None
+
+    def answered(self, context: ssl.SSLContext | None) -> None:
+        if context is self._newest:
+            self._proven = context
+
+    def hung_up(self, context: ssl.SSLContext | None) -> None:
+        """A renewal may come before etcd trusts its issuer. Until it works, try both in turn."""
+        if context is self._context:
+            self._context = (self._proven or context) if context is self._newest else self._newest
 
     def date_fault(self) -> str:
         with contextlib.suppress(OSError, ValueError):  # Loading the file says more about those.

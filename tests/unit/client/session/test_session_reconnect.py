@@ -182,7 +182,8 @@ def test_a_hello_that_was_answered_does_not_shorten_the_pause() -> None:
 def test_a_silent_peer_gets_a_hint(driver: Driver) -> None:
     driver.connect()
     assert driver.session.last_error == (
-        "host:29500 accepted the connection but does not answer: is it rdzv?"
+        "host:29500 accepted the connection but does not answer: is it rdzv? "
+        "A standby is also silent during a failover"
     )
 
 
