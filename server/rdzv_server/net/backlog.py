@@ -342,6 +342,11 @@ def is_bulk(message: msg.AnyRequest) -> bool:
     return isinstance(message, (msg.KvMultiSet, msg.KvDelete)) and len(message.keys) > BULK_KEYS
 
 
+def gathers(message: msg.AnyRequest) -> bool:
+    """A barrier's result is shared and never waits for room, so the payloads for it must."""
+    return isinstance(message, msg.Barrier) and bool(message.payload)
+
+
 def weight(effects: Iterable[Effect]) -> int:
     """Estimate the bytes that one request's effects hold while they wait for a commit."""
     size = ITEM_BYTES

@@ -33,6 +33,7 @@ from rdzv_server.net.backlog import (
     Backlog,
     Backlogs,
     carried_bytes,
+    gathers,
     is_bulk,
 )
 from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Pace, TokenBucket
@@ -398,7 +399,7 @@ class Connection(FrameStream):
             or ((backlog.unstored.full or backlog.unsent.full) and self._waits(backlog, message))
         ):
             if not isinstance(message, msg.Heartbeat):
-                self._postponed(backlog).add_request(request_id, body, bulk=is_bulk(message))
+                self._postponed(backlog).add_request(request_id, body, message)
                 return
             message = self._postponed(backlog).overtake(message)
         if self._accepted:
@@ -424,6 +425,8 @@ class Connection(FrameStream):
         """Return True if a request has to wait, now that one of its run's limits is reached."""
         if backlog.held:
             return not isinstance(message, msg.Heartbeat)
+        if backlog.unsent.full and gathers(message):
+            return True
         if type(message) not in PACED:
             return self._too_urgent(backlog, message)
         if self._is_tool:  # It must be able to ask why the storage has failed.

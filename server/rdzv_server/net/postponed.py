@@ -1,13 +1,13 @@
 """The queue of a connection whose run has too much unstored or unsent."""
 
 from collections import deque
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec
-from rdzv_server.net.backlog import ROW_BYTES, Backlog
+from rdzv_server.net.backlog import ROW_BYTES, Backlog, gathers, is_bulk
 
 PINNED_BYTES_MAX = 256 << 20
 """A run's waiting answers may keep alive four versions of everything that its keys can hold."""
@@ -28,6 +28,13 @@ class Owner(Protocol):
     def cut(self, event: str, text: str) -> None: ...
 
 
+class _Request(NamedTuple):
+    number: int
+    body: bytes
+    is_bulk: bool
+    gathers: bool
+
+
 class Postponed:
     """The answers and requests of one connection that wait for room. Answers go first.
 
@@ -37,7 +44,7 @@ class Postponed:
     def __init__(self, connection: Owner, backlog: Backlog) -> None:
         self._connection, self._backlog = connection, backlog
         self._answers: deque[tuple[int, msg.AnyReply | msg.AnyPush]] = deque()
-        self._requests: deque[tuple[int, bytes, bool]] = deque()
+        self._requests: deque[_Request] = deque()
         self.request_bytes = 0
 
     @property
@@ -56,8 +63,8 @@ class Postponed:
             "slow_reader", f"the unread answers of its run hold more than {PINNED_BYTES_MAX} bytes"
         )
 
-    def add_request(self, request_id: int, body: bytes, *, bulk: bool) -> None:
-        self._requests.append((request_id, bytes(body), bulk))
+    def add_request(self, request_id: int, body: bytes, message: msg.AnyRequest) -> None:
+        self._requests.append(_Request(request_id, bytes(body), is_bulk(message), gathers(message)))
         self.request_bytes += ROW_BYTES + len(body)
         self.schedule()
 
@@ -66,7 +73,7 @@ class Postponed:
 
         One may be a retry. If the core dropped its recorded reply, it would be executed twice.
         """
-        return replace(beat, pending=[*beat.pending, *(number for number, _, _ in self._requests)])
+        return replace(beat, pending=[*beat.pending, *(one.number for one in self._requests)])
 
     def schedule(self) -> None:
         """Queue the next step. The connection calls this again when its output has drained."""
@@ -76,6 +83,8 @@ class Postponed:
             pass
         elif self._answers:
             self._backlog.unsent.wait(self._answer)
+        elif self._requests[0].gathers and self._backlog.unsent.exceeded:
+            self._backlog.unsent.wait(self.schedule)
         else:
             self._backlog.unstored.wait(self._request)
 
@@ -84,7 +93,7 @@ class Postponed:
         self._backlog.unpin([message for _, message in self._answers])
         self._answers.clear()
         self._requests.clear()
-        for step in (self._answer, self._request, self._handle):
+        for step in (self.schedule, self._answer, self._request, self._handle):
             self._backlog.cancel(step)
         self._connection.postponed = None
 
@@ -96,17 +105,15 @@ class Postponed:
 
     def _request(self) -> None:
         """Continue when the run has room. A bulk write needs the shared room as well."""
-        if self._backlog.bulk.full and not self._answers:
-            _, _, bulk = self._requests[0]
-            if bulk:
-                self._backlog.wait_for_bulk(self._handle)
-                return
-        self._handle()
+        if self._backlog.bulk.full and not self._answers and self._requests[0].is_bulk:
+            self._backlog.wait_for_bulk(self._handle)
+        else:
+            self._handle()
 
     def _handle(self) -> None:
         # The run may have used up its room while this waited for the shared one.
         if not self._answers and not self._backlog.unstored.exceeded:
-            _, body, _ = self._requests.popleft()
+            body = self._requests.popleft().body
             self.request_bytes -= ROW_BYTES + len(body)
             self._connection.take_postponed(body)
         self.schedule()

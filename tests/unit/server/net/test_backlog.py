@@ -658,3 +658,15 @@ def test_the_answers_of_a_closed_connection_are_freed_in_its_runs_turns(loop: Lo
     for _ in range(3):
         loop.turn()
     assert run.pinned.used == 0
+
+
+async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig: Rig) -> None:
+    node, other = [await rig.node(name, 60) for name in "ab"]
+    (run,) = rig.server.backlogs._by_run.values()
+    run.unsent.add(backlog.UNSENT_BYTES_MAX + 1)
+    node.send(msg.Barrier(name="gather", of="count", count=1, payload=b"x", timeout_ms=60_000))
+    await node.beat()
+    await other.ask(msg.Barrier(name="plain", of="count", count=1, timeout_ms=60_000), msg.Released)
+    assert rig.server.tables.runs["r"].barriers.find("gather") is None
+    run.unsent.add(-backlog.UNSENT_BYTES_MAX - 1)
+    assert (await node.expect(msg.Released)).payloads == [b"x"]
