@@ -1,4 +1,4 @@
-"""Finds schedulers and scalers that the script has not passed. A newcomer's would start afresh."""
+"""Finds schedulers, scalers and optimizers that the script has not passed to `elastic`."""
 
 import gc
 import logging
@@ -64,7 +64,7 @@ def _is_carried(one: object, number: str, parts: Parts) -> bool:
         setattr(one, number, value)
 
 
-class Leftovers:
+class StrayOptimizers:
     """Finds an optimizer that was not passed, and that takes its state into another world."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from rdzv.torch.inprocess.forgotten import Leftovers
+from rdzv.torch.inprocess.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
 from rdzv.torch.inprocess.parts import STATISTICS, Parts, first_values, set_modes
@@ -214,7 +214,7 @@ class StepGate:
         self._flag = DeviceFlag(device) if device.type == "cuda" else None
         self._hooks = contextlib.ExitStack()
         self._reported: set[str] = set()
-        self._leftovers = Leftovers()
+        self._strays = StrayOptimizers()
         self._reset(Parts(()))
         link.on_shut = lambda: self._set_flag(True)
 
@@ -330,7 +330,7 @@ class StepGate:
         if not parts.optimizers:  # The body may create its own, and write checkpoints.
             self.check()
             self._link.stay.own_steps += self._iterations.begins(optimizer)
-            self._leftovers.note_step(optimizer, self._link.stay.number)
+            self._strays.note_step(optimizer, self._link.stay.number)
         elif not (self._depth or optimizer in parts.optimizers or name in self._reported):
             trained = {one for group in optimizer.param_groups for one in group["params"]}
             inner = getattr(optimizer, "optimizer", None)
