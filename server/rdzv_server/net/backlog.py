@@ -81,9 +81,6 @@ REPORTS = frozenset((msg.ServerStatus, msg.Runs, msg.GenerationStatus, msg.Histo
 REPORT_BYTES = 512 << 10
 """Each of those answers counts as a page of the longest texts, since measuring would cost more."""
 
-_PAGES = REPORTS | {msg.MemberPage}
-"""These keep the names and texts of nodes alive that have left."""
-
 UNPINNED_AT_ONCE_MAX = 64
 """A closed connection's waiting answers may name millions of values. Later turns free the rest."""
 
@@ -170,8 +167,7 @@ class Pinned:
     def change(self, message: msg.AnyReply | msg.AnyPush, by: int) -> None:
         """Count an answer that begins to wait (1) or stops waiting (-1)."""
         values = _values(message)
-        each = ROW_BYTES // 2 if type(message) is msg.KvPage else 8  # A row has key and value.
-        self.used += by * (REPORT_BYTES if type(message) in _PAGES else each * len(values))
+        self.used += by * (REPORT_BYTES if type(message) in REPORTS else 8 * len(values))
         for value in filter(None, values):
             before = self._holders.pop(id(value), 0)
             if after := before + by:
@@ -189,6 +185,8 @@ def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | str | None]
             return message.values
         case msg.KvPage():
             return [one for entry in message.entries for one in (entry.key, entry.value)]
+        case msg.MemberPage():  # Its nodes may have left.
+            return [text for row in message.members for text in _texts(row)]
         case msg.Released():
             return message.payloads
         case msg.NcclIds():
@@ -199,6 +197,12 @@ def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | str | None]
             return (message.message,)
         case _:
             return ()
+
+
+def _texts(row: msg.MemberStatus) -> Iterable[str]:
+    yield from (row.node_id, row.name, row.client, row.domain, row.address.host)
+    for interface in row.address.interfaces:
+        yield from (interface.use, interface.name, interface.address)
 
 
 def carried_bytes(message: msg.AnyReply | msg.AnyPush) -> int:

@@ -111,8 +111,9 @@ class Postponed:
             self._handle()
 
     def _handle(self) -> None:
-        # The run may have used up its room while this waited for the shared one.
-        if not self._answers and not self._backlog.unstored.exceeded:
+        # Many may have passed the run's room, and have then waited for the shared one. The room's
+        # own limit is too tight here: other writes keep it full, and this one would starve.
+        if not (self._answers or self._backlog.held or self._backlog.overdrawn):
             body = self._requests.popleft().body
             self.request_bytes -= ROW_BYTES + len(body)
             self._connection.take_postponed(body)

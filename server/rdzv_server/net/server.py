@@ -21,7 +21,6 @@ from rdzv_server.core import events
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable.saving import by_run
 from rdzv_server.core.rules import silence
-from rdzv_server.core.rules.actions import Action
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.tcpstore import SHARED
 from rdzv_server.health import CommitStats, Health, Starvation
@@ -303,8 +302,6 @@ class Server:
             self._group_commit.charge(backlog.bulk, size)
         elif isinstance(cause, msg.HelloNode | msg.HelloWorker) and cause.resume is None:
             self._group_commit.charge(backlog.hellos, 1)
-        if isinstance(cause, Action):  # A run and its tools share one rate.
-            run = cause.run
         if self._write_rate is None or not self._write_rate.charge(run, backlog, effects):
             return False
         text = "its requests wait, so that it does not fill etcd; keep large data elsewhere"

@@ -213,11 +213,14 @@ def test_the_old_certificate_for_etcd_serves_until_the_new_one_has_worked(cert: 
     etcd.reload()
     new = etcd.context()
     etcd.answered(old)
-    for refused, then in ((new, old), (new, old), (old, new)):
-        etcd.hung_up(refused)
+    for refused, by_etcd, then in (
+        (new, False, new), (new, True, old), (new, True, old), (old, True, new),
+        (new, True, old), (old, False, new),
+    ):  # fmt: skip
+        etcd.refused(refused, by_etcd=by_etcd)
         assert etcd.context() is then
     etcd.answered(new)
-    etcd.hung_up(new)
+    assert not etcd.refused(new, by_etcd=True)
     assert etcd.context() is new is not old
 
 

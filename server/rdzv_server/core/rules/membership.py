@@ -286,7 +286,7 @@ def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:
         # Its workers were still stopping when the run was reopened for the next job.
         raise Refused(
             ErrorCode.RUN_CLOSED,
-            f"this node's job in run {run.id!r} was closed; `rdzv history` shows by whom",
+            f"this node's job in run {run.id!r} was closed, and the run has been reopened",
         )
 
 

@@ -9,6 +9,7 @@ import base64
 import contextlib
 import io
 import json
+import ssl
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -166,8 +167,8 @@ class Gateway:
                 failure = failure if cut_short else str(error)
             except (aiohttp.ClientError, OSError) as error:
                 failure = str(error) or type(error).__name__
-                if _is_hang_up(failure):
-                    self._credentials.hung_up(context)
+                if self._falls_back(context, error):
+                    continue  # This member may still take the old certificate.
             self._member = (member + 1) % len(self._urls)
             if refusal is not None and (refusal.code != _PRECONDITION or tried >= len(self._urls)):
                 break
@@ -178,6 +179,11 @@ class Gateway:
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
             "io",
         )
+
+    def _falls_back(self, context: ssl.SSLContext | None, error: Exception) -> bool:
+        by_etcd = _is_hang_up(str(error))
+        refused = by_etcd or isinstance(error, aiohttp.ClientSSLError)
+        return refused and self._credentials.refused(context, by_etcd=by_etcd)
 
     def _advice(self, failure: str) -> str:
         cert = self._credentials.cert

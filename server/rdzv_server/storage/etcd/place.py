@@ -134,10 +134,16 @@ class EtcdCredentials:
         if context is self._newest:
             self._proven = context
 
-    def hung_up(self, context: ssl.SSLContext | None) -> None:
-        """A renewal may come before etcd trusts its issuer. Until it works, try both in turn."""
+    def refused(self, context: ssl.SSLContext | None, *, by_etcd: bool) -> bool:
+        """Try the other files, and return True if those are the old ones.
+
+        A renewal may come before etcd trusts its issuer. But an authority that was removed is not
+        trusted again, so only etcd's refusal leads back.
+        """
         if context is self._context:
-            self._context = (self._proven or context) if context is self._newest else self._newest
+            goes_back = by_etcd and context is self._newest and self._proven is not None
+            self._context = self._proven if goes_back else self._newest
+        return context is self._newest and self._context is not context
 
     def date_fault(self) -> str:
         with contextlib.suppress(OSError, ValueError):  # Loading the file says more about those.

@@ -185,7 +185,10 @@ async def test_s24_a_queued_bulk_deletion_waits_for_those_portions_too(rig: Rig)
     assert revisions == [1] * 20
 
 
-async def test_a_queued_bulk_write_waits_again_if_its_run_has_no_room_left(rig: Rig) -> None:
+@pytest.mark.parametrize("overdrawn", [False, True])
+async def test_a_queued_bulk_write_waits_again_only_if_its_run_is_overdrawn(
+    rig: Rig, overdrawn: bool
+) -> None:
     node = await rig.node("a", 60)
     (end,), backlogs = rig.server._connections.values(), rig.server.backlogs
     keys = [str(number) for number in range(backlog.BULK_KEYS + 1)]
@@ -193,11 +196,11 @@ async def test_a_queued_bulk_write_waits_again_if_its_run_has_no_room_left(rig: 
     node.send(msg.KvMultiSet(keys=keys, values=[b""] * len(keys)))
     run = some(end.backlog)
     await until(lambda: run._bulk_steps)
-    run.add(backlog.UNSTORED_BYTES_MAX + 1)
+    run.add(size := 1 + (backlog.OVERDRAWN_BYTES if overdrawn else backlog.UNSTORED_BYTES_MAX))
     backlogs.hold_bulk(False)
     await until(lambda: not run._bulk_steps)
-    assert all(not len(one.kv) for one in rig.server.tables.runs.values())
-    run.add(-backlog.UNSTORED_BYTES_MAX - 1)
+    assert any(len(one.kv) for one in rig.server.tables.runs.values()) is not overdrawn
+    run.add(-size)
     await node.expect(msg.Done)
 
 
@@ -619,32 +622,11 @@ async def test_hellos_of_clients_that_hang_up_cannot_pile_up(
         stored.set()
 
 
-async def test_a_run_and_its_tools_share_one_write_rate(
-    serve: Serve, logged: Logged, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(backlog, "WRITE_BURST_BYTES", 10_000)
-    monkeypatch.setattr(backlog, "WRITE_BYTES_PER_S", 1)
-    rig = await serve(leader="10.0.0.1:29500", stored=Stored(Mock(), {}, "disk"))
-    node, tool = await rig.node("a", 60), await rig.connect(PREAMBLE)
-    await tool.ask(msg.HelloAdmin(), msg.Welcome)
-    await node.ask(msg.KvSet(key="k", value=bytes(7_000)), msg.Done)
-    assert not logged["write_rate"]
-    await tool.ask(msg.Drain(run="r", nodes=[*"bcd"], detail="x" * 900, force=True), msg.Acted)
-    assert logged["write_rate"]
-
-
 def test_a_message_that_waits_for_a_commit_counts_for_each_recipient() -> None:
     many = backlog.UNSTORED_BYTES_MAX // backlog.RECIPIENT_BYTES
     push = events.Broadcast(tuple(range(many)), msg.Notice(message=""))
     reply = events.Release(((1, 1),) * many, msg.Done())
     assert min(backlog.weight([push]), backlog.weight([reply])) > backlog.UNSTORED_BYTES_MAX
-
-
-def test_a_waiting_page_counts_the_keys_and_names_that_it_keeps_alive() -> None:
-    keys, members = backlog.Pinned(), backlog.Pinned()
-    keys.change(msg.KvPage(entries=[msg.KvEntry(key="k" * 1_000, revision=1)]), 1)
-    members.change(msg.MemberPage(), 1)
-    assert min(keys.used, members.used) > 1_000
 
 
 def test_the_answers_of_a_closed_connection_are_freed_in_its_runs_turns(loop: Loop) -> None:
@@ -670,3 +652,20 @@ async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig:
     assert rig.server.tables.runs["r"].barriers.find("gather") is None
     run.unsent.add(-backlog.UNSENT_BYTES_MAX - 1)
     assert (await node.expect(msg.Released)).payloads == [b"x"]
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        msg.KvPage(entries=[msg.KvEntry(key="k" * 250, revision=1)]),
+        msg.MemberPage(members=[msg.MemberStatus(node_id="a", name="n" * 250, state="")]),
+    ],
+    ids=lambda page: page.op,
+)
+def test_waiting_pages_count_the_names_that_they_keep_alive_once(page: msg.AnyReply) -> None:
+    pinned = backlog.Pinned()
+    pinned.change(page, 1)
+    first = pinned.used
+    pinned.change(page, 1)
+    assert first > 250
+    assert pinned.used - first < 50
