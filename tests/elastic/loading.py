@@ -2,11 +2,12 @@
 
 import ctypes
 import itertools
+import multiprocessing
 import os
 import signal
 import subprocess
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -33,7 +34,9 @@ class Numbers(IterableDataset[int]):
 def _announce(number: int) -> None:
     with subprocess.Popen(["sleep", "600"]) as program:
         program.terminate()
-    report("loader", program=program.returncode)
+    if not (child := os.fork()):
+        os._exit(signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL)
+    report("loader", program=program.returncode, child=os.waitpid(child, 0)[1])
 
 
 def trains(**_: object) -> None:
@@ -80,3 +83,40 @@ def dies_beside_a_busy_loader(**_: object) -> None:
     for world in elastic():
         with world:
             next(iter(DataLoader(Numbers(), num_workers=1, worker_init_fn=wait)))
+
+
+def leaves_a_stuck_loader(**_: object) -> None:
+    """Drop the loader in the `finally` block. torch would wait for it longer than the test does."""
+    vars(torch.utils.data._utils)["MP_STATUS_CHECK_INTERVAL"] = 600
+    model, kept = torch.nn.Linear(1, 1), []
+    optimizer = torch.optim.SGD(model.parameters())
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                kept.append(iter(DataLoader(Numbers(hangs_at=1), num_workers=1)))
+                while True:
+                    optimizer.step()
+    finally:
+        kept.pop()._shutdown_workers()
+        report("saved")
+
+
+class OwnContext(type(multiprocessing.get_context("fork"))):  # type: ignore[misc]
+    """MONAI has a context like this, whose processes are threads."""
+
+
+def uses_other_loaders(**_: object) -> None:
+    """Report whether torch's own handler is still there, which Python takes for the default."""
+    for world in elastic():
+        with world:
+            for strategy, context in (
+                ("file_descriptor", None),
+                ("file_descriptor", OwnContext()),
+                ("file_system", None),
+            ):
+                torch.multiprocessing.set_sharing_strategy(strategy)
+                (handled,) = DataLoader(
+                    cast("Any", [0]), num_workers=1, multiprocessing_context=context,
+                    collate_fn=lambda _: callable(signal.getsignal(signal.SIGTERM)),
+                )  # fmt: skip
+                report("loaded", protected=handled)

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from tests.elastic.job import Job
+from tests.elastic.job import Job, signal_host
 from tests.kit import roles
 from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
@@ -36,7 +36,7 @@ def test_a_sigterm_to_all_processes_lets_all_ranks_save_the_same_step(
     first, second = (node.last("saved") for node in nodes)
     assert first["step"] == second["step"]
     assert first["own_init"]
-    assert {loader["program"] for loader in loaders} == {-signal.SIGTERM}
+    assert {(one["program"], one["child"]) for one in loaders} == {(-signal.SIGTERM, 0)}
     until(lambda: not any(alive(one["pid"]) for one in loaders), TIMEOUT_S, "the loaders end")
 
 
@@ -51,3 +51,17 @@ def test_a_busy_loader_ends_with_its_worker(cluster: Cluster) -> None:
     node = add(Job(cluster, "1"), "dies_beside_a_busy_loader")
     pid = node.wait_for("loader")["pid"]
     until(lambda: not alive(pid), TIMEOUT_S, "the loader ends")
+
+
+def test_a_stuck_loader_does_not_hold_up_the_save_after_sigterm(cluster: Cluster) -> None:
+    node = add(Job(cluster, "1"), "leaves_a_stuck_loader")
+    node.wait_for("hangs")
+    signal_host(node, signal.SIGTERM)
+    node.error()
+    assert node.events("saved")
+
+
+def test_loaders_that_cannot_be_protected_are_left_as_they_are(cluster: Cluster) -> None:
+    node = add(Job(cluster, "1"), "uses_other_loaders")
+    succeed([node])
+    assert [one["protected"] for one in node.events("loaded")] == [True, False, False]

@@ -99,7 +99,7 @@ class Caches:
             log.warning(
                 "rdzv: these buffers have other values than in the last world: %s. They have "
                 "persistent=False, so world.restore() does not carry them. If they are constants, "
-                "make them persistent, or fill them in each world and not only in load=",
+                "make them persistent, or fill them in each world before that call",
                 ", ".join(sorted(new)),
             )
 

@@ -75,6 +75,7 @@ class Buffers:
         self._owners = [inner for module in modules for inner in module.modules() if inner._buffers]
         self._good: dict[torch.Tensor, torch.Tensor] = {}
         self._next: dict[torch.Tensor, torch.Tensor] = {}
+        self.loaded: dict[torch.Tensor, torch.Tensor] = {}
         self.copy()
         self.commit()
 
@@ -91,20 +92,19 @@ class Buffers:
             torch._foreach_copy_([self._next[one] for one in same], same)
 
     def commit(self) -> None:
-        self._good, self._next = self._next, self._good
+        self._good, self._next, self.loaded = self._next, self._good, {}
+
+    def note_load(self, module: torch.nn.Module) -> None:
+        self.loaded |= {one: one.detach().clone() for one in module.buffers() if one in self._good}
 
     @torch.no_grad()
-    def keep(self, module: torch.nn.Module) -> None:
-        """Take the present values of a module's buffers as the good ones."""
-        for one in module.buffers():
-            if (copy := self._good.get(one)) is not None and copy.shape == one.shape:
-                copy.copy_(one)
+    def roll_back(self, *, weights_changed: bool) -> set[str]:
+        """Return the names of the buffers that lost a change which the script may not repeat.
 
-    @torch.no_grad()
-    def roll_back(self) -> set[str]:
-        """Return the names of the buffers that lost a change which the script may not repeat."""
+        A script may have gone back to its best model. Those weights need their own buffers.
+        """
         undone = set()
-        for one, copy in self._good.items():
+        for one, copy in (self._good | self.loaded if weights_changed else self._good).items():
             if one.shape == copy.shape and not torch.equal(one, copy):
                 one.copy_(copy)
                 undone.add(one)
@@ -154,10 +154,18 @@ class Modes:
 
     def swapped(self) -> bool:
         """Return True if other weights, such as an average, were put in after the last step."""
-        if self._between is not None and not torch.equal(*self._between):
+        if self._between is not None and not _same(*self._between).all():
             return False  # This script changes the weights after each step, as clipping does.
+        return self.changed()
+
+    def changed(self) -> bool:
         now = self._read()
-        return not ((now == self._sample) | (now == 0)).all()  # Pruning is no swap either.
+        return not (_same(now, self._sample) | (now == 0)).all()  # Pruning is no swap either.
+
+
+def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
+    """A model that has diverged has not changed for that."""
+    return (one == other) | (one.isnan() & other.isnan())
 
 
 class Iterations:
@@ -250,7 +258,7 @@ class StepGate:
             optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
         self._hooks.enter_context(watching(AROUND_DDP, parts.freezing.wrapping))
-        self._hooks.enter_context(watching(AFTER_LOAD, self._note_load))
+        self._hooks.enter_context(watching(AFTER_LOAD, self._buffers.note_load))
         if self._flag is not None:
             # DDP's constructor broadcasts the weights in place.
             self._weights = {one: one.detach().to("cpu", copy=True) for one in parts.bare_weights()}
@@ -271,7 +279,8 @@ class StepGate:
         with torch.no_grad():
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
-        if undone := self._buffers.roll_back() - self._reported:
+        changed = bool(self._buffers.loaded) and self._modes.changed()
+        if undone := self._buffers.roll_back(weights_changed=changed) - self._reported:
             self._reported |= undone
             log.warning(
                 "rdzv: these buffers return to their values at the last optimizer.step(): %s. That "
@@ -292,13 +301,6 @@ class StepGate:
 
     def remove(self) -> None:
         self._hooks.close()
-
-    def _note_load(self, module: torch.nn.Module) -> None:
-        """The script may go back to its best model. Half of that must not be undone."""
-        self._buffers.keep(module)
-        for one in module.parameters() if self._weights else ():
-            if one in self._weights:
-                self._weights[one] = one.detach().to("cpu", copy=True)
 
     def _set_flag(self, value: bool) -> None:
         if self._flag is not None:

@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from torch.multiprocessing import get_sharing_strategy
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as Batches
 
@@ -26,13 +27,19 @@ SIGACTION_BYTES = 512
 WATCH_S = 0.25
 """A loader outlives its worker by this long at most. It keeps the worker's sockets open."""
 
+HURRIED_S = 0.1
+"""When a world ends, each loader has this long to exit. The other nodes wait, or a save does."""
 
-def protect_loaders() -> None:
+
+def protect_loaders(is_ending: Callable[[], bool]) -> None:
     """Let the loaders that start from now on ignore SIGTERM."""
     start = Batches.__init__
 
     @functools.wraps(start)
     def start_protected(batches: Batches, loader: Any) -> None:
+        if not _can_protect(loader):
+            start(batches, loader)
+            return
         own = loader.worker_init_fn
         loader.worker_init_fn = functools.partial(_begin, own)
         try:
@@ -40,8 +47,9 @@ def protect_loaders() -> None:
         finally:
             loader.worker_init_fn = own
             for process in getattr(batches, "_workers", ()):
-                # At exit, `Process.terminate` is bypassed. A cycle would keep the pipes open.
-                process._popen.terminate = functools.partial(_stop, weakref.proxy(process._popen))
+                popen: Any = weakref.proxy(process._popen)  # A cycle would keep the pipes open.
+                popen.terminate = functools.partial(_stop, popen)
+                popen.wait = functools.partial(_wait, popen, is_ending)
 
     Batches.__init__ = start_protected
 
@@ -57,6 +65,19 @@ def overlook_loaders() -> None:
     vars(signal_handling)["_error_if_any_worker_fails"] = lambda: None
 
 
+def _can_protect(loader: Any) -> bool:
+    """MONAI's context starts threads. The helper of "file_system" dies of SIGTERM anyway."""
+    context = loader.multiprocessing_context
+    is_usual = context is None or type(context).__module__ == "multiprocessing.context"
+    return is_usual and get_sharing_strategy() != "file_system"
+
+
+def _wait(popen: Any, is_ending: Callable[[], bool], timeout: float | None = None) -> Any:
+    """torch waits 5 s for each busy loader in turn, and then stops it."""
+    hurries = timeout and is_ending()
+    return popen.__class__.wait(popen, HURRIED_S if hurries else timeout)
+
+
 def _stop(popen: Any) -> None:
     popen._send_signal(STOP)
 
@@ -69,6 +90,7 @@ def _begin(own: Callable[[int], None] | None, number: int) -> None:
     libc.sigaction(STOP, action, None)
     signal.signal(signal.SIGTERM, lambda *_: None)  # Programs that it starts would inherit SIG_IGN.
     signal.siginterrupt(signal.SIGTERM, False)
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     threading.Thread(target=_end_with, args=(os.getppid(),), name="rdzv-watch", daemon=True).start()
     if own is not None:
         own(number)

@@ -1,5 +1,6 @@
 """The objects that hold a script's training state, and how to read and write each kind."""
 
+import contextlib
 import gc
 import hashlib
 import sys
@@ -380,7 +381,8 @@ class _RetiredReducer:
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(
             "this DistributedDataParallel belongs to an earlier world: pass it to elastic(), or "
-            "create a new one in each world"
+            "create a new one in each world. After `model = DDP(model)` in the loop, the next "
+            "world wraps the old wrapper, so give it a name of its own"
         )
 
 
@@ -388,7 +390,8 @@ def set_modes(modules: list[torch.nn.Module], modes: list[bool]) -> None:
     """Use `train`, since a module may do more in it. loralib merges its weights there."""
     for module, training in _pairs(modules, modes):  # A parent comes before its children.
         if module.training != training:
-            module.train(training)
+            with contextlib.suppress(TypeError):  # An agent's own `train` may take no mode.
+                module.train(training)
     for module, training in _pairs(modules, modes):
         module.training = training
 

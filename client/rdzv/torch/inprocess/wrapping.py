@@ -25,8 +25,6 @@ def watch_models() -> None:
 
     @functools.wraps(create)
     def watched(wrapper: DistributedDataParallel, module: Any, *args: Any, **kwargs: Any) -> None:
-        if isinstance(module, DistributedDataParallel) and module.process_group is None:
-            module = module.module  # After `model = DDP(model)`, that is the last world's wrapper.
         with contextlib.ExitStack() as stack:
             for watcher in AROUND_DDP:
                 stack.enter_context(watcher(module, bool(kwargs.get("find_unused_parameters"))))

@@ -104,16 +104,39 @@ def test_s39_an_interrupted_evaluation_does_not_leak_into_training(
 
 
 @pytest.mark.usefixtures("watched_models")
-@pytest.mark.parametrize("stepped", [False, True])
-def test_a_return_to_an_earlier_model_is_not_undone(one: Guarded, stepped: bool) -> None:
+@pytest.mark.parametrize("stays", [False, True])
+def test_loaded_buffers_stay_only_with_the_loaded_weights(one: Guarded, stays: bool) -> None:
     best = copy.deepcopy(one.model.state_dict())
+    one.begin()
     one.step()
-    if not stepped:
-        one.begin()
+    last = copy.deepcopy(one.model.state_dict())
     one.model.load_state_dict(best)
+    for name, value in () if stays else one.model.state_dict().items():
+        value.copy_(last[name])
     one.model(torch.eye(2))
     one.gate.roll_back()
+    torch.testing.assert_close(one.model.state_dict(), best if stays else last, rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("watched_models")
+def test_a_return_from_a_diverged_model_is_not_undone(one: Guarded) -> None:
+    best = copy.deepcopy(one.model.state_dict())
+    one.model[0].weight.data.fill_(float("nan"))
+    for _ in range(2):
+        one.model(torch.eye(2))
+        train(one, "0")
+    one.model.load_state_dict(best)
+    one.shut()
+    with pytest.raises(WorldEnded):
+        train(one, "0")
+    one.gate.roll_back()
     torch.testing.assert_close(one.model.state_dict(), best, rtol=0, atol=0)
+
+
+def test_a_train_method_without_a_mode_is_left_alone(one: Guarded) -> None:
+    vars(one.model)["train"], one.model.training = lambda: None, False
+    assert one.gate.roll_back() == 2
+    assert one.model.training
 
 
 class Merging(torch.nn.Linear):

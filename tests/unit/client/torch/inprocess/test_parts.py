@@ -3,7 +3,7 @@
 import copy
 from collections import Counter, deque
 from datetime import timedelta
-from typing import Any, cast
+from typing import Any
 
 import numpy
 import pytest
@@ -209,19 +209,6 @@ def test_a_new_wrapper_reduces_a_frozen_layer_if_an_earlier_one_did(
         assert sum(len(one.parameters()) for one in buckets) == reduced
         assert [one.requires_grad for one in models[1]] == [False, False, True]
         release_old_world(newcomer)
-    finally:
-        dist.destroy_process_group()
-
-
-@pytest.mark.usefixtures("watched_models")
-def test_a_new_wrapper_takes_the_model_out_of_the_last_worlds_wrapper() -> None:
-    model = inner = cast("torch.nn.Module", torch.nn.Linear(1, 1))
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        for _world in range(2):
-            model = torch.nn.parallel.DistributedDataParallel(model)
-            assert model.module is inner
-            release_old_world(Parts(()))
     finally:
         dist.destroy_process_group()
 
