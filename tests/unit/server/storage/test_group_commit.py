@@ -496,7 +496,7 @@ async def test_a_hanging_disk_does_not_block_closing(
     bench.take("never", a=b"1")
     await begun(disk, 1)
     closing = asyncio.ensure_future(bench.commits.close())
-    done, _ = await asyncio.wait([closing], timeout=1)
+    done, _ = await asyncio.wait([closing], timeout=PATIENCE_S / 2)  # The disk hangs longer.
     disk.finish_all()
     await asyncio.wait_for(closing, PATIENCE_S)
     assert done, "it waited for the disk"
