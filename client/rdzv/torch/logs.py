@@ -4,6 +4,8 @@ import logging
 import os
 import sys
 
+log = logging.getLogger("rdzv")
+
 VARIABLE = "RDZV_LOG_LEVEL"
 
 
@@ -12,7 +14,6 @@ def set_up() -> None:
 
     A waiting job must say what it waits for, and torchrun shows only its own warnings.
     """
-    log = logging.getLogger("rdzv")
     own = [h for h in log.handlers if not isinstance(h, logging.NullHandler)]
     if own or logging.getLogger().handlers:
         return
@@ -22,3 +23,17 @@ def set_up() -> None:
     log.propagate = False
     level = logging.getLevelName(os.environ.get(VARIABLE, "info").upper())
     log.setLevel(level if isinstance(level, int) else logging.INFO)
+
+
+class NameWarning:
+    """A warning that lists names in place of its `%s`. It lists each name only once."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._listed: set[str] = set()
+
+    def give(self, names: set[str]) -> None:
+        """Log the warning, if any of the names is new."""
+        if new := names - self._listed:
+            self._listed |= new
+            log.warning(self._text, ", ".join(sorted(new)))

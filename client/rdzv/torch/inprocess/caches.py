@@ -8,7 +8,6 @@ a newcomer gets a copy, unless the sender has replaced the tensor.
 """
 
 import contextlib
-import logging
 from typing import Any
 
 import torch
@@ -20,8 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from rdzv.torch.inprocess.packing import Courier, pack, unpack
 from rdzv.torch.inprocess.parts import Parts
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, watching
-
-log = logging.getLogger("rdzv")
+from rdzv.torch.logs import NameWarning
 
 Values = dict[str, torch.Tensor | None]
 """The buffers of one module. Those that are not plain tensors count as None."""
@@ -45,11 +43,21 @@ class Caches:
         self._last: list[tuple[type, Values]] = []
         """The constants of the last world's modules, for a script that builds new ones."""
         self._undo = contextlib.ExitStack()
-        self._reported: set[str] = set()
+        self._rebuilt = False
+        self._changed = NameWarning(
+            "rdzv: these buffers have other values than in the last world: %s. They have "
+            "persistent=False, so world.restore() does not carry them. If they are constants, "
+            "make them persistent, or fill them in each world before that call"
+        )
+        self._hidden = NameWarning(
+            "rdzv: DDP no longer broadcasts these buffers, which have persistent=False: %s. "
+            "That is right for a cache or a constant. If one changes and all ranks need the "
+            "same value, make it persistent"
+        )
 
-    def share(self, parts: Parts) -> None:
+    def share(self, parts: Parts, *, rebuilt: bool) -> None:
         """Fill a newcomer's buffers, and hide them from each DDP object. All ranks call it."""
-        self._modules = parts.all_modules
+        self._modules, self._rebuilt = parts.all_modules, rebuilt
         self._compare_rebuilt()
         for module in self._modules:
             self._first.setdefault(module, _values(module))
@@ -75,7 +83,8 @@ class Caches:
         if stepped:
             for module in self._modules:
                 self._used[module] = True
-            self._last = [(type(one), self._constants(one)) for one in self._modules] or self._last
+        if stepped and self._rebuilt and self._modules:
+            self._last = [(type(one), self._constants(one)) for one in self._modules]
         self._undo.close()
         self._modules, self._names = [], {}
 
@@ -94,14 +103,7 @@ class Caches:
             for name, one in _values(module).items()
             if _form(one) == _form(old.get(name)) and not _equal(one, old.get(name))
         }
-        if new := labels - self._reported:
-            self._reported |= new
-            log.warning(
-                "rdzv: these buffers have other values than in the last world: %s. They have "
-                "persistent=False, so world.restore() does not carry them. If they are constants, "
-                "make them persistent, or fill them in each world before that call",
-                ", ".join(sorted(new)),
-            )
+        self._changed.give(labels)
 
     def _from_survivor(self, parts: Parts) -> dict[int, tuple[Values, list[str]]]:
         """Return the buffers of the first rank with this shard that has used its modules.
@@ -141,14 +143,7 @@ class Caches:
                     hidden.add(full)
                     self._undo.callback(hidden.discard, full)
                     labels |= {f"{type(module).__name__}.{name}"} if differs else set()
-        if new := labels - self._reported:
-            self._reported |= new
-            log.warning(
-                "rdzv: DDP no longer broadcasts these buffers, which have persistent=False: %s. "
-                "That is right for a cache or a constant. If one changes and all ranks need the "
-                "same value, make it persistent",
-                ", ".join(sorted(new)),
-            )
+        self._hidden.give(labels)
 
 
 def _replaced(now: Values, first: Values) -> list[str]:

@@ -66,9 +66,14 @@ class Freezing:
         places = {at for at, one in enumerate(self._parameters) if one in inside}
         # Otherwise DDP would wait for their gradients. It refuses a model that is all frozen.
         may_thaw = finds_unused or not any(one.requires_grad for one in inside)
-        known = (self._parameters[at] for at in places & self.reduced)
-        frozen = [one for one in known if may_thaw and not one.requires_grad]
+        known = places & self.reduced if may_thaw else set()
         self.reduced |= {at for at in places if self._parameters[at].requires_grad}
+        with self.thawed(known):
+            yield
+
+    @contextlib.contextmanager
+    def thawed(self, places: set[int]) -> Iterator[None]:
+        frozen = [one for at in places if not (one := self._parameters[at]).requires_grad]
         for one in frozen:
             one.requires_grad_(True)
         try:

@@ -26,6 +26,7 @@ from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
 from rdzv.torch.inprocess.parts import STATISTICS, Parts, first_values, set_modes
 from rdzv.torch.inprocess.wrapping import AFTER_LOAD, AROUND_DDP, watching
+from rdzv.torch.logs import NameWarning
 
 log = logging.getLogger("rdzv")
 
@@ -222,6 +223,11 @@ class StepGate:
         self._flag = DeviceFlag(device) if device.type == "cuda" else None
         self._hooks = contextlib.ExitStack()
         self._reported: set[str] = set()
+        self._undone = NameWarning(
+            "rdzv: these buffers return to their values at the last optimizer.step(): %s. That "
+            "is right if the forward pass updates them. An update after the step is lost at "
+            "each change of the world, so move it before the step, or keep the value in a dict"
+        )
         self._strays = StrayOptimizers()
         self._reset(Parts(()))
         link.on_shut = lambda: self._set_flag(True)
@@ -280,14 +286,7 @@ class StepGate:
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
         changed = bool(self._buffers.loaded) and self._modes.changed()
-        if undone := self._buffers.roll_back(weights_changed=changed) - self._reported:
-            self._reported |= undone
-            log.warning(
-                "rdzv: these buffers return to their values at the last optimizer.step(): %s. That "
-                "is right if the forward pass updates them. An update after the step is lost at "
-                "each change of the world, so move it before the step, or keep the value in a dict",
-                ", ".join(sorted(undone)),
-            )
+        self._undone.give(self._buffers.roll_back(weights_changed=changed))
         if evaluated and self._modes.swapped():
             log.warning(
                 "rdzv: this rank's state is lost. The world ended while the model had other "

@@ -340,7 +340,7 @@ class _Trainer(_Ordinary):
         if source == "checkpoint" and parts.optimizers:
             self._link.tell(Did.PROGRESS)
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
-        self._caches.share(parts)
+        self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)
         rates, weights = Rates(parts, source), Weights(parts)
         self._gate.on_iteration = functools.partial(self._check_step, parts, rates, weights)

@@ -44,10 +44,10 @@ def test_a_constant_that_changes_in_a_rebuilt_model_is_named_once(
 ) -> None:
     caches, log = Caches(Mock(gather=lambda row: [row])), Mock()
     monkeypatch.setattr("rdzv.torch.inprocess.caches.dist", Mock())
-    monkeypatch.setattr("rdzv.torch.inprocess.caches.log", log)
+    monkeypatch.setattr("rdzv.torch.logs.log", log)
     for value in tables:
         model = torch.nn.Linear(1, 1)
         model.register_buffer("table", torch.tensor(value), persistent=False)
-        caches.share(Parts([model, torch.optim.SGD(model.parameters())]))
+        caches.share(Parts([model, torch.optim.SGD(model.parameters())]), rebuilt=True)
         caches.forget(stepped=True)
     assert [call.args[1] for call in log.warning.call_args_list] == named

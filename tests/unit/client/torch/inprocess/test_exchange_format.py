@@ -60,11 +60,11 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
     courier, parts = Survivor(), Parts((model, torch.optim.SGD(model.parameters()), {"step": 7}))
     own, buffers = state.TrainingState(courier), caches.Caches(courier)
     own.version = 1
-    buffers.share(parts)
+    buffers.share(parts, rebuilt=False)
     buffers.forget(stepped=True)
     courier.calls.clear()
     own.restore(parts, None, rebuilt=False)
-    buffers.share(parts)
+    buffers.share(parts, rebuilt=False)
     buffers.forget(stepped=True)
 
     sample = [packing.pack({"a": (1, 2**70, [0.5], {None}), 3: torch.ones(2)}, "sample")]
