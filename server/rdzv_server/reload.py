@@ -44,9 +44,13 @@ class Reloadable(Struct):
     """It runs in a thread, so it must apply the new value with a single assignment. On failure it
     changes nothing and raises `ValueError` with a text for the operator.
     """
+    unused: Callable[[], str] = str
+    """Says why a value that was read without a fault is not in force, if it is not."""
     stamps: _Stamps = ()
     failing: bool = False
     """Its files were refused at the last attempt, as they would be at the next start."""
+    logged: str = ""
+    """What `unused` said at the last poll."""
 
 
 class Reloader:
@@ -78,12 +82,17 @@ class Reloader:
             self._read()
 
     def failing(self) -> bool:
-        return any(item.failing for item in self._items)
+        return any(item.failing or item.unused() for item in self._items)
 
     def reload_all(self) -> None:
         _reload(self._items)
 
     def reload_changed(self) -> None:
+        for item in self._items:
+            if not item.failing and (reason := item.unused()) != item.logged:
+                item.logged = reason
+                if reason:
+                    _log(item, reason)
         _reload([item for item in self._items if _stamps(item.paths) != item.stamps])
 
     def _read(self) -> None:
@@ -126,14 +135,16 @@ class Reloader:
 def _reload(items: Sequence[Reloadable]) -> None:
     """Log only at the end, so that a reader of any line can rely on all files being in force."""
     for item, reason in [(item, _try(item)) for item in items]:
-        names = ", ".join(str(path) for path in item.paths)
-        item.failing = reason is not None
-        if reason is None:
-            log.event("reloaded", what=item.what, files=names)
-        else:
-            log.event(
-                "reload_failed", "error", what=item.what, reason=reason, files=names, text=_KEPT
-            )
+        item.failing, item.logged = reason is not None, ""
+        _log(item, reason)
+
+
+def _log(item: Reloadable, reason: str | None) -> None:
+    names = ", ".join(str(path) for path in item.paths)
+    if reason is None:
+        log.event("reloaded", what=item.what, files=names)
+    else:
+        log.event("reload_failed", "error", what=item.what, reason=reason, files=names, text=_KEPT)
 
 
 def _try(item: Reloadable) -> str | None:

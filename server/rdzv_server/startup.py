@@ -66,11 +66,11 @@ class ServerAccess:
                     log.event(
                         "etcd_certificate_not_valid", "error", file=config.etcd_cert, text=fault
                     )
-                what = "certificate for etcd"
-                self._files.append(Reloadable(what, self.etcd.tls_files, self.etcd.reload))
+                what, unused = "certificate for etcd", self.etcd.certificate_unused
+                self._files.append(Reloadable(what, self.etcd.tls_files, self.etcd.reload, unused))
             if config.etcd_place() and (password := self.etcd.password_file):
-                what = "password for etcd"
-                self._files.append(Reloadable(what, [password], self.etcd.reload_password))
+                what, unused = "password for etcd", self.etcd.password_unused
+                self._files.append(Reloadable(what, [password], self.etcd.reload_password, unused))
             if config.token_file:
                 self.tokens = TokenBook(Path(config.token_file))
                 self._files.append(Reloadable("tokens", [self.tokens.path], self.tokens.reload))

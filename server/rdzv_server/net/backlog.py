@@ -223,6 +223,8 @@ class Backlog:
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
         self.hellos = Room(pace, share, UNSTORED_HELLOS_MAX)
         """This counts hellos instead of bytes."""
+        self.timed = Room(pace, share, OVERDRAWN_BYTES)
+        """The pushes and answers that deadlines have caused, while they wait for a commit."""
         self.pinned = Pinned()
         self.input_bytes = self.piled_bytes = 0
         self.held = False
@@ -367,6 +369,10 @@ def weight(effects: Iterable[Effect]) -> int:
         elif isinstance(effect, Send):
             size += _own_bytes(effect.message)
     return size
+
+
+def answers_weight(effects: Iterable[Effect]) -> int:
+    return weight(one for one in effects if not isinstance(one, Persist))
 
 
 def _own_bytes(message: msg.AnyReply | msg.AnyPush) -> int:

@@ -257,3 +257,32 @@ def test_a_password_file_that_goes_bad_is_noticed_before_the_next_start(
     reloader.reload_all()
     assert reloader.failing()
     assert [name for name, _ in lines] == ["reload_failed"]
+
+
+def test_a_certificate_that_etcd_refuses_is_shown_until_the_new_one_is_in_use(
+    cert: Path, lines: Lines
+) -> None:
+    access = ServerAccess(Config(state="etcd://e/p", etcd_cert=str(cert)))
+    etcd, reloader = access.etcd, access.reloader()
+    etcd.answered(etcd.context())
+    etcd.reload()
+    etcd.refused(etcd.context(), by_etcd=True)
+    reloader.reload_changed()
+    reloader.reload_changed()
+    assert reloader.failing()
+    assert [name for name, _ in lines] == ["reload_failed"]
+    reloader.reload_all()
+    assert not reloader.failing()
+
+
+def test_a_password_that_etcd_does_not_have_yet_is_shown(tmp_path: Path, lines: Lines) -> None:
+    file = write(tmp_path / "password", "new")
+    config = Config(state="etcd://e/p", etcd_user="rdzv", etcd_password_file=str(file))
+    access = ServerAccess(config)
+    reloader, access.etcd.accepted = access.reloader(), "old"
+    reloader.reload_all()
+    reloader.reload_changed()
+    assert reloader.failing()
+    assert [name for name, _ in lines] == ["reloaded", "reload_failed"]
+    access.etcd.accepted = "new"
+    assert not reloader.failing()

@@ -42,6 +42,10 @@ class Dicts:
         inside = (place for path, one in self._roots.items() for place in _walk(one, path))
         return self._roots | dict(inside)
 
+    def refers_to(self, tensors: Iterable[torch.Tensor]) -> bool:
+        """Return True if a value of the dicts has the memory of one of these."""
+        return not set(map(_span, self._places().values())).isdisjoint(map(_span, tensors))
+
     def capture(self, others: Callable[[], Mapping[str, object]]) -> Packed:
         """Pack the dicts, or raise if another rank could not make the same of them."""
         values = pack([dict(one) for one in self._roots.values()], "dicts")

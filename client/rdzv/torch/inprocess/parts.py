@@ -111,6 +111,11 @@ class Parts:
         self.gradients = Gradients(lambda: [*self.parameters, *self._loose()])
         self.examples = {layout_of(one): one for one in self.parameters if is_sharded(one)}
         self._check({type(one).__name__ for one in (*inner, *self.optimizers)})
+        if not self.optimizers and _has_optimizer(dicts) and self._refers_to_weights():
+            raise ValueError(
+                "this dict holds the state dicts of a model and its optimizer, but the optimizer's "
+                "does not follow the training. Pass the model and the optimizer themselves"
+            )
         if not (self._objects or dicts) and self._loose():
             raise ValueError("elastic() needs the modules whose parameters the optimizer updates")
 
@@ -128,6 +133,12 @@ class Parts:
                     f"this {type(one).__name__} holds an optimizer. Pass the model and the "
                     "optimizer themselves, so that elastic() can count and undo their steps"
                 )
+
+    def _refers_to_weights(self) -> bool:
+        """Tell `model.state_dict()` from a snapshot that the script saves and loads by itself."""
+        optimizers = instances(torch.optim.Optimizer)
+        groups = (group for one in optimizers for group in vars(one).get("param_groups", ()))
+        return self._dicts.refers_to(one for group in groups for one in group["params"])
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
@@ -314,22 +325,22 @@ class Parts:
         The old one would not do, even with a reconfigured group. It has reordered its buckets and a
         newcomer's has not, so they would add up the gradients of different parameters.
         """
-        reduced = (self.parameters[at] for at in self.freezing.reduced)
-        frozen = [one for one in reduced if not one.requires_grad]
-        for one in frozen:  # The script may thaw them again, and then expects them to be reduced.
-            one.requires_grad_(True)
-        for wrapper in self.wrappers:
-            hooks, wrapper._comm_hooks = wrapper._comm_hooks, []
-            wrapper.__setstate__({
-                "require_forward_param_sync": True,
-                "require_backward_grad_sync": True,
-                "_has_rebuilt_buckets": False,
-                "_static_graph_delay_allreduce_enqueued": False,
-            })  # fmt: skip
-            for hook, state in hooks:
-                wrapper.register_comm_hook(None if state is None else dist.group.WORLD, hook)
-        for one in frozen:
-            one.requires_grad_(False)
+        # The script may thaw frozen layers again, and then expects them to be reduced.
+        with self.freezing.thawed(self.freezing.reduced):
+            for wrapper in self.wrappers:
+                _rewrap(wrapper)
+
+
+def _rewrap(wrapper: DistributedDataParallel) -> None:
+    hooks, wrapper._comm_hooks = wrapper._comm_hooks, []
+    wrapper.__setstate__({
+        "require_forward_param_sync": True,
+        "require_backward_grad_sync": True,
+        "_has_rebuilt_buckets": False,
+        "_static_graph_delay_allreduce_enqueued": False,
+    })  # fmt: skip
+    for hook, state in hooks:
+        wrapper.register_comm_hook(None if state is None else dist.group.WORLD, hook)
 
 
 def _reduced(wrapper: DistributedDataParallel) -> list[torch.Tensor]:

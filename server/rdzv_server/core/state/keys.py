@@ -118,8 +118,8 @@ class KeySpace:
         self._serial = 0
         self._order: list[str] | None = None
         """The sorted keys as of the last listing. Writes skip this until the first one."""
-        self._moved: dict[str, None] = {}
-        """Keys that were created or deleted since the last listing."""
+        self._moved: set[str] = set()
+        """Keys that were created or deleted since the last listing, but not both."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -346,7 +346,7 @@ class KeySpace:
     def _note_moved(self, keys: Iterable[str]) -> None:
         """Track created or deleted keys, until there are so many that a full sort is cheaper."""
         if self._order is not None:
-            self._moved.update(dict.fromkeys(keys))
+            self._moved.symmetric_difference_update(keys)
             if len(self._moved) > len(self._entries):
                 self._order = None
                 self._moved.clear()

@@ -252,7 +252,7 @@ class Gateway:
         except RefusedError as error:
             if _NO_AUTH not in str(error):
                 raise
-            self._token = ""
+            self._token = self._credentials.accepted = ""
 
     async def _attempt(self, url: str, path: str, body: Body, left_s: float) -> dict[str, Any]:
         """Ask one member, and adapt the next wait to how long it took."""

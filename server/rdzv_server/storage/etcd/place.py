@@ -145,6 +145,17 @@ class EtcdCredentials:
             self._context = self._proven if goes_back else self._newest
         return context is self._newest and self._context is not context
 
+    def certificate_unused(self) -> str:
+        """Say why the newest certificate is not in use, if it is not."""
+        if self._context is self._newest:
+            return ""
+        return "etcd has refused it. Once etcd trusts its issuer, send the server SIGHUP"
+
+    def password_unused(self) -> str:
+        if self.accepted in ("", self._password):
+            return ""
+        return "etcd still takes the old one. Change it there too, with `etcdctl user passwd`"
+
     def date_fault(self) -> str:
         with contextlib.suppress(OSError, ValueError):  # Loading the file says more about those.
             if self.cert is not None:

@@ -15,8 +15,9 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.core import events
+from rdzv_server.core.state import clock
 from rdzv_server.net import backlog, pacing, postponed, stream
-from rdzv_server.net.backlog import Backlog, Backlogs, Room, WriteRate
+from rdzv_server.net.backlog import Backlog, Room
 from rdzv_server.net.pacing import Share
 from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import Changes, StorageError, Stored
@@ -512,39 +513,6 @@ async def test_l10_a_bundle_that_never_ends_does_not_starve_bulk_writes(
     rig.server._group_commit._bundles._slice_records = len(keys)
 
 
-def test_a_run_writes_a_burst_and_then_at_its_rate_even_if_it_reconnects() -> None:
-    loop = Loop()
-    rate, backlogs, written = WriteRate(loop.pace), Backlogs(loop.pace), 0
-    write = [events.Persist({b"key": VALUE})]
-    for _ in range(600):
-        while not (run := some(backlogs.of("r", Share()))).unstored.full:
-            rate.charge("r", run, write)
-            written += len(VALUE)
-        del run  # No connection refers to it.
-        loop.turn(after_s=1)
-    allowed = backlog.WRITE_BURST_BYTES + 600 * backlog.WRITE_BYTES_PER_S
-    assert written == pytest.approx(allowed, abs=2 * backlog.UNSTORED_BYTES_MAX)
-    assert not rate.charge("other", some(backlogs.of("other", Share())), write)
-    assert 4 * written < 2 << 30, "etcd may need four times the size, and has this quota"
-
-
-@pytest.mark.parametrize(("leader", "writes"), [("10.0.0.1:29500", 1), ("", 2)])
-async def test_only_a_leader_holds_back_a_run_that_writes_too_fast(
-    serve: Serve, logged: Logged, monkeypatch: pytest.MonkeyPatch, leader: str, writes: int
-) -> None:
-    monkeypatch.setattr(backlog, "UNSTORED_BYTES_MAX", 20_000)
-    monkeypatch.setattr(backlog, "WRITE_BURST_BYTES", 10_000)
-    monkeypatch.setattr(backlog, "WRITE_BYTES_PER_S", 1)
-    rig = await serve(leader=leader, stored=Stored(Mock(), {}, "disk"))
-    node, other = await rig.node("a", 60), await rig.node("b", 60, "other")
-    await node.ask(msg.KvSet(key="k", value=VALUE), msg.Done)
-    node.send(msg.KvSet(key="k", value=b""))
-    await node.beat()
-    await other.ask(msg.KvSet(key="k", value=b""), msg.Done)
-    assert rig.server.tables.runs["r"].kv.revision == writes
-    assert bool(logged["write_rate"]) == bool(leader)
-
-
 async def test_an_overdrawn_run_gets_no_new_session_and_no_join(
     rig: Rig, disk: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -567,22 +535,6 @@ async def test_an_overdrawn_run_gets_no_new_session_and_no_join(
         stored.set()
     await until(lambda: rig.server.tables.runs["r"].joins)
     await rig.node("c", 60)
-
-
-async def test_hellos_and_deadlines_count_against_their_run(
-    serve: Serve, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(backlog, "WRITE_BURST_BYTES", 0)
-    monkeypatch.setattr(backlog, "WRITE_BYTES_PER_S", 1)
-    rig = await serve(leader="10.0.0.1:29500", stored=Stored(Mock(), {}, "disk"))
-    node, other = await rig.node("a", 60), await rig.node("b", 60, "other")
-    rooms = [some(rig.server.backlogs.of(run, Share())).unstored for run in ("r", "other")]
-    before = [room.used for room in rooms]
-    assert all(before)
-    await node.ask(msg.Barrier(name="b", of="count", count=2, timeout_ms=1), msg.Error)
-    await other.beat()
-    assert rooms[0].used > before[0] + 2 * backlog.ROW_BYTES
-    assert rooms[1].used == before[1]
 
 
 async def test_pushes_cannot_pile_up_behind_a_full_socket(
@@ -622,26 +574,6 @@ async def test_hellos_of_clients_that_hang_up_cannot_pile_up(
         stored.set()
 
 
-def test_a_message_that_waits_for_a_commit_counts_for_each_recipient() -> None:
-    many = backlog.UNSTORED_BYTES_MAX // backlog.RECIPIENT_BYTES
-    push = events.Broadcast(tuple(range(many)), msg.Notice(message=""))
-    reply = events.Release(((1, 1),) * many, msg.Done())
-    assert min(backlog.weight([push]), backlog.weight([reply])) > backlog.UNSTORED_BYTES_MAX
-
-
-def test_the_answers_of_a_closed_connection_are_freed_in_its_runs_turns(loop: Loop) -> None:
-    run = some(Backlogs(loop.pace).of("r", Share()))
-    answer = msg.KvValues(values=[b"v"] * 1_000)
-    for _ in range(3):
-        run.pinned.change(answer, 1)
-    before = run.pinned.used
-    run.unpin([answer] * 3)
-    assert run.pinned.used == before
-    for _ in range(3):
-        loop.turn()
-    assert run.pinned.used == 0
-
-
 async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig: Rig) -> None:
     node, other = [await rig.node(name, 60) for name in "ab"]
     (run,) = rig.server.backlogs._by_run.values()
@@ -654,18 +586,37 @@ async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig:
     assert (await node.expect(msg.Released)).payloads == [b"x"]
 
 
-@pytest.mark.parametrize(
-    "page",
-    [
-        msg.KvPage(entries=[msg.KvEntry(key="k" * 250, revision=1)]),
-        msg.MemberPage(members=[msg.MemberStatus(node_id="a", name="n" * 250, state="")]),
-    ],
-    ids=lambda page: page.op,
-)
-def test_waiting_pages_count_the_names_that_they_keep_alive_once(page: msg.AnyReply) -> None:
-    pinned = backlog.Pinned()
-    pinned.change(page, 1)
-    first = pinned.used
-    pinned.change(page, 1)
-    assert first > 250
-    assert pinned.used - first < 50
+async def test_a_runs_deadlines_wait_while_their_answers_pile_up_behind_a_commit(
+    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit, "HANG_S", 600)
+    rig, stored = await serve(stored=Stored(disk, {}, "disk")), threading.Event()
+    node, other = await rig.node("a", 60), await rig.node("b", 60, "other")
+    room = some(rig.server.backlogs.of("r", Share())).timed
+    room.add(backlog.OVERDRAWN_BYTES)
+    disk.commit.side_effect = lambda *_: stored.wait(60)
+    runs = rig.server.tables.runs
+    try:
+        other.send(msg.KvSet(key="written", value=b""))
+        await other.beat()
+        for peer in (node, node, other):  # The first timeout fills the room.
+            peer.send(msg.KvGet(key="k", timeout_ms=1))
+            await peer.beat()
+            await until(lambda: room.exceeded and not runs["other"].kv.waiters())
+        assert runs["r"].kv.waiters()
+    finally:
+        stored.set()
+    await until(lambda: not runs["r"].kv.waiters())
+
+
+async def test_a_heartbeat_does_not_wait_with_the_report_of_a_stall(
+    rig: Rig, disk: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = await rig.node("a", 60)
+    disk.commit.side_effect = StorageError("no room", "io")
+    node.send(msg.KvSet(key="k", value=b""))
+    await node.beat()
+    rig.server._timer.stop()  # The heartbeat, and not a tick, must be the first after the stall.
+    monkeypatch.setattr(clock, "STALL_S", 0)
+    await node.beat()
+    assert rig.server.tables.clock.stalls

@@ -34,9 +34,18 @@ def test_a_mistake_in_the_arguments_is_reported_before_the_first_world() -> None
         ((model, optimizer, 0), "Put plain values into a dict"),
         ((AppState(optimizer),), "this AppState holds an optimizer"),
         (({"model": model},), "as an argument of its own"),
+        (({"model": model.state_dict(), "adam": optimizer.state_dict()},), "does not follow"),
     ):
         with pytest.raises((TypeError, ValueError), match=text):
             elastic(*arguments)
+
+
+def test_a_dict_may_hold_snapshots_of_the_model_and_the_optimizer() -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    best = {"model": model.state_dict(), "adam": optimizer.state_dict()}
+    assert Parts([copy.deepcopy(best)]).capture().rest
+    assert Parts([model, optimizer, best]).capture().rest
 
 
 @pytest.mark.parametrize(

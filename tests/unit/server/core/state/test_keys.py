@@ -221,6 +221,14 @@ def test_pages_and_counts_follow_the_writes(steps: list[tuple[str, str, str]]) -
             assert [k for k, _ in kv.page(one, other, 3)] == [k for k in keys if k > other][:3]
 
 
+def test_keys_that_come_and_go_between_two_listings_leave_nothing(kv: KeySpace) -> None:
+    kv.set(("a", "b", "c"), (b"",) * 3)
+    assert kv.count("a") == 1
+    kv.put("long name", b"")
+    kv.delete(["long name"])
+    assert not kv._moved
+
+
 def test_a_page_does_not_look_at_all_keys() -> None:
     compared = []
 

@@ -1,0 +1,48 @@
+"""What a waiting answer counts against its run."""
+
+import pytest
+
+from rdzv_proto import messages as msg
+from rdzv_server.core import events
+from rdzv_server.net import backlog
+from rdzv_server.net.backlog import Backlogs
+from rdzv_server.net.pacing import Share
+from tests.lab import some
+from tests.unit.server.net.turns import Loop
+
+
+def test_a_message_that_waits_for_a_commit_counts_for_each_recipient() -> None:
+    many = backlog.UNSTORED_BYTES_MAX // backlog.RECIPIENT_BYTES
+    push = events.Broadcast(tuple(range(many)), msg.Notice(message=""))
+    reply = events.Release(((1, 1),) * many, msg.Done())
+    assert min(backlog.weight([push]), backlog.weight([reply])) > backlog.UNSTORED_BYTES_MAX
+
+
+def test_the_answers_of_a_closed_connection_are_freed_in_its_runs_turns(loop: Loop) -> None:
+    run = some(Backlogs(loop.pace).of("r", Share()))
+    answer = msg.KvValues(values=[b"v"] * 1_000)
+    for _ in range(3):
+        run.pinned.change(answer, 1)
+    before = run.pinned.used
+    run.unpin([answer] * 3)
+    assert run.pinned.used == before
+    for _ in range(3):
+        loop.turn()
+    assert run.pinned.used == 0
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        msg.KvPage(entries=[msg.KvEntry(key="k" * 250, revision=1)]),
+        msg.MemberPage(members=[msg.MemberStatus(node_id="a", name="n" * 250, state="")]),
+    ],
+    ids=lambda page: page.op,
+)
+def test_waiting_pages_count_the_names_that_they_keep_alive_once(page: msg.AnyReply) -> None:
+    pinned = backlog.Pinned()
+    pinned.change(page, 1)
+    first = pinned.used
+    pinned.change(page, 1)
+    assert first > 250
+    assert pinned.used - first < 50
