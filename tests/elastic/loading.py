@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
+import threading
 from pathlib import Path
 from typing import Any, cast
 
@@ -14,6 +15,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv.torch import elastic
+from rdzv.torch.inprocess.loaders import HURRIED_S
 from tests.kit.roles import EVENTS, report
 
 
@@ -99,6 +101,32 @@ def leaves_a_stuck_loader(**_: object) -> None:
     finally:
         kept.pop()._shutdown_workers()
         report("saved")
+
+
+def reads_under_a_lock(**_: object) -> None:
+    """Each world's loader holds a lock until the worker has waited a while for it to end."""
+    lock, model = multiprocessing.Lock(), torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+
+    def read(number: int) -> None:
+        with lock:
+            report("locked")
+            while "dropping" not in Path(os.environ[EVENTS]).read_text():
+                os.sched_yield()
+            threading.Event().wait(5 * HURRIED_S)
+
+    for world in elastic(model, optimizer):
+        with world:
+            batches = iter(DataLoader(Numbers(), num_workers=1, worker_init_fn=read))
+            try:
+                while True:
+                    dist.all_reduce(torch.zeros(1))
+                    optimizer.step()
+            finally:
+                report("dropping")
+                batches._shutdown_workers()
+                report("dropped", free=lock.acquire(block=False))
+                lock.release()
 
 
 class OwnContext(type(multiprocessing.get_context("fork"))):  # type: ignore[misc]

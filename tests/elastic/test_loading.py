@@ -61,6 +61,14 @@ def test_a_stuck_loader_does_not_hold_up_the_save_after_sigterm(cluster: Cluster
     assert node.events("saved")
 
 
+def test_a_busy_loader_may_finish_its_batch_when_a_node_arrives(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2")
+    first = add(job, "reads_under_a_lock")
+    first.wait_for("locked")
+    add(job, "reads_under_a_lock")
+    assert first.wait_for("dropped")["free"]
+
+
 def test_loaders_that_cannot_be_protected_are_left_as_they_are(cluster: Cluster) -> None:
     node = add(Job(cluster, "1"), "uses_other_loaders")
     succeed([node])
