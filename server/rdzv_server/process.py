@@ -358,7 +358,8 @@ class Term:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 await first_connection(self._resources.http)
-                await asyncio.to_thread(importlib.import_module, "rdzv_server.http.server")
+                with contextlib.suppress(RuntimeError):  # Without a thread, the loop loads them.
+                    await asyncio.to_thread(importlib.import_module, "rdzv_server.http.server")
                 await self._start_http(stack)
                 await asyncio.Event().wait()
         except Exception as error:  # noqa: BLE001 (jobs do not need this port)

@@ -168,7 +168,8 @@ def _stamp(path: Path) -> tuple[int, ...] | None:
         found = os.stat(path)
     except OSError:
         return None
-    return found.st_mtime_ns, found.st_ino, found.st_size, found.st_mode, found.st_uid, found.st_gid
+    rights = found.st_mode, found.st_uid, found.st_gid, found.st_ctime_ns  # An ACL shows in ctime.
+    return found.st_mtime_ns, found.st_ino, found.st_size, *rights
 
 
 class LevelError(Exception):

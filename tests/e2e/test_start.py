@@ -46,6 +46,16 @@ def test_the_server_loads_the_http_libraries_only_for_their_first_client(cluster
     assert "aiohttp" in imported(server.log)
 
 
+def test_the_http_port_opens_although_no_thread_can_be_started(cluster: Cluster) -> None:
+    (cluster.folder / "sitecustomize.py").write_text(
+        "import asyncio\n"
+        "def to_thread(*_): raise RuntimeError('cannot start a new thread')\n"
+        "asyncio.to_thread = to_thread\n"
+    )
+    server = cluster.server("--http-port", "0", environment={"PYTHONPATH": str(cluster.folder)})
+    assert readyz(server) == b"ok\n"
+
+
 def test_a_broken_http_library_closes_its_port_and_no_job(cluster: Cluster) -> None:
     (cluster.folder / "aiohttp.py").write_text("raise ImportError('half installed')")
     server = cluster.server("--http-port", "0", environment={"PYTHONPATH": str(cluster.folder)})

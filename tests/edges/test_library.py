@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import pickle
 import queue
 import signal
 import socket
@@ -12,7 +13,7 @@ from contextlib import closing
 import pytest
 
 from rdzv import AsyncClient, Client
-from rdzv.errors import JoinTimeout, RequestTimeout
+from rdzv.errors import JoinTimeout, RdzvError, RequestTimeout
 from tests.kit.cluster import Cluster
 from tests.kit.processes import succeed
 from tests.kit.wait import TIMEOUT_S
@@ -143,3 +144,13 @@ def test_a_join_that_timed_out_is_in_no_later_world(cluster: Cluster, stopped: b
         joins += [pool.submit(node.join) for node in (b, c)]
         for join in joins:
             assert [member.name for member in join.result(TIMEOUT_S).members] == ["a", "b", "c"]
+
+
+def test_a_client_that_is_pickled_or_closed_says_what_to_do(cluster: Cluster) -> None:
+    with Client(cluster.server().endpoint, run="r") as client:
+        keys = client.join().kv
+        for one in (client, keys):
+            with pytest.raises(TypeError, match="Create another in the new process"):
+                pickle.dumps(one)
+    with pytest.raises(RdzvError, match="only inside its `with` block"):
+        client.join()

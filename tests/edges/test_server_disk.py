@@ -6,11 +6,14 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from rdzv import Client
+from rdzv.cli.admin import Admin
+from rdzv.errors import RequestTimeout
 from tests.disk import full
 from tests.kit import etcd, roles
 from tests.kit.checkup import PATIENCE_S, job, page, status
@@ -45,6 +48,21 @@ def test_a_hanging_disk_is_reported_like_a_failing_one(cluster: Cluster) -> None
     server = cluster.server(*flags, command=roles.command("hanging_server", switch=str(switch)))
     switch.touch()
     check_outage(server, "a commit to sqlite has been hanging", switch.unlink)
+
+
+@pytest.mark.slow
+def test_an_action_that_cannot_be_stored_names_the_reason(cluster: Cluster) -> None:
+    switch = cluster.folder / "hang"
+    flags = ("--data-dir", str(cluster.folder / "data"))
+    server = cluster.server(*flags, command=roles.command("hanging_server", switch=str(switch)))
+    cluster.client(server, "job").join()
+    with closing(Admin(server.endpoint, timeout_s=5)) as admin:
+        switch.touch()
+        try:
+            with pytest.raises(RequestTimeout, match="a commit to sqlite has been hanging"):
+                admin.close_run("job", "")
+        finally:
+            switch.unlink()
 
 
 @pytest.mark.slow

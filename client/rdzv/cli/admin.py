@@ -1,6 +1,8 @@
 """The admin connection behind the commands that inspect or manage runs."""
 
+import contextlib
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from rdzv import arguments, endpoint, operations, options
@@ -8,7 +10,7 @@ from rdzv.credentials import Credentials
 from rdzv.engine.access import ClientAccess
 from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
-from rdzv.errors import Unsupported, from_reply
+from rdzv.errors import RdzvError, RequestTimeout, Unsupported, from_reply
 from rdzv_proto import bounds, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope
@@ -128,11 +130,29 @@ class Admin:
         return msg.HistoryPage(entries=entries, now_ms=page.now_ms)
 
     def close_run(self, run: str, detail: str) -> None:
-        self._calls.ask(operations.close_run(run, detail), msg.Done, self.timeout_s)
+        with self._storing():
+            self._calls.ask(operations.close_run(run, detail), msg.Done, self.timeout_s)
 
     def act(self, ask: msg.Drain | msg.Undrain | msg.ReopenRun) -> str:
         """Send an action, and return a sentence about its effect."""
-        return self._calls.ask(ask, msg.Acted, self.timeout_s).effect
+        with self._storing():
+            return self._calls.ask(ask, msg.Acted, self.timeout_s).effect
+
+    @contextlib.contextmanager
+    def _storing(self) -> Iterator[None]:
+        """Explain a timeout that the server's storage has caused."""
+        try:
+            yield
+        except RequestTimeout as error:
+            why = ""
+            with contextlib.suppress(RdzvError):
+                why = self.status()[0].read_only
+            if not why:
+                raise
+            raise RequestTimeout(
+                f"{error.message}: the server cannot store its state: {why}",
+                "The action takes effect once it can, unless the server restarts first.",
+            ) from None
 
     def close(self) -> None:
         self._engine.stop()

@@ -18,6 +18,7 @@ import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import NoReturn
 
 from msgspec import Struct
 
@@ -59,6 +60,8 @@ STOP_S = 2.0
 INTERNAL = "internal error of the rdzv client library"
 
 REPORT = "Please report it, with the traceback that is logged under the name rdzv."
+
+CLOSED = "Use a client only inside its `with` block, and keep a reference to it."
 
 Callback = Callable[[AnyReply], None]
 
@@ -276,6 +279,9 @@ class Engine:
                 "can run a __del__ method on that thread: make the call outside of __del__"
             )
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a client belongs to its process. Create another in the new process")
+
     def wait_connected(self, timeout_s: float | None) -> bool:
         """Wait for the first welcome or the end of the session. Return False on timeout."""
         self.check_may_block()
@@ -298,7 +304,7 @@ class Engine:
         finalizer.atexit = False  # The program's exit handlers may still want to leave the run.
 
     def _ask_to_stop(self, reason: str) -> None:
-        self._closed.set(Error(code=ErrorCode.CONNECTION_LOST, message=reason))
+        self._closed.set(Error(code=ErrorCode.CONNECTION_LOST, message=reason, action=CLOSED))
         self._owner.set(me := object())
         if self._owner.value is me:
             self._end()
@@ -334,8 +340,8 @@ class Engine:
             self._end()
 
     def _end(self) -> None:
-        closed = self._closed.value
-        self.session.close(INTERNAL if closed is None else closed.message)
+        closed = self._closed.value or Error(code=ErrorCode.CONNECTION_LOST, message=INTERNAL)
+        self.session.close(closed.message, closed.action)
         self._close_socket()
         self._dispatch(self.session.events())
         self._fail_pending()

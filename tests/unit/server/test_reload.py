@@ -72,6 +72,14 @@ def test_a_reload_counts_as_failing_until_its_file_is_mended(
     assert not reloader.failing()
 
 
+def test_a_file_is_reloaded_if_only_its_attributes_change(thing: Thing, reloader: Reloader) -> None:
+    before = thing.path.stat()
+    while thing.path.stat().st_ctime_ns == before.st_ctime_ns:  # `setfacl` changes only this.
+        thing.path.chmod(before.st_mode)
+    reloader.reload_changed()
+    assert thing.loads == 2
+
+
 def test_a_replaced_file_is_noticed_regardless_of_its_mtime(
     thing: Thing, reloader: Reloader, lines: Lines
 ) -> None:

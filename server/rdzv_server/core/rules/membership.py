@@ -287,6 +287,7 @@ def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:
         raise Refused(
             ErrorCode.RUN_CLOSED,
             f"this node's job in run {run.id!r} was closed, and the run has been reopened",
+            "Start the job again if it should go on.",
         )
 
 

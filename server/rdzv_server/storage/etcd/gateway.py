@@ -53,6 +53,7 @@ _PRECONDITION = 9
 
 _TIMEOUT, _UNAUTHENTICATED = 4, 16
 _SIGN_IN = "auth/authenticate"
+_NO_GATEWAY = "it has no JSON gateway (etcd's --enable-grpc-gateway), or this is its port for peers"
 _NO_AUTH = "authentication is not enabled"
 _OLD_TOKEN = (
     "revision of auth store is old", "revision in header is old", "invalid auth token",
@@ -64,6 +65,9 @@ operator may also turn authentication off and on.
 
 _HUNG_UP = ("Can not write request body", "Server disconnected", "Connection reset", "alert")
 """With TLS 1.3, a client learns of the refusal of its certificate only after the handshake."""
+
+_NAMED = "CommonName"
+"""With users in etcd, its gateway refuses a certificate that has a common name."""
 
 _TRANSIENT = ("leader changed", "no leader", "request timed out", "too many requests", "learner")
 
@@ -157,6 +161,9 @@ class Gateway:
                     return answer
                 failure = f"{self._urls[member]} is not in the etcd cluster of the other members"
             except RefusedError as error:
+                if self._falls_back(context, error):
+                    failure = str(error)
+                    continue
                 if _cause(error) == "unsupported":
                     unsupported.add(member)
                     refusal = error if len(unsupported) == len(self._urls) else refusal
@@ -181,7 +188,8 @@ class Gateway:
         )
 
     def _falls_back(self, context: ssl.SSLContext | None, error: Exception) -> bool:
-        by_etcd = _is_hang_up(str(error))
+        text = str(error)
+        by_etcd = _NAMED in text if isinstance(error, RefusedError) else _is_hang_up(text)
         refused = by_etcd or isinstance(error, aiohttp.ClientSSLError)
         return refused and self._credentials.refused(context, by_etcd=by_etcd)
 
@@ -291,7 +299,7 @@ class Gateway:
                 answer = json.loads(raw)
             # An expired lease is a 404 too, but one with its own text.
             if response.status == 404 and b"lease not found" not in raw:
-                raise RefusedError(0, "it has no JSON gateway (etcd's --enable-grpc-gateway)")
+                raise RefusedError(0, _NO_GATEWAY)
             if not isinstance(answer, dict):
                 said = raw[:TEXT_CHARS_MAX].decode(errors="replace").strip() or "is it etcd?"
                 raise RefusedError(14, f"HTTP {response.status} and no JSON: {said}")
@@ -343,7 +351,7 @@ def _translate(place: Place, error: RefusedError) -> StorageError:
         "`etcdctl alarm disarm`; --auto-compaction-retention=5m prevents it)",
         "access": " (--etcd-user, --etcd-password-file, --etcd-cert)",
     }.get(cause, "")
-    if "CommonName" in text:
+    if _NAMED in text:
         hint = " (with users in etcd, give --etcd-cert a certificate without a common name)"
     return StorageError(f"{place.name}: etcd refuses: {text}{hint}", cause)
 

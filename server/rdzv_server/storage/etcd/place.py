@@ -149,7 +149,7 @@ class EtcdCredentials:
         """Say why the newest certificate is not in use, if it is not."""
         if self._context is self._newest:
             return ""
-        return "etcd has refused it. Once etcd trusts its issuer, send the server SIGHUP"
+        return "etcd has refused it. Check its issuer and its common name; SIGHUP tries it again"
 
     def password_unused(self) -> str:
         if self.accepted in ("", self._password):

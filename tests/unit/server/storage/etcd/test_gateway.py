@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import pytest
 from aiohttp import web
 
@@ -465,3 +466,31 @@ async def test_a_setup_that_only_the_gateway_refuses_gets_advice(text: str, hint
         made.answer[0] = error(14, text, 503)
         with pytest.raises(StorageError, match=hint):
             await gateway.call("kv/range", {}, 1.0)
+
+
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        aiohttp.ServerDisconnectedError(),
+        module.RefusedError(14, "CommonName of client sending a request against gateway"),
+    ],
+    ids=["hang-up", "common name"],
+)
+async def test_a_call_goes_back_to_the_old_certificate_if_etcd_refuses_the_new_one(
+    refusal: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(EtcdCredentials, "_read_context", lambda _: object())
+    credentials = EtcdCredentials(cert=Path("absent"))
+    old = credentials.context()
+
+    async def post(*_: object) -> dict[str, Any]:
+        if credentials.context() is not old:
+            raise refusal
+        return {"ok": "yes"}
+
+    async with members(1, credentials) as (_, gateway):
+        monkeypatch.setattr(gateway, "_post", post)
+        await gateway.call("kv/range", {}, 5.0)
+        credentials.reload()
+        assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
+    assert credentials.certificate_unused()
