@@ -178,6 +178,7 @@ class Term:
         """Wait to become the leader. Return None if a signal comes first."""
         if not self._process.announced:
             await cluster.check()  # later terms wait for etcd instead of failing
+            cluster.check_members()
         if self._process.stepped_down_at:
             left_s = self._process.stepped_down_at[-1] + HOLD_BACK_S - time.monotonic()
             with contextlib.suppress(asyncio.TimeoutError):

@@ -174,6 +174,8 @@ class Broadcast(Struct, frozen=True):
 
     conns: tuple[int, ...]
     message: AnyPush
+    topic: tuple[str, str] | None = None
+    """If this is still unsent, a later broadcast with the same topic makes it needless."""
 
 
 class Release(Struct, frozen=True):

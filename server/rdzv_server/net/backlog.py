@@ -65,8 +65,11 @@ ITEM_BYTES = 1_000
 ROW_BYTES = 100
 """The memory overhead of a row in a page, or of a postponed request."""
 
+MEMBER_BYTES = 200
+"""The same for a member, whose row has many more fields."""
+
 RECIPIENT_BYTES = 64
-"""Each recipient of a shared message counts this much, because a commit's effects are executed in
+"""Each recipient of a message counts this much, because a commit's effects are executed in
 one step. A run that is overdrawn then has a quarter of a million, which take 0.2 s.
 """
 
@@ -167,7 +170,7 @@ class Pinned:
     def change(self, message: msg.AnyReply | msg.AnyPush, by: int) -> None:
         """Count an answer that begins to wait (1) or stops waiting (-1)."""
         values = _values(message)
-        self.used += by * (REPORT_BYTES if type(message) in REPORTS else 8 * len(values))
+        self.used += by * (_rows_bytes(message) or 8 * len(values))
         for value in filter(None, values):
             before = self._holders.pop(id(value), 0)
             if after := before + by:
@@ -223,8 +226,6 @@ class Backlog:
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
         self.hellos = Room(pace, share, UNSTORED_HELLOS_MAX)
         """This counts hellos instead of bytes."""
-        self.timed = Room(pace, share, OVERDRAWN_BYTES)
-        """The pushes and answers that deadlines have caused, while they wait for a commit."""
         self.pinned = Pinned()
         self.input_bytes = self.piled_bytes = 0
         self.held = False
@@ -336,7 +337,11 @@ class WriteRate:
 
 
 def _stored_bytes(changes: Mapping[bytes, bytes | None]) -> int:
-    return sum(ROW_BYTES + len(key) + len(record or b"") for key, record in changes.items())
+    """A write also pays for its deletion, which stores the key again and may have no payer."""
+    return sum(
+        ROW_BYTES + (len(key) if record is None else 2 * len(key) + len(record))
+        for key, record in changes.items()
+    )
 
 
 def write_s(changes: Mapping[bytes, bytes | None]) -> float:
@@ -367,22 +372,23 @@ def weight(effects: Iterable[Effect]) -> int:
         elif isinstance(effect, Release):
             size += RECIPIENT_BYTES * len(effect.to)
         elif isinstance(effect, Send):
-            size += _own_bytes(effect.message)
+            size += RECIPIENT_BYTES + _own_bytes(effect.message)
     return size
-
-
-def answers_weight(effects: Iterable[Effect]) -> int:
-    return weight(one for one in effects if not isinstance(one, Persist))
 
 
 def _own_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
     """An answer shares its values with the state."""
+    if type(message) is msg.Notice:
+        return text_bytes(message.message)
+    return carried_bytes(message) if type(message) in MOSTLY_SMALL else _rows_bytes(message)
+
+
+def _rows_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
+    """Estimate the memory of what was built for this answer alone."""
     if type(message) is msg.KvValues:
         return 8 * len(message.values)
     if type(message) is msg.KvPage:
         return ROW_BYTES * len(message.entries)
     if type(message) is msg.MemberPage:
-        return ROW_BYTES * len(message.members)
-    if type(message) in REPORTS:
-        return REPORT_BYTES
-    return carried_bytes(message) if type(message) in MOSTLY_SMALL else 0
+        return MEMBER_BYTES * len(message.members)
+    return REPORT_BYTES if type(message) in REPORTS else 0

@@ -22,7 +22,6 @@ from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable.saving import by_run
 from rdzv_server.core.rules import silence
 from rdzv_server.core.settings import Identity, Settings
-from rdzv_server.core.state.clock import TICK_S
 from rdzv_server.core.state.tcpstore import SHARED
 from rdzv_server.health import CommitStats, Health, Starvation
 from rdzv_server.log import Throttle
@@ -35,7 +34,6 @@ from rdzv_server.net.backlog import (
     SMALL_BYTES_MAX,
     Backlogs,
     WriteRate,
-    answers_weight,
     is_bulk,
     weight,
     write_s,
@@ -323,7 +321,8 @@ class Server:
         elif effects := self.core.handle(now, event):
             self._store(effects)
             if not commit.clean and cause is not None and cause.backlog is not None:
-                commit.charge(cause.backlog.unstored, answers_weight(effects))
+                answers = [one for one in effects if not isinstance(one, events.Persist)]
+                commit.charge(cause.backlog.unstored, weight(answers))
 
     def _store(self, effects: list[events.Effect]) -> None:
         """Commit what no request has caused. A run that writes too fast also loses time."""
@@ -381,13 +380,8 @@ class Server:
     def _serve_deadlines(self, now: float, run: str | None) -> None:
         """Do one run's part of a tick. If it costs too much, its next deadlines wait."""
         began = self.pace.cpu()
-        backlog = self.backlogs.of(run, self.pace.share(run)) if run else None
-        if run and backlog is not None and backlog.timed.exceeded:
-            self.core.postpone(run, TICK_S)
         if effects := self.core.tick(now, run):
             self._store(effects)
-            if backlog is not None:
-                self._group_commit.charge(backlog.timed, answers_weight(effects))
         if run and len(self.tables.runs) > 1:
             spent_s = self.pace.cpu() - began
             self.core.postpone(run, rest_after_tick_s(self._debts, run, spent_s, now))

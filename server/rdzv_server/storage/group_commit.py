@@ -14,7 +14,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Protocol
 
-from rdzv_server.core.events import Effect, Persist
+from rdzv_server.core.events import Broadcast, Effect, Persist
 from rdzv_server.storage.base import RecordStore, StorageError
 from rdzv_server.storage.bundle import Bundles
 
@@ -83,6 +83,8 @@ class GroupCommit:
         """So does a commit that failed. It has passed through the bundle already."""
         self._waiting: deque[tuple[int, list[Effect]]] = deque()
         """Each step's effects, with the number of the commit that they wait for."""
+        self._topics: dict[tuple[str, str], tuple[Broadcast, list[Effect]]] = {}
+        """The newest broadcast of each topic and its step, among those that wait together."""
         self._charges: dict[int, Counter[UnstoredBytes]] = {}
         """The bytes that each commit gives back to each account."""
         self._next = 1
@@ -105,13 +107,13 @@ class GroupCommit:
                 self._execute(effects)
         elif self._store is not None and effects and isinstance(effects[0], Persist):
             self._changes.update(effects[0].changes)
-            self._waiting.append((self._next, effects[1:]))
+            self._wait(self._next, effects[1:])
             self._start()
         elif self.clean:
             self._execute(effects)
         else:
             unsent = self._changes or self._again
-            self._waiting.append((self._next if unsent else self._next - 1, effects))
+            self._wait(self._next if unsent else self._next - 1, effects)
 
     def charge(self, account: UnstoredBytes, size: int) -> None:
         """Charge an account for the effects that were just taken, for as long as they wait."""
@@ -153,6 +155,18 @@ class GroupCommit:
         self._jobs.put(None)
 
     # --- internals ----------------------------------------------------------------------------
+
+    def _wait(self, number: int, effects: list[Effect]) -> None:
+        """Queue a step. Without topics, a slow commit could release thousands of views at once."""
+        if not self._waiting or self._waiting[-1][0] != number:
+            self._topics.clear()
+        self._waiting.append((number, effects))
+        for new in [one for one in effects if type(one) is Broadcast]:
+            if new.topic is not None:
+                if new.topic in self._topics:
+                    old, step = self._topics[new.topic]
+                    step[:] = [one for one in step if one is not old]
+                self._topics[new.topic] = new, effects
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:

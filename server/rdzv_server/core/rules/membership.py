@@ -277,11 +277,11 @@ def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:
     ago_s = tables.t - run.phase_at
     left_s = tables.settings.run_keep_s - ago_s
     if run.phase is Phase.CLOSED and left_s > 0:  # Using its keys does not extend this time.
-        raise Refused(
-            ErrorCode.RUN_CLOSED,
-            f"{run.reason} {words.seconds(ago_s)} ago; it refuses joins for another "
-            f"{words.seconds(left_s)}",
-        )
+        when = f"{words.seconds(ago_s)} ago"
+        if run.phase_at == tables.started_at and tables.marks is not None:  # It was restored.
+            when = f"before the server's start {when}"
+        text = f"{run.reason} {when}; it refuses joins for another {words.seconds(left_s)}"
+        raise Refused(ErrorCode.RUN_CLOSED, text)
     if ask.launch is not None and ask.last and run.closed_fence and ask.last <= run.closed_fence:
         # Its workers were still stopping when the run was reopened for the next job.
         raise Refused(

@@ -30,7 +30,9 @@ def push_view(tables: Tables, run: Run) -> None:
     assert generation is not None, "a view without a generation"
     sessions = [m.session for m in run.members.values() if m.session.id in generation.rank_of]
     sessions += [w for w in run.workers.values() if w.fence == generation.fence]
-    tables.broadcast(sessions, ViewChanged(view=_view(run, generation)))
+    tables.broadcast(
+        sessions, ViewChanged(view=_view(run, generation)), latest=not generation.ended
+    )
 
 
 def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
@@ -59,7 +61,7 @@ def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
     summary = (message.joined, tuple(message.waiting_for), message.reason, standby, len(run.joins))
     if summary != run.progress_sent:
         run.progress_sent = summary
-        tables.broadcast([m.session for m in run.joins.values()], message)
+        tables.broadcast([m.session for m in run.joins.values()], message, latest=True)
 
 
 def reason_of(tables: Tables, run: Run) -> str:

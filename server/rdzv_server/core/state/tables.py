@@ -268,10 +268,12 @@ class Tables:
         if session.connection is not None:
             self.effects.append(events.Send(session.connection.id, 0, message))
 
-    def broadcast(self, sessions: list[Session], message: AnyPush) -> None:
+    def broadcast(self, sessions: list[Session], message: AnyPush, *, latest: bool = False) -> None:
+        """Push to sessions of one run. With `latest`, only the newest of this kind must arrive."""
         conns = tuple(s.connection.id for s in sessions if s.connection is not None)
         if conns:
-            self.effects.append(events.Broadcast(conns, message))
+            topic = (sessions[0].run_id, message.op) if latest else None
+            self.effects.append(events.Broadcast(conns, message, topic))
 
     def answer(self, session: Session, request_id: int, message: AnyReply, *, keep: bool) -> None:
         """Answer a request, parked or not. With `keep`, record the reply for a retry."""

@@ -5,6 +5,7 @@ import contextlib
 import math
 from collections.abc import Callable
 
+from rdzv_server import log
 from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.election import POLL_S, Claim, Election, LeaderCallback
 from rdzv_server.storage.etcd.gateway import Gateway, pause
@@ -39,6 +40,7 @@ class Cluster:
         """The shard that `win` has won."""
         self._claim: Claim | None = None
         self._renewal: asyncio.Task[None] | None = None
+        self._survey: asyncio.Task[None] | None = None
 
     @property
     def where(self) -> str:
@@ -54,6 +56,18 @@ class Cluster:
     async def check(self) -> None:
         """Raise `StorageError` unless etcd answers and the prefix is ours."""
         await register(self._gateway, self._place, self._name)
+
+    def check_members(self) -> None:
+        """Warn of members that do not answer. A wrong name would show only when the others stop."""
+
+        async def check() -> None:
+            for member, why in (await self._gateway.unreachable()).items():
+                text = "check --state; this server cannot turn to that member if the others fail"
+                log.event(
+                    "etcd_member_unreachable", "warning", member=member, reason=why, text=text
+                )
+
+        self._survey = asyncio.create_task(check())
 
     async def win(
         self, on_leader: LeaderCallback, on_trouble: Callable[[str], None]
@@ -102,4 +116,7 @@ class Cluster:
 
     async def close(self) -> None:
         await self.resign()
+        if self._survey is not None:
+            self._survey.cancel()
+            await asyncio.wait([self._survey])
         await self._gateway.close()

@@ -187,6 +187,25 @@ class Gateway:
             "io",
         )
 
+    async def unreachable(self) -> dict[str, str]:
+        """Return the members that do not answer, each with the reason."""
+
+        async def fault(url: str) -> str:
+            try:
+                tls = self._credentials.context() or False
+                timeout = aiohttp.ClientTimeout(total=SLOW_ATTEMPT_S)
+                async with self._session.get(f"{url}/version", timeout=timeout, ssl=tls):
+                    return ""
+            except asyncio.TimeoutError:
+                return f"no answer within {SLOW_ATTEMPT_S:g} s"
+            except (aiohttp.ClientError, OSError) as error:
+                return visible(str(error) or type(error).__name__, TEXT_CHARS_MAX)
+
+        faults = zip(
+            self._place.endpoints, await asyncio.gather(*map(fault, self._urls)), strict=True
+        )
+        return {member: why for member, why in faults if why}
+
     def _falls_back(self, context: ssl.SSLContext | None, error: Exception) -> bool:
         text = str(error)
         by_etcd = _NAMED in text if isinstance(error, RefusedError) else _is_hang_up(text)

@@ -53,7 +53,9 @@ def parse(text: str, shards: int = 1) -> Place:
     form = "must be etcd://HOST:PORT[,HOST:PORT…]/PREFIX"
     hosts, slash, prefix = text.removeprefix(SCHEME).partition("/")
     prefix = prefix.strip("/")
-    endpoints = tuple(_endpoint(host, text, form) for host in hosts.split(",") if host)
+    endpoints = tuple(
+        _endpoint(host, text, form) for host in hosts.replace(" ", "").split(",") if host
+    )
     if not text.startswith(SCHEME) or not endpoints:
         raise ValueError(f"--state {text}: {form}")
     if not slash or not prefix:
@@ -61,6 +63,8 @@ def parse(text: str, shards: int = 1) -> Place:
             f"--state {text}: {form}; the prefix keeps this cluster's keys apart from those of "
             "others"
         )
+    if "," in prefix:
+        raise ValueError(f"--state {text}: {form}, with the prefix only behind the last member")
     if not prefix.isprintable():
         raise ValueError(f"--state {text!r}: the prefix must be printable")
     return Place(endpoints, prefix, shards)

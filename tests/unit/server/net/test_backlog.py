@@ -15,6 +15,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.core import events
+from rdzv_server.core.rules import views
 from rdzv_server.core.state import clock
 from rdzv_server.net import backlog, pacing, postponed, stream
 from rdzv_server.net.backlog import Backlog, Room
@@ -586,27 +587,29 @@ async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig:
     assert (await node.expect(msg.Released)).payloads == [b"x"]
 
 
-async def test_a_runs_deadlines_wait_while_their_answers_pile_up_behind_a_commit(
+async def test_only_the_newest_view_waits_for_a_commit_but_an_end_always_does(
     serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_commit, "HANG_S", 600)
     rig, stored = await serve(stored=Stored(disk, {}, "disk")), threading.Event()
-    node, other = await rig.node("a", 60), await rig.node("b", 60, "other")
-    room = some(rig.server.backlogs.of("r", Share())).timed
-    room.add(backlog.OVERDRAWN_BYTES)
+    node = await rig.node("a", 60)
+    await node.join_alone()
     disk.commit.side_effect = lambda *_: stored.wait(60)
-    runs = rig.server.tables.runs
+    server, run = rig.server, rig.server.tables.runs["r"]
     try:
-        other.send(msg.KvSet(key="written", value=b""))
-        await other.beat()
-        for peer in (node, node, other):  # The first timeout fills the room.
-            peer.send(msg.KvGet(key="k", timeout_ms=1))
-            await peer.beat()
-            await until(lambda: room.exceeded and not runs["other"].kv.waiters())
-        assert runs["r"].kv.waiters()
+        node.send(msg.KvSet(key="k", value=b""))
+        await node.beat()
+        for waiting in (1, 2, 3, 0, 4):
+            run.announced = waiting
+            some(run.generation).ended = None if waiting else msg.Ended(kind="closed", reason="")
+            views.push_view(server.tables, run)
+            server._store(server.core.outcome())
+        effects = itertools.chain(*server._group_commit.waiting())
+        pushes = [one.message for one in effects if isinstance(one, events.Broadcast)]
+        seen = [one.view for one in pushes if isinstance(one, msg.ViewChanged)]
+        assert ["ended" if one.ended else one.waiting for one in seen] == ["ended", 4]
     finally:
         stored.set()
-    await until(lambda: not runs["r"].kv.waiters())
 
 
 async def test_a_heartbeat_does_not_wait_with_the_report_of_a_stall(

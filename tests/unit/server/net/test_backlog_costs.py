@@ -45,4 +45,9 @@ def test_waiting_pages_count_the_names_that_they_keep_alive_once(page: msg.AnyRe
     first = pinned.used
     pinned.change(page, 1)
     assert first > 250
-    assert pinned.used - first < 50
+    assert pinned.used - first == backlog._rows_bytes(page) >= backlog.ROW_BYTES
+
+
+def test_pushes_for_single_members_count_like_one_for_all_and_with_their_text() -> None:
+    pushes = [events.Send(conn, 0, msg.Notice(message="x" * 100)) for conn in range(1_000)]
+    assert backlog.weight(pushes) > 1_000 * (backlog.RECIPIENT_BYTES + 100)

@@ -64,3 +64,7 @@ async def test_hellos_and_deadlines_count_against_their_run(
     await other.beat()
     assert rooms[0].used > before[0] + 2 * backlog.ROW_BYTES
     assert rooms[1].used == before[1]
+
+
+def test_a_long_key_pays_for_its_deletion_in_advance() -> None:
+    assert backlog.write_s({VALUE: b""}) > 1.9 * backlog.write_s({b"": VALUE})

@@ -586,7 +586,7 @@ def test_a_closed_run_stays_closed_and_its_keep_time_restarts() -> None:
     lab.advance(8)
     lab.restart()
     b = lab.node("b", rules=policy(1)).join()
-    assert "enough" in b.refusal(ErrorCode.RUN_CLOSED)
+    assert "enough before the server's start" in b.refusal(ErrorCode.RUN_CLOSED)
     beat_all(lab, [b], 8)
     assert b.join().code == ErrorCode.RUN_CLOSED
     beat_all(lab, [b], 3)

@@ -494,3 +494,9 @@ async def test_a_call_goes_back_to_the_old_certificate_if_etcd_refuses_the_new_o
         credentials.reload()
         assert await gateway.call("kv/range", {}, 5.0) == {"ok": "yes"}
     assert credentials.certificate_unused()
+
+
+async def test_a_member_that_cannot_be_reached_is_named() -> None:
+    absent = f"127.0.0.1:{free_port()}"
+    async with members(2, extra=(absent,)) as (_, gateway):
+        assert list(await gateway.unreachable()) == [absent]
