@@ -98,8 +98,12 @@ class Node:
     @property
     def store_lost(self) -> bool:
         """True if workers still want to connect to a store that ended with its server."""
-        starting = self.server_store and self._probe is not None and self._probe.workers_starting
-        return starting and self._instance != self.engine.instance
+        return self.store_ended and self._probe is not None and self._probe.workers_starting
+
+    @property
+    def store_ended(self) -> bool:
+        """True if the generation's store has ended with its server."""
+        return self.server_store and self._instance != self.engine.instance
 
     def store_address(self, generation: Generation, error: type[Exception]) -> Endpoint:
         """Return MASTER_ADDR and MASTER_PORT, or raise `error` if the server lacks its store."""

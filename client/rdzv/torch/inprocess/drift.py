@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv.engine.background import Refresher
-from rdzv.torch.inprocess.parts import Parts, first_values
+from rdzv.torch.inprocess.parts import Parts, first_values, is_readable
 
 log = logging.getLogger("rdzv")
 
@@ -78,7 +78,7 @@ class Weights:
     """Compares a sample of the weights in one world. It only warns, since local SGD is no fault."""
 
     def __init__(self, parts: Parts) -> None:
-        trained = [one for one in parts.trained_parameters() if _is_readable(one)]
+        trained = [one for one in parts.trained_parameters() if is_readable(one)]
         self._tensors = trained[:: math.ceil(len(trained) / SAMPLED_TENSORS) or 1]
         self._shard = parts.shard
         self._due = COMPARED_STEP if trained and dist.get_world_size() > 1 else None
@@ -103,7 +103,7 @@ class Weights:
             )
 
     def _read(self) -> list[float]:
-        tensors = filter(_is_readable, self._tensors)
+        tensors = filter(is_readable, self._tensors)
         return [value for one in tensors for value in first_values(one, SAMPLED_VALUES).tolist()]
 
     def _differ(self, own: list[float], theirs: list[float]) -> bool:
@@ -120,15 +120,6 @@ def _collectives() -> int:
         return int(dist.group.WORLD._get_sequence_number_for_group())
     except RuntimeError:
         return 0
-
-
-def _is_readable(weight: torch.Tensor) -> bool:
-    """Leave out quantized and sparse weights, and those that a library has moved away."""
-    local = getattr(weight, "_local_tensor", weight)
-    plain = type(local) in (torch.Tensor, torch.nn.Parameter) and local.layout is torch.strided
-    if not plain or local.is_meta or not local.is_floating_point():
-        return False
-    return bool(local.untyped_storage().size() > 0)
 
 
 def _ask_store(ask: Callable[[dist.Store], T]) -> T | None:

@@ -13,8 +13,7 @@ import contextlib
 import logging
 import sys
 import traceback
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -24,17 +23,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv.torch.inprocess.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
-from rdzv.torch.inprocess.parts import STATISTICS, Parts, first_values, set_modes
-from rdzv.torch.inprocess.wrapping import AFTER_LOAD, AROUND_DDP, watching
+from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.undo import Buffers, Modes
+from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, watching
 from rdzv.torch.logs import NameWarning
 
 log = logging.getLogger("rdzv")
-
-SAMPLE_VALUES = 256
-"""A swap changes nearly all weights, so a few of them show it."""
-
-FORWARD_BUFFERS = {*STATISTICS, "_u", "_v", "weight_u", "weight_v"}
-"""torch's batch and spectral norms update these in the forward pass, which is repeated."""
 
 SELF_TEST_CYCLES = 50_000_000
 """This keeps a GPU busy for about 25 ms, while the host queues a read and then changes the flag."""
@@ -67,106 +61,6 @@ class DeviceFlag:
         """Wait for the last read, and return its result."""
         self._event.synchronize()
         return bool(self._seen)
-
-
-class Buffers:
-    """The buffers as of the last step. A forward pass changes them, and DDP broadcasts them."""
-
-    def __init__(self, modules: Sequence[torch.nn.Module]) -> None:
-        self._owners = [inner for module in modules for inner in module.modules() if inner._buffers]
-        self._good: dict[torch.Tensor, torch.Tensor] = {}
-        self._next: dict[torch.Tensor, torch.Tensor] = {}
-        self.loaded: dict[torch.Tensor, torch.Tensor] = {}
-        self.copy()
-        self.commit()
-
-    @torch.no_grad()
-    def copy(self) -> None:
-        found = (one for owner in self._owners for one in owner._buffers.values())
-        old, self._next = self._next, {}
-        for one in found:
-            if type(one) is torch.Tensor and not one.is_inference() and one.layout is torch.strided:
-                fits = one in old and old[one].shape == one.shape
-                self._next[one] = old[one] if fits else torch.empty_like(one)
-        for dtype in {one.dtype for one in self._next}:  # Each type takes one kernel.
-            same = [one for one in self._next if one.dtype is dtype]
-            torch._foreach_copy_([self._next[one] for one in same], same)
-
-    def commit(self) -> None:
-        self._good, self._next, self.loaded = self._next, self._good, {}
-
-    def note_load(self, module: torch.nn.Module) -> None:
-        self.loaded |= {one: one.detach().clone() for one in module.buffers() if one in self._good}
-
-    @torch.no_grad()
-    def roll_back(self, *, weights_changed: bool) -> set[str]:
-        """Return the names of the buffers that lost a change which the script may not repeat.
-
-        A script may have gone back to its best model. Those weights need their own buffers.
-        """
-        undone = set()
-        for one, copy in (self._good | self.loaded if weights_changed else self._good).items():
-            if one.shape == copy.shape and not torch.equal(one, copy):
-                one.copy_(copy)
-                undone.add(one)
-        return {
-            f"{type(owner).__name__}.{name}"
-            for owner in self._owners
-            for name, one in owner._buffers.items()
-            if one in undone and name not in FORWARD_BUFFERS
-        }
-
-
-class Modes:
-    """Undoes an interrupted evaluation, as far as that is possible."""
-
-    def __init__(self, parts: Parts) -> None:
-        self._modules = parts.all_modules
-        self._modes = [one.training for one in self._modules]
-        self._recent: deque[list[bool]] = deque(maxlen=max(1, len(parts.optimizers)))
-        """The modes at the steps of the last iteration."""
-        self._trained = parts.trained_modules()
-        weights = (w for one in self._trained for w in one.parameters() if w.requires_grad)
-        self._witness = max(weights, key=torch.numel, default=torch.empty(0))
-        self._between: tuple[torch.Tensor, torch.Tensor] | None = None
-        """The samples after the last step but one, and before the last."""
-        self.note_step()
-
-    def _read(self) -> torch.Tensor:
-        return first_values(self._witness, SAMPLE_VALUES)
-
-    def note_start(self) -> None:
-        """Keep a mode that the script trains in, such as that of a frozen batch norm."""
-        self._between = self._sample, self._read().clone()
-        self._recent.append([one.training for one in self._modules])
-        if self._recent[-1] != self._modes and len(self._recent) == self._recent.maxlen:
-            for at, seen in enumerate(zip(*self._recent, strict=True)):
-                if len(set(seen)) == 1:
-                    self._modes[at] = seen[0]
-
-    def note_step(self) -> None:
-        self._sample = self._read().clone()
-
-    def roll_back(self) -> bool:
-        """Return True if an evaluation was under way."""
-        evaluating = [one for one in self._trained if not one.training]
-        set_modes(self._modules, self._modes)
-        return any(one.training for one in evaluating)
-
-    def swapped(self) -> bool:
-        """Return True if other weights, such as an average, were put in after the last step."""
-        if self._between is not None and not _same(*self._between).all():
-            return False  # This script changes the weights after each step, as clipping does.
-        return self.changed()
-
-    def changed(self) -> bool:
-        now = self._read()
-        return not (_same(now, self._sample) | (now == 0)).all()  # Pruning is no swap either.
-
-
-def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
-    """A model that has diverged has not changed for that."""
-    return (one == other) | (one.isnan() & other.isnan())
 
 
 class Iterations:
@@ -236,7 +130,8 @@ class StepGate:
         self.steps = 0
         """The calls of `step` that took effect in this world."""
         self._parts, self._shard_groups = parts, parts.shard_groups()
-        self._buffers, self._modes = Buffers(parts.trained_modules()), Modes(parts)
+        self._modes = Modes(parts)
+        self._buffers = Buffers(parts.trained_modules(), self._modes.witness)
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
         self._iterations = Iterations()
         self._mark = CollectiveMark()
@@ -264,7 +159,7 @@ class StepGate:
             optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
         self._hooks.enter_context(watching(AROUND_DDP, parts.freezing.wrapping))
-        self._hooks.enter_context(watching(AFTER_LOAD, self._buffers.note_load))
+        self._hooks.enter_context(watching(AROUND_LOAD, self._buffers.loading))
         if self._flag is not None:
             # DDP's constructor broadcasts the weights in place.
             self._weights = {one: one.detach().to("cpu", copy=True) for one in parts.bare_weights()}
@@ -285,8 +180,7 @@ class StepGate:
         with torch.no_grad():
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
-        changed = bool(self._buffers.loaded) and self._modes.changed()
-        self._undone.give(self._buffers.roll_back(weights_changed=changed))
+        self._undone.give(self._buffers.roll_back())
         if evaluated and self._modes.swapped():
             log.warning(
                 "rdzv: this rank's state is lost. The world ended while the model had other "
@@ -382,7 +276,7 @@ class StepGate:
         if reason := self._link.begin_step():
             self.check()  # Once these gradients are whole, every rank has done the last step.
             raise WorldEnded(reason)
-        self._parts.gradients.check()
+        self._parts.gradients.check(self._parts.is_reduced)
         self.on_iteration(self._link.stay.steps)
         self._buffers.copy()
         flag = self._flag

@@ -47,8 +47,11 @@ class Gradients:
         for memory, dropped in list(self._dropped.items()):
             dropped.version = memory._version
 
-    def check(self) -> None:
-        """Before a step, raise if the script takes dropped memory for its gradients."""
+    def check(self, is_reduced: Callable[[list[torch.Tensor]], bool]) -> None:
+        """Before a step, raise if the script takes dropped memory for its gradients.
+
+        If DDP reduces them, a buffer that the script has not written to does no harm.
+        """
         for memory, dropped in list(self._dropped.items()):
             now = [one.grad for one in dropped.users if one.grad is not None]
             if any(_memory(one) is memory for one in now):
@@ -56,7 +59,8 @@ class Gradients:
             elif now:
                 # A collective leaves the version alone. A single rank may well skip its buffer.
                 loose = dropped.had_views and all(one._base is None for one in now)
-                if memory._version != dropped.version or (loose and dist.get_world_size() > 1):
+                loose = loose and not is_reduced(dropped.users) and dist.get_world_size() > 1
+                if memory._version != dropped.version or loose:
                     raise ValueError(DETACHED)
 
 

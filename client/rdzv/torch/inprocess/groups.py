@@ -121,6 +121,8 @@ def open_store(stay: Stay, timeout: timedelta) -> dist.Store:
                 raise dist.DistNetworkError(f"no store at {host} port {port}: {error}") from None
         time.sleep(pause_s)
         pause_s = min(1.2 * pause_s, RETRY_MAX_S)
+    if stay.over:  # After a restart of the server, a later world's store may have this port.
+        raise dist.DistNetworkError(f"the world has ended: {stay.over}")
     store = dist.TCPStore(
         host, port, None, serves, timedelta(seconds=CONNECT_S),
         wait_for_workers=False, multi_tenant=True,

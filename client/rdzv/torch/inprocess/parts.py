@@ -4,7 +4,7 @@ import contextlib
 import gc
 import hashlib
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
@@ -156,6 +156,15 @@ class Parts:
         places: dict[torch.Tensor, int] = {one: at for at, one in enumerate(self.parameters)}
         return [[places.get(one) for one in group["params"]] for group in self._groups()]
 
+    @property
+    def wraps_step(self) -> bool:
+        """An optimizer such as Lookahead may change the weights after the step that is watched."""
+        return bool(self._outer)
+
+    def is_reduced(self, parameters: Sequence[torch.Tensor]) -> bool:
+        """Return True if DDP reduces the gradients of all of these."""
+        return {self.parameters[at] for at in self.freezing.reduced}.issuperset(parameters)
+
     def trained_modules(self) -> list[torch.nn.Module]:
         """Leave out an average of the model, for example, which changes after the step."""
         optimized = set(self._optimized())
@@ -276,7 +285,7 @@ class Parts:
         self._settings.load(settings)
         self.gradients.clear(unpack(gradients, {}, to_gpu=False))
         for one, state in _pairs(self._objects, states):
-            one.load_state_dict(unpack(state, {}, to_gpu=True))
+            one.load_state_dict(_as_if_saved(state, one.state_dict()))
         self._dicts.load(dicts, self._others)
 
     def _others(self) -> dict[str, object]:
@@ -378,6 +387,29 @@ def _uncast(loaded: Any, sent: Any) -> Any:
     return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
 
 
+def _as_if_saved(packed: Packed, own: Any) -> Any:
+    """Unpack an object's state. It may reset its own tensors before it reads the new ones."""
+    mine = {one.data_ptr() for one in pack(own, "state").tensors}
+    tensors = [one.clone() if one.data_ptr() in mine else one for one in packed.tensors]
+    state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
+    _keep_classes(state, own)
+    return state
+
+
+def _keep_classes(state: Any, own: Any) -> None:
+    """A dict arrives as a plain one, but the object may need its attributes or its factory."""
+    if not (isinstance(state, dict) and isinstance(own, dict)):
+        return
+    for key in state.keys() & own.keys():
+        new, old = state[key], own[key]
+        _keep_classes(new, old)
+        if isinstance(new, dict) and isinstance(old, dict) and type(new) is not type(old):
+            if isinstance(old, defaultdict):
+                state[key] = defaultdict(old.default_factory, new)
+            elif not (mine := pack(old, "state")).tensors and mine.tree == pack(new, "state").tree:
+                state[key] = old
+
+
 def _read(one: Any) -> Packed:
     return pack(one.state_dict(), type(one).__name__)
 
@@ -405,6 +437,15 @@ def set_modes(modules: list[torch.nn.Module], modes: list[bool]) -> None:
                 module.train(training)
     for module, training in _pairs(modules, modes):
         module.training = training
+
+
+def is_readable(weight: torch.Tensor) -> bool:
+    """Leave out quantized and sparse weights, and those that a library has moved away."""
+    local = getattr(weight, "_local_tensor", weight)
+    plain = type(local) in (torch.Tensor, torch.nn.Parameter) and local.layout is torch.strided
+    if not plain or local.is_meta or not local.is_floating_point():
+        return False
+    return bool(local.untyped_storage().size() > 0)
 
 
 def first_values(weight: torch.Tensor, count: int) -> torch.Tensor:

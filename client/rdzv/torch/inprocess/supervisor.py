@@ -365,6 +365,9 @@ class Supervisor:
             if not self._new:
                 self._ask(operations.kv_set(generation.fence, STATE_KEY, b""))
         worker = pool.silent(Did.CONNECT, Did.RESTORE)
+        if worker is not None and self._node.store_ended:
+            text = "the server restarted, so the workers need a new store"
+            worker.said.setdefault(Did.BREAK, Update(Did.BREAK, pool.world, text))
         if worker is None or not meeting[0].is_set() or generation.over:
             return
         now, limit_s = time.monotonic(), self._timeout_s * 2**self._retries

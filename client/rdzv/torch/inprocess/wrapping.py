@@ -16,7 +16,7 @@ T = TypeVar("T")
 AROUND_DDP: list[Callable[[Module, bool], contextlib.AbstractContextManager[object]]] = []
 """Each gets the model and `find_unused_parameters`. The constructor runs inside what it returns."""
 
-AFTER_LOAD: list[Callable[[Module], None]] = []
+AROUND_LOAD: list[Callable[[Module], contextlib.AbstractContextManager[object]]] = []
 
 
 @functools.cache
@@ -32,10 +32,10 @@ def watch_models() -> None:
 
     @functools.wraps(load)
     def watched_load(module: Module, *args: Any, **kwargs: Any) -> Any:
-        result = load(module, *args, **kwargs)
-        for watcher in AFTER_LOAD:
-            watcher(module)
-        return result
+        with contextlib.ExitStack() as stack:
+            for watcher in AROUND_LOAD:
+                stack.enter_context(watcher(module))
+            return load(module, *args, **kwargs)
 
     DistributedDataParallel.__init__, Module.load_state_dict = watched, watched_load
 

@@ -119,6 +119,47 @@ def test_loaded_buffers_stay_only_with_the_loaded_weights(one: Guarded, stays: b
 
 
 @pytest.mark.usefixtures("watched_models")
+@pytest.mark.parametrize("stays", [False, True])
+def test_so_do_those_of_a_part_of_the_model(one: Guarded, stays: bool) -> None:
+    part = one.model[1]
+    part.buffers = []  # An agent's own attribute hides torch's method.
+    best = copy.deepcopy(part.state_dict())
+    one.step()
+    last = copy.deepcopy(part.state_dict())
+    part.load_state_dict(best)
+    if not stays:
+        part.load_state_dict(last)
+    one.model(torch.eye(2))
+    one.gate.roll_back()
+    torch.testing.assert_close(part.state_dict(), best if stays else last, rtol=0, atol=0)
+
+
+def test_a_swap_is_noticed_although_the_largest_weight_begins_with_padding(one: Guarded) -> None:
+    one.model[0].table = torch.nn.Embedding(100, 2, padding_idx=0)
+    one.begin()
+    one.step()
+    for weight in one.model.parameters():
+        weight.data.mul_(0.5)
+    one.model.eval()
+    assert one.gate.roll_back() is None
+
+
+def test_an_update_of_an_outer_optimizer_is_not_taken_for_a_swap(one: Guarded) -> None:
+    class Slow(torch.optim.Optimizer):
+        def __init__(self) -> None:
+            self.optimizer = one.optimizers[0]
+
+        def state_dict(self) -> dict[str, Any]:
+            return {}
+
+    one.gate.guard(Parts((one.model, Slow(), one.optimizers[1])))
+    train(one, "0")
+    one.model[0].weight.data.mul_(0.5)
+    one.model.eval()
+    assert one.gate.roll_back() == 1
+
+
+@pytest.mark.usefixtures("watched_models")
 def test_a_return_from_a_diverged_model_is_not_undone(one: Guarded) -> None:
     best = copy.deepcopy(one.model.state_dict())
     one.model[0].weight.data.fill_(float("nan"))
@@ -220,7 +261,7 @@ def test_an_optimizer_that_no_world_carries_or_loads_is_named_once(
 
 def test_a_buffer_that_loses_an_update_is_named_once(one: Guarded, named: list[str]) -> None:
     one.model.register_buffer("tokens", torch.zeros(()))
-    one.model.register_buffer("mask", torch.ones(2))
+    one.model.register_buffer("mask", torch.tensor([1, torch.nan]))
     for _ in range(2):
         one.begin()
         one.step()

@@ -102,3 +102,17 @@ def test_a_buffer_that_gets_a_copy_of_each_gradient_is_no_mistake(
         torch.cat([one.flatten() for one in copies], out=script.flat)
         script.attach()
     script.optimizer.step()
+
+
+def test_an_unused_buffer_is_no_mistake_if_ddp_reduces_the_gradients(
+    script: Script, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script.begin().freezing.reduced = {0, 1}
+    script.attach()
+    script.change_worlds()
+    monkeypatch.setattr(dist, "get_world_size", lambda: 2)
+    script.backward()
+    script.optimizer.step()
+    script.flat.zero_()
+    with pytest.raises(ValueError, match="in each world"):
+        script.optimizer.step()

@@ -1,7 +1,9 @@
 """What ends with a world: some errors, and the checkpoints that are being written."""
 
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,8 @@ import torch.distributed.checkpoint as dcp
 
 from rdzv import errors
 from rdzv.torch.inprocess.checkpoints import pin_checkpoints
-from rdzv.torch.inprocess.groups import is_collective_error
+from rdzv.torch.inprocess.groups import is_collective_error, open_store
+from rdzv.torch.inprocess.link import Stay
 from rdzv.torch.inprocess.loop import _describe
 
 pytestmark = pytest.mark.torch
@@ -68,3 +71,11 @@ def test_a_folder_named_gloo_does_not_make_an_error_that_of_a_collective(
     error = RuntimeError(text)
     assert is_collective_error(error) is is_gloos
     assert _describe(error) == (text.partition("] ")[2] if is_gloos else f"RuntimeError: {text}")
+
+
+def test_an_ended_world_does_not_use_a_store_that_has_got_its_port() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as later:
+        place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(later.getsockname()[1])}
+        stay = Stay(1, "", place | {"RANK": "1"}, over="the server restarted")
+        with pytest.raises(dist.DistNetworkError, match="the server restarted"):
+            open_store(stay, timedelta(seconds=1))

@@ -1,5 +1,6 @@
 """The objects that `elastic` accepts."""
 
+import collections
 import copy
 from collections import Counter, deque
 from datetime import timedelta
@@ -368,3 +369,32 @@ def test_a_survivor_sets_up_random_dtensors_again_as_a_newcomer_does(
     monkeypatch.setattr(random, "_rng_tracker", object())
     release_old_world(Parts(()))
     assert random._rng_tracker is None
+
+
+class Tally:
+    """It resets itself before it loads, and relies on the classes of its dicts."""
+
+    def __init__(self) -> None:
+        self.counts = torch.ones(2)
+        self.own: dict[str, Any] = {
+            "options": type("Options", (dict,), {})(warm_up=3),
+            "losses": collections.defaultdict(lambda: [0]),
+        }
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"counts": self.counts, **self.own}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.counts.zero_().add_(state.pop("counts"))
+        self.own = state
+
+
+@pytest.mark.parametrize("is_sender", [True, False])
+def test_an_object_loads_the_state_as_it_would_from_a_checkpoint(is_sender: bool) -> None:
+    sender = Tally()
+    sender.own["losses"]["train"].append(1)
+    one = sender if is_sender else Tally()
+    Parts([one]).load_rest(Parts([sender]).capture().rest)
+    assert one.counts.tolist() == [1, 1]
+    assert type(one.own["options"]).__name__ == "Options"
+    assert [one.own["losses"][name] for name in ("train", "new")] == [[0, 1], [0]]

@@ -458,3 +458,16 @@ def test_workers_that_left_the_loop_alone_get_no_free_restart_for_the_failure_th
     monkeypatch.setattr(complete_s, 0)
     assert not done.restarts
     assert killed
+
+
+def test_workers_that_are_still_connecting_leave_a_store_that_has_ended(cluster: Cluster) -> None:
+    hosts = a, b = pair(cluster)
+    a.say(Did.BREAK)
+    for host in hosts:
+        host.shuts()
+    b.enters()
+    a.gets(Do.ENTER)
+    a.supervisor._timeout_s = 600
+    a.node.server_store, a.node._instance = True, "an earlier server"
+    a.say(Did.ENTER)
+    assert "the server restarted" in a.gets(Do.SHUT).text
