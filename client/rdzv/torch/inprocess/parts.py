@@ -100,6 +100,7 @@ class Parts:
                     f"elastic() takes dicts and objects with state_dict() and load_state_dict(), "
                     f"but got a {type(one).__qualname__}. Put plain values into a dict"
                 )
+        self.optimizers = list(dict.fromkeys(self.optimizers))  # One may come with its wrapper.
         self._dicts, self._settings = Dicts(dicts), _Settings(self._groups)
         self.scalers = [one for one in self._objects if isinstance(one, torch.amp.GradScaler)]
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
@@ -342,6 +343,7 @@ class Parts:
 
 def _rewrap(wrapper: DistributedDataParallel) -> None:
     hooks, wrapper._comm_hooks = wrapper._comm_hooks, []
+    vars(wrapper).pop("_sync_buffers", None)
     wrapper.__setstate__({
         "require_forward_param_sync": True,
         "require_backward_grad_sync": True,
@@ -420,12 +422,17 @@ def _pairs(mine: list[Any], theirs: list[Any]) -> list[tuple[Any, Any]]:
     return list(zip(mine, theirs, strict=True))
 
 
+def _do_nothing() -> None:
+    pass
+
+
 class _RetiredReducer:
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(
             "this DistributedDataParallel belongs to an earlier world: pass it to elastic(), or "
             "create a new one in each world. After `model = DDP(model)` in the loop, the next "
-            "world wraps the old wrapper, so give it a name of its own"
+            "world wraps the old wrapper, so give it a name of its own. To train or copy a model "
+            "in `load`, use the inner one"
         )
 
 
@@ -461,6 +468,7 @@ def release_old_world(kept: Parts) -> None:
             wrapper.reducer._remove_autograd_hooks()
             wrapper.reducer = wrapper.logger = _RetiredReducer()
             wrapper.process_group = None
+            wrapper._sync_buffers = _do_nothing  # An evaluation would crash without a group.
             for hook in (
                 () if wrapper in kept.wrappers else vars(wrapper).get("_accum_grad_hooks", ())
             ):

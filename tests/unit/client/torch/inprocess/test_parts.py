@@ -398,3 +398,25 @@ def test_an_object_loads_the_state_as_it_would_from_a_checkpoint(is_sender: bool
     assert one.counts.tolist() == [1, 1]
     assert type(one.own["options"]).__name__ == "Options"
     assert [one.own["losses"][name] for name in ("train", "new")] == [[0, 1], [0]]
+
+
+def test_an_optimizer_that_is_passed_twice_counts_once() -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    assert Parts([model, optimizer, optimizer]).optimizers == [optimizer]
+
+
+def test_a_wrapper_can_evaluate_between_two_worlds_and_shares_its_buffers_again_after() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.BatchNorm1d(1))
+        parts = Parts([ddp, torch.optim.SGD(ddp.parameters())])
+        release_old_world(parts)
+        assert "_sync_buffers" in vars(ddp), "the next line would crash the process"
+        with torch.no_grad():
+            ddp(torch.ones(2, 1))
+        parts.rewrap()
+        assert "_sync_buffers" not in vars(ddp)
+        release_old_world(parts)
+    finally:
+        dist.destroy_process_group()
