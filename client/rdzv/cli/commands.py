@@ -247,7 +247,7 @@ def token() -> None:
 
 
 @token.command("new")
-@click.option("--run", default="", show_default=False, help="Limit the token to this run.")
+@click.option("--run", help="Limit the token to this run.")
 @click.option(
     "--scope",
     type=click.Choice([scope.value for scope in Scope]),
@@ -255,7 +255,7 @@ def token() -> None:
     "The default with --run is join.",
 )
 @click.pass_obj
-def token_new(target: Target, run: str, scope: str | None) -> None:
+def token_new(target: Target, run: str | None, scope: str | None) -> None:
     """Print a new token.
 
     Without options this is a master token. With --run or --scope it is a token with fewer rights,
@@ -264,11 +264,13 @@ def token_new(target: Target, run: str, scope: str | None) -> None:
 
     `rdzv token new > rdzv.token` also makes the file readable only by you.
     """
+    if run == "":  # An unset variable must not give a tenant all runs.
+        raise click.UsageError("--run is empty: give a run id, or leave it out for all runs")
     _guard_stdout()
     if not run and scope is None:
         click.echo(Token(EVERYTHING, secrets.token_bytes(auth.SECRET_BYTES)).text())
         return
-    grant = Grant(Scope(scope or Scope.JOIN.value), run)
+    grant = Grant(Scope(scope or Scope.JOIN.value), run or auth.ALL_RUNS)
     if grant == EVERYTHING:
         raise click.UsageError(
             "a token for everything is a master token: `rdzv token new` makes one without --scope"

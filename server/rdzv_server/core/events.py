@@ -222,6 +222,8 @@ class StoreClose(Struct, frozen=True):
     """Flush and close a TCPStore client's connection."""
 
     conn: int
+    refused: bool = False
+    """It has broken a rule or a limit, and counts in no quota any more."""
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from rdzv_proto import messages as msg
-from rdzv_proto.limits import NCCL_ID_BYTES
+from rdzv_proto.limits import MEMBERS_PER_PAGE_MAX, NCCL_ID_BYTES
 from rdzv_server.core.events import Broadcast, Effect, Persist, Release, Send, StoreSend
 from rdzv_server.core.requests import HANDLERS, QUERIES
 from rdzv_server.core.state.quotas import text_bytes
@@ -65,12 +65,12 @@ ITEM_BYTES = 1_000
 ROW_BYTES = 100
 """The memory overhead of a row in a page, or of a postponed request."""
 
-MEMBER_BYTES = 200
+MEMBER_BYTES = 300
 """The same for a member, whose row has many more fields."""
 
 RECIPIENT_BYTES = 64
-"""Each recipient of a message counts this much, because a commit's effects are executed in
-one step. A run that is overdrawn then has a quarter of a million, which take 0.2 s.
+"""Each recipient of a message counts this much, because the answers of other runs wait behind it.
+A run that is overdrawn then has a quarter of a million, which take 0.2 s.
 """
 
 SMALL_BYTES_MAX = 4_096
@@ -380,6 +380,8 @@ def _own_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
     """An answer shares its values with the state."""
     if type(message) is msg.Notice:
         return text_bytes(message.message)
+    if type(message) is msg.MemberPage:  # A full page takes up to 10 ms to encode.
+        return REPORT_BYTES * len(message.members) // MEMBERS_PER_PAGE_MAX
     return carried_bytes(message) if type(message) in MOSTLY_SMALL else _rows_bytes(message)
 
 

@@ -17,7 +17,7 @@ from rdzv_proto.messages import (
     ViewChanged,
     Welcome,
 )
-from rdzv_server.core.events import Close, Effect, Send
+from rdzv_server.core.events import Close, Effect, Send, StoreClose
 from rdzv_server.net.auth import Hello
 from rdzv_server.storage import group_commit
 
@@ -60,7 +60,9 @@ def take_idle_closes(effects: list[Effect]) -> list[Effect]:
     idle: list[Effect] = []
     kept: list[Effect] = []
     for effect in effects:
-        (idle if isinstance(effect, Close) and not effect.had_session else kept).append(effect)
+        sessionless = isinstance(effect, Close) and not effect.had_session
+        refused = isinstance(effect, StoreClose) and effect.refused
+        (idle if sessionless or refused else kept).append(effect)
     effects[:] = kept
     return idle
 

@@ -112,7 +112,8 @@ class Stream(Abortable):
     def _set_tcp_timeout(self, limit_ms: int) -> None:
         """Make TCP give up if the peer takes no data for this long."""
         if self._transport is not None and (sock := self._transport.get_extra_info("socket")):
-            with contextlib.suppress(OSError, AttributeError):  # Only Linux has the option.
+            # Only Linux has the option. uvloop raises ValueError for a socket that it has closed.
+            with contextlib.suppress(OSError, AttributeError, ValueError):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
 
     def eof_received(self) -> bool:

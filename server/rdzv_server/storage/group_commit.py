@@ -35,6 +35,11 @@ other changes then fit into one transaction.
 HOLD_S_MAX = 3.0
 """Large writes get a turn after this long, because one run can keep a bundle alive forever."""
 
+RELEASE_S = 0.05
+"""A commit's effects get this much CPU time in a turn of the loop. Heartbeats and the leader's
+lease need the turns in between, whatever the effects are.
+"""
+
 CLOSE_S = 2.0
 """Shutdown waits this long for the last commit, and again for the store to close."""
 
@@ -54,7 +59,7 @@ class GroupCommit:
         trouble: is called with the reason when storing fails, and with "" when it works again.
         took: is called in the thread with the duration of each commit, in seconds.
         unpacking: is called with True when large writes should wait for a bundle, and with False.
-        released: is called after the effects of one commit have been executed.
+        released: is called after each portion of a commit's effects.
     """
 
     def __init__(
@@ -242,15 +247,28 @@ class GroupCommit:
         if self._failed or self._hung:
             self._failed = self._hung = False
             self._trouble("")
-        self._busy, self.releasing = False, True
+        self._release(number)
+
+    def _release(self, number: int) -> None:
+        """Execute the effects that waited for a commit. The next commit begins after them."""
+        if self._closed:
+            return
+        until, later = time.thread_time() + RELEASE_S, False
+        self.releasing = True
         try:
-            while self._waiting and self._waiting[0][0] <= number:
+            while not later and self._waiting and self._waiting[0][0] <= number:
+                self._topics.clear()
                 self._execute(self._waiting.popleft()[1])
+                later = time.thread_time() >= until
         finally:
             self.releasing = False
-            self._start_next()
-            # This comes last, so that the next commit starts without the work that was held back.
-            self._refund(number)
+            if later:
+                self._loop.call_soon(self._release, number)
+            else:
+                self._busy = False
+                self._start_next()
+                # This comes last, so the next commit starts without the work that was held back.
+                self._refund(number)
         self._released()
 
     def _start_next(self) -> None:

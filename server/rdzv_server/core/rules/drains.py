@@ -141,11 +141,11 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
             f"{words.nodes(policy.min_nodes)}{why}",
             f"{action} With `--force`, the job waits {timeout} for one and then fails.",
         )
+    if run.elastic and not ask.force and seated:
+        _check_state_is_kept(run, _usable(policy, staying - away) if size else staying - away)
     if not size:
         when = "at its next change " if live is not None and not (ranked and ask.now) else ""
         return f"{when}the run waits up to {timeout} for more nodes, and fails without them"
-    if run.elastic and not ask.force and seated:
-        _check_state_is_kept(run, staying - away)
     if not ranked:
         return "no workers are interrupted"
     if ask.now and live is not None and live.elastic:
@@ -168,6 +168,12 @@ def _next_size(tables: Tables, run: Run, policy: msg.Policy, members: Collection
 
     survivors = size(m for m in members if m.seat is not None)
     return survivors if survivors and run.flaps.holds(tables.t) else size(members)
+
+
+def _usable(policy: msg.Policy, members: set[Member]) -> set[Member]:
+    """Leave out the members whose domain has too few for a segment."""
+    domains = Counter(m.session.domain for m in members)
+    return {m for m in members if domains[m.session.domain] >= policy.node_unit}
 
 
 def _counted(run: Run) -> set[Member]:

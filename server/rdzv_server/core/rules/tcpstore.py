@@ -350,7 +350,7 @@ def _refuse(tables: Tables, client: StoreClient, reason: str) -> None:
             peer=client.peer_host, reason=reason, suppressed=store.refusals - 1,
         )  # fmt: skip
         store.refusals, store.refusal_logged_at = 0, tables.t
-    tables.effects.append(events.StoreClose(client.conn))
+    tables.effects.append(events.StoreClose(client.conn, refused=True))
 
 
 def _forget(tables: Tables, client: StoreClient) -> None:

@@ -183,3 +183,9 @@ def test_another_users_file_only_causes_a_warning(
             commands._guard_stdout()
         assert "chmod 600" in capsys.readouterr().err
     assert stat.S_IMODE(path.stat().st_mode) == 0o644
+
+
+def test_an_empty_run_does_not_give_a_token_for_all_runs(master: Path) -> None:
+    result = rdzv("--token-file", master, "token", "new", "--run", "", "--scope", "join")
+    assert result.exit_code == 2
+    assert "--run is empty" in result.output

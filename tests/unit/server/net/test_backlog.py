@@ -422,6 +422,18 @@ async def test_a_tools_queries_do_not_pile_up_behind_a_commit(
     assert msg.Error not in {type(await tool.next()) for _ in range(200)}
 
 
+async def test_a_refused_store_client_is_closed_although_a_commit_fails(
+    rig: Rig, disk: Mock
+) -> None:
+    node = await rig.node("a", 60)
+    joined = await node.join_alone(worker_store="server")
+    disk.commit.side_effect = StorageError("no room", "io")
+    node.send(msg.KvSet(key="k", value=b""))
+    await node.beat()
+    client = await rig.connect(HELLO + b"\xff", joined.store_port)
+    assert await client.reader.read() == b""
+
+
 async def test_an_idle_tool_is_closed_although_a_commit_fails(rig: Rig, disk: Mock) -> None:
     node, tool = await rig.node("a", 300), await rig.connect(PREAMBLE)
     await tool.ask(msg.HelloAdmin(), msg.Welcome)

@@ -547,3 +547,22 @@ async def test_the_steps_of_one_commit_are_flushed_together(disk: Disk) -> None:
     commits.take([Report("later")])
     await commits.close()
     assert calls == [True, True, "flush", False]
+
+
+async def test_effects_that_take_long_leave_turns_to_others_and_keep_their_order(
+    bench: Bench, disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit, "RELEASE_S", 0)
+
+    def between() -> None:
+        bench.done.append("heartbeat")
+        bench.take("read")
+        bench.take("write", b=b"2")
+
+    bench.on["one"] = lambda: asyncio.get_running_loop().call_soon(between)
+    bench.take("one", a=b"1")
+    bench.take("two")
+    disk.finish_all()
+    await until(lambda: bench.done[1:] and bench.commits.clean)
+    assert bench.done == ["one", "heartbeat", "two", "read", "write"]
+    assert disk.made == [{b"a": b"1"}, {b"b": b"2"}]

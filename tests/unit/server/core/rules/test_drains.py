@@ -275,10 +275,29 @@ def test_the_last_holder_of_an_elastic_jobs_state_is_drained_only_by_force(lab: 
     assert "with 1 node" in effect(drain(lab, "holder", now=True, force=True))
 
 
-def test_the_holder_is_protected_until_a_newcomer_has_received_the_state(lab: Lab) -> None:
+def test_the_last_holder_is_protected_while_the_job_waits_for_a_replacement(lab: Lab) -> None:
+    holder, dead = (lab.node(name, rules=policy(2)).join(workers="ready") for name in "ab")
+    dead.leave("drained")
+    holder.join(workers="ready")
+    assert "training state" in refused(drain(lab, "a", now=True)).message
+
+
+def test_a_holder_that_cannot_fill_a_segment_does_not_keep_the_state(lab: Lab) -> None:
+    for name, rack in zip("abcd", "1122", strict=True):
+        lab.node(name, rules=policy(2, node_unit=2), domain=rack).join(workers="ready")
+    assert "training state" in refused(drain(lab, "a", now=True)).message
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_holder_is_protected_until_a_newcomer_has_received_the_state(
+    lab: Lab, restarts: bool
+) -> None:
     rules = policy(1, 2, last_call_s=0)
     old = lab.node("old", rules=rules).join(workers="ready")
     old.ask(msg.WorkersUp(fence=old.assignment.fence, elastic=True))
+    if restarts:
+        lab.restart()
+        old.resume()
     new = lab.node("new", rules=rules).join(workers="ready")
     old.join(workers="ready")
     assert "still receiving" in refused(drain(lab, "old", now=True)).message

@@ -608,6 +608,16 @@ def test_s28_sessions_outlive_a_storage_failure_by_one_lease(lab: Lab) -> None:
     assert _living(lab) == {"a", "c"}
 
 
+def test_a_node_that_dies_after_a_storage_failure_gets_only_its_grace(lab: Lab) -> None:
+    *_, dead = (lab.node(name, lease_s=15) for name in "abc")
+    for reason in ("it hangs", ""):
+        lab.handle(StorageTrouble(reason))
+        lab.advance(0.1)
+    dead.lose()
+    lab.advance(2)
+    assert _living(lab) == {"a", "b"}
+
+
 def test_a_disk_that_hangs_again_and_again_keeps_no_dead_node_alive(lab: Lab) -> None:
     alive, _ = (lab.node(name, lease_s=3) for name in ("alive", "dead"))
     for reason in ("it hangs", "") * 5:
