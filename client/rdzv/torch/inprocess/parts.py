@@ -5,7 +5,7 @@ import gc
 import hashlib
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -243,22 +243,13 @@ class Parts:
         set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
-        groups = [
-            (one, one.param_groups)
-            for one in (*self.optimizers, *self._outer)
-            if hasattr(one, "param_groups")
-        ]
         for one, packed in _pairs([*self.modules, *self.optimizers, *self._outer], states):
             copies = isinstance(one, torch.nn.Module)
             state = unpack(packed, self.examples, to_gpu=not copies)
-            one.load_state_dict(state)
+            with _keeping_groups():
+                one.load_state_dict(state)
             if isinstance(one, torch.optim.Optimizer):
                 _undo_casts(one, state)
-        for one, kept in groups:  # torch replaces them, but the script may hold on to them.
-            if one.param_groups is not kept:
-                for group, loaded in _pairs(kept, one.param_groups):
-                    group.update(loaded)
-                one.param_groups = kept
         self.freezing.brief, self.freezing.reduced = set(brief), set(reduced)
         for one, flag in _pairs([*self.parameters, *self._loose()], trains):
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
@@ -368,6 +359,32 @@ def _has_optimizer(state: object) -> bool:
     if isinstance(state, Mapping):
         return "param_groups" in state or any(map(_has_optimizer, state.values()))
     return isinstance(state, list | tuple) and any(map(_has_optimizer, state))
+
+
+@contextlib.contextmanager
+def _keeping_groups() -> Iterator[None]:
+    """Let every optimizer load into its own containers, also one that a wrapper hides.
+
+    torch replaces them, but the script or that wrapper may hold on to them.
+    """
+    kind: Any = torch.optim.Optimizer
+    load = kind.load_state_dict
+
+    def load_in_place(optimizer: Any, *args: Any, **kwargs: Any) -> None:
+        groups, state = optimizer.param_groups, optimizer.state
+        load(optimizer, *args, **kwargs)
+        for group, loaded in _pairs(groups, optimizer.param_groups):
+            group.update(loaded)
+        loaded_state = dict(optimizer.state)
+        state.clear()
+        state.update(loaded_state)
+        optimizer.param_groups, optimizer.state = groups, state
+
+    kind.load_state_dict = load_in_place
+    try:
+        yield
+    finally:
+        kind.load_state_dict = load
 
 
 def _undo_casts(optimizer: torch.optim.Optimizer, sent: dict[str, Any]) -> None:

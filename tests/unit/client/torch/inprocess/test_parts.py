@@ -157,6 +157,29 @@ def test_the_script_can_keep_a_parameter_group() -> None:
     assert group["lr"] == 2
 
 
+class Hiding(torch.optim.Optimizer):
+    """It shares its groups with an inner optimizer, as timm's Lookahead does."""
+
+    def __init__(self, inner: torch.optim.Optimizer) -> None:
+        self.inner, self.param_groups, self.state = inner, inner.param_groups, inner.state
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.inner.load_state_dict(state_dict)
+        self.param_groups = self.inner.param_groups
+
+
+def test_a_schedule_still_reaches_an_optimizer_that_a_wrapper_hides() -> None:
+    model = torch.nn.Linear(1, 1)
+    mine, theirs = (Hiding(torch.optim.SGD(model.parameters(), lr)) for lr in (1, 2))
+    Parts([model, mine]).load_weights(Parts([model, theirs]).capture().weights)
+    mine.param_groups[0]["lr"] *= 3
+    assert mine.inner.param_groups[0]["lr"] == 6
+    assert mine.state is mine.inner.state
+
+
 @pytest.mark.parametrize("behind", [True, False])
 @pytest.mark.parametrize("replaced", [True, False])
 def test_s39_a_setting_is_the_scripts_own_tensor_exactly_where_the_senders_is(
