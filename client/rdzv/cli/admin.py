@@ -151,7 +151,7 @@ class Admin:
                 raise
             raise RequestTimeout(
                 f"{error.message}: the server cannot store its state: {why}",
-                "The action takes effect once it can, unless the server restarts first.",
+                "Give the command again when the storage works. It may or may not have counted.",
             ) from None
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from rdzv_proto import messages as msg
-from rdzv_proto.limits import MEMBERS_PER_PAGE_MAX, NCCL_ID_BYTES
+from rdzv_proto.limits import NCCL_ID_BYTES
 from rdzv_server.core.events import Broadcast, Effect, Persist, Release, Send, StoreSend
 from rdzv_server.core.requests import HANDLERS, QUERIES
 from rdzv_server.core.state.quotas import text_bytes
@@ -380,8 +380,8 @@ def _own_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
     """An answer shares its values with the state."""
     if type(message) is msg.Notice:
         return text_bytes(message.message)
-    if type(message) is msg.MemberPage:  # A full page takes up to 10 ms to encode.
-        return REPORT_BYTES * len(message.members) // MEMBERS_PER_PAGE_MAX
+    if type(message) is msg.MemberPage:  # With more, a large job's pages would need many commits.
+        return ROW_BYTES * len(message.members)
     return carried_bytes(message) if type(message) in MOSTLY_SMALL else _rows_bytes(message)
 
 

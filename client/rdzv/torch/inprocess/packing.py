@@ -92,7 +92,8 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
     for name, mapping in _MAPPINGS.items():
         if isinstance(value, mapping):
             items = [(inner(key, key), inner(item, key)) for key, item in value.items()]
-            return [name, items, inner(getattr(value, "_metadata", None), "_metadata")]
+            versions = getattr(value, "__dict__", {}).get("_metadata")  # Keys may be attributes.
+            return [name, items, inner(versions, "_metadata")]
     return _encode_leaf(value, where)
 
 

@@ -1,6 +1,7 @@
 """The objects that hold a script's training state, and how to read and write each kind."""
 
 import contextlib
+import copy
 import gc
 import hashlib
 import sys
@@ -17,7 +18,7 @@ from rdzv.torch.inprocess.defaults import unbind_default_groups
 from rdzv.torch.inprocess.dicts import Dicts
 from rdzv.torch.inprocess.freezing import Freezing
 from rdzv.torch.inprocess.gradients import Gradients
-from rdzv.torch.inprocess.packing import Packed, is_sharded, layout_of, pack, unpack
+from rdzv.torch.inprocess.packing import Packed, bytes_of, is_sharded, layout_of, pack, unpack
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
 """Their ranks hold different data in plain tensors, so a copy from another rank would be wrong."""
@@ -160,7 +161,8 @@ class Parts:
     @property
     def wraps_step(self) -> bool:
         """An optimizer such as Lookahead may change the weights after the step that is watched."""
-        return bool(self._outer)
+        pairs = ((one.state_dict(), one.optimizer.state_dict()) for one in self._outer)
+        return any(list(outer) != list(inner) for outer, inner in pairs)
 
     def is_reduced(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Return True if DDP reduces the gradients of all of these."""
@@ -277,7 +279,7 @@ class Parts:
         self._settings.load(settings)
         self.gradients.clear(unpack(gradients, {}, to_gpu=False))
         for one, state in _pairs(self._objects, states):
-            one.load_state_dict(_as_if_saved(state, one.state_dict()))
+            _load_object(one, state)
         self._dicts.load(dicts, self._others)
 
     def _others(self) -> dict[str, object]:
@@ -368,23 +370,23 @@ def _keeping_groups() -> Iterator[None]:
     torch replaces them, but the script or that wrapper may hold on to them.
     """
     kind: Any = torch.optim.Optimizer
-    load = kind.load_state_dict
+    replace = kind.__setstate__  # A library's own `load_state_dict` ends in this too.
 
-    def load_in_place(optimizer: Any, *args: Any, **kwargs: Any) -> None:
-        groups, state = optimizer.param_groups, optimizer.state
-        load(optimizer, *args, **kwargs)
-        for group, loaded in _pairs(groups, optimizer.param_groups):
-            group.update(loaded)
-        loaded_state = dict(optimizer.state)
-        state.clear()
-        state.update(loaded_state)
-        optimizer.param_groups, optimizer.state = groups, state
+    def fill(optimizer: Any, loaded: dict[str, Any]) -> None:
+        own, loaded = vars(optimizer), dict(loaded)
+        if "param_groups" in own and "param_groups" in loaded:
+            for group, new in _pairs(own["param_groups"], loaded.pop("param_groups")):
+                group.update(new)
+        if "state" in own and "state" in loaded and own["state"] is not loaded["state"]:
+            own["state"].clear()
+            own["state"].update(loaded.pop("state"))
+        replace(optimizer, loaded)
 
-    kind.load_state_dict = load_in_place
+    kind.__setstate__ = fill
     try:
         yield
     finally:
-        kind.load_state_dict = load
+        kind.__setstate__ = replace
 
 
 def _undo_casts(optimizer: torch.optim.Optimizer, sent: dict[str, Any]) -> None:
@@ -406,13 +408,19 @@ def _uncast(loaded: Any, sent: Any) -> Any:
     return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
 
 
-def _as_if_saved(packed: Packed, own: Any) -> Any:
-    """Unpack an object's state. It may reset its own tensors before it reads the new ones."""
-    mine = {one.data_ptr() for one in pack(own, "state").tensors}
-    tensors = [one.clone() if one.data_ptr() in mine else one for one in packed.tensors]
-    state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
-    _keep_classes(state, own)
-    return state
+def _load_object(one: Any, packed: Packed) -> None:
+    """The sender's object gets its own tensors, so that it keeps its ties to them.
+
+    If it resets those before it reads them, it gets a second try with copies.
+    """
+    mine = {tensor.data_ptr() for tensor in _read(one).tensors}
+    saved = [tensor.clone() if tensor.data_ptr() in mine else tensor for tensor in packed.tensors]
+    for tensors in (packed.tensors, saved):
+        state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
+        _keep_classes(state, one.state_dict())
+        one.load_state_dict(state)
+        if all(a is b or torch.equal(bytes_of(a), bytes_of(b)) for a, b in _pairs(tensors, saved)):
+            return
 
 
 def _keep_classes(state: Any, own: Any) -> None:
@@ -427,6 +435,8 @@ def _keep_classes(state: Any, own: Any) -> None:
                 state[key] = defaultdict(old.default_factory, new)
             elif not (mine := pack(old, "state")).tensors and mine.tree == pack(new, "state").tree:
                 state[key] = old
+                with contextlib.suppress(Exception):  # A frozen one needs no copy, and may refuse.
+                    state[key] = copy.copy(old)
 
 
 def _read(one: Any) -> Packed:

@@ -141,7 +141,9 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
             f"{words.nodes(policy.min_nodes)}{why}",
             f"{action} With `--force`, the job waits {timeout} for one and then fails.",
         )
-    if run.elastic and not ask.force and seated:
+    # A holder of the state may need this spare for its segment.
+    fills = size and policy.node_unit > 1 and any(m.has_state for m in _usable(policy, counted))
+    if run.elastic and not ask.force and (seated or fills):
         _check_state_is_kept(run, _usable(policy, staying - away) if size else staying - away)
     if not size:
         when = "at its next change " if live is not None and not (ranked and ask.now) else ""
@@ -248,7 +250,7 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
     if all(member.seat is None for member in staying):
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
-            f"no node that has the training state of run {run.id!r} would remain",
+            f"no node that has the training state of run {run.id!r} would remain in its world",
             "With `--force`, the spares continue from the last checkpoint.",
         )
     sending = run.live is not None and not run.live.trained

@@ -57,6 +57,9 @@ def expires_at(tables: Tables, session: Session) -> float:
             due = max(due, lease_end)
     if tables.read_only:  # A loss cannot be stored, and returning nodes may be kept waiting.
         return max(due, tables.t + READ_ONLY_S)
-    if session.dropped_at is not None and session.dropped_at > tables.writable_at:
-        return due  # The storage cannot have kept it from coming back.
+    if (
+        session.dropped_at is not None
+        and min(session.heard_at, session.dropped_at) > tables.writable_at
+    ):
+        return due  # It has outlived the outage.
     return max(due, session.stored_again_at + session.lease_s)

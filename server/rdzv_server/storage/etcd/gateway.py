@@ -194,8 +194,9 @@ class Gateway:
             try:
                 tls = self._credentials.context() or False
                 timeout = aiohttp.ClientTimeout(total=SLOW_ATTEMPT_S)
-                async with self._session.get(f"{url}/version", timeout=timeout, ssl=tls):
-                    return ""
+                path = f"{url}/v3/maintenance/status"
+                async with self._session.post(path, json={}, timeout=timeout, ssl=tls) as response:
+                    return _NO_GATEWAY if response.status == 404 else ""
             except asyncio.TimeoutError:
                 return f"no answer within {SLOW_ATTEMPT_S:g} s"
             except (aiohttp.ClientError, OSError) as error:

@@ -144,19 +144,22 @@ def test_a_swap_is_noticed_although_the_largest_weight_begins_with_padding(one: 
     assert one.gate.roll_back() is None
 
 
-def test_an_update_of_an_outer_optimizer_is_not_taken_for_a_swap(one: Guarded) -> None:
+@pytest.mark.parametrize("has_state", [True, False])
+def test_only_an_outer_optimizer_with_state_may_change_the_weights(
+    one: Guarded, has_state: bool
+) -> None:
     class Slow(torch.optim.Optimizer):
         def __init__(self) -> None:
             self.optimizer = one.optimizers[0]
 
         def state_dict(self) -> dict[str, Any]:
-            return {}
+            return {"slow": []} if has_state else self.optimizer.state_dict()
 
     one.gate.guard(Parts((one.model, Slow(), one.optimizers[1])))
     train(one, "0")
     one.model[0].weight.data.mul_(0.5)
     one.model.eval()
-    assert one.gate.roll_back() == 1
+    assert one.gate.roll_back() == (1 if has_state else None)
 
 
 @pytest.mark.usefixtures("watched_models")

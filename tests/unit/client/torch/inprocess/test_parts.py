@@ -4,6 +4,7 @@ import collections
 import copy
 from collections import Counter, deque
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import numpy
@@ -400,7 +401,7 @@ class Tally:
     def __init__(self) -> None:
         self.counts = torch.ones(2)
         self.own: dict[str, Any] = {
-            "options": type("Options", (dict,), {})(warm_up=3),
+            "options": type("Options", (dict,), {"__getattr__": dict.__getitem__})(warm_up=3),
             "losses": collections.defaultdict(lambda: [0]),
         }
 
@@ -409,6 +410,7 @@ class Tally:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.counts.zero_().add_(state.pop("counts"))
+        self.own["options"].clear()
         self.own = state
 
 
@@ -419,7 +421,7 @@ def test_an_object_loads_the_state_as_it_would_from_a_checkpoint(is_sender: bool
     one = sender if is_sender else Tally()
     Parts([one]).load_rest(Parts([sender]).capture().rest)
     assert one.counts.tolist() == [1, 1]
-    assert type(one.own["options"]).__name__ == "Options"
+    assert one.own["options"].warm_up == 3
     assert [one.own["losses"][name] for name in ("train", "new")] == [[0, 1], [0]]
 
 
@@ -443,3 +445,26 @@ def test_a_wrapper_can_evaluate_between_two_worlds_and_shares_its_buffers_again_
         release_old_world(parts)
     finally:
         dist.destroy_process_group()
+
+
+def test_the_senders_object_stays_tied_to_its_tensors() -> None:
+    weight = torch.zeros(1)
+    kept = {"shadow": weight}
+    parts = Parts([SimpleNamespace(state_dict=kept.copy, load_state_dict=kept.update)])
+    parts.load_rest(parts.capture().rest)
+    kept["shadow"] += 1
+    assert weight == 1
+
+
+def test_groups_stay_the_scripts_although_a_library_loads_them_itself() -> None:
+    class Own(torch.optim.SGD):
+        def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+            pairs = zip(state_dict["param_groups"], self.param_groups, strict=True)
+            groups = [new | {"params": old["params"]} for new, old in pairs]
+            self.__setstate__({"state": {}, "param_groups": groups})
+
+    model = torch.nn.Linear(1, 1)
+    mine, theirs = Own([group := {"params": model.parameters()}], 1), Own(model.parameters(), 2)
+    Parts([model, mine]).load_weights(Parts([model, theirs]).capture().weights)
+    assert mine.param_groups[0] is group
+    assert mine.param_groups[0]["lr"] == 2

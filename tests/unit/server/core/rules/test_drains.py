@@ -282,6 +282,16 @@ def test_the_last_holder_is_protected_while_the_job_waits_for_a_replacement(lab:
     assert "training state" in refused(drain(lab, "a", now=True)).message
 
 
+def test_a_spare_is_protected_if_the_last_holder_needs_it_for_a_segment(lab: Lab) -> None:
+    for name, rack in zip("abcde", "11122", strict=True):
+        node = lab.node(name, rules=policy(2, node_unit=2), domain=rack).join(workers="ready")
+        if name == "b":
+            node.ask(msg.WorkersUp(fence=node.assignment.fence, elastic=True))
+    effect(drain(lab, "a"))
+    assert "training state" in refused(drain(lab, "c")).message
+    effect(drain(lab, "d"))
+
+
 def test_a_holder_that_cannot_fill_a_segment_does_not_keep_the_state(lab: Lab) -> None:
     for name, rack in zip("abcd", "1122", strict=True):
         lab.node(name, rules=policy(2, node_unit=2), domain=rack).join(workers="ready")

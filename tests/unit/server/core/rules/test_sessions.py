@@ -608,14 +608,19 @@ def test_s28_sessions_outlive_a_storage_failure_by_one_lease(lab: Lab) -> None:
     assert _living(lab) == {"a", "c"}
 
 
-def test_a_node_that_dies_after_a_storage_failure_gets_only_its_grace(lab: Lab) -> None:
+@pytest.mark.parametrize("heard", [True, False])
+def test_a_node_that_was_heard_after_a_storage_failure_gets_only_its_grace(
+    lab: Lab, heard: bool
+) -> None:
     *_, dead = (lab.node(name, lease_s=15) for name in "abc")
     for reason in ("it hangs", ""):
         lab.handle(StorageTrouble(reason))
         lab.advance(0.1)
+    if heard:
+        dead.beat()
     dead.lose()
     lab.advance(2)
-    assert _living(lab) == {"a", "b"}
+    assert ("c" in _living(lab)) is not heard
 
 
 def test_a_disk_that_hangs_again_and_again_keeps_no_dead_node_alive(lab: Lab) -> None:
