@@ -53,10 +53,16 @@ def test_a_busy_loader_ends_with_its_worker(cluster: Cluster) -> None:
     until(lambda: not alive(pid), TIMEOUT_S, "the loader ends")
 
 
-def test_a_stuck_loader_does_not_hold_up_the_save_after_sigterm(cluster: Cluster) -> None:
+@pytest.mark.parametrize("to_all", [True, False])
+def test_a_stuck_loader_does_not_hold_up_the_save_after_sigterm(
+    cluster: Cluster, to_all: bool
+) -> None:
     node = add(Job(cluster, "1"), "leaves_a_stuck_loader")
     node.wait_for("hangs")
-    signal_host(node, signal.SIGTERM)
+    if to_all:
+        signal_host(node, signal.SIGTERM)
+    else:
+        kill(node.pid, signal.SIGTERM)
     node.error()
     assert node.events("saved")
 

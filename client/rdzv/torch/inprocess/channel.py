@@ -86,6 +86,8 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True):
     """The job has gone on without this worker."""
     retries: int = 0
     """The number of worlds in a row that a failed collective has ended, with no node to blame."""
+    leaves: bool = False
+    """The worker ends after its last step, and does not go on in another world."""
 
 
 class Attachment(msgspec.Struct, frozen=True):

@@ -28,12 +28,12 @@ WATCH_S = 0.25
 """A loader outlives its worker by this long at most. It keeps the worker's sockets open."""
 
 HURRIED_S = 0.1
-"""After SIGTERM, each loader has this long to exit, because a save waits. A worker that stays must
-not hurry them: a loader that is stopped may hold a lock which the next one needs.
+"""A worker that leaves gives each loader this long to exit, because a save waits. One that stays
+must not hurry them: a loader that is stopped may hold a lock which the next one needs.
 """
 
 
-def protect_loaders(is_signalled: Callable[[], bool]) -> None:
+def protect_loaders(is_leaving: Callable[[], bool]) -> None:
     """Let the loaders that start from now on ignore SIGTERM."""
     start = Batches.__init__
 
@@ -51,7 +51,7 @@ def protect_loaders(is_signalled: Callable[[], bool]) -> None:
             for process in getattr(batches, "_workers", ()):
                 popen: Any = weakref.proxy(process._popen)  # A cycle would keep the pipes open.
                 popen.terminate = functools.partial(_stop, popen)
-                popen.wait = functools.partial(_wait, popen, is_signalled)
+                popen.wait = functools.partial(_wait, popen, is_leaving)
 
     Batches.__init__ = start_protected
 
@@ -74,9 +74,9 @@ def _can_protect(loader: Any) -> bool:
     return is_usual and get_sharing_strategy() != "file_system"
 
 
-def _wait(popen: Any, is_signalled: Callable[[], bool], timeout: float | None = None) -> Any:
+def _wait(popen: Any, is_leaving: Callable[[], bool], timeout: float | None = None) -> Any:
     """torch waits 5 s for each busy loader in turn, and then stops it."""
-    hurries = timeout and is_signalled()
+    hurries = timeout and is_leaving()
     return popen.__class__.wait(popen, HURRIED_S if hurries else timeout)
 
 

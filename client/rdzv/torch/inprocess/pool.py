@@ -81,10 +81,10 @@ class Pool:
         """Return a worker that has sent none of these updates."""
         return next((w for w in self.workers if w.said.keys().isdisjoint(kinds)), None)
 
-    def order(self, what: Do, text: str = "", steps: int = 0) -> None:
+    def order(self, what: Do, text: str = "", steps: int = 0, *, leaves: bool = False) -> None:
         self._released |= what is Do.RELEASE
         for worker in self.workers:
-            worker.channel.send(Order(what, self.world, text, steps))
+            worker.channel.send(Order(what, self.world, text, steps, leaves=leaves))
 
     def next_world(self) -> None:
         self.world += 1

@@ -124,6 +124,11 @@ class Supervisor:
         return bool(self._in_charge.value) and not self._detached
 
     @property
+    def minds_store(self) -> bool:
+        """True if the end of the server's store is no reason for torchrun to restart workers."""
+        return self.in_charge or self._completed
+
+    @property
     def takes_sigterm(self) -> bool:
         """True if `leave` should handle the next SIGTERM."""
         own = self._pool.first(Did.SET_HANDLER)
@@ -338,7 +343,7 @@ class Supervisor:
         if until(meeting.is_set, limit_s) and isinstance(meeting.value, msg.Released):
             said = payloads(meeting.value, tuple[int, bool])
             self._none_stays = all(leaves for _, leaves in said)
-            pool.order(Do.STOP_AFTER, reason, max(step for step, _ in said))
+            pool.order(Do.STOP_AFTER, reason, max(step for step, _ in said), leaves=own[1])
             # An evaluation may last hours. A hang ends with the timeout of a collective, and a node
             # that is leaving has its own deadline. An operator may drain a node because it hangs.
             until(lambda: pool.first(Did.PAUSE) or self._node.engine.view.draining)

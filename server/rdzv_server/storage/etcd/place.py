@@ -53,9 +53,7 @@ def parse(text: str, shards: int = 1) -> Place:
     form = "must be etcd://HOST:PORT[,HOST:PORT…]/PREFIX"
     hosts, slash, prefix = text.removeprefix(SCHEME).partition("/")
     prefix = prefix.strip("/")
-    endpoints = tuple(
-        _endpoint(host, text, form) for host in hosts.replace(" ", "").split(",") if host
-    )
+    endpoints = tuple(_endpoint(host, text, form) for host in hosts.replace(",", " ").split())
     if not text.startswith(SCHEME) or not endpoints:
         raise ValueError(f"--state {text}: {form}")
     if not slash or not prefix:

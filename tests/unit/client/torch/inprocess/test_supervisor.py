@@ -471,3 +471,21 @@ def test_workers_that_are_still_connecting_leave_a_store_that_has_ended(cluster:
     a.node.server_store, a.node._instance = True, "an earlier server"
     a.say(Did.ENTER)
     assert "the server restarted" in a.gets(Do.SHUT).text
+
+
+def test_workers_that_have_completed_the_loop_need_no_new_store(cluster: Cluster) -> None:
+    hosts = pair(cluster)
+    for host in hosts:
+        host.say(Did.COMPLETE)
+    supervisor = hosts[0].supervisor
+    until(lambda: not supervisor.in_charge, TIMEOUT_S, "torchrun has its workers back")
+    assert supervisor.minds_store
+
+
+def test_only_the_workers_of_a_node_that_leaves_are_told_so(cluster: Cluster) -> None:
+    hosts = pair(cluster)
+    hosts[0].supervisor.leave("it got SIGTERM")
+    for host in hosts:
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD, steps=7)
+    assert [host.gets(Do.STOP_AFTER).leaves for host in hosts] == [True, False]

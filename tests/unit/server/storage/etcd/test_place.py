@@ -132,6 +132,6 @@ def test_a_newer_python_asks_no_more_of_a_ca(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_slip_in_the_list_of_members_leaves_none_out() -> None:
-    assert parse("etcd://a:1, b:1/p").endpoints == ("a:1", "b:1")
+    assert parse("etcd://a:1, b:1 c:1/p").endpoints == ("a:1", "b:1", "c:1")
     with pytest.raises(ValueError, match="only behind the last member"):
         parse("etcd://a:1/p,b:1/p")
