@@ -81,7 +81,7 @@ def texts_are_not_cut(patch: Patch) -> None:
     patch(codec, "_fitted", lambda message: message)
 
 
-@mutant("L7", Mode.DURABLE, seed=5)
+@mutant("L7", Mode.DURABLE, seed=10)
 def no_time_to_come_back(patch: Patch) -> None:
     """After a restart every node that is not back at once is lost."""
     fill = restoring._fill

@@ -39,7 +39,7 @@ def worker_is_a_member(patch: Patch) -> None:
     patch(generations, "end_waits", ended)
 
 
-@mutant("S10", Mode.DURABLE, seed=5)
+@mutant("S10", Mode.DURABLE, seed=11)
 def token_before_generation(patch: Patch) -> None:
     """A worker that outlived its node fails authentication after a restart."""
     hello = sessions.hello_worker
