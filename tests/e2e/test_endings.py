@@ -1,5 +1,6 @@
 """B38, B39: jobs finish, are terminated, or lose a node at the exit barrier."""
 
+import re
 import signal
 import time
 
@@ -100,7 +101,12 @@ def test_b39c_all_terminated_at_once_end_without_restarts(cluster: Cluster) -> N
     for agent in agents:
         assert agent.starts == 1
         assert len(agent.events("saved")) == 1
-        assert "rdzv/torch/handler.py" not in agent.log
+        # The one traceback is torch's. It raises wherever the signal finds the agent, and the
+        # agent asks our handler ten times a second whether nodes are waiting.
+        assert agent.log.count("Traceback") == 1
+        assert re.findall(r"line \d+, in (\w+)", agent.log)[-1] == "_terminate_process_handler"
+        ours = re.findall(r'rdzv/torch/handler.py", line \d+, in (\w+)', agent.log)
+        assert ours[:1] in ([], ["num_nodes_waiting"])
     until(lambda: not server.members("b39c"), 3, "no member is left")
 
 
