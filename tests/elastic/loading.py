@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
-import threading
+from multiprocessing.popen_fork import Popen
 from pathlib import Path
 from typing import Any, cast
 
@@ -104,16 +104,23 @@ def leaves_a_stuck_loader(**_: object) -> None:
 
 
 def reads_under_a_lock(**_: object) -> None:
-    """Each world's loader holds a lock until the worker has waited a while for it to end."""
+    """Each world's loader holds a lock until the worker waits for it without a hurry."""
     lock, model = multiprocessing.Lock(), torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
 
     def read(number: int) -> None:
         with lock:
             report("locked")
-            while "dropping" not in Path(os.environ[EVENTS]).read_text():
+            while "patient" not in Path(os.environ[EVENTS]).read_text():
                 os.sched_yield()
-            threading.Event().wait(5 * HURRIED_S)
+
+    def wait(popen: Popen, timeout: float | None = None) -> int | None:
+        if timeout is not None and timeout > HURRIED_S:
+            report("patient")
+        return plain_wait(popen, timeout)
+
+    plain_wait = Popen.wait
+    setattr(Popen, "wait", wait)  # noqa: B010
 
     for world in elastic(model, optimizer):
         with world:
@@ -123,7 +130,6 @@ def reads_under_a_lock(**_: object) -> None:
                     dist.all_reduce(torch.zeros(1))
                     optimizer.step()
             finally:
-                report("dropping")
                 batches._shutdown_workers()
                 report("dropped", free=lock.acquire(block=False))
                 lock.release()

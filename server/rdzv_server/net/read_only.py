@@ -56,7 +56,10 @@ def is_mere_refusal(has_payer: bool, request: AnyRequest, effects: list[Effect])
 
 
 def take_idle_closes(effects: list[Effect]) -> list[Effect]:
-    """Remove and return the ends of connections without a session. No quota counts those now."""
+    """Remove and return the ends of connections that no quota counts while nothing is stored.
+
+    Those are clients without a session, and TCPStore clients that were refused.
+    """
     idle: list[Effect] = []
     kept: list[Effect] = []
     for effect in effects:

@@ -61,7 +61,7 @@ class Dicts:
         return Packed(pack((values.tree, originals, aliases), "dicts").tree, values.tensors)
 
     def load(self, packed: Packed, others: Callable[[], Mapping[str, object]]) -> None:
-        """Fill the dicts. The rest of the state must have been loaded."""
+        """Fill the dicts. The parts of the state that `targets` names must have been loaded."""
         if not _equal(self.capture(others), packed):
             tree, originals, aliases = unpack(packed, {}, to_gpu=False)
             copies = [one.clone() for one in packed.tensors]  # They may be this rank's own.
@@ -72,6 +72,12 @@ class Dicts:
             _Filler(values, mine, aliases, dict(_walk(others(), ()))).fill(self._roots)
         present = set(map(id, self._places().values()))  # Free what the script has replaced.
         self._originals = {path: one for path, one in self._originals.items() if id(one) in present}
+
+
+def targets(packed: Packed) -> list[Path]:
+    """Return the places to which the values of captured dicts refer."""
+    _, _, aliases = unpack(packed, {}, to_gpu=False)
+    return [one.target for one in aliases.values()]
 
 
 class _Filler:

@@ -10,6 +10,7 @@ host waits for the gradients first.
 """
 
 import contextlib
+import functools
 import logging
 import sys
 import traceback
@@ -23,6 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv.torch.inprocess.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
+from rdzv.torch.inprocess.outer import OuterSteps
 from rdzv.torch.inprocess.parts import Parts
 from rdzv.torch.inprocess.undo import Buffers, Modes
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, watching
@@ -132,6 +134,7 @@ class StepGate:
         self._parts, self._shard_groups = parts, parts.shard_groups()
         self._modes = Modes(parts)
         self._buffers = Buffers(parts.trained_modules(), self._modes.witness)
+        self._outer = OuterSteps(self._modes.witness, functools.partial(self._enter, early=True))
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
         self._iterations = Iterations()
         self._mark = CollectiveMark()
@@ -157,6 +160,8 @@ class StepGate:
             self._hooks.enter_context(optimizer.register_step_pre_hook(self._before))
             hook = self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
             optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
+        for wrapper in parts.outer_optimizers():
+            self._hooks.enter_context(self._outer.watching(wrapper))
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
         self._hooks.enter_context(watching(AROUND_DDP, parts.freezing.wrapping))
         self._hooks.enter_context(watching(AROUND_LOAD, self._buffers.loading))
@@ -170,7 +175,7 @@ class StepGate:
     def roll_back(self) -> int | None:
         """Undo the unfinished iteration. Return the number of steps, or None if one was torn."""
         self.remove()
-        steps = None if self._depth else self.steps
+        steps = None if self._depth or self._outer.is_torn else self.steps
         if steps is None:
             log.warning(
                 "rdzv: this rank's state is lost. The world ended inside optimizer.step(), which "
@@ -181,7 +186,7 @@ class StepGate:
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
         self._undone.give(self._buffers.roll_back())
-        if evaluated and self._modes.swapped():
+        if evaluated and not self._outer.acts_late and self._modes.swapped():
             log.warning(
                 "rdzv: this rank's state is lost. The world ended while the model had other "
                 "weights than after its last step, and was in eval() mode. Swap them back in a "
@@ -261,18 +266,23 @@ class StepGate:
             raise ValueError("elastic() cannot undo an optimizer that steps inside backward()")
         if self._depth and steps_under_way() <= 1:
             self._depth = 0  # The last step raised, and the script went on.
-        if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
-            self._on_device = False
-            self._modes.note_start()
-            if self._iterations.begins(optimizer):
-                self._begin_iteration(optimizer)
-            elif self._flag is not None and self._mark.passed():
-                self.check()  # Optimizers that share one backward pass share one decision.
-            if self._flag is not None:
-                self._mark.set()
+        # A subclass may call the `step` of its base, which has hooks too.
+        if self._depth == 0 and not self._outer.has_passed(optimizer):
+            self._enter(optimizer)
         self._depth += 1
 
-    def _begin_iteration(self, optimizer: torch.optim.Optimizer) -> None:
+    def _enter(self, optimizer: torch.optim.Optimizer, *, early: bool = False) -> None:
+        """An `early` gate stands before a wrapper, whose work the GPU could not skip."""
+        self._on_device = False
+        self._modes.note_start()
+        if self._iterations.begins(optimizer):
+            self._begin_iteration(optimizer, can_skip=not early and _skips_on_device(optimizer))
+        elif self._flag is not None and self._mark.passed():
+            self.check()  # Optimizers that share one backward pass share one decision.
+        if self._flag is not None:
+            self._mark.set()
+
+    def _begin_iteration(self, optimizer: torch.optim.Optimizer, *, can_skip: bool) -> None:
         if reason := self._link.begin_step():
             self.check()  # Once these gradients are whole, every rank has done the last step.
             raise WorldEnded(reason)
@@ -282,7 +292,7 @@ class StepGate:
         flag = self._flag
         if self._shard_groups:
             self._vote()
-        elif flag is not None and flag.works and self.steps and _skips_on_device(optimizer):
+        elif flag is not None and flag.works and self.steps and can_skip:
             shut, overflow = flag.read(), getattr(optimizer, "found_inf", None)
             optimizer.found_inf = shut if overflow is None else torch.maximum(shut, overflow)
             self._on_device = True
@@ -319,6 +329,7 @@ class StepGate:
         self._modes.note_step()
         if self._depth == 1:
             self._parts.freezing.note_step(optimizer)
+            self._outer.note_inner_step()
         self._depth -= 1
         self.steps += self._depth == 0
 

@@ -159,8 +159,8 @@ def elastic(
             "rdzv: a mesh from before the loop would leave out newcomers. If the loop uses it, "
             "create it there"
         )
-    parts.capture()  # State that cannot be sent must fail now, not at the first fault.
     check_forgotten(parts)
+    parts.check_sendable()
     if load is not None:
         arguments.function(load, "load")
     if backend is not None:  # torch ignores the case.

@@ -7,21 +7,26 @@ import hashlib
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from types import FunctionType
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
 
 from rdzv.torch.inprocess.checkpoints import forget_helper, forget_plans
 from rdzv.torch.inprocess.defaults import unbind_default_groups
-from rdzv.torch.inprocess.dicts import Dicts
+from rdzv.torch.inprocess.dicts import Dicts, targets
 from rdzv.torch.inprocess.freezing import Freezing
 from rdzv.torch.inprocess.gradients import Gradients
 from rdzv.torch.inprocess.packing import Packed, bytes_of, is_sharded, layout_of, pack, unpack
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
 """Their ranks hold different data in plain tensors, so a copy from another rank would be wrong."""
+
+PASSES_ON = "AcceleratedOptimizer"
+"""Accelerate's wrapper has no state of its own, and never changes a weight itself."""
 
 STATISTICS = {"running_mean", "running_var", "num_batches_tracked"}
 """A batch norm updates these with the data of its own rank."""
@@ -89,7 +94,7 @@ class Parts:
             elif isinstance(one, torch.optim.Optimizer):
                 self.optimizers.append(getattr(one, "optimizer", one))
                 inherits = type(one).state_dict is torch.optim.Optimizer.state_dict
-                only_wraps = inherits or type(one).__name__ == "AcceleratedOptimizer"
+                only_wraps = inherits or type(one).__name__ == PASSES_ON
                 if hasattr(one, "optimizer") and not only_wraps:
                     self._outer.append(one)
             elif isinstance(one, MutableMapping) and not hasattr(type(one), "load_state_dict"):
@@ -160,9 +165,25 @@ class Parts:
 
     @property
     def wraps_step(self) -> bool:
-        """An optimizer such as Lookahead may change the weights after the step that is watched."""
+        """A wrapper with state of its own may change the weights at any time after a step."""
         pairs = ((one.state_dict(), one.optimizer.state_dict()) for one in self._outer)
         return any(list(outer) != list(inner) for outer, inner in pairs)
+
+    def outer_optimizers(self) -> list[Any]:
+        """Return the objects that step one of the optimizers. Not all inherit from torch's."""
+        groups = {id(one.param_groups) for one in self.optimizers}
+        return [
+            one
+            for one in self.given
+            if isinstance(getattr(type(one), "step", None), FunctionType)
+            and not any(one is inner for inner in self.optimizers)
+            and (
+                isinstance(one, torch.optim.Optimizer)
+                or id(getattr(one, "param_groups", None)) in groups
+            )
+            and type(one).__name__ != PASSES_ON
+            and hasattr(one, "__dict__")
+        ]
 
     def is_reduced(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Return True if DDP reduces the gradients of all of these."""
@@ -278,9 +299,23 @@ class Parts:
         settings, dicts, gradients, *states = values
         self._settings.load(settings)
         self.gradients.clear(unpack(gradients, {}, to_gpu=False))
-        for one, state in _pairs(self._objects, states):
-            _load_object(one, state)
+        # The dicts read all objects, so those come last if they can. See `check_sendable`.
+        objects = dict(enumerate(_pairs(self._objects, states)))
+        for number in sorted({path[1] for path in targets(dicts) if path[0] == "objects"}):
+            _load_object(*objects.pop(number))
         self._dicts.load(dicts, self._others)
+        for one, state in objects.values():
+            _load_object(one, state)
+
+    def check_sendable(self) -> None:
+        """Fail now, and not at the first fault.
+
+        Reading torchdata's loader starts it, with the sampler as it is now. Only a load stops it.
+        """
+        self.capture()
+        for one in self._objects:
+            if isinstance(one, DataLoader):
+                one.load_state_dict(one.state_dict())
 
     def _others(self) -> dict[str, object]:
         """Return everything outside the dicts to which a value in them may refer."""

@@ -124,8 +124,8 @@ class Supervisor:
         return bool(self._in_charge.value) and not self._detached
 
     @property
-    def minds_store(self) -> bool:
-        """True if the end of the server's store is no reason for torchrun to restart workers."""
+    def outlives_store(self) -> bool:
+        """True if the workers get a new store from us, or need none, so torchrun can leave them."""
         return self.in_charge or self._completed
 
     @property

@@ -2,6 +2,7 @@
 
 import math
 import socket
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -343,3 +344,16 @@ async def test_a_long_lease_does_not_outlast_its_connection_in_the_kernel(rig: R
         connection.finish()
         option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
         await until(lambda: sock.getsockopt(*option) == CLOSED_MS)
+
+
+async def test_a_connection_can_be_finished_after_uvloop_has_closed_its_socket(rig: Rig) -> None:
+    class Closed:
+        def setsockopt(self, *_: int) -> None:
+            raise ValueError("negative file descriptor")
+
+    await rig.node("a", 3_600)
+    (connection,) = rig.server._connections.values()
+    transport = connection._transport = Mock(wraps=connection._transport)
+    transport.get_extra_info.return_value = Closed()
+    connection.finish()
+    transport.close.assert_called_once()

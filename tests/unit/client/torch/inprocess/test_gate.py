@@ -1,7 +1,7 @@
 """The gate's logic, on CPU tensors. `python -m tests.elastic --device cuda` tests it with NCCL."""
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -403,3 +403,93 @@ def test_s39_the_step_with_which_torch_creates_a_state_dict_is_never_interrupted
     finally:
         counted = gate.roll_back()
     assert (optimizer.param_groups[0]["lr"], counted) == (0.5, steps)
+
+
+class Wrapper:
+    """Works before and after the step of another optimizer, and is no optimizer itself."""
+
+    def __init__(self, inner: torch.optim.Optimizer, before: Callable[[], object]) -> None:
+        self.inner, self.before, self.param_groups = inner, before, inner.param_groups
+        self.state_dict, self.load_state_dict = inner.state_dict, inner.load_state_dict
+        self.after: Callable[[], object] = lambda: None
+
+    def step(self) -> None:
+        self.before()
+        self.inner.step()
+        self.after()
+
+
+def wrap(one: Guarded, before: Callable[[], object], *, scheduled: bool = False) -> Wrapper:
+    wrapper = Wrapper(one.optimizers[0], before)
+    if scheduled:  # A scheduler binds the class's function, and keeps it on the object.
+        one.gate.remove()
+        vars(wrapper)["step"] = wrapper.step
+    one.gate.guard(Parts((one.model, wrapper.inner, wrapper)))
+    return wrapper
+
+
+def step_through(one: Guarded, wrapper: Wrapper) -> None:
+    one.model(torch.eye(2)).exp().sum().backward()
+    wrapper.step()
+    one.model.zero_grad()
+
+
+@pytest.mark.parametrize("scheduled", [False, True])
+@pytest.mark.parametrize("how", ["pause", "loss"])
+def test_a_wrapper_that_changes_the_weights_first_is_stopped_before_it_does(
+    one: Guarded, how: str, scheduled: bool
+) -> None:
+    plain = Wrapper.step
+    wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(2), scheduled=scheduled)
+    begun: list[str] = []
+    one.gate.on_iteration = lambda _: begun.append("step")
+    for _ in range(3):
+        step_through(one, wrapper)
+    before = one.state()
+    if how == "pause":
+        one.link.begin_step = lambda: "a node arrives"
+    else:
+        one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert len(begun) == (3 if how == "pause" else 4)
+    assert one.gate.roll_back() == 3
+    assert one.state() == before
+    assert getattr(wrapper.step, "__func__", None) is Wrapper.step is plain
+
+
+def test_a_wrapper_that_is_stopped_after_it_changed_the_weights_has_lost_the_state(
+    one: Guarded,
+) -> None:
+    wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(2))
+    one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert one.gate.roll_back() is None
+
+
+def test_a_wrapper_that_only_reduces_gradients_keeps_the_gate_behind_that(one: Guarded) -> None:
+    wrapper = wrap(one, lambda: None)
+    step_through(one, wrapper)
+    step_through(one, wrapper)
+    before, wrapper.before = one.state(), one.shut
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert one.gate.roll_back() == 2
+    assert one.state() == before
+
+
+@pytest.mark.parametrize("acts_late", [False, True])
+def test_what_a_wrapper_does_after_the_inner_step_is_no_swap(one: Guarded, acts_late: bool) -> None:
+    def halve() -> None:
+        one.model[0].weight.data.mul_(0.5)
+
+    wrapper = wrap(one, lambda: None)
+    step_through(one, wrapper)
+    if acts_late:
+        wrapper.after = halve
+    step_through(one, wrapper)
+    if not acts_late:
+        halve()
+    one.model.eval()
+    assert one.gate.roll_back() == (2 if acts_late else None)

@@ -468,3 +468,26 @@ def test_groups_stay_the_scripts_although_a_library_loads_them_itself() -> None:
     Parts([model, mine]).load_weights(Parts([model, theirs]).capture().weights)
     assert mine.param_groups[0] is group
     assert mine.param_groups[0]["lr"] == 2
+
+
+class Loader(torch.utils.data.DataLoader):
+    """Like torchdata's, it starts when its state is read, and stops when one is loaded."""
+
+    started = False
+
+    def state_dict(self) -> dict[str, int]:
+        self.started = True
+        return {"position": 0}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.started = False
+
+
+def test_a_loader_is_not_left_running_with_the_sampler_from_before_the_block() -> None:
+    loader, progress = Loader([1]), {"losses": [0.5]}
+    elastic(loader, progress)
+    assert not loader.started
+    rest = Parts((Loader([1]), {"losses": [0.5, 0.25]})).capture().rest
+    Parts((loader, progress)).load_rest(rest)
+    assert progress == {"losses": [0.5, 0.25]}
+    assert not loader.started

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from rdzv.engine.latch import Latch
+from rdzv.torch.handler import RdzvHandler
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.shapes import NodeShape, ranks_of
@@ -473,13 +474,21 @@ def test_workers_that_are_still_connecting_leave_a_store_that_has_ended(cluster:
     assert "the server restarted" in a.gets(Do.SHUT).text
 
 
-def test_workers_that_have_completed_the_loop_need_no_new_store(cluster: Cluster) -> None:
+def test_workers_that_have_completed_the_loop_need_no_new_store(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     hosts = pair(cluster)
     for host in hosts:
         host.say(Did.COMPLETE)
-    supervisor = hosts[0].supervisor
+    node, supervisor = hosts[0].node, hosts[0].supervisor
     until(lambda: not supervisor.in_charge, TIMEOUT_S, "torchrun has its workers back")
-    assert supervisor.minds_store
+    monkeypatch.setattr(Node, "store_lost", True)
+    handler = RdzvHandler.__new__(RdzvHandler)
+    handler._node, handler._run = node, "job"
+    handler._supervisor = handler._warm_up_port = None
+    assert handler.num_nodes_waiting() == 1
+    handler._supervisor = supervisor
+    assert handler.num_nodes_waiting() == 0
 
 
 def test_only_the_workers_of_a_node_that_leaves_are_told_so(cluster: Cluster) -> None:
