@@ -88,6 +88,10 @@ class Caches:
         self._undo.close()
         self._modules, self._names = [], {}
 
+    def release(self) -> None:
+        """Forget the modules for good. Their buffers stay hidden, since DDP may still be in use."""
+        self._modules, self._last = [], []
+
     def _constants(self, module: torch.nn.Module) -> Values:
         values = _values(module)
         replaced = _replaced(values, self._first[module])

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from rdzv.torch.inprocess.packing import Packed, bytes_of, is_array, is_sharded, pack, unpack
+from rdzv.torch.inprocess.packing import Packed, is_array, is_equal, is_sharded, pack, unpack
 
 Path = tuple[Any, ...]
 """The name of a part of the state, and the keys that lead from there to a value."""
@@ -62,7 +62,7 @@ class Dicts:
 
     def load(self, packed: Packed, others: Callable[[], Mapping[str, object]]) -> None:
         """Fill the dicts. The parts of the state that `targets` names must have been loaded."""
-        if not _equal(self.capture(others), packed):
+        if not is_equal(self.capture(others), packed):
             tree, originals, aliases = unpack(packed, {}, to_gpu=False)
             copies = [one.clone() for one in packed.tensors]  # They may be this rank's own.
             values = unpack(Packed(tree, copies), {}, to_gpu=True)
@@ -250,13 +250,6 @@ def _write(old: Any, new: Any) -> Any:
         else:
             (old.update if isinstance(old, set) else old.extend)(new)
     return old
-
-
-def _equal(ours: Packed, theirs: Packed) -> bool:
-    return ours.tree == theirs.tree and all(
-        _form(one) == _form(other) and torch.equal(bytes_of(one), bytes_of(other.to(one.device)))
-        for one, other in zip(ours.tensors, theirs.tensors, strict=True)
-    )
 
 
 def _name(path: Path) -> str:

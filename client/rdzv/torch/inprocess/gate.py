@@ -200,6 +200,11 @@ class StepGate:
     def remove(self) -> None:
         self._hooks.close()
 
+    def release(self) -> None:
+        """Forget the guarded objects for good."""
+        self.remove()
+        self._reset(Parts(()))
+
     def _set_flag(self, value: bool) -> None:
         if self._flag is not None:
             self._flag.set(value)

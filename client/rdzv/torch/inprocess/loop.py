@@ -326,6 +326,14 @@ class _Trainer(_Ordinary):
             self._end(Did.FAIL, _describe(error))
             self._exit_if_stateless(error)
             raise
+        self._release()
+
+    def _release(self) -> None:
+        """Let the script free its model after the loop. Exit handlers keep this object alive."""
+        self._parts = self._load = None
+        self._gate.release()
+        self._state.release()
+        self._caches.release()
 
     def restore(self, parts: Parts, load: Load | None, *, rebuilt: bool) -> str:
         self._link.counts_steps = bool(parts.optimizers)
@@ -514,6 +522,7 @@ class _Trainer(_Ordinary):
     def _end(self, how: Did, text: str = "") -> None:
         if self._link.closed:
             return
+        gc.unfreeze()  # Otherwise Python would never close and flush the script's files at exit.
         if how is not Did.DETACH:
             overlook_loaders()
             self._groups.never_abort()

@@ -286,6 +286,15 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     return plain.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
+def is_equal(ours: Packed, theirs: Packed) -> bool:
+    """Compare two values bit for bit."""
+    return ours.tree == theirs.tree and all(
+        (one.shape, one.dtype) == (other.shape, other.dtype)
+        and torch.equal(bytes_of(one), bytes_of(other.to(one.device)))
+        for one, other in zip(ours.tensors, theirs.tensors, strict=True)
+    )
+
+
 def _chunks(values: list[Packed], bytes_max: int) -> Iterator[list[torch.Tensor]]:
     """Cut the bytes of all tensors into pieces, and group these into chunks."""
     pieces: list[torch.Tensor] = []

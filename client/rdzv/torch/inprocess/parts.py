@@ -1,26 +1,33 @@
 """The objects that hold a script's training state, and how to read and write each kind."""
 
 import contextlib
-import copy
 import gc
 import hashlib
 import sys
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from types import FunctionType
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader
 
 from rdzv.torch.inprocess.checkpoints import forget_helper, forget_plans
 from rdzv.torch.inprocess.defaults import unbind_default_groups
 from rdzv.torch.inprocess.dicts import Dicts, targets
 from rdzv.torch.inprocess.freezing import Freezing
 from rdzv.torch.inprocess.gradients import Gradients
-from rdzv.torch.inprocess.packing import Packed, bytes_of, is_sharded, layout_of, pack, unpack
+from rdzv.torch.inprocess.packing import Packed, is_sharded, layout_of, pack, unpack
+from rdzv.torch.inprocess.state_dicts import (
+    is_loader,
+    keeping_groups,
+    load_module,
+    load_object,
+    load_optimizer,
+    pairs,
+    read_state,
+)
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
 """Their ranks hold different data in plain tensors, so a copy from another rank would be wrong."""
@@ -166,8 +173,8 @@ class Parts:
     @property
     def wraps_step(self) -> bool:
         """A wrapper with state of its own may change the weights at any time after a step."""
-        pairs = ((one.state_dict(), one.optimizer.state_dict()) for one in self._outer)
-        return any(list(outer) != list(inner) for outer, inner in pairs)
+        both = ((one.state_dict(), one.optimizer.state_dict()) for one in self._outer)
+        return any(list(outer) != list(inner) for outer, inner in both)
 
     def outer_optimizers(self) -> list[Any]:
         """Return the objects that step one of the optimizers. Not all inherit from torch's."""
@@ -224,7 +231,7 @@ class Parts:
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
 
     def capture(self) -> Capture:
-        weights = [_read(one) for one in (*self.modules, *self.optimizers, *self._outer)]
+        weights = [read_state(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
         modes = [one.training for one in self.all_modules]
@@ -232,7 +239,7 @@ class Parts:
         weights.append(pack((loose, trains, brief, reduced, modes, self._places()), "parameters"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
-        rest += map(_read, self._objects)
+        rest += map(read_state, self._objects)
         return Capture(self.shard, weights, rest, self._statistics(weights[: len(self.modules)]))
 
     def capture_apart(self) -> Capture:
@@ -266,17 +273,15 @@ class Parts:
         set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
-        for one, packed in _pairs([*self.modules, *self.optimizers, *self._outer], states):
+        for one, packed in pairs([*self.modules, *self.optimizers, *self._outer], states):
             copies = isinstance(one, torch.nn.Module)
             state = unpack(packed, self.examples, to_gpu=not copies)
-            with _keeping_groups():
-                one.load_state_dict(state)
-            if isinstance(one, torch.optim.Optimizer):
-                _undo_casts(one, state)
+            with keeping_groups():
+                (load_module if copies else load_optimizer)(one, state)
         self.freezing.brief, self.freezing.reduced = set(brief), set(reduced)
-        for one, flag in _pairs([*self.parameters, *self._loose()], trains):
+        for one, flag in pairs([*self.parameters, *self._loose()], trains):
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
-        for one, value in _pairs(self._loose(), loose):
+        for one, value in pairs(self._loose(), loose):
             one.detach().copy_(value)
 
     def _adopt_order(self, places: list[list[int | None]]) -> None:
@@ -292,20 +297,21 @@ class Parts:
                 "or has them in another order, so its state would reach the wrong ones. Build the "
                 "same groups in every process. If they come from a set, sort it by name"
             )
-        for group, wanted in _pairs(self._groups(), places):
+        for group, wanted in pairs(self._groups(), places):
             group["params"][:] = [self.parameters[at] for at in wanted]
 
-    def load_rest(self, values: list[Packed]) -> None:
+    def load_rest(self, values: list[Packed], *, as_built: bool = False) -> None:
+        """`as_built` says that all ranks have just built or loaded their objects themselves."""
         settings, dicts, gradients, *states = values
         self._settings.load(settings)
         self.gradients.clear(unpack(gradients, {}, to_gpu=False))
         # The dicts read all objects, so those come last if they can. See `check_sendable`.
-        objects = dict(enumerate(_pairs(self._objects, states)))
+        objects = dict(enumerate(pairs(self._objects, states)))
         for number in sorted({path[1] for path in targets(dicts) if path[0] == "objects"}):
-            _load_object(*objects.pop(number))
+            load_object(*objects.pop(number), as_built=as_built)
         self._dicts.load(dicts, self._others)
         for one, state in objects.values():
-            _load_object(one, state)
+            load_object(one, state, as_built=as_built)
 
     def check_sendable(self) -> None:
         """Fail now, and not at the first fault.
@@ -314,7 +320,7 @@ class Parts:
         """
         self.capture()
         for one in self._objects:
-            if isinstance(one, DataLoader):
+            if is_loader(one):
                 one.load_state_dict(one.state_dict())
 
     def _others(self) -> dict[str, object]:
@@ -398,92 +404,6 @@ def _has_optimizer(state: object) -> bool:
     return isinstance(state, list | tuple) and any(map(_has_optimizer, state))
 
 
-@contextlib.contextmanager
-def _keeping_groups() -> Iterator[None]:
-    """Let every optimizer load into its own containers, also one that a wrapper hides.
-
-    torch replaces them, but the script or that wrapper may hold on to them.
-    """
-    kind: Any = torch.optim.Optimizer
-    replace = kind.__setstate__  # A library's own `load_state_dict` ends in this too.
-
-    def fill(optimizer: Any, loaded: dict[str, Any]) -> None:
-        own, loaded = vars(optimizer), dict(loaded)
-        if "param_groups" in own and "param_groups" in loaded:
-            for group, new in _pairs(own["param_groups"], loaded.pop("param_groups")):
-                group.update(new)
-        if "state" in own and "state" in loaded and own["state"] is not loaded["state"]:
-            own["state"].clear()
-            own["state"].update(loaded.pop("state"))
-        replace(optimizer, loaded)
-
-    kind.__setstate__ = fill
-    try:
-        yield
-    finally:
-        kind.__setstate__ = replace
-
-
-def _undo_casts(optimizer: torch.optim.Optimizer, sent: dict[str, Any]) -> None:
-    """torch loads all state in its parameter's type, which would round a master copy to bf16."""
-    numbers = [one for group in sent.get("param_groups", ()) for one in group["params"]]
-    mine = [one for group in getattr(optimizer, "param_groups", ()) for one in group["params"]]
-    for number, parameter in zip(numbers, mine, strict=False):
-        if number in sent.get("state", ()) and parameter in optimizer.state:
-            optimizer.state[parameter] = _uncast(optimizer.state[parameter], sent["state"][number])
-
-
-def _uncast(loaded: Any, sent: Any) -> Any:
-    if torch.is_tensor(loaded) and torch.is_tensor(sent) and loaded.dtype != sent.dtype:
-        return sent.to(loaded.device)
-    if isinstance(loaded, dict) and isinstance(sent, dict):
-        loaded.update({key: _uncast(loaded[key], sent[key]) for key in loaded.keys() & sent.keys()})
-    elif type(loaded) in (list, tuple) and type(sent) is type(loaded) and len(sent) == len(loaded):
-        return type(loaded)(map(_uncast, loaded, sent))
-    return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
-
-
-def _load_object(one: Any, packed: Packed) -> None:
-    """The sender's object gets its own tensors, so that it keeps its ties to them.
-
-    If it resets those before it reads them, it gets a second try with copies.
-    """
-    mine = {tensor.data_ptr() for tensor in _read(one).tensors}
-    saved = [tensor.clone() if tensor.data_ptr() in mine else tensor for tensor in packed.tensors]
-    for tensors in (packed.tensors, saved):
-        state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
-        _keep_classes(state, one.state_dict())
-        one.load_state_dict(state)
-        if all(a is b or torch.equal(bytes_of(a), bytes_of(b)) for a, b in _pairs(tensors, saved)):
-            return
-
-
-def _keep_classes(state: Any, own: Any) -> None:
-    """A dict arrives as a plain one, but the object may need its attributes or its factory."""
-    if not (isinstance(state, dict) and isinstance(own, dict)):
-        return
-    for key in state.keys() & own.keys():
-        new, old = state[key], own[key]
-        _keep_classes(new, old)
-        if isinstance(new, dict) and isinstance(old, dict) and type(new) is not type(old):
-            if isinstance(old, defaultdict):
-                state[key] = defaultdict(old.default_factory, new)
-            elif not (mine := pack(old, "state")).tensors and mine.tree == pack(new, "state").tree:
-                state[key] = old
-                with contextlib.suppress(Exception):  # A frozen one needs no copy, and may refuse.
-                    state[key] = copy.copy(old)
-
-
-def _read(one: Any) -> Packed:
-    return pack(one.state_dict(), type(one).__name__)
-
-
-def _pairs(mine: list[Any], theirs: list[Any]) -> list[tuple[Any, Any]]:
-    if len(mine) != len(theirs):
-        raise ValueError("this rank passed other objects to elastic() than the running ranks did")
-    return list(zip(mine, theirs, strict=True))
-
-
 def _do_nothing() -> None:
     pass
 
@@ -500,11 +420,11 @@ class _RetiredReducer:
 
 def set_modes(modules: list[torch.nn.Module], modes: list[bool]) -> None:
     """Use `train`, since a module may do more in it. loralib merges its weights there."""
-    for module, training in _pairs(modules, modes):  # A parent comes before its children.
+    for module, training in pairs(modules, modes):  # A parent comes before its children.
         if module.training != training:
             with contextlib.suppress(TypeError):  # An agent's own `train` may take no mode.
                 module.train(training)
-    for module, training in _pairs(modules, modes):
+    for module, training in pairs(modules, modes):
         module.training = training
 
 

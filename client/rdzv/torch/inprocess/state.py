@@ -112,6 +112,10 @@ class TrainingState:
             capture = self._parts.capture_apart if self._rebuilt else self._parts.capture
             self._capture, self._parts = capture(), None
 
+    def release(self) -> None:
+        """Forget the script's objects for good."""
+        self._parts = self._capture = None
+
     def restore(self, parts: Parts, load: Callable[[], object] | None, *, rebuilt: bool) -> str:
         """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
         check_format(self._courier.gather((EXCHANGE_FORMAT, self.version)))
@@ -167,13 +171,14 @@ class TrainingState:
         if (found := Origin(*unpack(origin, {}, to_gpu=False))) != self._origin:
             check_origin(self._own, found)
             self._origin = found
+        as_built = self.version == handover.version == BUILT
         self._capture, self.version = None, TORN
         if sent.tensors is not statistics:
             for own, theirs in zip(statistics, sent.tensors, strict=True):
                 own.copy_(theirs)
         if receives or rebuilt:
             parts.load_weights(weights)
-        parts.load_rest(rest)
+        parts.load_rest(rest, as_built=as_built)
         return receives
 
     def _broadcast(self, own: list[Packed], sources: list[int], keep: int | None) -> list[Packed]:

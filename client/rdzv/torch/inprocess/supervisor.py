@@ -474,10 +474,11 @@ class Supervisor:
         )  # fmt: skip
 
     def _went_on_without_us(self, joined: msg.Joined) -> bool:
-        if self._generation is not None:  # A lower number means that the server has gone back.
-            # After a suspension, the job may have been started again on a server without state.
-            anew = self._woke_at > -math.inf and joined.fence.epoch != self._generation.fence.epoch
-            return joined.fence.generation > (0 if anew else self._generation.number) + 1
+        if (own := self._generation) is not None:
+            if joined.fence.epoch == own.fence.epoch:
+                return joined.fence.generation > own.number + 1
+            # Epochs count apart. But during a suspension, the job may have been started again.
+            return self._woke_at > -math.inf and joined.fence.generation > 1
         if joined.idle_ms is None:
             return False
         return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S

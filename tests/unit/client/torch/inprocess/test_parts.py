@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
+from rdzv.torch.inprocess.state_dicts import load_module
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, watching
 from tests.unit.client.torch.inprocess.test_packing import over_the_wire
 
@@ -491,3 +492,52 @@ def test_a_loader_is_not_left_running_with_the_sampler_from_before_the_block() -
     Parts((loader, progress)).load_rest(rest)
     assert progress == {"losses": [0.5, 0.25]}
     assert not loader.started
+
+
+class Stream:
+    """Like a streaming dataset, it goes to a loaded position only when it is iterated."""
+
+    def __init__(self, start: int = 0) -> None:
+        self.position, self.start = 0, start
+
+    def state_dict(self) -> dict[str, int]:
+        return {"position": self.position}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.start = state["position"]
+
+
+@pytest.mark.parametrize(
+    ("as_built", "sent", "start"), [(True, 0, 400), (True, 7, 7), (False, 0, 0)]
+)
+def test_what_the_script_has_loaded_stays_unless_the_sender_differs(
+    as_built: bool, sent: int, start: int
+) -> None:
+    sender, own = Stream(), Stream(400)
+    sender.position = sent
+    Parts((own,)).load_rest(Parts((sender,)).capture().rest, as_built=as_built)
+    assert own.start == start
+
+
+class Quantized(torch.nn.Linear):
+    """Its state dict has a scale that it never loads, and lacks the bias."""
+
+    def __init__(self, scale: float, *, trains_bias: bool = False) -> None:
+        super().__init__(2, 2)
+        self.scale = torch.tensor(scale)
+        self.bias.requires_grad_(trains_bias)
+
+    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        destination.update({"weight": self.weight.detach(), "weight.scale": self.scale})
+
+
+def test_a_module_may_refuse_its_own_state_dict_if_nothing_is_lost() -> None:
+    sender, own = Quantized(2.0), Quantized(2.0)
+    load_module(own, sender.state_dict())
+    assert torch.equal(own.weight, sender.weight)
+    with pytest.raises(ValueError, match=r"cannot restore weight\.scale of this Quantized"):
+        load_module(Quantized(3.0), sender.state_dict())
+    with pytest.raises(ValueError, match="cannot restore bias"):
+        load_module(Quantized(2.0, trains_bias=True), sender.state_dict())
+    with pytest.raises(RuntimeError, match="Unexpected key"):
+        load_module(torch.nn.Linear(2, 2), sender.state_dict())

@@ -330,13 +330,15 @@ def test_a_planned_change_waits_for_a_step_beyond_the_join_timeout(cluster: Clus
 def test_s39_only_a_missed_generation_makes_the_state_outdated(
     idle_ms: int | None, ahead: int, outdated: bool
 ) -> None:
-    me: Any = SimpleNamespace(_generation=SimpleNamespace(number=5), _woke_at=-math.inf)
-    joined: Any = SimpleNamespace(fence=SimpleNamespace(generation=5 + ahead), idle_ms=idle_ms)
+    last = SimpleNamespace(number=5, fence=Fence(1, 5))
+    me: Any = SimpleNamespace(_generation=last, _woke_at=-math.inf)
+    joined: Any = SimpleNamespace(fence=Fence(1, 5 + ahead), idle_ms=idle_ms)
     assert Supervisor._went_on_without_us(me, joined) is outdated
 
 
 @pytest.mark.parametrize(
-    ("woke_at", "number", "outdated"), [(0.0, 2, True), (0.0, 1, False), (-math.inf, 2, False)]
+    ("woke_at", "number", "outdated"),
+    [(0.0, 2, True), (0.0, 1, False), (-math.inf, 2, False), (-math.inf, 9, False)],
 )
 def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
     woke_at: float, number: int, outdated: bool

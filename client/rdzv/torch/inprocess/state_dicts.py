@@ -1,0 +1,134 @@
+"""Loads a state dict from another rank into a module, an optimizer or any other object.
+
+`load_state_dict` was made for a new process that reads a checkpoint. Here the object is in use, and
+the script or a library may hold on to its parts.
+"""
+
+import contextlib
+import copy
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from rdzv.torch.inprocess.packing import Packed, bytes_of, is_equal, pack, unpack
+
+
+def load_module(module: torch.nn.Module, state: dict[str, Any]) -> None:
+    """A module may refuse its own state dict. It may leave out frozen weights, or add entries
+    that it never loads, as bitsandbytes does. That is harmless if it ends up with the same state.
+    """
+    try:
+        module.load_state_dict(state)
+    except RuntimeError as error:
+        if module.state_dict().keys() != state.keys():
+            raise
+        missing, unexpected = module.load_state_dict(state, strict=False)
+        own = module.state_dict()
+        trained = {name for name, one in module.named_parameters() if one.requires_grad}
+        wrong = [key for key in missing if key in trained]
+        wrong += [k for k in unexpected if not is_equal(pack(own[k], k), pack(state[k], k))]
+        if wrong:
+            raise ValueError(
+                f"elastic() cannot restore {wrong[0]} of this {type(module).__name__}, because "
+                "its load_state_dict() does not load that. If it never changes, build it with "
+                "the same values on all ranks"
+            ) from error
+
+
+@contextlib.contextmanager
+def keeping_groups() -> Iterator[None]:
+    """Let every optimizer load into its own containers, also one that a wrapper hides.
+
+    torch replaces them, but the script or that wrapper may hold on to them.
+    """
+    kind: Any = torch.optim.Optimizer
+    replace = kind.__setstate__  # A library's own `load_state_dict` ends in this too.
+
+    def fill(optimizer: Any, loaded: dict[str, Any]) -> None:
+        own, loaded = vars(optimizer), dict(loaded)
+        if "param_groups" in own and "param_groups" in loaded:
+            for group, new in pairs(own["param_groups"], loaded.pop("param_groups")):
+                group.update(new)
+        if "state" in own and "state" in loaded and own["state"] is not loaded["state"]:
+            own["state"].clear()
+            own["state"].update(loaded.pop("state"))
+        replace(optimizer, loaded)
+
+    kind.__setstate__ = fill
+    try:
+        yield
+    finally:
+        kind.__setstate__ = replace
+
+
+def load_optimizer(optimizer: torch.optim.Optimizer, sent: dict[str, Any]) -> None:
+    """torch loads all state in its parameter's type, which would round a master copy to bf16."""
+    optimizer.load_state_dict(sent)
+    numbers = [one for group in sent.get("param_groups", ()) for one in group["params"]]
+    mine = [one for group in getattr(optimizer, "param_groups", ()) for one in group["params"]]
+    for number, parameter in zip(numbers, mine, strict=False):
+        if number in sent.get("state", ()) and parameter in optimizer.state:
+            optimizer.state[parameter] = _uncast(optimizer.state[parameter], sent["state"][number])
+
+
+def _uncast(loaded: Any, sent: Any) -> Any:
+    if torch.is_tensor(loaded) and torch.is_tensor(sent) and loaded.dtype != sent.dtype:
+        return sent.to(loaded.device)
+    if isinstance(loaded, dict) and isinstance(sent, dict):
+        loaded.update({key: _uncast(loaded[key], sent[key]) for key in loaded.keys() & sent.keys()})
+    elif type(loaded) in (list, tuple) and type(sent) is type(loaded) and len(sent) == len(loaded):
+        return type(loaded)(map(_uncast, loaded, sent))
+    return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
+
+
+def is_loader(one: object) -> bool:
+    """Return True for a data loader, and for an object around one."""
+    return any(isinstance(x, DataLoader) for x in (one, *getattr(one, "__dict__", {}).values()))
+
+
+def load_object(one: Any, packed: Packed, *, as_built: bool) -> None:
+    """The sender's object gets its own tensors, so that it keeps its ties to them.
+
+    If it resets those before it reads them, it gets a second try with copies.
+    """
+    own = read_state(one)
+    # A streaming dataset shows the position that the script has loaded only once it is iterated.
+    if as_built and not is_loader(one) and is_equal(own, packed):
+        return
+    mine = {tensor.data_ptr() for tensor in own.tensors}
+    saved = [tensor.clone() if tensor.data_ptr() in mine else tensor for tensor in packed.tensors]
+    for tensors in (packed.tensors, saved):
+        state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
+        _keep_classes(state, one.state_dict())
+        one.load_state_dict(state)
+        if all(a is b or torch.equal(bytes_of(a), bytes_of(b)) for a, b in pairs(tensors, saved)):
+            return
+
+
+def _keep_classes(state: Any, own: Any) -> None:
+    """A dict arrives as a plain one, but the object may need its attributes or its factory."""
+    if not (isinstance(state, dict) and isinstance(own, dict)):
+        return
+    for key in state.keys() & own.keys():
+        new, old = state[key], own[key]
+        _keep_classes(new, old)
+        if isinstance(new, dict) and isinstance(old, dict) and type(new) is not type(old):
+            if isinstance(old, defaultdict):
+                state[key] = defaultdict(old.default_factory, new)
+            elif not (mine := pack(old, "state")).tensors and mine.tree == pack(new, "state").tree:
+                state[key] = old
+                with contextlib.suppress(Exception):  # A frozen one needs no copy, and may refuse.
+                    state[key] = copy.copy(old)
+
+
+def read_state(one: Any) -> Packed:
+    return pack(one.state_dict(), type(one).__name__)
+
+
+def pairs(mine: list[Any], theirs: list[Any]) -> list[tuple[Any, Any]]:
+    if len(mine) != len(theirs):
+        raise ValueError("this rank passed other objects to elastic() than the running ranks did")
+    return list(zip(mine, theirs, strict=True))

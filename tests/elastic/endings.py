@@ -1,0 +1,48 @@
+"""Training scripts that count on Python to clean up after them."""
+
+import gc
+import os
+import weakref
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from rdzv.torch import elastic
+from tests.kit.roles import report
+
+
+def train(*, rebuilt: bool) -> list[weakref.ref[Any]]:
+    model, progress = torch.nn.BatchNorm1d(2), {"losses": []}  # type: ignore[var-annotated]
+    optimizer = torch.optim.Adam(model.parameters())
+    for world in elastic(*(() if rebuilt else (model, optimizer, progress))):
+        with world:
+            if rebuilt:
+                world.restore(model, optimizer, progress, load=lambda: model)
+            wrapped = DistributedDataParallel(model)
+            for _ in range(3):
+                wrapped(torch.eye(2)).sum().backward()
+                optimizer.step()
+    return [weakref.ref(one) for one in (model, optimizer, model.weight, model.running_var)]
+
+
+def frees(**_: object) -> None:
+    references = train(rebuilt=os.environ["REBUILT"] == "yes")
+    gc.collect()
+    report("after", alive=[type(one()).__name__ for one in references if one() is not None])
+
+
+UNCLOSED = """
+import sys
+from rdzv.torch import elastic
+
+def load():  # With a function, the script's variables are part of a cycle.
+    pass
+
+for world in elastic():
+    with world:
+        results = open(sys.argv[1], "w")
+        results.write("all of it")
+        if sys.argv[2] == "raises":
+            raise ValueError
+"""
