@@ -104,7 +104,7 @@ def _in_each_run(
         options.checked(run, "run id")
     if not yes:
         _need_terminal()
-    found = {run: ask.nodes} if run else _find(target, ask.nodes)
+    found, unclear = ({run: ask.nodes}, None) if run else _find(target, ask.nodes)
     asks = [replace(ask, run=name, nodes=nodes) for name, nodes in found.items()]
     effects = {}
     for one in asks:
@@ -126,6 +126,8 @@ def _in_each_run(
             f"{len(unchanged)} of {len(found)} runs refused the {ask.op}: {', '.join(unchanged)}",
             "Their reasons are above. Use --run to act on one of them.",
         )
+    if unclear is not None:
+        raise unclear
 
 
 @contextmanager
@@ -143,10 +145,15 @@ def _act(target: Target, ask: msg.Drain | msg.Undrain) -> str:
         return admin.act(ask)
 
 
-def _find(target: Target, nodes: list[str]) -> dict[str, list[str]]:
-    """Return the nodes by run. A run has a node if that is a member or is drained there."""
-    found = {}
+def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], DrainRefused | None]:
+    """Return the nodes by run. A run has a node if that is a member or is drained there.
+
+    If a name fits several hosts, only the runs that have exactly that name are returned, with an
+    error about the rest. Nodes choose their own names, so one run must not hold up the others.
+    """
+    found: dict[str, list[str]] = {}
     hosts: set[str] = set()
+    exact: set[tuple[str, str]] = set()
 
     def search(admin: Admin) -> None:
         for row in admin.runs():
@@ -157,21 +164,31 @@ def _find(target: Target, nodes: list[str]) -> dict[str, list[str]]:
                 if (inside := admin.generation(row.run)) is not None:
                     names += [entry.node for entry in inside.drains]
                 names.sort()
-                if here := [node for node in nodes if node in ids or same_host(node, names)]:
-                    found[row.run] = here
+                exact.update((row.run, node) for node in {*ids, *names}.intersection(nodes))
+                found[row.run] = [node for node in nodes if node in ids or same_host(node, names)]
 
     for shard, error in enumerate(target.each_shard(search, Scope.ADMIN)):
         if error is not None:
             say(f"No run was changed, because shard {shard} cannot be searched. Use --run.")
             raise error
-    for node in nodes:
-        if not one_host(fitting := same_host(node, sorted(hosts))):
-            raise DrainRefused(
-                f"{node} could be {' or '.join(fitting)}", "Give the full name, or --run."
-            )
     if missing := sorted(set(nodes).difference(*found.values())):
         raise DrainRefused(
             f"no run has {', '.join(missing)}",
             "`rdzv status RUN` shows the names. For a node that is not connected, give --run.",
         )
-    return found
+    unclear = None
+    for node in nodes:
+        if one_host(fitting := same_host(node, sorted(hosts))):
+            continue
+        having = [run for run, here in found.items() if node in here]
+        if skipped := [run for run in having if (run, node) not in exact]:
+            unclear = DrainRefused(
+                f"{node} could be {' or '.join(fitting)}, so it was left as it is in run "
+                f"{', '.join(skipped)}",
+                "Give the full name, or --run.",
+            )
+            if skipped == having:
+                raise unclear
+            for run in skipped:
+                found[run].remove(node)
+    return {run: here for run, here in found.items() if here}, unclear

@@ -25,6 +25,9 @@ _REASONS = {
 
 def perform(tables: Tables, connection: ConnectionState, ask: Action) -> msg.Done | msg.Acted:
     """Carry out an action of a client that has the right to it."""
+    closes = isinstance(ask, msg.CloseRun) and connection.session is None
+    if closes and ask.run in tables.accounts and connection.grant.covers(ask.run):
+        tables.open_run(ask.run)  # Clients that never joined hold places too.
     run = rights.visible_run(tables, connection.grant, ask.run)
     by = _actor(connection)
     if not isinstance(ask, msg.Undrain) and ask.detail:

@@ -124,7 +124,7 @@ def _seat(tables: Tables, run: Run, generation: Generation, members: Sequence[Me
     run.joins = {name: m for name, m in run.joins.items() if m.join} if others else {}
     for member in others:
         if member.seat is not None:
-            member.seat, member.connecting = None, False
+            member.seat, member.connecting, member.has_state = None, False, False
             tables.save("session", member.session.id)
     roster.seated(run, members, others)
 

@@ -1,7 +1,7 @@
 """The nodes that were refused lately. They are only shown in the status, and are not stored."""
 
 from collections.abc import Container
-from itertools import chain
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -12,6 +12,11 @@ NODES_PER_RUN_MAX = 32
 
 RUN_IDS_MAX = 256
 """A peer without a token can name any number of runs. At the longest texts this is 40 MB."""
+
+RECENT_IDS_MAX = RUN_IDS_MAX // 2
+"""A made-up id lasts until this many others were named, whether or not those exist. Otherwise a
+tenant could tell from the eviction of its own rows which runs there are.
+"""
 
 SHOWN_S = 3_600.0
 """This is several times the default join timeout."""
@@ -30,9 +35,11 @@ class RefusedNodes:
         nodes[row.node] = (now, row if before is None else replace(row, count=before.count + 1))
         if len(nodes) > NODES_PER_RUN_MAX:
             del nodes[next(iter(nodes))]
+        aged = next(islice(reversed(self.of_run), RECENT_IDS_MAX, None), None)
+        if aged is not None and aged not in runs:
+            del self.of_run[aged]
         if len(self.of_run) > RUN_IDS_MAX:
-            made_up = (run_id for run_id in self.of_run if run_id not in runs)
-            del self.of_run[next(chain(made_up, self.of_run))]
+            del self.of_run[next(iter(self.of_run))]
 
     def remove(self, run_id: str, node: str) -> None:
         if run_id in self.of_run:

@@ -101,3 +101,13 @@ def test_a_short_name_of_two_hosts_drains_neither(
     result = rdzv(server, "drain b --yes")
     assert (result.exit_code, drained(server)) == (1, {})
     assert "b.east or b.west" in result.output
+
+
+@pytest.mark.parametrize(("name", "changed"), [("b", {"bert": ["b"], "llama": ["b"]}), ("e", {})])
+def test_a_run_with_similar_host_names_holds_up_no_other(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, name: str, changed: dict[str, list[str]]
+) -> None:
+    monkeypatch.setitem(HOSTS, "qwen", [f"{name}.x", f"{name}.y"])
+    result = rdzv(server, f"drain {name} --yes")
+    assert (result.exit_code, drained(server)) == (1, changed)
+    assert f"{name}.x or {name}.y, so it was left as it is in run qwen" in result.output

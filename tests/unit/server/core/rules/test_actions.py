@@ -103,3 +103,13 @@ def test_an_agent_that_was_restarting_at_the_close_does_not_return_either(lab: L
     lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
     lab.send(lab.admin(), 2, msg.ReopenRun(run=RUN))
     assert agent.join(launch=launch).code is ErrorCode.RUN_CLOSED
+
+
+def test_a_run_that_has_nothing_but_sessions_can_be_closed(lab: Lab) -> None:
+    lab.node("a", lease_s=3_600)
+    lab.restart()
+    assert lab.send(lab.admin(), 2, msg.CloseRun(run=RUN)) == msg.Done()
+    lab.advance(16)
+    assert not lab.core.tables.sessions
+    lab.advance(lab.core.tables.settings.run_keep_s + 1)
+    assert not lab.core.tables.runs

@@ -152,7 +152,7 @@ def test_strangers_are_bounded_and_neither_evict_nor_address_real_nodes(lab: Lab
     for number in range(300):
         for run in (f"run{number}", RUN):
             lab.handle(AuthFailed(hello(run, f"evil{number}"), "10.6.6.6", "no token"))
-    assert len(lab.core.tables.strangers.of_run) == refused_nodes.RUN_IDS_MAX
+    assert len(lab.core.tables.strangers.of_run) == refused_nodes.RECENT_IDS_MAX
     assert len(found(lab).refused) == 1 + refused_nodes.NODES_PER_RUN_MAX
     lab.advance(1.1)
     assert "Refused: b (RDZV-E017), 10.6.6.6 (RDZV-E014)" in waiting.refusal()
@@ -278,3 +278,21 @@ def test_nodes_that_cannot_be_told_of_a_newcomer_are_not_late(lab: Lab) -> None:
     assert blamed(lab) == ("StoppingWorkers", ["a"])
     lab.handle(StorageTrouble("the disk is full"))
     assert blamed(lab) == ("ServerReadOnly", [])
+
+
+@pytest.mark.parametrize("existing", [0, 1, 1_000])
+def test_t3_the_eviction_of_a_refusal_does_not_show_which_runs_exist(existing: int) -> None:
+    table, runs = refused_nodes.RefusedNodes(), {f"run{number}" for number in range(existing)}
+
+    def refuse(run: str) -> None:
+        row = msg.RefusedNode(run=run, node="a", code=ErrorCode.NOT_PERMITTED)
+        table.add(0.0, row, runs)
+
+    for number in range(1_000):
+        refuse(f"run{number}")
+    assert len(table.of_run) <= refused_nodes.RUN_IDS_MAX
+    refuse("mine")
+    for number in range(refused_nodes.RECENT_IDS_MAX):
+        assert table.show(0.0, "mine")
+        refuse(f"junk{number}")
+    assert not table.show(0.0, "mine")

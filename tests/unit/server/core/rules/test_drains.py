@@ -367,3 +367,21 @@ def test_a_node_that_still_trains_gets_its_rank_hint_back(lab: Lab, restart: boo
     c.leave("drained")
     undrain(lab, "b")
     lab.node("d", hint=0).join().refusal(ErrorCode.DUPLICATE_RANK)
+
+
+def test_a_node_that_stood_by_must_receive_the_state_again(lab: Lab) -> None:
+    def train(*nodes: Node) -> None:
+        for node in nodes:
+            node.ask(msg.WorkersUp(fence=node.assignment.fence, elastic=True))
+
+    a, b = (lab.node(name, rules=policy(1, 2)).join(workers="ready") for name in "ab")
+    train(a, b)
+    effect(drain(lab, "a", now=True))
+    for node in (a, b):
+        node.join(workers="ready")
+    train(b)
+    effect(undrain(lab, "a"))
+    b.join(workers="ready")
+    assert "still receiving" in refused(drain(lab, "b", now=True)).message
+    train(a)
+    effect(drain(lab, "b", now=True))
