@@ -14,18 +14,20 @@ import functools
 import logging
 import sys
 import traceback
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.amp import GradScaler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.torch.inprocess.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
 from rdzv.torch.inprocess.outer import OuterSteps
-from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.parts import Parts, instances
 from rdzv.torch.inprocess.undo import Buffers, Modes
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, watching
 from rdzv.torch.logs import NameWarning
@@ -125,6 +127,8 @@ class StepGate:
             "each change of the world, so move it before the step, or keep the value in a dict"
         )
         self._strays = StrayOptimizers()
+        self._scalers: weakref.WeakSet[GradScaler] = weakref.WeakSet()
+        self._find_scalers()  # They cannot be found once the loop has frozen the heap.
         self._reset(Parts(()))
         link.on_shut = lambda: self._set_flag(True)
 
@@ -168,9 +172,10 @@ class StepGate:
         if self._flag is not None:
             # DDP's constructor broadcasts the weights in place.
             self._weights = {one: one.detach().to("cpu", copy=True) for one in parts.bare_weights()}
-            for scaler in parts.scalers:
-                scaler.update = self._checked(scaler.update)
-                self._hooks.callback(delattr, scaler, "update")
+            for scaler in self._find_scalers():
+                if "update" not in vars(scaler):
+                    vars(scaler)["update"] = self._checked(scaler.update)
+                    self._hooks.callback(vars(scaler).pop, "update", None)
 
     def roll_back(self) -> int | None:
         """Undo the unfinished iteration. Return the number of steps, or None if one was torn."""
@@ -194,6 +199,8 @@ class StepGate:
             )
             steps = None
         self._parts.forget_iteration()
+        for scaler in self._find_scalers():  # It would take the next gradients for unscaled ones.
+            vars(scaler).get("_per_optimizer_states", {}).clear()
         self._reset(Parts(()))
         return steps
 
@@ -204,6 +211,11 @@ class StepGate:
         """Forget the guarded objects for good."""
         self.remove()
         self._reset(Parts(()))
+
+    def _find_scalers(self) -> list[GradScaler]:
+        """Return all of them, because one may be inside another object, or not be state at all."""
+        self._scalers.update(instances(GradScaler))
+        return list(self._scalers)
 
     def _set_flag(self, value: bool) -> None:
         if self._flag is not None:

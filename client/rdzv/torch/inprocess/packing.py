@@ -78,7 +78,7 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
             "keep it outside the objects that you pass"
         )
     if isinstance(value, torch.Tensor) and value.layout in (torch.strided, torch.sparse_coo):
-        return _encode_tensor(value.detach(), tensors)
+        return _encode_any_tensor(value, tensors, where)
     if isinstance(value, deque):
         return ["deque", _encode(list(value), tensors, where), value.maxlen]
     if isinstance(value, defaultdict) and value.default_factory in _FACTORIES.values():
@@ -95,6 +95,21 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
             versions = getattr(value, "__dict__", {}).get("_metadata")  # Keys may be attributes.
             return [name, items, inner(versions, "_metadata")]
     return _encode_leaf(value, where)
+
+
+def _encode_any_tensor(value: torch.Tensor, tensors: list[torch.Tensor], where: str) -> object:
+    """A subclass, such as torchao's 8-bit state, may lack the operations that sending needs."""
+    if type(value) in (torch.Tensor, torch.nn.Parameter) or is_sharded(value):
+        return _encode_tensor(value.detach(), tensors)
+    try:
+        node = _encode_tensor(value.detach(), tensors)
+        bytes_of(tensors[-1])
+    except RuntimeError as error:
+        raise TypeError(
+            f"elastic() cannot send {where}, because a {type(value).__qualname__} does not show "
+            "its bytes. Use a library or a setting that keeps plain tensors"
+        ) from error
+    return node
 
 
 def _encode_tensor(value: Any, tensors: list[torch.Tensor]) -> object:

@@ -115,7 +115,6 @@ class Parts:
                 )
         self.optimizers = list(dict.fromkeys(self.optimizers))  # One may come with its wrapper.
         self._dicts, self._settings = Dicts(dicts), _Settings(self._groups)
-        self.scalers = [one for one in self._objects if isinstance(one, torch.amp.GradScaler)]
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
@@ -340,8 +339,6 @@ class Parts:
         for optimizer in self.optimizers:
             for name in ("found_inf", "grad_scale"):
                 vars(optimizer).pop(name, None)
-        for scaler in self.scalers:
-            vars(scaler).get("_per_optimizer_states", {}).clear()
 
     def check_portable(self) -> None:
         """Refuse objects that cannot move from their process group to the next."""

@@ -92,7 +92,8 @@ def is_loader(one: object) -> bool:
 def load_object(one: Any, packed: Packed, *, as_built: bool) -> None:
     """The sender's object gets its own tensors, so that it keeps its ties to them.
 
-    If it resets those before it reads them, it gets a second try with copies.
+    If it resets those before it reads them, or copies them onto themselves, it gets a second try
+    with copies.
     """
     own = read_state(one)
     # A streaming dataset shows the position that the script has loaded only once it is iterated.
@@ -103,7 +104,12 @@ def load_object(one: Any, packed: Packed, *, as_built: bool) -> None:
     for tensors in (packed.tensors, saved):
         state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
         _keep_classes(state, one.state_dict())
-        one.load_state_dict(state)
+        try:
+            one.load_state_dict(state)
+        except RuntimeError:
+            if tensors is saved or all(a is b for a, b in pairs(tensors, saved)):
+                raise
+            continue
         if all(a is b or torch.equal(bytes_of(a), bytes_of(b)) for a, b in pairs(tensors, saved)):
             return
 

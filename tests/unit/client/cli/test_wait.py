@@ -5,7 +5,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from rdzv.cli import commands
-from rdzv.cli.wait import Sighting, verdict
+from rdzv.cli.wait import Sighting, _is_older, verdict
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from tests.ports import free_port
@@ -104,3 +104,12 @@ def test_the_end_of_an_earlier_job_in_a_restored_backup_does_not_count() -> None
             commands.command, f"--server {server.address} wait r --for ended"
         )
     assert (result.exit_code, answers) == (0, [])
+
+
+@pytest.mark.parametrize(("age_ms", "waits"), [(0, True), (300_000, False)])
+def test_after_a_repair_the_nodes_get_time_to_show_that_their_job_runs(
+    age_ms: int, waits: bool
+) -> None:
+    before = seen("live", 5)
+    status = msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms)
+    assert _is_older(Sighting(before.epoch + 1, status), before) is waits

@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
+from rdzv.torch.inprocess import gate
 from rdzv.torch.inprocess.gate import Iterations, StepGate
 from rdzv.torch.inprocess.link import Stay, WorldEnded
 from rdzv.torch.inprocess.parts import Parts
@@ -493,3 +494,19 @@ def test_what_a_wrapper_does_after_the_inner_step_is_no_swap(one: Guarded, acts_
         halve()
     one.model.eval()
     assert one.gate.roll_back() == (2 if acts_late else None)
+
+
+@pytest.mark.parametrize("made", ["before the loop", "in the block"])
+def test_a_scaler_that_was_not_passed_forgets_the_interrupted_step_too(
+    one: Guarded, made: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one.gate.guard(Parts((one.model, *one.optimizers)))
+    if made == "in the block":
+        one.scaler = torch.amp.GradScaler("cpu")
+    else:
+        monkeypatch.setattr(gate, "instances", lambda _: [])  # The heap is frozen.
+    one.scaler.scale(one.model(torch.eye(2)).sum()).backward()
+    one.scaler.unscale_(one.optimizers[0])
+    one.gate.roll_back()
+    one.scaler.scale(one.model(torch.eye(2)).sum()).backward()
+    one.scaler.unscale_(one.optimizers[0])

@@ -134,3 +134,18 @@ def test_a_lazy_conjugate_or_negation_arrives_with_its_values(
 ) -> None:
     conjugate = torch.tensor([1 + 2j]).conj()
     assert [one.item() for one in sent([conjugate, conjugate.imag], monkeypatch)] == [1 - 2j, -2]
+
+
+@pytest.mark.parametrize("shape", [(4,), (2, 2)])
+def test_a_subclass_that_hides_its_bytes_is_refused_by_name(shape: tuple[int, ...]) -> None:
+    class EightBits(torch.Tensor):
+        @classmethod
+        def __torch_function__(
+            cls, function: Any, _: Any, args: Any = (), kwargs: Any = None
+        ) -> Any:
+            if function in (torch.Tensor.permute, torch.Tensor.as_strided):
+                raise NotImplementedError
+            return super().__torch_function__(function, (cls,), args, kwargs)
+
+    with pytest.raises(TypeError, match=r"state\['moment'\], because a .*EightBits"):
+        packing.pack({"moment": torch.ones(shape).as_subclass(EightBits)}, "state")

@@ -541,3 +541,14 @@ def test_a_module_may_refuse_its_own_state_dict_if_nothing_is_lost() -> None:
         load_module(Quantized(2.0, trains_bias=True), sender.state_dict())
     with pytest.raises(RuntimeError, match="Unexpected key"):
         load_module(torch.nn.Linear(2, 2), sender.state_dict())
+
+
+def test_a_sender_may_move_its_state_within_its_own_tensor() -> None:
+    losses = torch.arange(4.0)
+    window = SimpleNamespace(
+        state_dict=lambda: {"last": losses[1:]},
+        load_state_dict=lambda state: losses[:3].copy_(state["last"]),
+    )
+    parts = Parts((window,))
+    parts.load_rest(parts.capture().rest)
+    assert losses[:3].tolist() == [1, 2, 3]

@@ -285,7 +285,7 @@ def test_t3_the_eviction_of_a_refusal_does_not_show_which_runs_exist(existing: i
     table, runs = refused_nodes.RefusedNodes(), {f"run{number}" for number in range(existing)}
 
     def refuse(run: str) -> None:
-        row = msg.RefusedNode(run=run, node="a", code=ErrorCode.NOT_PERMITTED)
+        row = msg.RefusedNode(run=run, node="a", peer="", code=ErrorCode.NOT_PERMITTED, reason="")
         table.add(0.0, row, runs)
 
     for number in range(1_000):
