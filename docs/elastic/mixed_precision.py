@@ -43,7 +43,10 @@ def samples(first: int, world: World) -> Iterator[list[int]]:
 for world in elastic(model, optimizer, scheduler, scaler, progress):
     with world:
         print(f"rank {world.rank} of {world.size} at step {progress['step']}: {world.reason}")
-        for x, y in DataLoader(data, batch_sampler=samples(progress["step"], world), num_workers=1):
+        batches = samples(progress["step"], world)
+        for x, y in DataLoader(
+            data, batch_sampler=batches, num_workers=1, multiprocessing_context="fork"
+        ):
             for start in range(0, len(x), MICRO_BATCH):
                 part = slice(start, start + MICRO_BATCH)
                 with model.no_sync() if part.stop < len(x) else contextlib.nullcontext():

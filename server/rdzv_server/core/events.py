@@ -201,7 +201,7 @@ class OpenListener(Struct, frozen=True):
     listener: int
     """The core assigns one id to each store, and asks with it again after a failure."""
     avoid: frozenset[int] = frozenset()
-    """The workers of other jobs still take these ports for their own store."""
+    """The workers of other jobs still take these ports for their own store, or need them again."""
 
 
 class CloseListener(Struct, frozen=True):

@@ -67,7 +67,8 @@ def from_session(
         recorded = session.replies.get(request_id)
         if recorded is not None and not replies.outdated(tables, session, recorded):
             return recorded
-        if request_id <= session.acknowledged or len(session.replies) >= limits.REPLIES_FREE:
+        held = len(session.replies) + len(session.parked)
+        if request_id <= session.acknowledged or held >= limits.REPLIES_FREE:
             replies.check_recordable(session, request_id)
     return handler(tables, session, request_id, message)
 

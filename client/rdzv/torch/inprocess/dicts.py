@@ -10,7 +10,7 @@ what each value is, and the receiver never guesses:
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any, NamedTuple
 
 import torch
@@ -42,6 +42,10 @@ class Dicts:
         inside = (place for path, one in self._roots.items() for place in _walk(one, path))
         return self._roots | dict(inside)
 
+    def _owned(self, others: Callable[[], Mapping[str, object]]) -> Places:
+        """An object may hold one of the dicts, as a scheduler holds a counter. It is still ours."""
+        return dict(_walk(others(), (), set(map(id, self._roots.values()))))
+
     def refers_to(self, tensors: Iterable[torch.Tensor]) -> bool:
         """Return True if a value of the dicts has the memory of one of these."""
         return not set(map(_span, self._places().values())).isdisjoint(map(_span, tensors))
@@ -55,7 +59,7 @@ class Dicts:
         homes = {id(one): path for path, one in reversed(self._originals.items())}
         originals = {path: homes[id(one)] for path, one in places.items() if id(one) in homes}
         # Reading the other objects may be costly, and most dicts hold only numbers.
-        owned = dict(_walk(others(), ())) if len(places) > len(self._roots) else {}
+        owned = self._owned(others) if len(places) > len(self._roots) else {}
         by_right = self._roots | owned | {path: places[path] for path in originals} | places
         aliases = _aliases(by_right, owned)
         return Packed(pack((values.tree, originals, aliases), "dicts").tree, values.tensors)
@@ -69,7 +73,7 @@ class Dicts:
             if len(values) != len(self._roots):
                 raise ValueError("this rank passed other dicts to elastic() than the running ranks")
             mine = {path: self._originals.get(home) for path, home in originals.items()}
-            _Filler(values, mine, aliases, dict(_walk(others(), ()))).fill(self._roots)
+            _Filler(values, mine, aliases, self._owned(others)).fill(self._roots)
         present = set(map(id, self._places().values()))  # Free what the script has replaced.
         self._originals = {path: one for path, one in self._originals.items() if id(one) in present}
 
@@ -147,14 +151,15 @@ def _items(value: Any) -> Iterable[tuple[Any, Any]]:
     return enumerate(value) if isinstance(value, list | tuple | deque) else ()
 
 
-def _walk(value: object, path: Path) -> Iterator[tuple[Path, Any]]:
+def _walk(value: object, path: Path, skip: Container[int] = ()) -> Iterator[tuple[Path, Any]]:
     """Yield everything inside a value that can change in place."""
     for key, item in _items(value):
-        if isinstance(item, int | float | str):  # A history may have a million of these.
+        # A history may have a million plain values.
+        if isinstance(item, int | float | str) or id(item) in skip:
             continue
         if isinstance(item, dict | list | deque | set | torch.Tensor) or is_array(item):
             yield (*path, key), item
-        yield from _walk(item, (*path, key))
+        yield from _walk(item, (*path, key), skip)
 
 
 def _check(path: Path, value: Any) -> None:

@@ -26,7 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv.torch.inprocess.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
-from rdzv.torch.inprocess.outer import OuterSteps
+from rdzv.torch.inprocess.outer import OuterSteps, autograd_nodes, callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts, instances
 from rdzv.torch.inprocess.undo import Buffers, Modes
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, watching
@@ -74,10 +74,10 @@ class Iterations:
         self._stepped: set[int] = set()
         self._sharing: set[int] = set()
         """The optimizers that have stepped since the last forward pass, if one was seen."""
-        self._nodes = _autograd_nodes()
+        self._nodes = autograd_nodes()
 
     def begins(self, optimizer: torch.optim.Optimizer) -> bool:
-        one, before, self._nodes = id(optimizer), self._nodes, _autograd_nodes()
+        one, before, self._nodes = id(optimizer), self._nodes, autograd_nodes()
         if self._nodes != before:
             self._sharing = {one}
         elif self._sharing and one not in self._sharing:
@@ -90,11 +90,6 @@ class Iterations:
         begins = not self._stepped or one in self._stepped
         self._stepped = {one} if begins else self._stepped | {one}
         return begins
-
-
-def _autograd_nodes() -> int:
-    """Count the nodes that this thread has ever added to a graph."""
-    return int(torch._C._autograd._get_sequence_nr())
 
 
 def steps_under_way() -> int:
@@ -127,6 +122,8 @@ class StepGate:
             "each change of the world, so move it before the step, or keep the value in a dict"
         )
         self._strays = StrayOptimizers()
+        self._wrappers: list[object] = []
+        """The objects around the optimizers. The next world knows them from its first step."""
         self._scalers: weakref.WeakSet[GradScaler] = weakref.WeakSet()
         self._find_scalers()  # They cannot be found once the loop has frozen the heap.
         self._reset(Parts(()))
@@ -138,7 +135,9 @@ class StepGate:
         self._parts, self._shard_groups = parts, parts.shard_groups()
         self._modes = Modes(parts)
         self._buffers = Buffers(parts.trained_modules(), self._modes.witness)
-        self._outer = OuterSteps(self._modes.witness, functools.partial(self._enter, early=True))
+        self._outer = OuterSteps(
+            parts.optimizers, self._modes.witness, functools.partial(self._enter, early=True)
+        )
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
         self._iterations = Iterations()
         self._mark = CollectiveMark()
@@ -164,8 +163,8 @@ class StepGate:
             self._hooks.enter_context(optimizer.register_step_pre_hook(self._before))
             hook = self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
             optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
-        for wrapper in parts.outer_optimizers():
-            self._hooks.enter_context(self._outer.watching(wrapper))
+        known, self._wrappers = self._wrappers, []
+        self._watch_wrappers([*parts.given, *known])
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
         self._hooks.enter_context(watching(AROUND_DDP, parts.freezing.wrapping))
         self._hooks.enter_context(watching(AROUND_LOAD, self._buffers.loading))
@@ -180,7 +179,7 @@ class StepGate:
     def roll_back(self) -> int | None:
         """Undo the unfinished iteration. Return the number of steps, or None if one was torn."""
         self.remove()
-        steps = None if self._depth or self._outer.is_torn else self.steps
+        steps = None if self._outer.roll_back() or self._depth else self.steps
         if steps is None:
             log.warning(
                 "rdzv: this rank's state is lost. The world ended inside optimizer.step(), which "
@@ -191,7 +190,7 @@ class StepGate:
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
         self._undone.give(self._buffers.roll_back())
-        if evaluated and not self._outer.acts_late and self._modes.swapped():
+        if evaluated and self._is_swapped():
             log.warning(
                 "rdzv: this rank's state is lost. The world ended while the model had other "
                 "weights than after its last step, and was in eval() mode. Swap them back in a "
@@ -204,6 +203,17 @@ class StepGate:
         self._reset(Parts(()))
         return steps
 
+    def has_lost_state(self) -> bool:
+        """Judge the state without a new world. Until then, a GPU may be stuck in a collective."""
+        if self._depth:
+            return True
+        if self._flag is not None and not torch.cuda.current_stream(self._device).query():
+            return False
+        return self._outer.roll_back() or (self._modes.roll_back() and self._is_swapped())
+
+    def _is_swapped(self) -> bool:
+        return not self._outer.acts_late and self._modes.swapped()
+
     def remove(self) -> None:
         self._hooks.close()
 
@@ -211,6 +221,13 @@ class StepGate:
         """Forget the guarded objects for good."""
         self.remove()
         self._reset(Parts(()))
+        self._wrappers = []
+
+    def _watch_wrappers(self, candidates: list[object]) -> None:
+        for one in candidates:
+            if wraps(one, self._parts.optimizers) and id(one) not in map(id, self._wrappers):
+                self._wrappers.append(one)
+                self._hooks.enter_context(self._outer.watching(one))
 
     def _find_scalers(self) -> list[GradScaler]:
         """Return all of them, because one may be inside another object, or not be state at all."""
@@ -283,9 +300,14 @@ class StepGate:
             raise ValueError("elastic() cannot undo an optimizer that steps inside backward()")
         if self._depth and steps_under_way() <= 1:
             self._depth = 0  # The last step raised, and the script went on.
-        # A subclass may call the `step` of its base, which has hooks too.
-        if self._depth == 0 and not self._outer.has_passed(optimizer):
-            self._enter(optimizer)
+        if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
+            if self.steps < len(self._parts.optimizers):
+                self._watch_wrappers(callers_of_step())
+            if not self._outer.has_passed(optimizer):
+                self._enter(optimizer)
+            elif self._flag is not None and self._mark.passed():
+                self.check()  # The wrapper has reduced the gradients since.
+                self._mark.set()
         self._depth += 1
 
     def _enter(self, optimizer: torch.optim.Optimizer, *, early: bool = False) -> None:

@@ -34,7 +34,7 @@ from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_clean
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
-from rdzv.torch.inprocess.state import BUILT, OUTDATED, StateLostError, TrainingState
+from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 from rdzv.torch.inprocess.wrapping import watch_models
 
@@ -310,7 +310,7 @@ class _Trainer(_Ordinary):
         with_gradients = torch.is_grad_enabled()
         try:
             while not link.closed:
-                link.pause()
+                self._await_world()
                 torch.set_grad_enabled(with_gradients)  # An evaluation may have been interrupted.
                 self._leave_old_world()
                 if (world := self._begin_world()) is not None:
@@ -327,6 +327,14 @@ class _Trainer(_Ordinary):
             self._exit_if_stateless(error)
             raise
         self._release()
+
+    def _await_world(self) -> None:
+        try:
+            self._link.pause()
+        except BaseException:  # None has come, and a `finally` block may save what is there.
+            if self._gate.has_lost_state():
+                self._state.version = TORN
+            raise
 
     def _release(self) -> None:
         """Let the script free its model after the loop. Exit handlers keep this object alive."""

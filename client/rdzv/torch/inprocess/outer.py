@@ -1,19 +1,61 @@
-"""Watches an optimizer that wraps another, for changes to the weights around the inner step.
+"""Watches objects that wrap an optimizer, for what they change around its step.
 
 The gate usually stands at the inner step, because a wrapper may reduce the gradients first. But a
-schedule-free wrapper has swapped the weights by then. Once one does that, its own step is gated.
+schedule-free wrapper has swapped the weights by then, and LARC has zeroed the weight decay. Once a
+wrapper does such a thing, its own step is gated.
 """
 
 import contextlib
 import copy
 import functools
+import sys
+import traceback
 from collections.abc import Callable, Iterator
-from types import MethodType
-from typing import Any
+from types import FunctionType, MethodType
+from typing import Any, NamedTuple
 
 import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
+from rdzv.torch.inprocess.parts import PASSES_ON
 from rdzv.torch.inprocess.undo import Witness
+
+
+def autograd_nodes() -> int:
+    """Count the nodes that this thread has ever added to a graph."""
+    return int(torch._C._autograd._get_sequence_nr())
+
+
+def wraps(one: object, optimizers: list[Optimizer]) -> bool:
+    """Not every wrapper inherits from torch's class. But it has a `step`, and holds the other."""
+    kind = type(one)
+    if not isinstance(getattr(kind, "step", None), FunctionType):
+        return False
+    if issubclass(kind, LRScheduler) or kind.__name__ == PASSES_ON:
+        return False
+    held = set(map(id, getattr(one, "__dict__", {}).values()))
+    own = set(map(id, optimizers))
+    return id(one) not in own and not held.isdisjoint(own)
+
+
+def callers_of_step() -> list[object]:
+    """Return the objects whose `step` is running. The script may not have passed its wrapper."""
+    frames = (one for one, _ in traceback.walk_stack(sys._getframe()))
+    codes = ((one, one.f_code) for one in frames if one.f_code.co_name == "step")
+    return [one.f_locals.get(code.co_varnames[0]) for one, code in codes if code.co_argcount]
+
+
+class _Call(NamedTuple):
+    """A wrapper's step, from its beginning until the inner step has ended."""
+
+    wrapper: int
+    nodes: int
+    settings: list[tuple[dict[str, Any], dict[str, Any]]]
+    """Each parameter group, and a copy of it."""
+
+    def has_changed_settings(self) -> bool:
+        return any(now.get(key) is not old[key] for now, old in self.settings for key in old)
 
 
 class OuterSteps:
@@ -25,17 +67,16 @@ class OuterSteps:
     """
 
     def __init__(
-        self, witness: Witness, enter_gate: Callable[[torch.optim.Optimizer], None]
+        self, optimizers: list[Optimizer], witness: Witness, enter_gate: Callable[[Optimizer], None]
     ) -> None:
-        self._witness, self._enter_gate = copy.copy(witness), enter_gate
-        self._after_step = witness
+        self._optimizers, self._enter_gate = optimizers, enter_gate
+        self._before_call, self._after_step = copy.copy(witness), witness
         self.acts_late = False
         """A wrapper has changed the weights after the inner step, as Lookahead does."""
-        self._early: dict[int, torch.optim.Optimizer] = {}
-        """The inner optimizer of each wrapper that changes the weights first."""
-        self._stepping: int | None = None
-        """This wrapper has begun its step, and the inner step has yet to end."""
-        self._gated: torch.optim.Optimizer | None = None
+        self._early: dict[int, Optimizer] = {}
+        """The inner optimizer of each wrapper that changes something first."""
+        self._call: _Call | None = None
+        self._gated: Optimizer | None = None
 
     @contextlib.contextmanager
     def watching(self, wrapper: Any) -> Iterator[None]:
@@ -51,8 +92,8 @@ class OuterSteps:
             call = functools.partial(step, *(() if on_object else (one,)), *args, **kwargs)
             if not (is_active and one is wrapper):
                 return call()
-            # A closure has collectives, which must come before the gate.
-            self._begin(None if any(map(callable, (*args, *kwargs.values()))) else id(wrapper))
+            # A closure or a batch means collectives, which must come before the gate.
+            self._begin(id(one), is_plain=all(x is None for x in (*args, *kwargs.values())))
             result = call()
             self._end()
             return result
@@ -68,30 +109,42 @@ class OuterSteps:
                 else:
                     holder.step = own
 
-    def has_passed(self, inner: torch.optim.Optimizer) -> bool:
+    def has_passed(self, inner: Optimizer) -> bool:
         """Call this before an inner step. Return True if its wrapper has been through the gate."""
         gated, self._gated = self._gated, None
-        if gated is None and self._stepping is not None and self._witness.changed():
-            self._early[self._stepping] = inner
+        call = None if gated is not None else self._plain_call()
+        if call is not None and (call.has_changed_settings() or self._before_call.changed()):
+            self._early[call.wrapper] = inner
         return gated is inner
 
     def note_inner_step(self) -> None:
-        self._stepping = None
+        self._call = None
 
-    @property
-    def is_torn(self) -> bool:
-        return self._stepping is not None and self._witness.changed()
+    def roll_back(self) -> bool:
+        """Undo the settings of a wrapper's unfinished step. Return True if it has torn weights."""
+        if (call := self._plain_call()) is None:
+            return False
+        for group, old in call.settings:
+            group.update(old)
+        return self._before_call.changed()
+
+    def _plain_call(self) -> _Call | None:
+        """A `step` with a forward pass belongs to a trainer, which is part of the script."""
+        call = self._call
+        return call if call is not None and call.nodes == autograd_nodes() else None
 
     @torch.compiler.disable
-    def _begin(self, wrapper: int | None) -> None:
-        self._stepping = self._gated = None
-        inner = None if wrapper is None else self._early.get(wrapper)
-        if inner is not None:
+    def _begin(self, wrapper: int, *, is_plain: bool) -> None:
+        if not is_plain or self._plain_call() is not None:  # The outermost wrapper counts.
+            return
+        if (inner := self._early.get(wrapper)) is not None:
             self._enter_gate(inner)
-        self._witness.note()
-        self._stepping, self._gated = wrapper, inner
+        self._before_call.note()
+        groups = (group for one in self._optimizers for group in one.param_groups)
+        self._call = _Call(wrapper, autograd_nodes(), [(one, dict(one)) for one in groups])
+        self._gated = inner
 
     @torch.compiler.disable
     def _end(self) -> None:
-        self._stepping = self._gated = None
+        self._call = self._gated = None
         self.acts_late = self.acts_late or self._after_step.changed()

@@ -6,7 +6,6 @@ import hashlib
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from types import FunctionType
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -114,6 +113,7 @@ class Parts:
                     f"but got a {type(one).__qualname__}. Put plain values into a dict"
                 )
         self.optimizers = list(dict.fromkeys(self.optimizers))  # One may come with its wrapper.
+        self._given_dicts = dicts
         self._dicts, self._settings = Dicts(dicts), _Settings(self._groups)
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
@@ -174,22 +174,6 @@ class Parts:
         """A wrapper with state of its own may change the weights at any time after a step."""
         both = ((one.state_dict(), one.optimizer.state_dict()) for one in self._outer)
         return any(list(outer) != list(inner) for outer, inner in both)
-
-    def outer_optimizers(self) -> list[Any]:
-        """Return the objects that step one of the optimizers. Not all inherit from torch's."""
-        groups = {id(one.param_groups) for one in self.optimizers}
-        return [
-            one
-            for one in self.given
-            if isinstance(getattr(type(one), "step", None), FunctionType)
-            and not any(one is inner for inner in self.optimizers)
-            and (
-                isinstance(one, torch.optim.Optimizer)
-                or id(getattr(one, "param_groups", None)) in groups
-            )
-            and type(one).__name__ != PASSES_ON
-            and hasattr(one, "__dict__")
-        ]
 
     def is_reduced(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Return True if DDP reduces the gradients of all of these."""
@@ -307,10 +291,10 @@ class Parts:
         # The dicts read all objects, so those come last if they can. See `check_sendable`.
         objects = dict(enumerate(pairs(self._objects, states)))
         for number in sorted({path[1] for path in targets(dicts) if path[0] == "objects"}):
-            load_object(*objects.pop(number), as_built=as_built)
+            load_object(*objects.pop(number), self._given_dicts, as_built=as_built)
         self._dicts.load(dicts, self._others)
         for one, state in objects.values():
-            load_object(one, state, as_built=as_built)
+            load_object(one, state, self._given_dicts, as_built=as_built)
 
     def check_sendable(self) -> None:
         """Fail now, and not at the first fault.

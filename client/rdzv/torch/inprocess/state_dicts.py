@@ -6,8 +6,10 @@ the script or a library may hold on to its parts.
 
 import contextlib
 import copy
+import functools
+import operator
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -64,9 +66,11 @@ def keeping_groups() -> Iterator[None]:
         kind.__setstate__ = replace
 
 
-def load_optimizer(optimizer: torch.optim.Optimizer, sent: dict[str, Any]) -> None:
+def load_optimizer(optimizer: torch.optim.Optimizer, sent: Any) -> None:
     """torch loads all state in its parameter's type, which would round a master copy to bf16."""
     optimizer.load_state_dict(sent)
+    if not isinstance(sent, dict):  # A container of several optimizers may have a list.
+        return
     numbers = [one for group in sent.get("param_groups", ()) for one in group["params"]]
     mine = [one for group in getattr(optimizer, "param_groups", ()) for one in group["params"]]
     for number, parameter in zip(numbers, mine, strict=False):
@@ -89,17 +93,43 @@ def is_loader(one: object) -> bool:
     return any(isinstance(x, DataLoader) for x in (one, *getattr(one, "__dict__", {}).values()))
 
 
-def load_object(one: Any, packed: Packed, *, as_built: bool) -> None:
-    """The sender's object gets its own tensors, so that it keeps its ties to them.
-
-    If it resets those before it reads them, or copies them onto themselves, it gets a second try
-    with copies.
-    """
+def load_object(one: Any, packed: Packed, dicts: Sequence[object], *, as_built: bool) -> None:
+    """Load a state, and keep the object's ties to the script's `dicts`."""
     own = read_state(one)
     # A streaming dataset shows the position that the script has loaded only once it is iterated.
     if as_built and not is_loader(one) and is_equal(own, packed):
         return
-    mine = {tensor.data_ptr() for tensor in own.tensors}
+    ties = list(_ties(one.state_dict(), dicts))
+    packed = _load_tensors(one, packed, {tensor.data_ptr() for tensor in own.tensors})
+    # A torch scheduler replaces what it holds. Another object may empty it, and so got a copy.
+    if ties and len(list(_ties(one.state_dict(), dicts))) < len(ties):
+        state = unpack(packed, {}, to_gpu=True)
+        _keep_classes(state, one.state_dict())
+        for (*path, key), tied in ties:
+            functools.reduce(operator.getitem, path, state)[key] = tied
+        one.load_state_dict(state)
+
+
+def _ties(
+    state: object, dicts: Sequence[object], path: tuple[Any, ...] = ()
+) -> Iterator[tuple[tuple[Any, ...], object]]:
+    """Yield the places at which a state dict holds one of the dicts."""
+    items: Any = enumerate(state) if isinstance(state, list) else ()
+    for key, value in state.items() if isinstance(state, dict) else items:
+        if isinstance(value, int | float | str):
+            continue
+        if any(value is one for one in dicts):
+            yield (*path, key), value
+        else:
+            yield from _ties(value, dicts, (*path, key))
+
+
+def _load_tensors(one: Any, packed: Packed, mine: set[int]) -> Packed:
+    """The sender's object gets its own tensors, so that it keeps its ties to them.
+
+    If it resets those before it reads them, or copies them onto themselves, it gets a second try
+    with copies. Returns the version that it has taken.
+    """
     saved = [tensor.clone() if tensor.data_ptr() in mine else tensor for tensor in packed.tensors]
     for tensors in (packed.tensors, saved):
         state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
@@ -107,11 +137,12 @@ def load_object(one: Any, packed: Packed, *, as_built: bool) -> None:
         try:
             one.load_state_dict(state)
         except RuntimeError:
-            if tensors is saved or all(a is b for a, b in pairs(tensors, saved)):
+            if all(a is b for a, b in pairs(tensors, saved)):
                 raise
             continue
         if all(a is b or torch.equal(bytes_of(a), bytes_of(b)) for a, b in pairs(tensors, saved)):
-            return
+            break
+    return Packed(packed.tree, tensors)
 
 
 def _keep_classes(state: Any, own: Any) -> None:

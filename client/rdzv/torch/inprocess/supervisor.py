@@ -363,16 +363,17 @@ class Supervisor:
         large world is only slow. In their first world, workers may still be starting.
         """
         pool = self._pool
-        if not pool.world or pool.silent(Did.ENTER):
+        if pool.silent(Did.ENTER):
+            return
+        if (worker := pool.silent(Did.CONNECT, Did.RESTORE)) and self._node.store_ended:
+            text = "the server restarted, so the workers need a new store"
+            worker.said.setdefault(Did.BREAK, Update(Did.BREAK, pool.world, text))
+        if not pool.world:
             return
         if not meeting:
             meeting.append(self._meet(generation, "entered", None, self._patience_s))
             if not self._new:
                 self._ask(operations.kv_set(generation.fence, STATE_KEY, b""))
-        worker = pool.silent(Did.CONNECT, Did.RESTORE)
-        if worker is not None and self._node.store_ended:
-            text = "the server restarted, so the workers need a new store"
-            worker.said.setdefault(Did.BREAK, Update(Did.BREAK, pool.world, text))
         if worker is None or not meeting[0].is_set() or generation.over:
             return
         now, limit_s = time.monotonic(), self._timeout_s * 2**self._retries

@@ -213,6 +213,7 @@ def _trim_history(
 def _evicted(tables: Tables, run: Run, scope: int, name: str, decision: RoundResult) -> None:
     """Delete the record of a decision, and store it with each session that may still retry."""
     tables.save("decision", run.id, scope, name, decision.round)
+    tables.cleaned_up += len(decision.answered)
     for session_id, request_id in decision.answered:
         session = tables.sessions.get(session_id)
         if session is not None and request_id in session.transient:

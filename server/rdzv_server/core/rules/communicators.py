@@ -23,6 +23,9 @@ from rdzv_server.core.state.tables import Tables
 
 Requests = msg.NcclGet | msg.NcclPut | msg.NcclReady | msg.NcclFail
 
+WHERE_CHARS_MAX = 200
+"""A fingerprint outlives its run and counts against no quota, so the text beside it is short."""
+
 
 def handle(tables: Tables, session: Session, request_id: int, ask: Requests) -> msg.AnyReply | None:
     """Handle a request. Returns None if it waits."""
@@ -156,7 +159,8 @@ def _put(
         )
     root = communicators.root_of(ask.id)
     _check_loopback(name, attempt, str(root) if root.loopback else "")
-    tables.remember_id(StoredSeen(digest, run.id, name))
+    where = name.encode("ascii", "backslashreplace").decode()
+    tables.remember_id(StoredSeen(digest, run.id, where[:WHERE_CHARS_MAX]))
     if generation.communicators.put(attempt, ask.index, ask.id, tables.t):
         _check_reachable(tables, run, generation, attempt)
         _published(tables, run, generation, attempt)

@@ -19,8 +19,9 @@ def check_recordable(session: Session, request_id: int) -> None:
             ErrorCode.LIMIT_EXCEEDED,
             f"{limits.REPLIES_RECORDED_MAX} replies of this session are not acknowledged",
         )
-    session.count_replies(len(session.replies))
-    if session.account.replies >= limits.REPLIES_PER_RUN_MAX:
+    session.count_replies()
+    is_modest = session.counted_replies < limits.REPLIES_FREE
+    if not is_modest and session.account.replies >= limits.REPLIES_PER_RUN_MAX:
         raise RefusedUnread(
             ErrorCode.LIMIT_EXCEEDED,
             f"the clients of run {session.run_id!r} have not acknowledged "
@@ -44,7 +45,7 @@ def forget(tables: Tables, session: Session, up_to: int, pending: set[int]) -> N
     The client does not retry these requests. An earlier copy cannot arrive late either, because a
     session has only one connection at a time.
     """
-    if not session.replies:
+    if not (session.replies or session.counted_replies):
         return
     done = [i for i in session.replies if i <= up_to and i not in pending]
     stored = (("reply", session.id, i) for i in done if i not in session.transient)

@@ -67,10 +67,10 @@ def obstacle(tables: Tables, run: Run) -> str:
         quota = run.store_quota = run.store_quota or _new_quota(tables)
         store = Store(tables.listener_last, run.id, StoreKeys(quota), quota)
         run.store = tables.stores[store.listener] = store
-        tables.effects.append(events.OpenListener(store.listener, _lost_ports(tables)))
+        _open_port(tables, run, store)
     elif store.stage is StoreStage.FAILED and tables.t >= store.retry_at:
         store.stage = StoreStage.OPENING
-        tables.effects.append(events.OpenListener(store.listener, _lost_ports(tables)))
+        _open_port(tables, run, store)
     if store.stage is StoreStage.OPEN:
         return ""
     if store.stage is StoreStage.OPENING:
@@ -79,6 +79,15 @@ def obstacle(tables: Tables, run: Run) -> str:
         f"enough nodes joined, but the server cannot open a port for the workers' store: "
         f"{store.reason}; it keeps trying"
     )
+
+
+def _open_port(tables: Tables, run: Run, store: Store) -> None:
+    """A job between two generations keeps its last port, or a queued one could take its place."""
+    between = (one.generation for one in tables.runs.values() if one.forming and one.formed)
+    held = {one.store_port for one in between if one is not None and one.store_port}
+    if run.formed and run.generation is not None:
+        held.discard(run.generation.store_port)
+    tables.effects.append(events.OpenListener(store.listener, _lost_ports(tables) | held))
 
 
 def _lost_ports(tables: Tables) -> frozenset[int]:

@@ -157,14 +157,16 @@ class Session:
             self.large[request_id] = reply
             self.account.hold(reply)
 
-    def count_replies(self, count: int) -> None:
+    def count_replies(self) -> None:
+        """Charge the run for the recorded replies, and for those that waiting requests will get."""
+        count = len(self.replies) + sum(kind.recorded for kind in self.parked.values())
         self.account.replies += count - self.counted_replies
         self.counted_replies = count
 
     def release_forgotten(self) -> None:
         """Free the quota of replies that are no longer recorded."""
         if self.counted_replies > len(self.replies):
-            self.count_replies(len(self.replies))
+            self.count_replies()
         for request_id in [one for one in self.large if one not in self.replies]:
             self.account.release(self.large.pop(request_id))
 

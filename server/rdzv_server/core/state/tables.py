@@ -254,6 +254,7 @@ class Tables:
         del self.sessions[session.id]
         self.accepting.spared.pop(session.id, None)
         session.replies.clear()
+        session.parked.clear()
         session.release_forgotten()
         session.account.sessions[session.role.value] -= 1
         if not session.account.sessions.total():

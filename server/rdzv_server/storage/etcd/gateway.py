@@ -12,6 +12,7 @@ import json
 import ssl
 from collections import Counter
 from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -196,6 +197,8 @@ class Gateway:
                 timeout = aiohttp.ClientTimeout(total=SLOW_ATTEMPT_S)
                 path = f"{url}/v3/maintenance/status"
                 async with self._session.post(path, json={}, timeout=timeout, ssl=tls) as response:
+                    if response.status >= HTTPStatus.BAD_GATEWAY:  # A proxy has lost its member.
+                        return f"HTTP {response.status}"
                     return _NO_GATEWAY if response.status == 404 else ""
             except asyncio.TimeoutError:
                 return f"no answer within {SLOW_ATTEMPT_S:g} s"

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core import coordinator, events
 from rdzv_server.core.state.barriers import Terms
@@ -134,3 +135,21 @@ def test_s24_a_wait_whose_keys_came_in_time_does_not_time_out(lab: Lab, waiter: 
     lab.handle(events.WakeMore(RUN))
     assert ended(waiter) == [msg.Done] * 6
     assert not lab.core.tables.waking
+
+
+def test_l10_timeouts_that_evict_large_old_rounds_take_several_steps(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coordinator, "CLEANED_UP_PER_STEP", 10)
+    nodes = lab.nodes(*"abcdefghij")
+    for number in range(3):
+        for node in nodes:
+            node.ask(msg.Barrier(name=f"b{number}", of="count", count=10, timeout_ms=10))
+        for _ in range(limits.BARRIER_ROUNDS_KEPT - 1):
+            nodes[0].ask(msg.Barrier(name=f"b{number}", of="count", count=1, timeout_ms=10))
+        small_round(nodes[0], number)
+    left = []
+    for _ in range(3):
+        lab.stall(0.02)
+        left.append(len(nodes[0].session.parked))
+    assert left == [2, 1, 0]

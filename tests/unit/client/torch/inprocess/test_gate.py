@@ -1,6 +1,7 @@
 """The gate's logic, on CPU tensors. `python -m tests.elastic --device cuda` tests it with NCCL."""
 
 import copy
+import sys
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
@@ -64,7 +65,7 @@ class Guarded:
 
 @pytest.fixture(params=[False, True], ids=["plain", "fused"])
 def one(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Guarded]:
-    stream = SimpleNamespace(synchronize=lambda: None)
+    stream = SimpleNamespace(synchronize=lambda: None, query=lambda: True)
     monkeypatch.setattr(torch.cuda, "current_stream", lambda _: stream)
     made = Guarded(request.param)
     made.step()
@@ -510,3 +511,42 @@ def test_a_scaler_that_was_not_passed_forgets_the_interrupted_step_too(
     one.gate.roll_back()
     one.scaler.scale(one.model(torch.eye(2)).sum()).backward()
     one.scaler.unscale_(one.optimizers[0])
+
+
+@pytest.mark.parametrize("steps", [1, 3], ids=["undone", "gated"])
+def test_a_wrapper_that_was_not_passed_gets_its_settings_back(one: Guarded, steps: int) -> None:
+    (group,) = one.optimizers[0].param_groups
+    wrapper = Wrapper(one.optimizers[0], lambda: group.update(weight_decay=0))
+    wrapper.after = lambda: group.update(weight_decay=0.5)
+    one.gate.guard(Parts((one.model, wrapper.inner)))
+    for _ in range(steps):
+        step_through(one, wrapper)
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert (one.gate.roll_back(), group["weight_decay"]) == (steps, 0.5)
+
+
+def test_the_step_of_a_trainer_keeps_the_gate_behind_its_backward_pass(one: Guarded) -> None:
+    def prepare() -> None:
+        one.optimizers[0].param_groups[0]["lr"] *= 0.5
+        one.model(torch.eye(2)).sum().backward()
+        order.append("backward")
+
+    order: list[str] = []
+    trainer = wrap(one, prepare)
+    one.gate.on_iteration = lambda _: order.append("gate")
+    for _ in range(3):
+        trainer.step()
+    assert order == 3 * ["backward", "gate"]
+
+
+@pytest.mark.parametrize("how", ["whole", "evaluating", "swapped", "torn"])
+def test_lost_state_is_recognized_before_a_new_world_has_formed(one: Guarded, how: str) -> None:
+    if how == "torn":
+        one.optimizers[0].register_step_pre_hook(lambda *_: sys.exit())
+        with pytest.raises(SystemExit):
+            one.step()
+    one.model.train(how in ("whole", "torn"))
+    one.model[0].weight.data.add_(float(how == "swapped"))
+    assert one.gate.has_lost_state() is (how in ("swapped", "torn"))

@@ -552,3 +552,35 @@ def test_a_sender_may_move_its_state_within_its_own_tensor() -> None:
     parts = Parts((window,))
     parts.load_rest(parts.capture().rest)
     assert losses[:3].tolist() == [1, 2, 3]
+
+
+class Counting:
+    """Holds the script's dict. It replaces that as a torch scheduler does, or else refills it."""
+
+    def __init__(self, counter: dict[str, Any], refills: bool) -> None:
+        self.counter, self._refills = counter, refills
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"schedulers": [{"counter": self.counter}]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        new = state.pop("schedulers")[0]["counter"]
+        if self._refills:
+            self.counter.clear()
+            self.counter.update(new)
+        else:
+            self.counter = new
+
+
+@pytest.mark.parametrize("refills", [False, True])
+@pytest.mark.parametrize("is_sender", [False, True])
+def test_an_object_keeps_the_dict_that_it_shares_with_the_script(
+    refills: bool, is_sender: bool
+) -> None:
+    sent: dict[str, Any] = {"tokens": 7, "losses": [0.5]}
+    own = sent if is_sender else {"tokens": 0, "losses": []}
+    rest = Parts((Counting(sent, refills), sent)).capture().rest
+    scheduler = Counting(own, refills)
+    Parts((scheduler, own)).load_rest(rest)
+    assert scheduler.counter is own
+    assert own == {"tokens": 7, "losses": [0.5]}

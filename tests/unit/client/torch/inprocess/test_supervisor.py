@@ -7,7 +7,7 @@ import select
 import signal
 from collections.abc import Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -15,6 +15,7 @@ from rdzv.engine.latch import Latch
 from rdzv.torch.handler import RdzvHandler
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
+from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import PAUSE_KEY, Supervisor
 from rdzv.torch.node import Node
@@ -474,6 +475,15 @@ def test_workers_that_are_still_connecting_leave_a_store_that_has_ended(cluster:
     a.node.server_store, a.node._instance = True, "an earlier server"
     a.say(Did.ENTER)
     assert "the server restarted" in a.gets(Do.SHUT).text
+
+
+def test_workers_leave_the_store_of_their_first_world_too_if_it_has_ended() -> None:
+    pool = Pool()
+    pool.close()
+    pool.workers.append(worker := cast("Any", SimpleNamespace(said={Did.ENTER: None})))
+    me: Any = SimpleNamespace(_pool=pool, _node=SimpleNamespace(store_ended=True))
+    Supervisor._note_entry(me, cast("Any", None), [])
+    assert "the server restarted" in worker.said[Did.BREAK].text
 
 
 def test_workers_that_have_completed_the_loop_need_no_new_store(

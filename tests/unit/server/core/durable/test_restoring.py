@@ -815,6 +815,16 @@ def test_no_other_run_gets_the_port_that_workers_still_look_for(lab: Lab) -> Non
     assert lab.avoided == {a.assignment.store_port}
 
 
+def test_a_job_keeps_its_port_between_two_generations(lab: Lab) -> None:
+    a, b = lab.world("a", "b", rules=policy(2, worker_store="server"))
+    port = a.assignment.store_port
+    a.join()
+    lab.world("c", run="queued", rules=policy(1, worker_store="server"))
+    assert lab.avoided == {port}
+    b.join()
+    assert not lab.avoided
+
+
 def test_a_retried_join_ends_a_generation_that_has_lost_its_store(lab: Lab) -> None:
     a, b = lab.world("a", "b", rules=policy(2, worker_store="server"))
     first = a.live_fence()

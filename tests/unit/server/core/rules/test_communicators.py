@@ -442,3 +442,12 @@ def test_l3_s18_s20_whatever_happens_ids_agree_and_waits_end(
     for process in play.processes:
         session = play.lab.wires[process.wire.conn]
         assert session.closed or process.wire.replies(process.last) or process.last == 0
+
+
+def test_a_fingerprint_is_small_whatever_its_communicator_is_called(lab: Lab) -> None:
+    _, (a, _) = processes(lab)
+    group = 100 * "\U000e0001" + "\U0001f600"
+    a.get(group=group)
+    assert a.ask(NcclPut(fence=a.fence, group=group, attempt=0, rank=0, index=0, id=ID)) == Done()
+    seen = lab.core.tables.ids_seen.by_number[1]
+    assert len(seen.where.encode()) == len(seen.where) == 200

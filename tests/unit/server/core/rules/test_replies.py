@@ -4,7 +4,7 @@ import pytest
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Done, Error, Finished, Heartbeat, KvAdd, KvNumber
+from rdzv_proto.messages import Barrier, Done, Error, Finished, Heartbeat, KvAdd, KvNumber
 from rdzv_server.core.rules import replies
 from rdzv_server.core.state.refusal import Refused
 from tests.lab import Lab, code
@@ -91,3 +91,20 @@ def test_replies_behind_an_open_request_are_forgotten_and_its_own_is_kept(lab: L
     a.ask(Heartbeat(acknowledged=47, settled=52, pending=[48, 51]), 54)
     assert (list(session.replies), list(session.parked)) == ([51, 53], [48])
     assert a.add("n", request_id=51) == first[1]
+
+
+def test_t15_waiting_arrivals_count_as_the_replies_that_they_will_get(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "REPLIES_PER_RUN_MAX", 50)
+    a, b, c = lab.world("a", "b", "c")
+    for node in (a, b, c):
+        for number in range(100):
+            node.ask(Barrier(name=f"b{number}", of="count", count=9, timeout_ms=60_000))
+    held = [len(node.session.parked) + len(node.session.replies) for node in (a, b, c)]
+    assert held == [50, limits.REPLIES_FREE, limits.REPLIES_FREE]
+    account = a.session.account
+    for node in (a, b, c):
+        node.lose()
+    lab.advance(20)
+    assert account.replies == 0

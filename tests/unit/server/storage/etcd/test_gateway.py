@@ -496,8 +496,9 @@ async def test_a_call_goes_back_to_the_old_certificate_if_etcd_refuses_the_new_o
     assert credentials.certificate_unused()
 
 
-async def test_a_member_that_cannot_be_reached_is_named() -> None:
+@pytest.mark.parametrize("status", [404, 503])
+async def test_a_member_that_cannot_be_reached_is_named(status: int) -> None:
     absent = f"127.0.0.1:{free_port()}"
     async with members(2, extra=(absent,)) as (made, gateway):
-        made.answer[1] = lambda request, body: web.Response(status=404)
+        made.answer[1] = lambda request, body: web.Response(status=status)
         assert list(await gateway.unreachable()) == [absent, f"127.0.0.1:{made.ports[1]}"]
