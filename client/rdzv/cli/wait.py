@@ -132,7 +132,8 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
     if new.phase == "ended":
         if before is None or (old is not None and (old.phase, old.fence) == ("ended", new.fence)):
             return None  # This is an earlier job under the same run id.
-        ran = old is None or old.fence != new.fence  # A short job fits between two answers.
+        # A short job fits between two answers.
+        ran = old is None or old.fence != new.fence or old.phase == "live"
         return 0 if ran and new.ended is not None and new.ended.kind == "finished" else EXIT_FAILED
     if new.phase == "closed":
         return EXIT_FAILED

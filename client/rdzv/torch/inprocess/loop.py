@@ -142,6 +142,8 @@ def elastic(
         backend: That of the existing group, or else `nccl` for a model on a GPU and `gloo` if not.
         timeout: The timeout of collectives.
     """
+    if worker.RUN in os.environ:  # Most scripts configure no logging, and would see no warning.
+        logs.set_up()
     parts = Parts(state)
     parts.check_portable()
     if dist.group.WORLD in _inherited:

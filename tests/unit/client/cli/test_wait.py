@@ -43,6 +43,7 @@ COURSES = {
     "nodes are not back yet": ("live", [IN_DOUBT, seen("live")], 0),
     "starts late": ("live", [ABSENT, ABSENT, seen("forming"), seen("live")], 0),
     "drain is announced": ("live", [seen("live", changing=True), seen("live", 2)], 0),
+    "finishes before its drain": ("live", [seen("live", changing=True), seen("ended")], 0),
     "id was used before": ("live", [seen("ended"), seen("ended"), ABSENT, seen("live", 2)], 0),
     "never forms": ("live", [seen("ended"), seen("forming"), seen("ended")], 1),
     "finishes between two answers": ("live", [seen("ended"), seen("ended", 2)], 0),

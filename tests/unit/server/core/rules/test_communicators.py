@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Done, Heartbeat, NcclIds
+from rdzv_proto.messages import Done, Heartbeat, NcclIds, NcclPut
 from rdzv_server.core.rules.communicators import version_text
 from rdzv_server.core.state import communicators
 from rdzv_server.core.state.communicators import AttemptState

@@ -1,4 +1,4 @@
-"""Training scripts that count on Python to clean up after them."""
+"""Training scripts that leave things undone: files open, objects unfreed, logging unset."""
 
 import gc
 import os
@@ -45,4 +45,16 @@ for world in elastic():
         results.write("all of it")
         if sys.argv[2] == "raises":
             raise ValueError
+"""
+
+FORGETFUL = """
+import torch
+from rdzv.torch import elastic
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+for world in elastic(model, optimizer):
+    with world:
+        pass
 """

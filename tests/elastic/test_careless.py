@@ -1,8 +1,8 @@
-"""After its loop, an elastic script frees its objects and exits like any other."""
+"""An elastic script can count on Python's cleanup, and sees its warnings, like any other."""
 
 import pytest
 
-from tests.elastic.endings import UNCLOSED
+from tests.elastic.careless import FORGETFUL, UNCLOSED
 from tests.elastic.job import Job
 from tests.kit import roles
 from tests.kit.cluster import Cluster
@@ -22,7 +22,15 @@ def test_a_file_that_the_script_leaves_open_is_flushed(cluster: Cluster, ending:
 
 @pytest.mark.parametrize("rebuilt", ["no", "yes"])
 def test_the_model_can_be_freed_after_the_loop(cluster: Cluster, rebuilt: str) -> None:
-    command = roles.command("tests.elastic.endings:frees")[1:]
+    command = roles.command("tests.elastic.careless:frees")[1:]
     node = Job(cluster, "1").add(command=command, environment={"REBUILT": rebuilt})
     succeed([node])
     assert node.last("after")["alive"] == []
+
+
+def test_a_warning_before_the_loop_is_shown_without_any_logging_setup(cluster: Cluster) -> None:
+    script = cluster.folder / "script.py"
+    script.write_text(FORGETFUL)
+    node = Job(cluster, "1").add(command=[str(script)])
+    succeed([node])
+    assert "a StepLR is not part of the state" in node.log
