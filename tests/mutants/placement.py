@@ -5,14 +5,14 @@ from tests.mutants.mutant import Patch, mutant
 from tests.sim.world import Mode
 
 
-@mutant("S35", Mode.OPERATED, seed=0)
+@mutant("S35", Mode.OPERATED, seed=2)
 def segment_spans_domains(patch: Patch) -> None:
     """Nodes are chosen one by one instead of in segments."""
     choose = quorum.choose
     patch(quorum, "choose", lambda nodes, size, unit, last: choose(nodes, size, 1, last))
 
 
-@mutant("S35", Mode.OPERATED, seed=0)
+@mutant("S35", Mode.OPERATED, seed=1)
 def newcomer_splits_a_domain(patch: Patch) -> None:
     """After the first world, newcomers take any free rank."""
     patch(quorum, "_order_domains", lambda chosen, last: [list(chosen)])
