@@ -104,7 +104,9 @@ def _in_each_run(
         options.checked(run, "run id")
     if not yes:
         _need_terminal()
-    found, unclear = ({run: ask.nodes}, None) if run else _find(target, ask.nodes)
+    found, unclear = ({run: ask.nodes}, []) if run else _find(target, ask.nodes)
+    for sentence in unclear:
+        say(sentence, err=True)
     asks = [replace(ask, run=name, nodes=nodes) for name, nodes in found.items()]
     effects = {}
     for one in asks:
@@ -126,8 +128,10 @@ def _in_each_run(
             f"{len(unchanged)} of {len(found)} runs refused the {ask.op}: {', '.join(unchanged)}",
             "Their reasons are above. Use --run to act on one of them.",
         )
-    if unclear is not None:
-        raise unclear
+    if unclear:
+        raise DrainRefused(
+            "some names fit several hosts, as shown above", "Give the full name, or --run."
+        )
 
 
 @contextmanager
@@ -145,11 +149,11 @@ def _act(target: Target, ask: msg.Drain | msg.Undrain) -> str:
         return admin.act(ask)
 
 
-def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], DrainRefused | None]:
+def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], list[str]]:
     """Return the nodes by run. A run has a node if that is a member or is drained there.
 
-    If a name fits several hosts, only the runs that have exactly that name are returned, with an
-    error about the rest. Nodes choose their own names, so one run must not hold up the others.
+    If a name fits several hosts, only the runs that have exactly that name are returned, with a
+    sentence about the rest. Nodes choose their own names, so one run must not hold up the others.
     """
     found: dict[str, list[str]] = {}
     hosts: set[str] = set()
@@ -176,19 +180,14 @@ def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], Drain
             f"no run has {', '.join(missing)}",
             "`rdzv status RUN` shows the names. For a node that is not connected, give --run.",
         )
-    unclear = None
+    unclear = []
     for node in nodes:
-        if one_host(fitting := same_host(node, sorted(hosts))):
-            continue
-        having = [run for run, here in found.items() if node in here]
-        if skipped := [run for run in having if (run, node) not in exact]:
-            unclear = DrainRefused(
-                f"{node} could be {' or '.join(fitting)}, so it was left as it is in run "
-                f"{', '.join(skipped)}",
-                "Give the full name, or --run.",
+        skipped = [run for run, here in found.items() if node in here and (run, node) not in exact]
+        if skipped and not one_host(fitting := same_host(node, sorted(hosts))):
+            unclear.append(
+                f"{node} could be {' or '.join(fitting)}, so it is left as it is in run "
+                f"{', '.join(skipped)}"
             )
-            if skipped == having:
-                raise unclear
             for run in skipped:
-                found[run].remove(node)
+                found[run] = [one for one in found[run] if one != node]
     return {run: here for run, here in found.items() if here}, unclear

@@ -173,7 +173,6 @@ class Probe:
                 self._over.wait(attempt_at_s - self._after_s())
             else:
                 return
-        self._starting = set()  # They need no store, or have connected between two looks.
 
     def _after_s(self) -> float:
         return time.monotonic() - self._began

@@ -26,7 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv.torch.inprocess.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.groups import CollectiveMark
 from rdzv.torch.inprocess.link import Link, WorldEnded
-from rdzv.torch.inprocess.outer import OuterSteps, autograd_nodes, callers_of_step, wraps
+from rdzv.torch.inprocess.outer import Habits, OuterSteps, autograd_nodes, callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts, instances
 from rdzv.torch.inprocess.undo import Buffers, Modes
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, watching
@@ -124,6 +124,7 @@ class StepGate:
         self._strays = StrayOptimizers()
         self._wrappers: list[object] = []
         """The objects around the optimizers. The next world knows them from its first step."""
+        self._habits: Habits = {}
         self._scalers: weakref.WeakSet[GradScaler] = weakref.WeakSet()
         self._find_scalers()  # They cannot be found once the loop has frozen the heap.
         self._reset(Parts(()))
@@ -135,9 +136,10 @@ class StepGate:
         self._parts, self._shard_groups = parts, parts.shard_groups()
         self._modes = Modes(parts)
         self._buffers = Buffers(parts.trained_modules(), self._modes.witness)
-        self._outer = OuterSteps(
-            parts.optimizers, self._modes.witness, functools.partial(self._enter, early=True)
-        )
+        enter_early = functools.partial(self._enter, early=True)
+        self._outer = OuterSteps(parts.optimizers, self._modes.witness, self._habits, enter_early)
+        self._not_called = list(parts.optimizers)
+        """The first step of each of these shows its wrappers."""
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
         self._iterations = Iterations()
         self._mark = CollectiveMark()
@@ -165,6 +167,8 @@ class StepGate:
             optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
         known, self._wrappers = self._wrappers, []
         self._watch_wrappers([*parts.given, *known])
+        for gone in self._habits.keys() - map(id, self._wrappers):
+            del self._habits[gone]
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
         self._hooks.enter_context(watching(AROUND_DDP, parts.freezing.wrapping))
         self._hooks.enter_context(watching(AROUND_LOAD, self._buffers.loading))
@@ -221,7 +225,8 @@ class StepGate:
         """Forget the guarded objects for good."""
         self.remove()
         self._reset(Parts(()))
-        self._wrappers = []
+        self._wrappers.clear()
+        self._habits.clear()
 
     def _watch_wrappers(self, candidates: list[object]) -> None:
         for one in candidates:
@@ -301,7 +306,8 @@ class StepGate:
         if self._depth and steps_under_way() <= 1:
             self._depth = 0  # The last step raised, and the script went on.
         if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
-            if self.steps < len(self._parts.optimizers):
+            if optimizer in self._not_called:
+                self._not_called.remove(optimizer)
                 self._watch_wrappers(callers_of_step())
             if not self._outer.has_passed(optimizer):
                 self._enter(optimizer)

@@ -162,7 +162,7 @@ def elastic(
             "create it there"
         )
     check_forgotten(parts)
-    parts.check_sendable()
+    parts.capture()  # State that cannot be sent must fail now, not at the first fault.
     if load is not None:
         arguments.function(load, "load")
     if backend is not None:  # torch ignores the case.

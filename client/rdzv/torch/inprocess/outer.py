@@ -21,6 +21,14 @@ from torch.optim.lr_scheduler import LRScheduler
 from rdzv.torch.inprocess.parts import PASSES_ON
 from rdzv.torch.inprocess.undo import Witness
 
+NESTING_MAX = 3
+"""Wrappers may wrap each other, as LARC does with an optimizer that Accelerate has prepared."""
+
+Habits = dict[int, Optimizer | None]
+"""The inner optimizer of each wrapper that changes something first. A wrapper that does not always
+step it has None, because a pause before its own step could split an accumulation.
+"""
+
 
 def autograd_nodes() -> int:
     """Count the nodes that this thread has ever added to a graph."""
@@ -29,14 +37,19 @@ def autograd_nodes() -> int:
 
 def wraps(one: object, optimizers: list[Optimizer]) -> bool:
     """Not every wrapper inherits from torch's class. But it has a `step`, and holds the other."""
-    kind = type(one)
-    if not isinstance(getattr(kind, "step", None), FunctionType):
-        return False
-    if issubclass(kind, LRScheduler) or kind.__name__ == PASSES_ON:
-        return False
-    held = set(map(id, getattr(one, "__dict__", {}).values()))
     own = set(map(id, optimizers))
-    return id(one) not in own and not held.isdisjoint(own)
+    if id(one) in own or issubclass(type(one), LRScheduler) or type(one).__name__ == PASSES_ON:
+        return False
+    held = [one]
+    for _ in range(NESTING_MAX):
+        held = [x for outer in held if _has_step(outer) for x in vars(outer).values()]
+        if not own.isdisjoint(map(id, held)):
+            return True
+    return False
+
+
+def _has_step(one: object) -> bool:
+    return isinstance(getattr(type(one), "step", None), FunctionType) and hasattr(one, "__dict__")
 
 
 def callers_of_step() -> list[object]:
@@ -63,18 +76,22 @@ class OuterSteps:
 
     Args:
         witness: The gate keeps it at the weights after the last inner step.
+        habits: What earlier worlds have shown of the wrappers. This world adds to it.
         enter_gate: Raises if the inner optimizer may not step.
     """
 
     def __init__(
-        self, optimizers: list[Optimizer], witness: Witness, enter_gate: Callable[[Optimizer], None]
+        self,
+        optimizers: list[Optimizer],
+        witness: Witness,
+        habits: Habits,
+        enter_gate: Callable[[Optimizer], None],
     ) -> None:
         self._optimizers, self._enter_gate = optimizers, enter_gate
         self._before_call, self._after_step = copy.copy(witness), witness
         self.acts_late = False
         """A wrapper has changed the weights after the inner step, as Lookahead does."""
-        self._early: dict[int, Optimizer] = {}
-        """The inner optimizer of each wrapper that changes something first."""
+        self._habits = habits
         self._call: _Call | None = None
         self._gated: Optimizer | None = None
 
@@ -114,7 +131,7 @@ class OuterSteps:
         gated, self._gated = self._gated, None
         call = None if gated is not None else self._plain_call()
         if call is not None and (call.has_changed_settings() or self._before_call.changed()):
-            self._early[call.wrapper] = inner
+            self._habits.setdefault(call.wrapper, inner)
         return gated is inner
 
     def note_inner_step(self) -> None:
@@ -137,7 +154,7 @@ class OuterSteps:
     def _begin(self, wrapper: int, *, is_plain: bool) -> None:
         if not is_plain or self._plain_call() is not None:  # The outermost wrapper counts.
             return
-        if (inner := self._early.get(wrapper)) is not None:
+        if (inner := self._habits.get(wrapper)) is not None:
             self._enter_gate(inner)
         self._before_call.note()
         groups = (group for one in self._optimizers for group in one.param_groups)
@@ -146,5 +163,7 @@ class OuterSteps:
 
     @torch.compiler.disable
     def _end(self) -> None:
+        if self._call is not None:
+            self._habits[self._call.wrapper] = None
         self._call = self._gated = None
         self.acts_late = self.acts_late or self._after_step.changed()

@@ -17,15 +17,15 @@ from rdzv.torch.inprocess.defaults import unbind_default_groups
 from rdzv.torch.inprocess.dicts import Dicts, targets
 from rdzv.torch.inprocess.freezing import Freezing
 from rdzv.torch.inprocess.gradients import Gradients
-from rdzv.torch.inprocess.packing import Packed, is_sharded, layout_of, pack, unpack
+from rdzv.torch.inprocess.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
 from rdzv.torch.inprocess.state_dicts import (
-    is_loader,
     keeping_groups,
     load_module,
     load_object,
     load_optimizer,
     pairs,
     read_state,
+    state_of,
 )
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
@@ -114,6 +114,8 @@ class Parts:
                 )
         self.optimizers = list(dict.fromkeys(self.optimizers))  # One may come with its wrapper.
         self._given_dicts = dicts
+        self._as_built: dict[int, bytes] = {}
+        """The state of each object in its first world, until another is loaded into it."""
         self._dicts, self._settings = Dicts(dicts), _Settings(self._groups)
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
@@ -141,7 +143,7 @@ class Parts:
         if self.modules and not self.optimizers:
             raise ValueError("elastic() needs the optimizer too, to know which rank is furthest")
         for one in () if self.optimizers else self._objects:
-            if _has_optimizer(one.state_dict()):
+            if _has_optimizer(state_of(one)):
                 raise ValueError(
                     f"this {type(one).__name__} holds an optimizer. Pass the model and the "
                     "optimizer themselves, so that elastic() can count and undo their steps"
@@ -284,27 +286,29 @@ class Parts:
             group["params"][:] = [self.parameters[at] for at in wanted]
 
     def load_rest(self, values: list[Packed], *, as_built: bool = False) -> None:
-        """`as_built` says that all ranks have just built or loaded their objects themselves."""
+        """`as_built` says that no rank has stepped since the script built or loaded its objects."""
         settings, dicts, gradients, *states = values
         self._settings.load(settings)
         self.gradients.clear(unpack(gradients, {}, to_gpu=False))
-        # The dicts read all objects, so those come last if they can. See `check_sendable`.
+        # An object comes before the dicts if they refer to it. Otherwise it may refer to them.
         objects = dict(enumerate(pairs(self._objects, states)))
         for number in sorted({path[1] for path in targets(dicts) if path[0] == "objects"}):
-            load_object(*objects.pop(number), self._given_dicts, as_built=as_built)
+            self._load_object(*objects.pop(number), as_built=as_built)
         self._dicts.load(dicts, self._others)
         for one, state in objects.values():
-            load_object(one, state, self._given_dicts, as_built=as_built)
+            self._load_object(one, state, as_built=as_built)
 
-    def check_sendable(self) -> None:
-        """Fail now, and not at the first fault.
+    def note_load(self) -> None:
+        """The script has loaded its checkpoint into the objects."""
+        self._as_built.clear()
 
-        Reading torchdata's loader starts it, with the sampler as it is now. Only a load stops it.
-        """
-        self.capture()
-        for one in self._objects:
-            if is_loader(one):
-                one.load_state_dict(one.state_dict())
+    def _load_object(self, one: Any, packed: Packed, *, as_built: bool) -> None:
+        """Leave an unused object alone. A stream shows a loaded position only once it is read."""
+        unused = as_built and self._as_built.setdefault(id(one), packed.tree) == packed.tree
+        if unused and is_equal(read_state(one), packed):
+            return
+        self._as_built[id(one)] = b""
+        load_object(one, packed, self._given_dicts)
 
     def _others(self) -> dict[str, object]:
         """Return everything outside the dicts to which a value in them may refer."""
@@ -313,7 +317,7 @@ class Parts:
             "buffers": [dict(one.named_buffers()) for one in self.modules],
             "param_groups": [one.param_groups for one in self.optimizers],
             "optimizers": [one.state_dict() for one in self.optimizers],
-            "objects": [one.state_dict() for one in self._objects],
+            "objects": [state_of(one) for one in self._objects],
         }
 
     def forget_iteration(self) -> None:

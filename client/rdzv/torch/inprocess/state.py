@@ -104,11 +104,14 @@ class TrainingState:
         self._parts: Parts | None = None
         self._capture: Capture | None = None
         self._rebuilt = False
+        self._as_built = True
+        """No step and no other rank's state has come since the script built or loaded its own."""
 
     def put_aside(self, steps: int | None) -> None:
         """Keep the state of a world that has ended after this many steps, or in a torn one."""
         if self._parts is not None:
             self.version = TORN if steps is None else self.version + steps
+            self._as_built &= steps == 0
             capture = self._parts.capture_apart if self._rebuilt else self._parts.capture
             self._capture, self._parts = capture(), None
 
@@ -131,7 +134,8 @@ class TrainingState:
             after = TORN if self.version == TORN and not rebuilt else BUILT
             self.version, self._capture = TORN, None
             load()
-            self._origin = self._own
+            parts.note_load()
+            self._origin, self._as_built = self._own, True
             self._capture, self.version, rebuilt = parts.capture(), after, False
             offers = self._gather(parts.shard, parts)
             handover = choose(offers)
@@ -171,14 +175,14 @@ class TrainingState:
         if (found := Origin(*unpack(origin, {}, to_gpu=False))) != self._origin:
             check_origin(self._own, found)
             self._origin = found
-        as_built = self.version == handover.version == BUILT
+        self._as_built &= self.version == handover.version and not rebuilt
         self._capture, self.version = None, TORN
         if sent.tensors is not statistics:
             for own, theirs in zip(statistics, sent.tensors, strict=True):
                 own.copy_(theirs)
         if receives or rebuilt:
             parts.load_weights(weights)
-        parts.load_rest(rest, as_built=as_built)
+        parts.load_rest(rest, as_built=self._as_built)
         return receives
 
     def _broadcast(self, own: list[Packed], sources: list[int], keep: int | None) -> list[Packed]:

@@ -88,23 +88,29 @@ def _uncast(loaded: Any, sent: Any) -> Any:
     return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
 
 
-def is_loader(one: object) -> bool:
-    """Return True for a data loader, and for an object around one."""
-    return any(isinstance(x, DataLoader) for x in (one, *getattr(one, "__dict__", {}).values()))
+def state_of(one: Any) -> Any:
+    """Read a state dict without starting a data loader, or one that the object holds.
+
+    torchdata's would keep the sampler as it is now, and use up the state that it was given.
+    """
+    held = (one, *getattr(one, "__dict__", {}).values())
+    loaders = (vars(x) for x in held if issubclass(type(x), DataLoader))
+    idle = [(now, dict(now)) for now in loaders if now.get("_iterator") is None]
+    state = one.state_dict()
+    for now, before in idle:
+        now.update(before)
+    return state
 
 
-def load_object(one: Any, packed: Packed, dicts: Sequence[object], *, as_built: bool) -> None:
+def load_object(one: Any, packed: Packed, dicts: Sequence[object]) -> None:
     """Load a state, and keep the object's ties to the script's `dicts`."""
     own = read_state(one)
-    # A streaming dataset shows the position that the script has loaded only once it is iterated.
-    if as_built and not is_loader(one) and is_equal(own, packed):
-        return
-    ties = list(_ties(one.state_dict(), dicts))
+    ties = list(_ties(state_of(one), dicts))
     packed = _load_tensors(one, packed, {tensor.data_ptr() for tensor in own.tensors})
     # A torch scheduler replaces what it holds. Another object may empty it, and so got a copy.
-    if ties and len(list(_ties(one.state_dict(), dicts))) < len(ties):
+    if ties and len(list(_ties(state_of(one), dicts))) < len(ties):
         state = unpack(packed, {}, to_gpu=True)
-        _keep_classes(state, one.state_dict())
+        _keep_classes(state, state_of(one))
         for (*path, key), tied in ties:
             functools.reduce(operator.getitem, path, state)[key] = tied
         one.load_state_dict(state)
@@ -133,7 +139,7 @@ def _load_tensors(one: Any, packed: Packed, mine: set[int]) -> Packed:
     saved = [tensor.clone() if tensor.data_ptr() in mine else tensor for tensor in packed.tensors]
     for tensors in (packed.tensors, saved):
         state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
-        _keep_classes(state, one.state_dict())
+        _keep_classes(state, state_of(one))
         try:
             one.load_state_dict(state)
         except RuntimeError:
@@ -162,7 +168,7 @@ def _keep_classes(state: Any, own: Any) -> None:
 
 
 def read_state(one: Any) -> Packed:
-    return pack(one.state_dict(), type(one).__name__)
+    return pack(state_of(one), type(one).__name__)
 
 
 def pairs(mine: list[Any], theirs: list[Any]) -> list[tuple[Any, Any]]:

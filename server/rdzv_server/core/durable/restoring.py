@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from rdzv_proto import codec
+from rdzv_proto import codec, limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import DrainStatus, Error, HistoryEntry, Released
 from rdzv_server.core.durable import contents
@@ -73,6 +73,9 @@ def restore(tables: Tables, saves: Saves, stored: Mapping[bytes, bytes]) -> None
         LookupError, TypeError, ValueError, AssertionError, codec.MalformedError, Refused,
     ) as error:  # fmt: skip
         raise UnreadableError(f"the records do not fit together: {error!r}") from None
+    for session in tables.sessions.values():  # Or each restart would renew the run's quota.
+        if len(session.replies) >= limits.REPLIES_FREE:
+            session.count_replies()
 
 
 def _known_key(raw: bytes) -> Key:

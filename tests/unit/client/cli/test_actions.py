@@ -110,4 +110,13 @@ def test_a_run_with_similar_host_names_holds_up_no_other(
     monkeypatch.setitem(HOSTS, "qwen", [f"{name}.x", f"{name}.y"])
     result = rdzv(server, f"drain {name} --yes")
     assert (result.exit_code, drained(server)) == (1, changed)
-    assert f"{name}.x or {name}.y, so it was left as it is in run qwen" in result.output
+    assert f"{name}.x or {name}.y, so it is left as it is in run qwen" in result.output
+
+
+def test_each_unclear_name_is_shown_and_the_clear_ones_are_drained(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(HOSTS, "qwen", ["e.x", "e.y", "f.x", "f.y"])
+    result = rdzv(server, "drain e a f --yes")
+    assert (result.exit_code, drained(server)) == (1, {"bert": ["a"]})
+    assert result.output.count("left as it is in run qwen") == 2

@@ -113,4 +113,6 @@ def test_after_a_repair_the_nodes_get_time_to_show_that_their_job_runs(
 ) -> None:
     before = seen("live", 5)
     status = msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms)
-    assert _is_older(Sighting(before.epoch + 1, status), before) is waits
+    gathering = Sighting(before.epoch, msg.RunStatus(run="r", phase="forming"))
+    for earlier in (before, gathering):
+        assert _is_older(Sighting(before.epoch + 1, status), earlier) is waits

@@ -550,3 +550,34 @@ def test_lost_state_is_recognized_before_a_new_world_has_formed(one: Guarded, ho
     one.model.train(how in ("whole", "torn"))
     one.model[0].weight.data.add_(float(how == "swapped"))
     assert one.gate.has_lost_state() is (how in ("swapped", "torn"))
+
+
+def test_the_next_world_gates_a_known_wrapper_from_its_first_step(one: Guarded) -> None:
+    wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(2))
+    step_through(one, wrapper)
+    one.gate.roll_back()
+    one.gate.guard(Parts((one.model, wrapper.inner)))
+    one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert one.gate.roll_back() == 0
+
+
+def test_a_wrapper_that_accumulates_is_paused_only_at_its_inner_step(one: Guarded) -> None:
+    class Accumulating:
+        calls = 0
+
+        def step(self) -> None:
+            self.calls += 1
+            one.optimizers[0].param_groups[0]["lr"] = 0.1 / self.calls
+            if self.calls % 2 == 0:
+                one.optimizers[0].step()
+
+    wrapper, gated = Accumulating(), []
+    vars(wrapper)["inner"] = Wrapper(one.optimizers[0], lambda: None)
+    one.gate.guard(Parts((one.model, one.optimizers[0])))
+    one.gate.on_iteration = lambda _: gated.append(wrapper.calls)
+    for _ in range(8):
+        wrapper.step()
+    assert wrapper in one.gate._wrappers, "it is found through the wrapper between them"
+    assert gated == [2, 4, 6, 8]

@@ -472,26 +472,30 @@ def test_groups_stay_the_scripts_although_a_library_loads_them_itself() -> None:
 
 
 class Loader(torch.utils.data.DataLoader):
-    """Like torchdata's, it starts when its state is read, and stops when one is loaded."""
+    """Like torchdata's, it starts when its state is read, and shows a loaded one only later."""
 
-    started = False
+    pending: dict[str, int] | None
+
+    def __init__(self, pending: dict[str, int] | None = None) -> None:
+        super().__init__([1])
+        self.pending = pending
 
     def state_dict(self) -> dict[str, int]:
-        self.started = True
+        self._iterator, self.pending = object(), None
         return {"position": 0}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        self.started = False
+        self._iterator, self.pending = None, state
 
 
 def test_a_loader_is_not_left_running_with_the_sampler_from_before_the_block() -> None:
-    loader, progress = Loader([1]), {"losses": [0.5]}
+    loader, progress = Loader({"position": 400}), {"losses": [0.5]}
     elastic(loader, progress)
-    assert not loader.started
-    rest = Parts((Loader([1]), {"losses": [0.5, 0.25]})).capture().rest
+    assert (loader._iterator, loader.pending) == (None, {"position": 400})
+    rest = Parts((Loader(), {"losses": [0.5, 0.25]})).capture().rest
     Parts((loader, progress)).load_rest(rest)
     assert progress == {"losses": [0.5, 0.25]}
-    assert not loader.started
+    assert (loader._iterator, loader.pending) == (None, {"position": 0})
 
 
 class Stream:
@@ -584,3 +588,13 @@ def test_an_object_keeps_the_dict_that_it_shares_with_the_script(
     Parts((scheduler, own)).load_rest(rest)
     assert scheduler.counter is own
     assert own == {"tokens": 7, "losses": [0.5]}
+
+
+def test_a_stream_is_left_alone_in_later_worlds_until_it_has_been_read() -> None:
+    stream = Stream(400)
+    parts, starts = Parts((stream,)), []
+    for position in (0, 0, 404, 0):
+        stream.position = position
+        parts.load_rest(parts.capture().rest, as_built=True)
+        starts.append(stream.start)
+    assert starts == [400, 400, 404, 0]

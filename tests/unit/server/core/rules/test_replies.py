@@ -108,3 +108,11 @@ def test_t15_waiting_arrivals_count_as_the_replies_that_they_will_get(
         node.lose()
     lab.advance(20)
     assert account.replies == 0
+
+
+def test_t15_the_replies_of_a_run_still_count_after_a_restart(lab: Lab) -> None:
+    a, _ = lab.world("a", "b")
+    for _ in range(30):
+        a.add("n")
+    lab.restart()
+    assert lab.core.tables.accounts[a.session.run_id].replies >= 30
