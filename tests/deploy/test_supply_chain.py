@@ -56,13 +56,13 @@ def needed(name: str, extras: Iterable[str], there: Environment) -> dict[str, se
     return found
 
 
-def closure(names: Mapping[str, Iterable[str]], there: Environment) -> set[str]:
+def closure(names: Mapping[str, Iterable[str]], there: Environment, but: str = "") -> set[str]:
     """Return these packages and their transitive dependencies."""
     seen: dict[str, set[str]] = {}
     waiting = [(name, set(extras)) for name, extras in names.items()]
     while waiting:
         name, extras = waiting.pop()
-        if name not in seen or extras - seen[name]:
+        if name != but and (name not in seen or extras - seen[name]):
             seen.setdefault(name, set()).update(extras)
             waiting += needed(name, seen[name], there).items()
     return set(seen)
@@ -131,7 +131,8 @@ def test_the_build_backend_is_the_one_that_is_locked() -> None:
 def test_all_test_dependencies_are_installed_at_their_pinned_versions() -> None:
     there = target(".".join(map(str, sys.version_info[:2])))
     pinned = of(pins(CONSTRAINTS), there)
-    installed = closure({"rdzv": {"server"}} | dict.fromkeys(tools(), ()), there) - {"rdzv"}
+    wanted = {"rdzv": {"server"}} | dict.fromkeys(tools(), ())
+    installed = closure(wanted, there, but="torch") - {"rdzv"}  # TORCH_SPEC chooses torch.
     here = {name: metadata.version(name) for name in installed}
     assert here == {name: pinned.get(name) for name in installed}
 

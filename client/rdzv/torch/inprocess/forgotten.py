@@ -56,10 +56,10 @@ def _is_carried(one: object, number: str, parts: Parts) -> bool:
         capture = parts.capture()
         return [packed.tree for packed in (*capture.weights, *capture.rest)]
 
-    before, value = read(), getattr(one, number)
+    first, second, value = read(), read(), getattr(one, number)
     setattr(one, number, value + 1)
-    try:
-        return read() != before
+    try:  # A part with a clock or a random seed differs each time, which proves nothing.
+        return any(a == b != c for a, b, c in zip(first, second, read(), strict=True))
     finally:
         setattr(one, number, value)
 

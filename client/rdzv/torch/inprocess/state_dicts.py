@@ -8,14 +8,37 @@ import contextlib
 import copy
 import functools
 import operator
+import sys
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import DataLoader
 
 from rdzv.torch.inprocess.packing import Packed, bytes_of, is_equal, pack, unpack
+
+
+class LazyLoader(NamedTuple):
+    """It goes to a loaded position when it is iterated, and starts if asked for its state before.
+
+    That start would advance its sampler, and use up or overtake the loaded position.
+    """
+
+    module: str
+    name: str
+    iterator: str
+    loaded: str
+    """The attribute that keeps a position until it is used."""
+    beginning: object
+    """The state that its `load_state_dict` takes for no position."""
+
+
+LAZY_LOADERS = (
+    LazyLoader(
+        "torchdata.stateful_dataloader", "StatefulDataLoader", "_iterator", "next_iter_state", {}
+    ),
+    LazyLoader("torchdata.nodes", "Loader", "_it", "_next_iter_state_dict", None),
+)
 
 
 def load_module(module: torch.nn.Module, state: dict[str, Any]) -> None:
@@ -89,17 +112,21 @@ def _uncast(loaded: Any, sent: Any) -> Any:
 
 
 def state_of(one: Any) -> Any:
-    """Read a state dict without starting a data loader, or one that the object holds.
+    """Read a state dict without starting a loader, wherever the object keeps one."""
+    with contextlib.ExitStack() as stack:
+        for lazy in LAZY_LOADERS:
+            if (kind := getattr(sys.modules.get(lazy.module), lazy.name, None)) is not None:
+                stack.callback(setattr, kind, "state_dict", kind.state_dict)
+                kind.state_dict = functools.partialmethod(_position, lazy, kind.state_dict)
+        return one.state_dict()
 
-    torchdata's would keep the sampler as it is now, and use up the state that it was given.
-    """
-    held = (one, *getattr(one, "__dict__", {}).values())
-    loaders = (vars(x) for x in held if issubclass(type(x), DataLoader))
-    idle = [(now, dict(now)) for now in loaders if now.get("_iterator") is None]
-    state = one.state_dict()
-    for now, before in idle:
-        now.update(before)
-    return state
+
+def _position(loader: Any, lazy: LazyLoader, read: Callable[[Any], Any]) -> Any:
+    if (loaded := getattr(loader, lazy.loaded, None)) is not None:
+        return loaded
+    return (
+        copy.copy(lazy.beginning) if getattr(loader, lazy.iterator, ...) is None else read(loader)
+    )
 
 
 def load_object(one: Any, packed: Packed, dicts: Sequence[object]) -> None:

@@ -1,5 +1,6 @@
 """A scheduler or a scaler that is not part of the state."""
 
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -25,7 +26,9 @@ def test_s39_a_scheduler_that_was_not_passed_gets_a_warning(warnings: list[str])
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     scheduler = lr_scheduler.OneCycleLR(optimizer, 0.1, 10)
-    elastic(model, optimizer, {"step": 0})
+    ticks = itertools.count()
+    clock = SimpleNamespace(state_dict=lambda: {"now": next(ticks)}, load_state_dict=print)
+    elastic(model, optimizer, {"step": 0}, clock)
     assert "OneCycleLR" in warnings
     assert scheduler.last_epoch == 0
 

@@ -471,33 +471,6 @@ def test_groups_stay_the_scripts_although_a_library_loads_them_itself() -> None:
     assert mine.param_groups[0]["lr"] == 2
 
 
-class Loader(torch.utils.data.DataLoader):
-    """Like torchdata's, it starts when its state is read, and shows a loaded one only later."""
-
-    pending: dict[str, int] | None
-
-    def __init__(self, pending: dict[str, int] | None = None) -> None:
-        super().__init__([1])
-        self.pending = pending
-
-    def state_dict(self) -> dict[str, int]:
-        self._iterator, self.pending = object(), None
-        return {"position": 0}
-
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        self._iterator, self.pending = None, state
-
-
-def test_a_loader_is_not_left_running_with_the_sampler_from_before_the_block() -> None:
-    loader, progress = Loader({"position": 400}), {"losses": [0.5]}
-    elastic(loader, progress)
-    assert (loader._iterator, loader.pending) == (None, {"position": 400})
-    rest = Parts((Loader(), {"losses": [0.5, 0.25]})).capture().rest
-    Parts((loader, progress)).load_rest(rest)
-    assert progress == {"losses": [0.5, 0.25]}
-    assert (loader._iterator, loader.pending) == (None, {"position": 0})
-
-
 class Stream:
     """Like a streaming dataset, it goes to a loaded position only when it is iterated."""
 
