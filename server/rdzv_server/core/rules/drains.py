@@ -253,7 +253,7 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
             f"no node that has the training state of run {run.id!r} would remain in its world",
             "With `--force`, the spares continue from the last checkpoint.",
         )
-    sending = run.live is not None and not run.live.trained
+    sending = run.generation is not None and not run.generation.trained
     holders = {member for member in run.members.values() if member.has_state} if sending else None
     if holders and holders.isdisjoint(staying):
         raise Refused(

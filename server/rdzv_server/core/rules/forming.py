@@ -11,6 +11,7 @@ from rdzv_server.core.rules import (
     drains,
     generations,
     history,
+    keys,
     launches,
     membership,
     missing,
@@ -153,6 +154,7 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
     obstacle = "" if decision.participants is None else tcpstore.obstacle(tables, run)
     run.reason = obstacle or decision.reason
     if decision.participants is not None and not obstacle:
+        keys.drop_if_resubmitted(tables, run)
         generations.form(tables, run, decision.participants, decision.reason)
         return None
     if ends_at <= tables.t and _kept_nodes_out(tables):

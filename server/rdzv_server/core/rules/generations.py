@@ -323,6 +323,9 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     failed = ended.kind == "failed" and member.seat is not None and not awaits_replacement
     failed &= in_world or member.drain is None  # The job no longer depends on a drained node.
     communicator_ends.session_gone(tables, run, session, ended.reason)
+    if member.seat is not None:
+        alive_at = session.heard_at if session.dropped_at is None else session.dropped_at
+        run.seated_until = max(run.seated_until or 0.0, alive_at)
     join, member.join = member.join, None
     if generation is not None:
         join = generation.unanswered.pop(session.id, join)

@@ -337,10 +337,31 @@ def drop_old(tables: Tables, run: Run) -> None:
 def claim(tables: Tables, run: Run, session: Session, *, stood_by: bool = False) -> None:
     """Drop the keys of an abandoned job, unless this joining or writing process was part of it."""
     if run.kv_abandoned and not run.kv_over and not stood_by:
-        last = () if run.generation is None else run.generation.participants
-        if all(one.incarnation != session.incarnation for one in last):
-            run.kv_over = True
-            if len(run.kv):
-                text = "all nodes of the last job are gone, and a new process uses its run id"
-                tables.report("keys_dropped", run=run.id, node=session.node_id, reason=text)
+        _give_up_unless_known(tables, run, [session])
     drop_old(tables, run)
+
+
+def drop_if_resubmitted(tables: Tables, run: Run) -> None:
+    """Drop the keys before a generation of nodes that all came after the last one was gone.
+
+    Dead nodes are kept for up to a lease. A job that is started again meanwhile takes their places,
+    so the run never ends.
+    """
+    gone_at = run.seated_until
+    if gone_at is None or not run.formed:
+        return
+    for member in run.members.values():
+        stood_by = member.join is not None and member.join.stood_by
+        if member.seat is not None or stood_by or member.session.opened_at <= gone_at:
+            return
+    _give_up_unless_known(tables, run, [member.session for member in run.members.values()])
+    drop_old(tables, run)
+
+
+def _give_up_unless_known(tables: Tables, run: Run, sessions: Sequence[Session]) -> None:
+    last = () if run.generation is None else run.generation.participants
+    if {one.incarnation for one in sessions}.isdisjoint(one.incarnation for one in last):
+        run.kv_over = True
+        if len(run.kv):
+            text = "all nodes of the last job are gone, and a new process uses its run id"
+            tables.report("keys_dropped", run=run.id, node=sessions[0].node_id, reason=text)

@@ -355,6 +355,8 @@ class Run:
     """All nodes left before the job finished. Its keys are kept in case one of those processes
     returns, unless `kv_over` is also set.
     """
+    seated_until: float | None = None
+    """The last sign of life among the participants that have departed since the server started."""
     barriers: Barriers = field(default_factory=Barriers)
     """The barriers that wait for a count of clients and belong to no generation."""
     used_at: float = 0.0

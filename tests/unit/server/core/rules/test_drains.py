@@ -315,6 +315,17 @@ def test_the_holder_is_protected_until_a_newcomer_has_received_the_state(
     assert "with 1 node" in effect(drain(lab, "old", now=True))
 
 
+def test_a_newcomer_without_the_state_does_not_count_while_the_run_gathers(lab: Lab) -> None:
+    rules = policy(1, 2, last_call_s=0)
+    old = lab.node("old", rules=rules).join(workers="ready")
+    old.ask(msg.WorkersUp(fence=old.assignment.fence, elastic=True))
+    new = lab.node("new", rules=rules).join(workers="ready")
+    old.join(workers="ready")
+    new.join(workers="ready")
+    assert lab.run().live is None
+    assert "still receiving" in refused(drain(lab, "old", now=True)).message
+
+
 def test_the_last_holder_is_protected_between_two_generations_too(lab: Lab) -> None:
     _, b, _, _ = (lab.node(name).join(workers="ready") for name in "abcd")
     b.leave("drained")

@@ -3,7 +3,7 @@
 import pytest
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Allocation, Error, Join, Joined, KvAdd, KvCount, Launch
+from rdzv_proto.messages import Allocation, Error, Heartbeat, Join, Joined, KvAdd, KvCount, Launch
 from rdzv_server.core.settings import Settings
 from tests.lab import RUN, Lab, Node, beat_all, policy, some, value
 
@@ -106,6 +106,33 @@ def test_run_keys_are_reset_only_when_new_nodes_restart_a_lost_job(
     if writes_first:
         node.ask(KvAdd(key="new", delta=1))
     assert value(node.join().ask(KvCount())) == (returns or not formed) + writes_first
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("has_standby", [False, True])
+def test_b19_a_job_that_is_started_again_within_the_lease_inherits_no_keys(
+    lab: Lab, has_standby: bool, restarts: bool
+) -> None:
+    old = lab.world("a", "b", "c", rules=policy(3))
+    old[0].ask(KvAdd(key="n", delta=1))
+    standbys = [lab.node("standby", rules=policy(3)).join()] if has_standby else []
+    lab.advance(1)
+    if restarts:
+        lab.restart()
+        for node in standbys:
+            node.resume().join()
+    else:
+        for node in old:
+            node.lose()
+    lab.advance(0.5)
+    new = [lab.node(name, rules=policy(3)).join() for name in "xyz"[len(standbys) :]]
+    for _ in range(20):
+        lab.advance(1)
+        for node in (*standbys, *new):
+            node.ask(Heartbeat())
+    assert new[0].assignment.world_size == 3
+    assert value(new[0].ask(KvCount())) == has_standby
+    assert bool(lab.reported("keys_dropped")) != has_standby
 
 
 def test_a_lost_job_keeps_its_keys_if_its_standby_returns_first(lab: Lab) -> None:
