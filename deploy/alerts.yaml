@@ -70,6 +70,13 @@ groups:
         annotations:
           summary: Writes of {{ $labels.instance }} failed or hung.
           description: Look for storage_failed in its log, and check its disk or etcd.
+      - alert: RdzvLeaderFlapping
+        # One outage of etcd costs each shard one term.
+        expr: sum by (job) (increase(rdzv_terms_lost_total[15m])) > max by (job) (rdzv_shards) * 2.5
+        labels: {severity: warning}
+        annotations:
+          summary: The servers of {{ $labels.job }} keep losing the lead, and jobs wait each time.
+          description: Look for deposed in their logs, and check etcd and the way to it.
       - alert: RdzvStarved
         expr: rate(rdzv_stalled_seconds_total[5m]) > 0.05
         for: 10m

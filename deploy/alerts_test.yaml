@@ -117,6 +117,18 @@ tests:
       - {eval_time: 2m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvCommitsFailing"}', value: 1}]}
       - {eval_time: 20m, expr: *firing}
 
+  - name: the lead is lost once, and later again and again
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_terms_lost_total{job="rdzv",instance="a"}', values: 0 1+0x20 2 2 3 3+0x20}
+      - {series: 'rdzv_terms_lost_total{job="rdzv",instance="b"}', values: 0+0x22 1+0x22}
+      - {series: 'rdzv_shards{job="rdzv",instance="a"}', values: 1+0x45}
+    promql_expr_test:
+      - {eval_time: 5m, expr: *firing}
+      - {eval_time: 23m, expr: *firing}
+      - {eval_time: 25m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvLeaderFlapping"}', value: 1}]}
+      - {eval_time: 45m, expr: *firing}
+
   - name: one long stall is followed by constant throttling
     interval: 1m
     input_series:

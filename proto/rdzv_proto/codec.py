@@ -70,6 +70,9 @@ _HEAD_BYTES_MAX = 12
 CHEAP_BYTES_MAX = 512
 """A frame of this size costs no more to decode than a hello, whatever it holds."""
 
+UNCHECKED_BYTES_MAX = 16 * 1024
+"""A request of this size decodes in 3 ms even if it repeats its fields."""
+
 PROOF_BYTES_MAX = 1_024
 """A proof for the longest run id is smaller. A larger frame in its place is not even decoded."""
 
@@ -185,6 +188,8 @@ class Codec:
         Once the version is `agreed`, frames of other versions are refused, because their fields may
         have another meaning.
         """
+        if len(body) > UNCHECKED_BYTES_MAX:
+            _refuse_repeats(_decode_envelope(body))
         try:
             # The fast path guesses where the operation's name is. The decoder verifies the guess,
             # and anything that it rejects is decoded in two steps.
@@ -342,11 +347,16 @@ def check_opening(body: bytes, *, challenged: bool) -> None:
     envelope = _decode_envelope(body)
     if envelope.op not in ((msg.Authenticate.op,) if challenged else _HELLOS):
         raise MalformedError(f"a large {envelope.op[:32]!r} arrived before an accepted hello")
+    _refuse_repeats(envelope)
+
+
+def _refuse_repeats(envelope: Envelope) -> None:
+    """The decoder checks a repeated field each time, so its bounds would not bound the work."""
     try:
         for value in _fields(envelope.payload):
             _fields(value)
-    except _BAD_INPUT as error:
-        raise MalformedError(f"bad {envelope.op}: {error}") from None
+    except (MalformedError, *_BAD_INPUT) as error:
+        raise MalformedError(f"bad {envelope.op[:32]}: {error}", envelope.request_id) from None
 
 
 def _fields(data: msgspec.Raw) -> list[msgspec.Raw]:

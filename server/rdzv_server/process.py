@@ -24,7 +24,7 @@ from rdzv_server.core.rules import silence
 from rdzv_server.core.settings import Identity
 from rdzv_server.core.state.tables import Tables
 from rdzv_server.first_of import first_of
-from rdzv_server.health import Health
+from rdzv_server.health import CommitStats, Health
 from rdzv_server.log import Throttle
 from rdzv_server.net.accept import Acceptor, first_connection
 from rdzv_server.net.auth import Gate
@@ -124,6 +124,9 @@ class Process(Struct):
     last_shard: int | None = None
     owed_leases: set[str] = field(default_factory=set)
     stepped_down_at: list[float] = field(default_factory=list)
+    commits: CommitStats = field(default_factory=CommitStats)
+    """A commit that hangs ends the term, usually before anybody has read the metrics."""
+    terms_lost: int = 0
 
     def just_stepped_down(self) -> bool:
         return any(at > time.monotonic() - ALERT_S for at in self.stepped_down_at)
@@ -239,6 +242,7 @@ class Term:
             await acceptor.close()
             await server.shut_down(None if self._cluster is None else self._cluster.resign)
         else:
+            self._process.terms_lost += 1
             text = "its clients go to the next leader; this server stands by"
             log.event("deposed", "error", reason=lead.why, text=text)
             await acceptor.close()
@@ -338,9 +342,10 @@ class Term:
     def _make_server(self, loaded: Loaded, stored: Stored | None, lead: Lead) -> Server:
         config, resources = self._config, self._resources
         tokens = self._process.access.tokens
+        shard = 0 if self._cluster is None else self._cluster.shard
         return Server(
             loaded,
-            StorePorts(config.host, *config.store_port_range()),
+            StorePorts(config.host, *config.store_port_range(), shard, config.shards),
             tcpstore=config.tcpstore,
             gate=None if tokens is None else Gate(tokens),
             admission=resources.admission,
@@ -348,6 +353,7 @@ class Term:
             health=self._health,
             lead=lead,
             throttle=self._throttle,
+            commits=self._process.commits,
         )
 
     async def _serve_http(self) -> None:
@@ -374,7 +380,6 @@ class Term:
         if metrics is not None and server is not None:
             metrics.tables, metrics.damaged = server.tables, server.damaged
             metrics.requests = lambda: server.requests
-            metrics.commits = None if self._resources.state == "memory" else server.commits
 
     async def _start_http(self, stack: contextlib.AsyncExitStack) -> None:
         from rdzv_server.http.metrics import Metrics
@@ -385,6 +390,8 @@ class Term:
         empty = Tables(config.settings(resources.state), identity)
         self._metrics = Metrics(
             config, empty, resources.admission, self._health, self._throttle.counts,
+            commits=None if resources.state == "memory" else self._process.commits,
+            terms_lost=lambda: self._process.terms_lost,
             expiries=self._process.access.expiries,
             just_stepped_down=self._process.just_stepped_down,
             reload_failing=self._reloader.failing,

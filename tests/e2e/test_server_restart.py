@@ -122,6 +122,8 @@ def test_collectives_survive_the_loss_of_the_store_on_the_server(cluster: Cluste
     for agent, done in zip(agents, steps, strict=True):
         agent.in_world(2, event="step", above=done + 10)
         assert agent.starts == 1
+        agent.logs("another init_process_group would hang")
+        assert agent.log.count("the workers' store has ended") == 1
     shown = server.rdzv("status", "served").stdout
     assert "lost" in shown, "the status shows the store as lost"
 

@@ -5,6 +5,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trustme
@@ -113,3 +114,19 @@ def test_a_leader_keeps_its_lease_while_it_restores_a_large_state(cluster: Clust
     slow = cluster.server(*flags, port=free_port(), command=[sys.executable, "-c", SLOW_RESTORE])
     assert "kept" in slow.rdzv("kv", "get", "r", "k").stdout
     assert not slow.log_lines("deposed")
+
+
+def test_a_hanging_etcd_shows_in_the_metrics_after_the_term_has_ended(cluster: Cluster) -> None:
+    store = cluster.etcd()
+    one = server(cluster, store, "--leader-lease=6s", "--http-port", str(free_port()))
+    (member,) = store.members
+    with Client(one.endpoint, run="r") as client, ThreadPoolExecutor(1) as pool:
+        client.kv.set("k", "stored")
+        member.signal(signal.SIGSTOP)
+        write = pool.submit(client.kv.set, "k", "hangs")
+        one.logged("deposed")
+        one.logged("etcd_unreachable")  # The next term has begun, with a new HTTP server.
+        lines = page(one, "/metrics").splitlines()
+        assert {"rdzv_commit_failures_total 1.0", "rdzv_terms_lost_total 1.0"} <= set(lines)
+        member.signal(signal.SIGCONT)
+        write.result(PATIENCE_S)

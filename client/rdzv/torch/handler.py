@@ -218,9 +218,12 @@ class RdzvHandler(RendezvousHandler):
     def num_nodes_waiting(self) -> int:
         """A positive result makes the agent stop its workers and rejoin. Pushes keep it current."""
         view, supervisor = self._node.engine.view, self._supervisor
-        if self._node.store_lost and not (supervisor and supervisor.outlives_store):
-            log.warning("rdzv[%s] the server restarted, so the workers need a new store", self._run)
-            return 1
+        if not (supervisor and supervisor.outlives_store):
+            if self._node.store_lost:
+                text = "rdzv[%s] the server restarted, so the workers need a new store"
+                log.warning(text, self._run)
+                return 1
+            self._node.warn_if_store_ended()
         if supervisor is None:
             return view.waiting
         self._exit_if_left()

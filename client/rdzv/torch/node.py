@@ -61,6 +61,7 @@ class Node:
         self._probe: Probe | None = None
         self._instance = ""
         """The server process that formed the generation."""
+        self._warned = False
 
     def reserve_port(self) -> None:
         """Reserve the next generation's MASTER_PORT, in case this node becomes rank 0."""
@@ -90,6 +91,7 @@ class Node:
     def enter(self, joined: Joined) -> Generation:
         """Take the place that the server has assigned."""
         generation, self._instance = self.client._enter(joined), self.engine.instance
+        self._warned = False
         if self._port is not None:
             self._port.release()
         self._port, self._next_port = self._next_port, None
@@ -104,6 +106,17 @@ class Node:
     def store_ended(self) -> bool:
         """True if the generation's store has ended with its server."""
         return self.server_store and self._instance != self.engine.instance
+
+    def warn_if_store_ended(self) -> None:
+        """Running workers are left alone, since most never need their store again."""
+        if self.store_ended and not self._warned:
+            self._warned = True
+            log.warning(
+                "rdzv[%s] the workers' store has ended with its server. Their process groups go "
+                "on, but a new one would fail, and another init_process_group would hang until its "
+                "timeout. If the script has such a stage ahead, restart this node",
+                self.client.options.run,
+            )
 
     def store_address(self, generation: Generation, error: type[Exception]) -> Endpoint:
         """Return MASTER_ADDR and MASTER_PORT, or raise `error` if the server lacks its store."""

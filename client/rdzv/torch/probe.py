@@ -130,6 +130,8 @@ class Probe:
         self._over: Latch[bool] = Latch()
         self._starting: set[int] = set()
         """The process ids of the workers that have not connected yet."""
+        self._unnamed: bool | None = None
+        """True while workers without a visible rank start, as those of `elastic_launch` do."""
         self._thread = LazyThread("rdzv-probe", self._main)
         # An agent has yet to start its workers. Looking for them at once would only delay that.
         engine.start_later(self._thread, PAUSE_MIN_S if find is None else 0.0)
@@ -138,7 +140,7 @@ class Probe:
     @property
     def workers_starting(self) -> bool:
         """True if some workers run, but have not connected to their store yet."""
-        return bool(self._starting)
+        return bool(self._starting or self._unnamed)
 
     def cancel(self) -> None:
         """Ask the thread to end. This never blocks, and any thread may call it repeatedly."""
@@ -166,7 +168,7 @@ class Probe:
                 probing = probing and not self._probed(wake) and self._after_s() < PROBE_S
                 attempt_at_s = self._after_s() + pause_s
                 pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
-            if self._starting:
+            if self.workers_starting:
                 self._watch_workers()
                 self._over.wait(max(LOOK_S, LOOK_SHARE * self._after_s()))
             elif probing or not known:
@@ -180,6 +182,10 @@ class Probe:
     def _found_workers(self) -> bool:
         """Look for the workers. Return True once the search is over."""
         found = self._find()
+        if found.ranks or not self._generation.store_port:
+            self._unnamed = False
+        elif self._unnamed is None:
+            self._unnamed = workers.no_child_connected(self._master.port) or None
         if not found.complete and self._after_s() < WORKERS_S:
             return False
         if found.complete:
@@ -196,6 +202,9 @@ class Probe:
         return True
 
     def _watch_workers(self) -> None:
+        if self._unnamed:
+            self._unnamed = workers.no_child_connected(self._master.port)
+            return
         try:
             self._starting = workers.unconnected(self._starting, self._master.port)
         except OSError:  # A worker has exited, or there is no /proc.

@@ -56,6 +56,14 @@ def unconnected(pids: Iterable[int], port: int, proc: str = "/proc") -> set[int]
     return {pid for pid, own in sockets.items() if not own & connected}
 
 
+def no_child_connected(port: int, proc: str = "/proc") -> bool:
+    """Return True if this process has children, and none of them has a connection to this port."""
+    children = set(_children(proc))
+    with contextlib.suppress(OSError):
+        return bool(children) and unconnected(children, port, proc) == children
+    return False
+
+
 def _sockets(proc: str, pid: int) -> set[str]:
     """Return the sockets of a process and its descendants, since a worker may be a shell script."""
     found = set()

@@ -69,6 +69,7 @@ class Metrics:
     event_counts: Mapping[str, int]
     requests: Callable[[], int] = lambda: 0
     commits: CommitStats | None = None
+    terms_lost: Callable[[], int] = lambda: 0
     damaged: Callable[[], bool] = lambda: False
     expiries: Callable[[], Mapping[str, float]] = dict
     just_stepped_down: Callable[[], bool] = lambda: False
@@ -129,6 +130,8 @@ class Metrics:
         yield _gauges("rdzv_state", "1 for the server's current state.", "state", states)
         text = "1 while this server stands by and could not take over."
         yield _gauge("rdzv_cannot_lead", text, bool(self.health.cannot_lead))
+        text = "Times that this server lost the lead without being stopped."
+        yield _counter("rdzv_terms_lost_total", text, self.terms_lost())
         deaf = silence.cut_off_s(tables) >= silence.OUT_OF_REACH_S or self.just_stepped_down()
         text = "1 while all nodes are silent at once, and shortly after stepping down for that."
         yield _gauge("rdzv_hears_nobody", text, deaf)

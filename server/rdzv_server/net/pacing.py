@@ -50,6 +50,14 @@ DEBT_S_FREE, DEBT_S_MAX, DEBT_PAID = 1.0, 1.5, 0.25
 gets a quarter of the time. It rests for at most 2 s at once, because its heartbeats wait too.
 """
 
+NAP_S = 0.005
+"""While only resting runs have work, the loop sleeps this long. A rest lasts at least 60 ms."""
+
+URGENT_S = 2.0
+"""A renewal of the leader's lease needs a dozen turns, so runs with long requests rest meanwhile.
+If it takes longer than this, etcd is slow and not the loop.
+"""
+
 OUT_BYTES_MAX = 1 << 20
 """A connection's turn ends with this much output, since small requests can have large answers."""
 
@@ -180,6 +188,8 @@ class Pace:
         """Input has arrived in this turn, so a flush is scheduled for its end."""
         self.flush_at = 0.0
         """At this time, output is written even if the turn is not over."""
+        self.urgent_since = math.inf
+        """From this time on, the server's own work needs short turns."""
         self._time_set_at = self._cpu_at = 0.0
         self._turn = 0
         self._shares: weakref.WeakValueDictionary[str, Share] = weakref.WeakValueDictionary()
@@ -188,7 +198,8 @@ class Pace:
         self._exhausted = 0
         self._per_run_s = PER_TURN_S
         self._queue: dict[Share, None] = {}
-        """The shares with deferred work. `_serve` is scheduled while there are any."""
+        """The shares with deferred work. `_serve` is scheduled while any of them does not rest."""
+        self._serving = self._napping = False
 
     def begin(self) -> float:
         """Prepare to handle input, and return the time. A short turn sets the core's time once."""
@@ -225,7 +236,7 @@ class Pace:
     def left_s(self, share: Share) -> float:
         """Return the time that a run may still use in this turn."""
         if share.turn != self._turn:
-            if share.rests_until > self._time_set_at and share.rests_until > self.now():
+            if self._rests(share):
                 share.left_s = 0.0
             else:
                 share.left_s = self._per_run_s if len(self._shares) > 1 else ALONE_S
@@ -236,6 +247,12 @@ class Pace:
                     share.excess_s = max(0.0, -share.left_s)
                 share.turn = self._turn
         return share.left_s
+
+    def _rests(self, share: Share) -> bool:
+        """While work is urgent, no debt is free."""
+        is_urgent = 0 <= self._time_set_at - self.urgent_since < URGENT_S
+        until = share.rests_until + DEBT_S_FREE / DEBT_PAID if is_urgent else share.rests_until
+        return until > self._time_set_at and until > self.now()
 
     def charge(self, share: Share, spent_s: float) -> None:
         """Take time from a run's share. A pause of the whole process does not put it into debt."""
@@ -265,8 +282,7 @@ class Pace:
 
     def defer(self, share: Share, action: Action) -> None:
         """Run an action in a later turn, when the share has time for it."""
-        if not self._queue:
-            self._soon(self._serve)
+        self._serve_soon()
         share.waiting.append(action)
         if share not in self._queue:
             self._queue[share], share.waiting_since = None, self.now()
@@ -280,12 +296,25 @@ class Pace:
         share = self._shares.get(run)
         return self.now() - share.waiting_since if share is not None and share.waiting else 0.0
 
+    def _serve_soon(self) -> None:
+        if not self._serving:
+            self._serving = True
+            self._soon(self._serve)
+
     def _serve(self) -> None:
         try:
             self._serve_shares()
         finally:  # One action that raises must not leave the others waiting forever.
-            if self._queue:
-                self._soon(self._serve)
+            self._serving = False
+            if not all(map(self._rests, self._queue)):
+                self._serve_soon()
+            elif self._queue and not self._napping:
+                self._napping = True
+                self.later(NAP_S, self._wake)
+
+    def _wake(self) -> None:
+        self._napping = False
+        self._serve_soon()
 
     def _serve_shares(self) -> None:
         self.begin()  # Turns must pass even if every run is still paying for an excess.

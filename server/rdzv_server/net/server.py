@@ -109,6 +109,7 @@ class Server:
         health: Health | None = None,
         lead: Lead | None = None,
         throttle: Throttle | None = None,
+        commits: CommitStats | None = None,
     ) -> None:
         self._tcpstore = tcpstore
         self.gate = gate
@@ -133,7 +134,7 @@ class Server:
         self.pace = Pace(loop.call_soon, loop.call_later, self._begin, self._timer.arm)
         self.backlogs = Backlogs(self.pace)
         self._write_rate = WriteRate(self.pace) if self.tables.settings.leader else None
-        self.commits = CommitStats()
+        self.commits = commits or CommitStats()
         store = None if stored is None else stored.store
         took = self.commits.latency.observe
         self._group_commit = GroupCommit(
@@ -341,6 +342,7 @@ class Server:
         if self._lead.lapsed(now):
             self._go_silent()
             return
+        self.pace.urgent_since = self._lead.renew_at
         self.core.begin(now)
         if self.tables.effects:  # A heartbeat must not queue behind the report of a stall.
             self._store(self.core.outcome())

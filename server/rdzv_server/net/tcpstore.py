@@ -6,8 +6,9 @@ A port listens before the core learns its number, so no worker can connect too e
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from functools import partial
+from itertools import chain
 
 from msgspec import Struct
 
@@ -168,6 +169,19 @@ class StorePorts(Struct, frozen=True):
     low: int = 0
     """Zero allows any free port."""
     high: int = 0
+    shard: int = 0
+    shards: int = 1
+
+    def in_order(self, first: int) -> Iterator[int]:
+        """Yield the range from this port on, with those of the other shards last.
+
+        Ports rotate, so that late clients of an ended store do not reach a new one. This server
+        may have led another shard before, whose workers can still come to its ports.
+        """
+        for own in (True, False):
+            for port in chain(range(first, self.high + 1), range(self.low, first)):
+                if ((port - self.low) % self.shards == self.shard) is own:
+                    yield port
 
 
 class NoPortError(Exception):
@@ -240,9 +254,7 @@ class StoreListeners:
         if not ports.low:
             return self._bind_any(avoid)
         count = ports.high - ports.low + 1
-        for step in range(count):
-            # Ports rotate, so that late clients of an ended store do not reach a new one.
-            port = ports.low + (self._next - ports.low + step) % count
+        for port in ports.in_order(self._next):
             if port in avoid:
                 continue
             try:

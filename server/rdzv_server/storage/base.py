@@ -63,6 +63,8 @@ class Lead:
 
     until: float = math.inf
     """After this monotonic time, the server must not send anything."""
+    renew_at: float = math.inf
+    """From this time on, a renewal of the lease is under way."""
     why: str = ""
     over: asyncio.Event = field(default_factory=asyncio.Event)
 

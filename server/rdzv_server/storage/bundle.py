@@ -62,11 +62,12 @@ class Bundles:
         """Return what to store for these changes. The results must be stored in their order."""
         small = self._worth_packing(changes)
         commit: dict[bytes, bytes | None] = {}
-        room = 0 if small else self._slice_records
+        room = 0 if small else self._room(changes)
         for number, bundle in list(self._open.items()):
             before = len(bundle.left)
             for key in [key for key in changes if key in bundle.left]:
                 bundle.take(key)
+                room = max(room, self._slice_records)  # So its bits are written once for a slice.
             for key in list(islice(reversed(bundle.left), room)):
                 commit[key], room = bundle.take(key), room - 1
             if not bundle.left:
@@ -82,6 +83,12 @@ class Bundles:
             keys(number), (msgspec.msgpack.encode(small), bytes(bundle.done)), strict=True
         )
         return commit | {key: value for key, value in changes.items() if key not in small}
+
+    def _room(self, changes: Changes) -> int:
+        """Once bundles pile up, a commit moves as much as it writes. A loss deletes all that its
+        node has written, and the next leader must move the whole pile before it serves.
+        """
+        return max(self._slice_records, len(changes) if len(self._open) > 1 else 0)
 
     def _worth_packing(self, changes: Changes) -> Changes:
         """Return the changes for a new bundle, if they are enough for one."""

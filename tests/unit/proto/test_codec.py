@@ -390,3 +390,14 @@ def test_the_preamble_has_the_oldest_version() -> None:
 def test_every_hello_has_protocol_max() -> None:
     for kind in (HelloNode, HelloWorker, HelloAdmin):
         assert "protocol_max" in kind.__struct_fields__
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_a_large_request_that_repeats_a_field_is_refused_unread(nested: bool) -> None:
+    field = msgpack.packb("expected_nodes") + msgpack.packb(["a"] * 4096)
+    payload = b"\x83" + field * 3
+    if nested:
+        payload = b"\x81" + msgpack.packb("policy") + payload
+    with pytest.raises(MalformedError, match="repeats a field") as caught:
+        codec.decode_request(b"\x94\x01\x07" + msgpack.packb("join") + payload)
+    assert caught.value.request_id == 7

@@ -82,12 +82,16 @@ def obstacle(tables: Tables, run: Run) -> str:
 
 
 def _open_port(tables: Tables, run: Run, store: Store) -> None:
-    """A job between two generations keeps its last port, or a queued one could take its place."""
-    between = (one.generation for one in tables.runs.values() if one.forming and one.formed)
-    held = {one.store_port for one in between if one is not None and one.store_port}
-    if run.formed and run.generation is not None:
-        held.discard(run.generation.store_port)
+    held = {_held_port(one) for one in tables.runs.values() if one is not run} - {0}
     tables.effects.append(events.OpenListener(store.listener, _lost_ports(tables) | held))
+
+
+def _held_port(run: Run) -> int:
+    """A job keeps its last port until it has the next, or a queued one could take its place."""
+    has_next = run.store is not None and run.store.stage is StoreStage.OPEN
+    if run.forming and run.formed and run.generation is not None and not has_next:
+        return run.generation.store_port or 0
+    return 0
 
 
 def _lost_ports(tables: Tables) -> frozenset[int]:

@@ -35,6 +35,9 @@ CHECKED_KEYS_PER_STEP, KEYS_PER_WAIT = 16_384, 16
 costs as much as a few keys. The quota for waits allows a hundred times as much.
 """
 
+MERGED_KEYS_MAX = 4_096
+"""To find the places of this many keys can take as long as to sort the largest key space."""
+
 
 class Waiter(NamedTuple):
     """Identifies a request that waits. A plain tuple has another hash, so it finds no wait."""
@@ -321,7 +324,9 @@ class KeySpace:
     def _span(self, prefix: str) -> tuple[list[str], range]:
         """All keys in order, and the indexes of those that begin with a prefix."""
         if self._order is None:
-            self._order = sorted(self._entries)
+            # Python compares other texts character by character, and UTF-8 has the same order.
+            is_plain = all(map(str.isascii, self._entries))
+            self._order = sorted(self._entries, key=None if is_plain else str.encode)
         elif self._moved:
             self._order = self._merged(self._order)
         self._moved.clear()
@@ -347,7 +352,7 @@ class KeySpace:
         """Track created or deleted keys, until there are so many that a full sort is cheaper."""
         if self._order is not None:
             self._moved.symmetric_difference_update(keys)
-            if len(self._moved) > len(self._entries):
+            if len(self._moved) > min(len(self._entries), MERGED_KEYS_MAX):
                 self._order = None
                 self._moved.clear()
 

@@ -196,6 +196,7 @@ class Election:
                 lead.end("etcd ended its lease")
                 return
             lead.extend(asked_at + self._safe_s)
+            lead.renew_at = time.monotonic() + self._lease_s / 3
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._until_renewal(claim, lead), self._lease_s / 3)
 

@@ -2,6 +2,8 @@
 
 import logging
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -314,6 +316,25 @@ def test_the_workers_of_the_agent_are_reported_once(
     (report,) = server.all(msg.WorkersStarted)
     assert (report.fence, report.ranks, report.pids) == (FENCE, [2, 3], [1002, 1003])
     assert report.world_size == 4
+
+
+@pytest.mark.usefixtures("quick")
+def test_workers_without_a_visible_rank_are_starting_until_one_connects(client: Client) -> None:
+    generation = client.join()
+    script = "import socket; kept = socket.create_connection(('127.0.0.1', int(input()))); input()"
+    with (
+        closing(socket.create_server(("127.0.0.1", 0))) as listener,
+        subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, bufsize=0) as child,
+    ):
+        assert child.stdin is not None
+        port = listener.getsockname()[1]
+        served = mock.Mock(wraps=generation, store_port=port, fence=generation.fence)
+        one = Probe(served, Endpoint("127.0.0.1", port), client._engine, "node-3")
+        until(lambda: one.workers_starting, PATIENCE_S, "the child counts as a worker")
+        child.stdin.write(b"%d\n" % port)
+        until(lambda: over(one), PATIENCE_S, "the probe ends")
+        assert not one.workers_starting
+        child.stdin.write(b"\n")
 
 
 @pytest.mark.usefixtures("quick")

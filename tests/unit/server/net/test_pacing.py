@@ -349,3 +349,42 @@ def test_a_debt_outlives_the_connections_of_its_run_until_it_is_paid() -> None:
     pace.begin()
     loop.turn(after_s=60)
     assert "r" not in pace._shares
+
+
+@pytest.mark.parametrize(
+    ("urgent_for_s", "rests"), [(-0.1, False), (0, True), (1.9, True), (2.1, False)]
+)
+def test_a_run_with_long_requests_rests_while_the_lease_is_renewed(
+    urgent_for_s: float, rests: bool
+) -> None:
+    loop = Loop()
+    pace = loop.pace
+    slow, modest = pace.share("slow"), pace.share("modest")
+    pace.begin()
+    loop.time += 0.4
+    pace.charge(slow, 0.4)
+    loop.turn()
+    loop.time += 0.1
+    pace.urgent_since = loop.time - urgent_for_s
+    pace.begin()
+    assert (pace.left_s(slow) == 0) is rests
+    assert pace.left_s(modest) > 0
+
+
+def test_the_loop_sleeps_while_only_a_resting_run_has_work() -> None:
+    loop, served = Loop(), list[str]()
+    pace = loop.pace
+    slow, modest = pace.share("slow"), pace.share("modest")
+    pace.begin()
+    loop.time += 2.0
+    pace.charge(slow, 2.0)
+    pace.defer(slow, partial(served.append, "slow"))
+    for _ in range(4):
+        loop.turn()
+    assert not loop.ready
+    pace.defer(modest, partial(served.append, "modest"))
+    loop.turn()
+    assert served == ["modest"]
+    loop.turn(after_s=60)
+    loop.turn()
+    assert served == ["modest", "slow"]

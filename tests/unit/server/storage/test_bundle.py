@@ -112,3 +112,24 @@ def test_short_keys_do_not_have_a_bundle_of_long_ones_written_again() -> None:
 
 def test_the_first_bundle_has_the_keys_of_earlier_servers() -> None:
     assert bundle.keys(0) == (b"bundle\0\x91\x00", b"bundle\0\x91\x01")
+
+
+def test_a_run_that_writes_keys_and_loses_them_piles_up_no_bundles() -> None:
+    pending, stored = Bundles(80), dict[bytes, bytes]()
+    for node in range(8):
+        keys = [b"%d.%d" % (node, number) for number in range(20_000)]
+        for at in range(0, len(keys), 4_000):
+            stored = applied(stored, pending.next_commit(dict.fromkeys(keys[at : at + 4_000], b"")))
+        stored = applied(stored, pending.next_commit(dict.fromkeys(keys)))
+        assert len(bundle.unpack(stored)) < 3 * len(keys)
+
+
+def test_overwriting_one_key_of_each_bundle_does_not_multiply_the_writes_of_their_bits() -> None:
+    pending, size, slice_records = Bundles(80), 16_000, 80
+    for node in range(3):
+        pending.next_commit(dict.fromkeys(b"%d.%d" % (node, number) for number in range(size)))
+    bits, written, number = {bundle.keys(node)[1] for node in range(3)}, 0, 0
+    while pending:
+        commit = pending.next_commit({b"%d.%d" % (node, number): b"" for node in range(3)})
+        written, number = written + len(bits & commit.keys()), number + 1
+    assert written <= 3 * size / slice_records

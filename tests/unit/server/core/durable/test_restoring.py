@@ -15,11 +15,12 @@ from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.rules import replies
+from rdzv_server.core.rules import replies, tcpstore
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state import communicators, tables
 from rdzv_server.core.state.communicators import digest
 from rdzv_server.core.state.records import SESSIONS_RESERVED, StoredMeta, key_bytes, unpack
+from rdzv_server.core.state.tcpstore import StoreStage
 from tests.ids import Process, processes, publish, unique_id
 from tests.lab import (
     EPOCH,
@@ -822,6 +823,17 @@ def test_a_job_keeps_its_port_between_two_generations(lab: Lab) -> None:
     lab.world("c", run="queued", rules=policy(1, worker_store="server"))
     assert lab.avoided == {port}
     b.join()
+    assert not lab.avoided
+
+
+def test_a_job_that_has_its_next_port_does_not_keep_the_last_one_too(lab: Lab) -> None:
+    a, b = lab.world("a", "b", rules=policy(2, worker_store="server"))
+    a.join()
+    tcpstore.obstacle(lab.core.tables, lab.run())  # As if b had joined, and left again at once.
+    store = lab.run().store
+    assert store is not None
+    store.stage, store.port = StoreStage.OPEN, b.assignment.store_port + 1
+    lab.world("c", run="queued", rules=policy(1, worker_store="server"))
     assert not lab.avoided
 
 

@@ -260,3 +260,10 @@ def test_s25_a_key_keeps_no_room_for_waits_that_have_ended(kv: KeySpace) -> None
         kv.drop(Waiter(1, number))
     assert sys.getsizeof(kv._by_key["a"]) < 1_000
     assert [one.waiter for one in kv.set(("a",), (b"",))] == [(1, 0), (1, 1)]
+
+
+def test_keys_beyond_ascii_have_the_order_of_their_code_points(kv: KeySpace) -> None:
+    keys = ["z", "é", "\u0100", "\uffff", "\U00010000", "\U00010000a"]
+    kv.set(keys[::-1], [b""] * len(keys))
+    assert [key for key, _ in kv.page("", "", 10)] == keys
+    assert kv.count("\U00010000") == 2
