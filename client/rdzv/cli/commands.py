@@ -311,6 +311,9 @@ def _master(target: Target) -> Token:
             "master token, and "
             f"the file only contains: {there}"
         )
+    if sum(one.grant == master.grant for one in tokens) > 1:
+        text = "the file has several master tokens, and the first one is used. While you rotate"
+        say(f"rdzv: {text} them, give --token-file a file with only the new one", err=True)
     return master
 
 

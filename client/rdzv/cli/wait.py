@@ -106,12 +106,12 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
 def _is_older(now: Sighting, before: Sighting | None) -> bool:
     """True if a restored state shows the end of an earlier job under the same run id."""
     old, new = None if before is None else before.status, now.status
-    if old is None or new is None or new.phase != "ended":
+    if before is None or new is None or new.phase != "ended":
         return False
     if new.fence is None:  # A repair drops the generation. Only time can tell which job this was.
-        repaired = before is not None and before.epoch != now.epoch
-        return repaired and new.phase_age_ms < RETURN_MS[Reason.STATE_LOST.code]
-    return old.fence is not None and new.fence < old.fence
+        may_return = old is None or new.phase_age_ms < RETURN_MS[Reason.STATE_LOST.code]
+        return before.epoch != now.epoch and may_return
+    return old is not None and old.fence is not None and new.fence < old.fence
 
 
 def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:

@@ -89,6 +89,14 @@ def test_a_missing_master_token_is_reported(master: Path) -> None:
     assert "the file only contains: join for all runs" in result.output
 
 
+def test_a_token_that_is_derived_during_a_rotation_gets_a_warning(master: Path) -> None:
+    derive = "--token-file", master, "token", "new", "--run", "llama"
+    assert "several master tokens" not in rdzv(*derive).output
+    with master.open("a") as file:
+        file.write(rdzv("token", "new").stdout)
+    assert "several master tokens" in rdzv(*derive).output
+
+
 def test_show_prints_grants_and_no_secrets(master: Path) -> None:
     derived = MASTER.derive(Grant(Scope.JOIN, "a\u202eb"))
     with master.open("a") as file:

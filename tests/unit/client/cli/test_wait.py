@@ -116,3 +116,10 @@ def test_after_a_repair_the_nodes_get_time_to_show_that_their_job_runs(
     gathering = Sighting(before.epoch, msg.RunStatus(run="r", phase="forming"))
     for earlier in (before, gathering):
         assert _is_older(Sighting(before.epoch + 1, status), earlier) is waits
+
+
+@pytest.mark.parametrize("age_ms", [0, 300_000])
+def test_a_repair_does_not_end_the_wait_for_a_job_that_has_not_begun(age_ms: int) -> None:
+    status = msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms)
+    assert _is_older(Sighting(ABSENT.epoch + 1, status), ABSENT)
+    assert not _is_older(Sighting(ABSENT.epoch, status), ABSENT)
