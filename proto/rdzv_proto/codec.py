@@ -73,6 +73,9 @@ CHEAP_BYTES_MAX = 512
 UNCHECKED_BYTES_MAX = 16 * 1024
 """A request of this size decodes in 3 ms even if it repeats its fields."""
 
+FIELDS_MAX = 128
+"""Later versions have room for their fields. The 200,000 that fit a frame would take 0.2 s."""
+
 PROOF_BYTES_MAX = 1_024
 """A proof for the longest run id is smaller. A larger frame in its place is not even decoded."""
 
@@ -368,6 +371,8 @@ def _fields(data: msgspec.Raw) -> list[msgspec.Raw]:
         count = int.from_bytes(size[: 2 if first == 0xDE else 4], "big")
     else:
         return []
+    if count > FIELDS_MAX:
+        raise MalformedError(f"a frame has more than {FIELDS_MAX} fields")
     if len(fields := _FIELDS(data)) != count:
         raise MalformedError("a frame repeats a field")
     return list(fields.values())

@@ -41,6 +41,8 @@ class Sighting(NamedTuple):
 
     epoch: int
     status: RunStatus | None
+    unstored: bool = False
+    """The server had the run, but could not store its state."""
 
 
 @click.command()
@@ -91,7 +93,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         if not (why := admin.status()[0].read_only):
                             return code, text
                         # The nodes have not been told, and a restart would undo it.
-                        now = before or Sighting(now.epoch, None)
+                        now = before or Sighting(now.epoch, None, unstored=True)
                         text += f", but the server cannot store its state: {why}"
                     if (left_s := deadline - time.monotonic()) <= 0:
                         return EXIT_TIMEOUT, f"after {timeout_s:g} s, {text}"
@@ -109,7 +111,8 @@ def _is_older(now: Sighting, before: Sighting | None) -> bool:
     if before is None or new is None or new.phase != "ended":
         return False
     if new.fence is None:  # A repair drops the generation. Only time can tell which job this was.
-        may_return = old is None or new.phase_age_ms < RETURN_MS[Reason.STATE_LOST.code]
+        queued = old is None and not before.unstored
+        may_return = queued or new.phase_age_ms < RETURN_MS[Reason.STATE_LOST.code]
         return before.epoch != now.epoch and may_return
     return old is not None and old.fence is not None and new.fence < old.fence
 

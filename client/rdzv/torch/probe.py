@@ -185,7 +185,7 @@ class Probe:
         if found.ranks or not self._generation.store_port:
             self._unnamed = False
         elif self._unnamed is None:
-            self._unnamed = workers.no_child_connected(self._master.port) or None
+            self._unnamed = workers.no_child_connected(self._master.port)
         if not found.complete and self._after_s() < WORKERS_S:
             return False
         if found.complete:

@@ -56,11 +56,12 @@ def unconnected(pids: Iterable[int], port: int, proc: str = "/proc") -> set[int]
     return {pid for pid, own in sockets.items() if not own & connected}
 
 
-def no_child_connected(port: int, proc: str = "/proc") -> bool:
-    """Return True if this process has children, and none of them has a connection to this port."""
-    children = set(_children(proc))
+def no_child_connected(port: int, proc: str = "/proc") -> bool | None:
+    """Return True if no child has a connection to this port, and None if there is no child."""
+    if not (children := set(_children(proc))):
+        return None
     with contextlib.suppress(OSError):
-        return bool(children) and unconnected(children, port, proc) == children
+        return unconnected(children, port, proc) == children
     return False
 
 

@@ -6,6 +6,7 @@ Nothing is refused, and heartbeats overtake the waiting requests, so the run kee
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 from rdzv_proto import messages as msg
 from rdzv_proto.limits import NCCL_ID_BYTES
@@ -283,7 +284,9 @@ class Backlog:
         self._bulk_steps.pop(step, None)
 
     def _next_bulk(self) -> None:
-        if self._bulk_steps:
+        if self._pace.rests(self._share):  # The shared room does not know whose time it uses.
+            self._pace.defer(self._share, partial(self.bulk.wait, self._next_bulk))
+        elif self._bulk_steps:
             step = next(iter(self._bulk_steps))
             del self._bulk_steps[step]
             if self._bulk_steps:

@@ -236,7 +236,7 @@ class Pace:
     def left_s(self, share: Share) -> float:
         """Return the time that a run may still use in this turn."""
         if share.turn != self._turn:
-            if self._rests(share):
+            if self.rests(share):
                 share.left_s = 0.0
             else:
                 share.left_s = self._per_run_s if len(self._shares) > 1 else ALONE_S
@@ -248,8 +248,8 @@ class Pace:
                 share.turn = self._turn
         return share.left_s
 
-    def _rests(self, share: Share) -> bool:
-        """While work is urgent, no debt is free."""
+    def rests(self, share: Share) -> bool:
+        """True if the run must wait for its debt. While work is urgent, no debt is free."""
         is_urgent = 0 <= self._time_set_at - self.urgent_since < URGENT_S
         until = share.rests_until + DEBT_S_FREE / DEBT_PAID if is_urgent else share.rests_until
         return until > self._time_set_at and until > self.now()
@@ -306,7 +306,7 @@ class Pace:
             self._serve_shares()
         finally:  # One action that raises must not leave the others waiting forever.
             self._serving = False
-            if not all(map(self._rests, self._queue)):
+            if not all(map(self.rests, self._queue)):
                 self._serve_soon()
             elif self._queue and not self._napping:
                 self._napping = True

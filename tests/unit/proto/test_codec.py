@@ -401,3 +401,8 @@ def test_a_large_request_that_repeats_a_field_is_refused_unread(nested: bool) ->
     with pytest.raises(MalformedError, match="repeats a field") as caught:
         codec.decode_request(b"\x94\x01\x07" + msgpack.packb("join") + payload)
     assert caught.value.request_id == 7
+
+
+def test_a_large_request_with_thousands_of_unknown_fields_is_refused_unread() -> None:
+    with pytest.raises(MalformedError, match="more than 128 fields"):
+        codec.decode_request(pack(7, "heartbeat", {str(number): {} for number in range(10_000)}))

@@ -18,6 +18,23 @@ import torch
 from rdzv.torch.inprocess.packing import Packed, bytes_of, is_equal, pack, unpack
 
 
+def _read_and_undo(loader: Any, read: Callable[[Any], Any]) -> Any:
+    """The state has the seed that all ranks must share. The start reads ahead in the samplers."""
+    batches = loader.batch_sampler
+    touched = (loader, loader.sampler, batches, getattr(batches, "sampler", None))
+    kept = [(vars(one), dict(vars(one))) for one in touched if hasattr(one, "__dict__")]
+    try:
+        return read(loader)
+    finally:
+        for now, before in kept:
+            now.clear()
+            now.update(before)
+
+
+def _no_position(loader: Any, read: Callable[[Any], Any]) -> None:
+    """The start of a graph of nodes cannot be undone. It would count as its first epoch."""
+
+
 class LazyLoader(NamedTuple):
     """It goes to a loaded position when it is iterated, and starts if asked for its state before.
 
@@ -29,15 +46,19 @@ class LazyLoader(NamedTuple):
     iterator: str
     loaded: str
     """The attribute that keeps a position until it is used."""
-    beginning: object
-    """The state that its `load_state_dict` takes for no position."""
+    beginning: Callable[[Any, Callable[[Any], Any]], Any]
+    """Returns the state of a loader that has not started."""
 
 
 LAZY_LOADERS = (
     LazyLoader(
-        "torchdata.stateful_dataloader", "StatefulDataLoader", "_iterator", "next_iter_state", {}
+        "torchdata.stateful_dataloader",
+        "StatefulDataLoader",
+        "_iterator",
+        "next_iter_state",
+        _read_and_undo,
     ),
-    LazyLoader("torchdata.nodes", "Loader", "_it", "_next_iter_state_dict", None),
+    LazyLoader("torchdata.nodes", "Loader", "_it", "_next_iter_state_dict", _no_position),
 )
 
 
@@ -112,7 +133,7 @@ def _uncast(loaded: Any, sent: Any) -> Any:
 
 
 def state_of(one: Any) -> Any:
-    """Read a state dict without starting a loader, wherever the object keeps one."""
+    """Read a state dict, and leave an idle loader idle, wherever the object keeps one."""
     with contextlib.ExitStack() as stack:
         for lazy in LAZY_LOADERS:
             if (kind := getattr(sys.modules.get(lazy.module), lazy.name, None)) is not None:
@@ -124,9 +145,8 @@ def state_of(one: Any) -> Any:
 def _position(loader: Any, lazy: LazyLoader, read: Callable[[Any], Any]) -> Any:
     if (loaded := getattr(loader, lazy.loaded, None)) is not None:
         return loaded
-    return (
-        copy.copy(lazy.beginning) if getattr(loader, lazy.iterator, ...) is None else read(loader)
-    )
+    is_idle = getattr(loader, lazy.iterator, ...) is None
+    return lazy.beginning(loader, read) if is_idle else read(loader)
 
 
 def load_object(one: Any, packed: Packed, dicts: Sequence[object]) -> None:

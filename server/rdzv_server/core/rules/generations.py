@@ -324,7 +324,9 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     failed &= in_world or member.drain is None  # The job no longer depends on a drained node.
     communicator_ends.session_gone(tables, run, session, ended.reason)
     if member.seat is not None:
-        alive_at = session.heard_at if session.dropped_at is None else session.dropped_at
+        # A silent node may have lived until its next heartbeat was due.
+        due_at = min(session.heard_at + session.lease_s / 3, tables.t)
+        alive_at = due_at if session.dropped_at is None else session.dropped_at
         run.seated_until = max(run.seated_until or 0.0, alive_at)
     join, member.join = member.join, None
     if generation is not None:

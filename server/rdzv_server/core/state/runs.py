@@ -356,7 +356,7 @@ class Run:
     returns, unless `kv_over` is also set.
     """
     seated_until: float | None = None
-    """The last sign of life among the participants that have departed since the server started."""
+    """One of the participants that departed since the server started may have lived until then."""
     barriers: Barriers = field(default_factory=Barriers)
     """The barriers that wait for a count of clients and belong to no generation."""
     used_at: float = 0.0

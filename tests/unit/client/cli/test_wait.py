@@ -123,3 +123,8 @@ def test_a_repair_does_not_end_the_wait_for_a_job_that_has_not_begun(age_ms: int
     status = msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms)
     assert _is_older(Sighting(ABSENT.epoch + 1, status), ABSENT)
     assert not _is_older(Sighting(ABSENT.epoch, status), ABSENT)
+
+
+def test_a_repair_ends_the_wait_for_a_job_whose_end_the_failing_server_had_shown() -> None:
+    status = msg.RunStatus(run="r", phase="ended", phase_age_ms=300_000)
+    assert not _is_older(Sighting(ABSENT.epoch + 1, status), ABSENT._replace(unstored=True))

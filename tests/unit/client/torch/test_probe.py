@@ -338,6 +338,23 @@ def test_workers_without_a_visible_rank_are_starting_until_one_connects(client: 
 
 
 @pytest.mark.usefixtures("quick")
+def test_workers_that_were_connected_at_the_first_look_never_count_as_starting(
+    client: Client, silent: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generation = client.join()
+    look = mock.Mock(side_effect=[False, *[True] * 1_000])
+    monkeypatch.setattr(workers, "no_child_connected", look)
+    monkeypatch.setattr(probe, "WORKERS_S", 60.0)
+    find = mock.Mock(return_value=mock.Mock(ranks={}, complete=False))
+    served = mock.Mock(wraps=generation, store_port=silent.port, fence=generation.fence)
+    one = Probe(served, silent, client._engine, "node-3", find)
+    until(lambda: find.call_count > 2 or over(one), PATIENCE_S, "the probe has looked again")
+    one.cancel()
+    until(lambda: over(one), PATIENCE_S, "the probe ends")
+    assert not one.workers_starting
+
+
+@pytest.mark.usefixtures("quick")
 def test_a_fault_of_the_probe_stays_in_its_thread(
     monkeypatch: pytest.MonkeyPatch, start: Start, silent: Endpoint,
     caplog: pytest.LogCaptureFixture,

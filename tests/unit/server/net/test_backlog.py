@@ -129,6 +129,19 @@ def test_a_run_holds_one_place_in_the_queue_for_bulk_writes(loop: Loop) -> None:
     assert served == list("ababa")
 
 
+def test_l10_a_resting_run_gets_no_turn_for_its_bulk_writes(loop: Loop) -> None:
+    pace, served = loop.pace, list[str]()
+    backlogs = backlog.Backlogs(pace)
+    shares = {name: pace.share(name) for name in ("slow", "modest")}
+    shares["slow"].rests_until = loop.time + 1
+    for name, share in shares.items():
+        some(backlogs.of(name, share)).wait_for_bulk(partial(served.append, name))
+    loop.turn(5)
+    assert served == ["modest"]
+    loop.turn(5, after_s=1)
+    assert served == ["modest", "slow"]
+
+
 @pytest.mark.parametrize("bulk", [False, True])
 def test_l10_a_request_that_waited_for_room_is_charged_to_its_run(loop: Loop, bulk: bool) -> None:
     greedy, other, of_all = loop.pace.share("a"), loop.pace.share("b"), Share()

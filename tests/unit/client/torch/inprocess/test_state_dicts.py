@@ -2,7 +2,10 @@
 
 import itertools
 import pickle
+import subprocess
+import sys
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,6 +14,7 @@ from torchdata import nodes
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
+import tests
 from rdzv.torch.inprocess.parts import Parts
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:.*set_vital")]
@@ -28,10 +32,17 @@ class Pickling(StatefulDataLoader):
         super().load_state_dict(pickle.loads(state["mine"]))
 
 
-def make(kind: Any = StatefulDataLoader) -> Any:
+class Counting(StatefulDataLoader):
+    """It adds a key to the state."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**super().state_dict(), "epoch": 0}
+
+
+def make(kind: Any = StatefulDataLoader, **options: Any) -> Any:
     samples = list(range(SAMPLES))
     sampler = StatefulDistributedSampler(samples, num_replicas=1, rank=0, shuffle=False)
-    return kind(samples, batch_size=1, sampler=sampler)
+    return kind(samples, batch_size=1, sampler=sampler, **options)
 
 
 def make_nodes() -> Any:
@@ -45,7 +56,7 @@ def hidden(loader: Any) -> Any:
     )
 
 
-@pytest.mark.parametrize("new", [make, lambda: make(Pickling), make_nodes])
+@pytest.mark.parametrize("new", [make, lambda: make(Pickling), lambda: make(Counting), make_nodes])
 @pytest.mark.parametrize("held", [lambda loader: loader, hidden], ids=["bare", "hidden"])
 @pytest.mark.parametrize("read", [0, 3])
 def test_a_position_is_handed_on_by_ranks_that_have_not_read_a_batch(
@@ -63,12 +74,34 @@ def test_a_position_is_handed_on_by_ranks_that_have_not_read_a_batch(
         assert [int(batch) for batch in loader] == list(range(SAMPLES))
 
 
-def test_reading_the_state_starts_no_loader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its processes would read ahead, and with the sampler from before the block."""
+def test_the_script_can_set_its_sampler_after_the_state_was_read() -> None:
     loader = make()
-    monkeypatch.setattr(loader, "_get_iterator", lambda: pytest.fail("it has started"))
-    parts = Parts([hidden(loader)])
-    parts.load_rest(parts.capture().rest)
+    Parts([hidden(loader)]).capture()
+    loader.sampler.shuffle = True
+    assert [int(batch) for batch in loader] != list(range(SAMPLES))
+
+
+@pytest.mark.slow
+def test_a_loader_with_processes_skips_nothing_that_they_have_read_ahead() -> None:
+    """It has its own process, because the helpers of `multiprocessing` would outlive the test."""
+    script = (
+        f"from {__name__} import Parts, make\n"
+        "parts = Parts([loader := make(num_workers=2)])\n"
+        "parts.capture()\n"
+        "parts.load_rest(parts.capture().rest)\n"
+        "print([int(batch) for batch in loader])"
+    )
+    root = Path(tests.__file__).parent.parent
+    printed = subprocess.check_output([sys.executable, "-c", script], cwd=root, text=True)
+    assert printed.strip() == str(list(range(SAMPLES)))
+
+
+def test_loaders_that_have_not_started_get_one_seed() -> None:
+    first, second = (StatefulDataLoader(list(range(50)), shuffle=True) for _ in range(2))
+    rest = Parts([first]).capture().rest
+    for loader in (first, second):
+        Parts([loader]).load_rest(rest)
+    assert [int(batch) for batch in first] == [int(batch) for batch in second]
 
 
 def test_the_script_still_gets_a_whole_state_for_its_checkpoint() -> None:

@@ -135,6 +135,18 @@ def test_b19_a_job_that_is_started_again_within_the_lease_inherits_no_keys(
     assert bool(lab.reported("keys_dropped")) != has_standby
 
 
+def test_a_standby_that_came_after_the_last_heartbeat_of_a_node_keeps_its_keys(lab: Lab) -> None:
+    (a,) = lab.world("a", rules=policy(1))
+    a.ask(KvAdd(key="n", delta=1))
+    lab.advance(a.lease_s / 4)
+    standby = lab.node("standby", rules=policy(1)).join()
+    for _ in range(20):
+        lab.advance(1)
+        standby.ask(Heartbeat())
+    assert standby.assignment.world_size == 1
+    assert value(standby.ask(KvCount())) == 1
+
+
 def test_a_lost_job_keeps_its_keys_if_its_standby_returns_first(lab: Lab) -> None:
     (a,) = lab.world("a", rules=policy(1))
     standby = lab.node("standby", rules=policy(1)).join()
