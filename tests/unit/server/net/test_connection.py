@@ -306,11 +306,11 @@ async def test_a_hello_that_waits_for_its_turn_does_not_count_as_silent(rig: Rig
 
 
 @pytest.mark.parametrize("before", [b"", b"\x81\xa6ticket"], ids=["top", "nested"])
-@pytest.mark.parametrize("size", [b"\xde\x01\x00", b"\xdf\x00\x00\x01\x00"], ids=["16", "32"])
+@pytest.mark.parametrize("size", [b"\xde\x00\x64", b"\xdf\x00\x00\x00\x64"], ids=["16", "32"])
 async def test_a_hello_that_repeats_a_field_is_not_decoded(
     rig: Rig, before: bytes, size: bytes
 ) -> None:
-    payload = msgspec.Raw(before + size + b"\xa3run\xa1r" * 256)
+    payload = msgspec.Raw(before + size + b"\xa3run\xa1r" * 100)
     body = msgspec.msgpack.encode((1, 1, "hello_admin", payload))
     peer = await rig.connect(PREAMBLE + len(body).to_bytes(LENGTH_BYTES, "big") + body)
     assert "repeats a field" in (await peer.expect(msg.Goodbye)).message
@@ -319,9 +319,9 @@ async def test_a_hello_that_repeats_a_field_is_not_decoded(
 @pytest.mark.parametrize(
     "body",
     [
-        b"\x94\x01\x01\xabhello_admin\xde\x01\x01" + b"\xa3run\xa1r" * 256 + b"\x01\x01",
-        b"\x94\x01\x01\xabhello_admin\xde\x01\x01" + b"\xa3run\xa1r" * 256,
-        b"\x95\x01\x01\xabhello_admin\xde\x01\x00" + b"\xa3run\xa1r" * 256 + b"\x01",
+        b"\x94\x01\x01\xabhello_admin\xde\x00\x65" + b"\xa3run\xa1r" * 100 + b"\x01\x01",
+        b"\x94\x01\x01\xabhello_admin\xde\x00\x65" + b"\xa3run\xa1r" * 100,
+        b"\x95\x01\x01\xabhello_admin\xde\x00\x64" + b"\xa3run\xa1r" * 100 + b"\x01",
     ],
     ids=["a number as a key", "cut short", "a longer envelope"],
 )
