@@ -43,6 +43,8 @@ class Settings:
     slot: int
     endpoint: str
     run: str
+    job: int
+    """The number of times that all processes of the run were killed before this one started."""
     node_id: str
     min_nodes: int
     max_nodes: int
@@ -62,7 +64,7 @@ class Workload:
         self._rng = random.Random(settings.seed)
         self._board = Board(Path(settings.board))
         path = Path(settings.folder) / f"{settings.name}.ops"
-        self._recorder = Recorder(path, settings.name, settings.run)
+        self._recorder = Recorder(path, settings.name, settings.run, settings.job)
         self._tokens = 0
         self._seen: dict[tuple[msg.Fence | None, str], str | None] = {}
         """The value of each key when this client last read it."""
@@ -103,7 +105,15 @@ class Workload:
             self._failed(number, error)
             raise
         self._recorder.end(number, True, {"digest": g.digest.hex()}, **_place(g))
+        self._note_job()
         return g
+
+    def _note_job(self) -> None:
+        """Record which job created the run's keys, by a key that only the first one sets."""
+        ask = operations.kv_cas(None, "job", None, str(self._settings.job), None)
+        reply, epoch = self._ask(ask, msg.KvSwapped)
+        assert reply.value is not None
+        self._recorder.owner(int(reply.value), epoch)
 
     def _work(self, g: Generation) -> None:
         """Work until the generation ends or a newcomer waits, as an agent would."""

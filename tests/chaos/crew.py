@@ -62,6 +62,7 @@ class Crew:
     members: list[Member] = field(default_factory=list)
     early_exits: list[str] = field(default_factory=list)
     """Processes that ended by themselves."""
+    _job: int = 0
     _processes: dict[str, Process] = field(default_factory=dict)
     _count: "itertools.count[int]" = field(default_factory=lambda: itertools.count(1))
 
@@ -83,10 +84,10 @@ class Crew:
         self.board.write(slot, NOWHERE)
         self._processes[name] = self.spawn(
             Settings(
-                name=name, slot=slot, endpoint=endpoint, run=self.run, node_id=member.node_id,
-                min_nodes=self.min_nodes, max_nodes=self.size, lease_s=self.lease_s,
-                last_call_s=LAST_CALL_S, pause_s=PAUSE_S, seed=self.rng.getrandbits(32),
-                folder=str(self.folder), board=str(self.board_path),
+                name=name, slot=slot, endpoint=endpoint, run=self.run, job=self._job,
+                node_id=member.node_id, min_nodes=self.min_nodes, max_nodes=self.size,
+                lease_s=self.lease_s, last_call_s=LAST_CALL_S, pause_s=PAUSE_S,
+                seed=self.rng.getrandbits(32), folder=str(self.folder), board=str(self.board_path),
             )
         )  # fmt: skip
         member.pid = self._processes[name].pid
@@ -104,6 +105,8 @@ class Crew:
         for member in victims:
             kill(member.pid)
             self.members.remove(member)
+        if not self.members:
+            self._job += 1
 
     def replace(self, victims: list[Member]) -> None:
         """Start replacements. One in three reuses the old node id."""

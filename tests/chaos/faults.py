@@ -35,8 +35,8 @@ def killed(crew: Crew, meter: Meter) -> None:
 def too_many_killed(crew: Crew, meter: Meter) -> None:
     """Kill so many members that the rest must wait for replacements.
 
-    If all are killed, the replacements start before the last lease expires. Otherwise the run and
-    its keys would end without any client knowing.
+    If all are killed, the replacements are a new job. They start before the last lease expires,
+    so that the server has to tell the two jobs apart.
     """
     victims = crew.victims(crew.size)
     if len(victims) <= crew.size - crew.min_nodes:

@@ -20,17 +20,17 @@ Row = dict[str, Any]
 class Recorder:
     """Appends the operations of one process to a file."""
 
-    def __init__(self, path: Path, client: str, run: str) -> None:
+    def __init__(self, path: Path, client: str, run: str, job: int = 0) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         weakref.finalize(self, os.close, self._file).atexit = False
-        self._client, self._run, self._count = client, run, 0
+        self._client, self._run, self._job, self._count = client, run, job, 0
 
     def begin(self, op: str, key: str | None, args: Row, **place: Any) -> int:
         """Record an operation before it is sent, and return its number."""
         self._count += 1
         row = {
             "client": self._client, "run": self._run, "op": op, "key": key, "args": args,
-            "start_s": time.monotonic(), **place,
+            "start_s": time.monotonic(), "job": self._job, **place,
         }  # fmt: skip
         self._write("begin", row)
         return self._count
@@ -43,6 +43,10 @@ class Recorder:
         row = {"ok": ok, "end_s": time.monotonic(), "result": result or {}, **more}
         self._write("end", row, number)
 
+    def owner(self, job: int, epoch: int) -> None:
+        """Record that the run's keys began with this job."""
+        self.end(self.begin("owner", None, {}), True, {"job": job}, epoch=epoch)
+
     def _write(self, what: str, row: Row, number: int | None = None) -> None:
         line = json.dumps([self._count if number is None else number, what, row])
         os.write(self._file, line.encode() + b"\n")
@@ -51,6 +55,27 @@ class Recorder:
 def merged(paths: Iterable[Path]) -> Iterator[Row]:
     """Merge the files of many processes into one history."""
     rows = [row for path in paths for row in _operations(path)]
+    owners: dict[tuple[str, int], set[int]] = {}
+    for row in rows:
+        if row["op"] == "owner" and row["ok"]:
+            owners.setdefault((row["run"], row["epoch"]), set()).add(row["result"]["job"])
+    for row in _with_later_servers([row for row in rows if row["op"] != "owner"]):
+        if row["op"] in ON_KEYS and row["generation"] is None:
+            yield _with_owner(row, sorted(owners.get((row["run"], row["epoch"]), ())))
+        else:
+            yield row
+
+
+def _with_owner(row: Row, owners: list[int]) -> Row:
+    """Give new names to the keys of a job that inherited none, so that they must all start empty.
+
+    A job inherits all keys if a restart of the server hid the gap between it and the last one.
+    """
+    later = [job for job in owners[1:] if job <= row["job"]]
+    return {**row, "key": f"{row['key']} of job {later[-1]}"} if later else row
+
+
+def _with_later_servers(rows: list[Row]) -> Iterator[Row]:
     epochs: dict[str, set[int]] = {}
     for row in rows:
         if row["end_s"] is not None and row["epoch"] is not None:

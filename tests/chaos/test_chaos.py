@@ -18,6 +18,8 @@ from tests.chaos.meter import Meter
 from tests.chaos.recorder import Recorder, merged
 from tests.kit.gauges import percentile
 from tests.kit.processes import execute
+from tests.sim.check.entries import entry
+from tests.sim.check.judge import judge
 
 RUN_S = 110.0
 """This allows for 45 s of faults, the setup and the checks."""
@@ -86,6 +88,23 @@ def test_s29_a_request_without_a_connection_may_reach_a_later_server(
         ("a", 1), ("a", 2), ("b", 1), (None, 2),
     ]  # fmt: skip
     assert all("connected" not in json.dumps(row) for row in rows)
+
+
+@pytest.mark.parametrize(
+    ("owner", "seen", "is_right"),
+    [(0, "aa", True), (1, "--", True), (0, "--", False), (1, "aa", False), (1, "a-", False)],
+)
+def test_a_job_that_follows_a_killed_one_finds_all_its_keys_or_none(
+    tmp_path: Path, owner: int, seen: str, is_right: bool
+) -> None:
+    killed, new = (Recorder(tmp_path / f"{job}.ops", f"c{job}", "r", job) for job in (0, 1))
+    killed.owner(0, epoch=1)
+    new.owner(owner, epoch=1)
+    for revision, (key, value) in enumerate(zip("xy", seen, strict=True)):
+        killed.end(killed.begin("put", key, {"value": "a"}, epoch=1), True, {"revision": revision})
+        new.end(new.begin("get", key, {}, epoch=1), True, {"value": value.strip("-") or None})
+    verdict = judge([entry(row) for row in merged(tmp_path.glob("*.ops"))])
+    assert (not verdict.violations) == is_right
 
 
 def test_a_slot_is_not_read_during_a_write(tmp_path: Path) -> None:
