@@ -100,7 +100,7 @@ def test_a_job_that_follows_a_killed_one_finds_all_its_keys_or_none(
     killed, new = (Recorder(tmp_path / f"{job}.ops", f"c{job}", "r", job) for job in (0, 1))
     killed.owner(0, epoch=1)
     new.owner(owner, epoch=1)
-    for revision, (key, value) in enumerate(zip("xy", seen, strict=True)):
+    for revision, (key, value) in enumerate(zip("xy", seen, strict=True), 1):
         killed.end(killed.begin("put", key, {"value": "a"}, epoch=1), True, {"revision": revision})
         new.end(new.begin("get", key, {}, epoch=1), True, {"value": value.strip("-") or None})
     verdict = judge([entry(row) for row in merged(tmp_path.glob("*.ops"))])

@@ -9,9 +9,13 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from rdzv.torch.inprocess.packing import pack
 from rdzv.torch.inprocess.parts import Parts, instances
 
 log = logging.getLogger("rdzv")
+
+MARK = 987_654
+"""No other number in a state is likely to be this far from a scheduler's step."""
 
 
 def check_forgotten(parts: Parts) -> None:
@@ -57,11 +61,14 @@ def _is_carried(one: object, number: str, parts: Parts) -> bool:
         return [packed.tree for packed in (*capture.weights, *capture.rest)]
 
     first, second, value = read(), read(), getattr(one, number)
-    setattr(one, number, value + 1)
-    try:  # A part with a clock or a random seed differs each time, which proves nothing.
-        return any(a == b != c for a, b, c in zip(first, second, read(), strict=True))
+    setattr(one, number, value + MARK)
+    try:
+        marked = read()
     finally:
         setattr(one, number, value)
+    # A part with a clock or a random seed differs each time, so it must show the number itself.
+    mark = pack(value + MARK, number).tree
+    return any(a == b != c or mark in c for a, b, c in zip(first, second, marked, strict=True))
 
 
 class StrayOptimizers:

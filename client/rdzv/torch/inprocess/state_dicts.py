@@ -31,8 +31,9 @@ def _read_and_undo(loader: Any, read: Callable[[Any], Any]) -> Any:
             now.update(before)
 
 
-def _no_position(loader: Any, read: Callable[[Any], Any]) -> None:
+def _before_the_start(loader: Any, read: Callable[[Any], Any]) -> dict[str, Any]:
     """The start of a graph of nodes cannot be undone. It would count as its first epoch."""
+    return {"root": None, "num_yielded": 0}
 
 
 class LazyLoader(NamedTuple):
@@ -58,7 +59,7 @@ LAZY_LOADERS = (
         "next_iter_state",
         _read_and_undo,
     ),
-    LazyLoader("torchdata.nodes", "Loader", "_it", "_next_iter_state_dict", _no_position),
+    LazyLoader("torchdata.nodes", "Loader", "_it", "_next_iter_state_dict", _before_the_start),
 )
 
 

@@ -33,7 +33,9 @@ def test_s39_a_scheduler_that_was_not_passed_gets_a_warning(warnings: list[str])
     assert scheduler.last_epoch == 0
 
 
-@pytest.mark.parametrize("how", ["itself", "sequence", "chain", "wrapper", "dropped", "foreign"])
+@pytest.mark.parametrize(
+    "how", ["itself", "sequence", "chain", "wrapper", "with a clock", "dropped", "foreign"]
+)
 def test_a_scheduler_may_reach_the_state_in_any_way(how: str, warnings: list[str]) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer, other = (torch.optim.SGD(model.parameters()) for _ in range(2))
@@ -45,6 +47,9 @@ def test_a_scheduler_may_reach_the_state_in_any_way(how: str, warnings: list[str
         passed = lr_scheduler.ChainedScheduler([scheduler])
     elif how == "wrapper":
         passed = SimpleNamespace(state_dict=scheduler.state_dict, load_state_dict=print)
+    elif how == "with a clock":
+        read, ticks = scheduler.state_dict, itertools.count()
+        passed = SimpleNamespace(state_dict=lambda: [read(), next(ticks)], load_state_dict=print)
     elif how == "dropped":
         vars(scheduler)["cycle"] = scheduler
         del scheduler

@@ -39,14 +39,19 @@ class Counting(StatefulDataLoader):
         return {**super().state_dict(), "epoch": 0}
 
 
+class CountingNodes(nodes.Loader):
+    def state_dict(self) -> dict[str, Any]:
+        return {**super().state_dict(), "epoch": 0}
+
+
 def make(kind: Any = StatefulDataLoader, **options: Any) -> Any:
     samples = list(range(SAMPLES))
     sampler = StatefulDistributedSampler(samples, num_replicas=1, rank=0, shuffle=False)
     return kind(samples, batch_size=1, sampler=sampler, **options)
 
 
-def make_nodes() -> Any:
-    return nodes.Loader(nodes.IterableWrapper(range(SAMPLES)))
+def make_nodes(kind: Any = nodes.Loader) -> Any:
+    return kind(nodes.IterableWrapper(range(SAMPLES)))
 
 
 def hidden(loader: Any) -> Any:
@@ -56,7 +61,16 @@ def hidden(loader: Any) -> Any:
     )
 
 
-@pytest.mark.parametrize("new", [make, lambda: make(Pickling), lambda: make(Counting), make_nodes])
+@pytest.mark.parametrize(
+    "new",
+    [
+        make,
+        lambda: make(Pickling),
+        lambda: make(Counting),
+        make_nodes,
+        lambda: make_nodes(CountingNodes),
+    ],
+)
 @pytest.mark.parametrize("held", [lambda loader: loader, hidden], ids=["bare", "hidden"])
 @pytest.mark.parametrize("read", [0, 3])
 def test_a_position_is_handed_on_by_ranks_that_have_not_read_a_batch(
