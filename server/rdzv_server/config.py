@@ -191,6 +191,11 @@ class Config:
                 f"--store-ports {self.store_ports}: must be LOW-HIGH with "
                 "1 <= LOW <= HIGH <= 65535, as in 29600-29699"
             )
+        if high - low + 1 < self.shards:
+            raise ValueError(
+                f"--store-ports {self.store_ports}: each of the {self.shards} shards needs ports "
+                "of its own, so the range must be wider"
+            )
         return low, high
 
     def state_path(self) -> Path | None:

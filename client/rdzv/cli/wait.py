@@ -88,7 +88,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                     code, text = verdict(goal, before, now), _describe(run, status)
                     if _is_older(now, before):
                         code, now = None, before or now
-                        text = f"the server has an old backup, and run {run} has not come back"
+                        text = f"the server was repaired or restored; run {run} has not come back"
                     elif code is not None:
                         if not (why := admin.status()[0].read_only):
                             return code, text

@@ -6,9 +6,8 @@ A port listens before the core learns its number, so no worker can connect too e
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container
 from functools import partial
-from itertools import chain
 
 from msgspec import Struct
 
@@ -172,16 +171,14 @@ class StorePorts(Struct, frozen=True):
     shard: int = 0
     shards: int = 1
 
-    def in_order(self, first: int) -> Iterator[int]:
-        """Yield the range from this port on, with those of the other shards last.
+    @property
+    def own(self) -> range:
+        """This server may have led another shard, whose workers can still come to its ports."""
+        return range(self.low + self.shard, self.high + 1, self.shards)
 
-        Ports rotate, so that late clients of an ended store do not reach a new one. This server
-        may have led another shard before, whose workers can still come to its ports.
-        """
-        for own in (True, False):
-            for port in chain(range(first, self.high + 1), range(self.low, first)):
-                if ((port - self.low) % self.shards == self.shard) is own:
-                    yield port
+    def in_order(self, first: int) -> list[int]:
+        """Ports rotate, so that late clients of an ended store do not reach a new one."""
+        return sorted(self.own, key=lambda port: port < first)
 
 
 class NoPortError(Exception):
@@ -253,7 +250,6 @@ class StoreListeners:
         ports = self._ports
         if not ports.low:
             return self._bind_any(avoid)
-        count = ports.high - ports.low + 1
         for port in ports.in_order(self._next):
             if port in avoid:
                 continue
@@ -265,9 +261,10 @@ class StoreListeners:
                 raise NoPortError(_reason(error)) from None
             self._next = port + 1
             return sockets
+        part = f" that belong to shard {ports.shard}" if ports.shards > 1 else ""
         raise NoPortError(
-            f"all {count} ports of --store-ports {ports.low}-{ports.high} are in use; each live "
-            "run with worker_store=server needs one"
+            f"all {len(ports.own)} ports of --store-ports {ports.low}-{ports.high}{part} are in "
+            "use; each live run with worker_store=server needs one"
         )
 
     def _bind_any(self, avoid: Container[int]) -> list[socket.socket]:

@@ -58,6 +58,12 @@ def test_a_range_of_store_ports(text: str, ports: tuple[int, int]) -> None:
     assert Config(store_ports=text).store_port_range() == ports
 
 
+def test_each_shard_needs_a_store_port() -> None:
+    assert Config(store_ports="7-9", shards=3).store_port_range() == (7, 9)
+    with pytest.raises(ValueError, match="each of the 4 shards needs ports of its own"):
+        Config(store_ports="7-9", shards=4).store_port_range()
+
+
 def test_a_wrong_value_in_the_environment_names_the_variable() -> None:
     result = CliRunner().invoke(command, [], env={"RDZV_PORT": "abc"})
     assert result.exit_code == 2
