@@ -8,59 +8,14 @@ import contextlib
 import copy
 import functools
 import operator
-import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 import torch
 
 from rdzv.torch.inprocess.packing import Packed, bytes_of, is_equal, pack, unpack
-
-
-def _read_and_undo(loader: Any, read: Callable[[Any], Any]) -> Any:
-    """The state has the seed that all ranks must share. The start reads ahead in the samplers."""
-    batches = loader.batch_sampler
-    touched = (loader, loader.sampler, batches, getattr(batches, "sampler", None))
-    kept = [(vars(one), dict(vars(one))) for one in touched if hasattr(one, "__dict__")]
-    try:
-        return read(loader)
-    finally:
-        for now, before in kept:
-            now.clear()
-            now.update(before)
-
-
-def _before_the_start(loader: Any, read: Callable[[Any], Any]) -> dict[str, Any]:
-    """The start of a graph of nodes cannot be undone. It would count as its first epoch."""
-    return {"root": None, "num_yielded": 0}
-
-
-class LazyLoader(NamedTuple):
-    """It goes to a loaded position when it is iterated, and starts if asked for its state before.
-
-    That start would advance its sampler, and use up or overtake the loaded position.
-    """
-
-    module: str
-    name: str
-    iterator: str
-    loaded: str
-    """The attribute that keeps a position until it is used."""
-    beginning: Callable[[Any, Callable[[Any], Any]], Any]
-    """Returns the state of a loader that has not started."""
-
-
-LAZY_LOADERS = (
-    LazyLoader(
-        "torchdata.stateful_dataloader",
-        "StatefulDataLoader",
-        "_iterator",
-        "next_iter_state",
-        _read_and_undo,
-    ),
-    LazyLoader("torchdata.nodes", "Loader", "_it", "_next_iter_state_dict", _before_the_start),
-)
+from rdzv.torch.inprocess.positions import loaders_left_idle
 
 
 def load_module(module: torch.nn.Module, state: dict[str, Any]) -> None:
@@ -133,23 +88,12 @@ def _uncast(loaded: Any, sent: Any) -> Any:
     return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
 
 
+@loaders_left_idle()
 def state_of(one: Any) -> Any:
-    """Read a state dict, and leave an idle loader idle, wherever the object keeps one."""
-    with contextlib.ExitStack() as stack:
-        for lazy in LAZY_LOADERS:
-            if (kind := getattr(sys.modules.get(lazy.module), lazy.name, None)) is not None:
-                stack.callback(setattr, kind, "state_dict", kind.state_dict)
-                kind.state_dict = functools.partialmethod(_position, lazy, kind.state_dict)
-        return one.state_dict()
+    return one.state_dict()
 
 
-def _position(loader: Any, lazy: LazyLoader, read: Callable[[Any], Any]) -> Any:
-    if (loaded := getattr(loader, lazy.loaded, None)) is not None:
-        return loaded
-    is_idle = getattr(loader, lazy.iterator, ...) is None
-    return lazy.beginning(loader, read) if is_idle else read(loader)
-
-
+@loaders_left_idle()
 def load_object(one: Any, packed: Packed, dicts: Sequence[object]) -> None:
     """Load a state, and keep the object's ties to the script's `dicts`."""
     own = read_state(one)

@@ -207,7 +207,7 @@ def end(tables: Tables, run: Run, ended: Ended) -> None:
         move(tables, run, Cause.COMPLETED)
         run.reason = ended.reason
         history.ended(tables, run.id, Reason.FINISHED, ended.reason)
-        _dismiss_standbys(tables, run)
+        _dismiss_standbys(tables, run, generation)
     else:
         waits.fail_for_generation(tables, run, generation)
         move(tables, run, Cause.GENERATION_ENDED)
@@ -275,8 +275,11 @@ def turn_away(tables: Tables, run: Run, member: Member) -> None:
         tables.save("session", member.session.id)
 
 
-def _dismiss_standbys(tables: Tables, run: Run) -> None:
+def _dismiss_standbys(tables: Tables, run: Run, generation: Generation) -> None:
     """Tell each standby that the run finished, and whether that was certainly its own launch."""
+    for member in run.members.values():
+        if not (member.join or member.finished or member.successor or member.gave_up):
+            member.missed = generation.fence
     for member in list(run.joins.values()):
         if (join := member.join) is not None and not member.successor:
             refusal = launches.dismissal(run, member.session, join.launch, join.last).reply()

@@ -106,6 +106,8 @@ def comes_too_late(run: Run, session: Session, ask: Join) -> bool:
     generation, launch = run.generation, ask.launch
     if launch is None or generation is None or generation.ended is None:
         return False
+    if session.member is not None and session.member.missed == generation.fence:
+        return True
     if generation.ended.kind == "lost" and run.phase is Phase.ENDED:
         others_finished = 0 < len(generation.finished) == len(generation.participants) - 1
         was_lost = ask.last == generation.fence and generation.ended.node_id == session.node_id

@@ -58,6 +58,8 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
     if after_failure and not run.joins and not run.successors:
         _abandon_job(tables, run)
     if launches.comes_too_late(run, session, ask):
+        if session.member is not None:
+            session.member.missed = None
         raise launches.dismissal(run, session, ask.launch, ask.last)
     _take_over_from_spares(tables, run, session, ask)
     _resize(tables, run, session, ask)

@@ -243,6 +243,8 @@ class Member:
     """An elastic job has paused for it, and its workers do not have the state yet."""
     successor: bool = False
     """It belongs to the next job under this run id, and waits for the current one to end."""
+    missed: msg.Fence | None = None
+    """This generation finished before the standby had repeated its join to a restarted server."""
     listed_as: str = ""
     """Its name in the scheduler's list."""
     drain: msg.DrainStatus | None = None

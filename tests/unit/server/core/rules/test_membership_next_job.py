@@ -361,3 +361,19 @@ def test_waiting_hosts_keep_one_copy_of_the_next_jobs_lists(lab: Lab) -> None:
     assert [bool(ask.expected_nodes or some(ask.allocation).nodes) for ask in kept] == [False, True]
     slow.leave()
     assert (list(run.expected), some(run.allocation).nodes) == (list("abc"), "a,b,c")
+
+
+@pytest.mark.parametrize("connects_first", [False, True])
+def test_a_standby_does_not_repeat_a_job_that_finished_during_a_server_restart(
+    lab: Lab, connects_first: bool
+) -> None:
+    a, b, standby = (lab.node(name).join(launch=AGENT) for name in "abs")
+    lab.restart()
+    if connects_first:
+        standby.resume()
+    for node in (a, b):
+        node.resume().finish()
+    if not connects_first:
+        standby.resume()
+    error = some(standby.join(launch=AGENT).error)
+    assert (error.code, error.same_launch) == (ErrorCode.RUN_FINISHED, True)

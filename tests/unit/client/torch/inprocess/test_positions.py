@@ -4,7 +4,7 @@ import itertools
 import pickle
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -116,6 +116,26 @@ def test_loaders_that_have_not_started_get_one_seed() -> None:
     for loader in (first, second):
         Parts([loader]).load_rest(rest)
     assert [int(batch) for batch in first] == [int(batch) for batch in second]
+
+
+def test_a_sampler_never_runs_before_the_script_reads_a_batch() -> None:
+    """It may need a process group, and the loader's processes may take seconds to start."""
+
+    class NeedsWorld:
+        def __iter__(self) -> Iterator[int]:
+            raise AssertionError("the loader was started")
+
+    parts = Parts([StatefulDataLoader(list(range(SAMPLES)), sampler=NeedsWorld())])
+    parts.load_rest(parts.capture().rest)
+
+
+def test_the_beginning_replaces_a_position_that_a_newcomer_has_loaded() -> None:
+    sender, newcomer = make(), make()
+    next(iter(sender))
+    newcomer.load_state_dict(sender.state_dict())
+    sender.load_state_dict({})
+    Parts([newcomer]).load_rest(Parts([sender]).capture().rest)
+    assert [int(batch) for batch in newcomer] == list(range(SAMPLES))
 
 
 def test_the_script_still_gets_a_whole_state_for_its_checkpoint() -> None:

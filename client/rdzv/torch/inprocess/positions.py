@@ -1,0 +1,69 @@
+"""Reads and loads the position of a torchdata loader without starting it.
+
+Such a loader goes to a loaded position when it is iterated, and starts if asked for its state
+before. That start would run the script's sampler before there is a world, start processes, and use
+up or overtake the loaded position.
+"""
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from functools import partialmethod
+from typing import Any
+
+import torch
+
+BEGINNING = "rdzv_generators"
+"""This key marks the state of a StatefulDataLoader that has not started."""
+
+
+@contextlib.contextmanager
+def loaders_left_idle() -> Iterator[None]:
+    """Replace the methods in torchdata's classes, since any object may hide or extend a loader."""
+    with contextlib.ExitStack() as stack:
+        for module, name, method, new in (
+            ("torchdata.stateful_dataloader", "StatefulDataLoader", "state_dict", _read),
+            ("torchdata.stateful_dataloader", "StatefulDataLoader", "load_state_dict", _load),
+            ("torchdata.nodes", "Loader", "state_dict", _read_nodes),
+        ):
+            if (kind := getattr(sys.modules.get(module), name, None)) is not None:
+                old = getattr(kind, method)
+                stack.callback(setattr, kind, method, vars(kind)[method])
+                setattr(kind, method, partialmethod(new, old))
+        yield
+
+
+def _read(loader: Any, read: Callable[[Any], Any]) -> Any:
+    if (loaded := getattr(loader, "next_iter_state", None)) is not None:
+        return loaded
+    if getattr(loader, "_iterator", ...) is None:
+        return {"_num_yielded": 0, BEGINNING: [one.get_state() for one in _generators(loader)]}
+    return read(loader)
+
+
+def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
+    if BEGINNING not in state_dict:
+        load(loader, state_dict)
+        return
+    load(loader, {})
+    loader.next_iter_state = None  # torchdata keeps an earlier position when it gets an empty one.
+    for generator, state in zip(_generators(loader), state_dict[BEGINNING], strict=True):
+        generator.set_state(state)
+
+
+def _generators(loader: Any) -> list[torch.Generator]:
+    """All ranks must shuffle alike, and a sampler draws its own seed unless it is given one."""
+    samplers: dict[int, Any] = {}
+    for sampler in (loader.sampler, loader.batch_sampler):
+        inner = sampler
+        while inner is not None and id(inner) not in samplers:
+            samplers[id(inner)] = inner
+            inner = getattr(inner, "sampler", None)
+    found = (getattr(one, "generator", None) for one in samplers.values())
+    return [one for one in found if isinstance(one, torch.Generator)]
+
+
+def _read_nodes(loader: Any, read: Callable[[Any], Any]) -> Any:
+    if (loaded := getattr(loader, "_next_iter_state_dict", None)) is not None:
+        return loaded
+    return {"root": None, "num_yielded": 0} if getattr(loader, "_it", ...) is None else read(loader)
