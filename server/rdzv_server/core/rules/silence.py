@@ -96,7 +96,10 @@ def out_of_reach(tables: Tables) -> bool:
     waited_s = cut_off_s(tables)
     if waited_s < OUT_OF_REACH_S:
         return False
-    return waited_s >= QUIET_S_MAX or none_connected(tables)
+    # A node with a long lease needs most of it to notice that its last server is gone.
+    silent_s = tables.t - tables.silence.heard_at
+    is_late = any(one.seen_since_start or silent_s >= one.lease_s for one in _witnesses(tables))
+    return waited_s >= QUIET_S_MAX or (is_late and none_connected(tables))
 
 
 def none_connected(tables: Tables) -> bool:

@@ -122,6 +122,16 @@ def test_l7_a_job_outlives_a_new_leader_that_no_node_reaches() -> None:
     assert not server_status(lab.core.tables, EVERYTHING).cut_off_ms
 
 
+def test_a_new_leader_gives_nodes_their_whole_lease_to_find_it() -> None:
+    lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
+    lab.node("a", rules=policy(1), lease_s=60).join()
+    lab.restart()
+    lab.advance(55)
+    assert not out_of_reach(lab.core.tables)
+    lab.advance(10)
+    assert out_of_reach(lab.core.tables)
+
+
 def test_l2_nodes_that_died_with_the_server_are_lost_in_the_end() -> None:
     lab, nodes = _new_leader()
     lab.advance(CUT_OFF_S_MAX + 7)
