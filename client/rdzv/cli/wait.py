@@ -43,6 +43,7 @@ class Sighting(NamedTuple):
     status: RunStatus | None
     unstored: bool = False
     """The server had the run, but could not store its state."""
+    instance: str = ""
 
 
 @click.command()
@@ -84,7 +85,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         status = admin.runs(run, DURATION_MS_MAX if goal == "ended" else 0)[0]
                     except UnknownRun:
                         status = None
-                    now = Sighting(admin.welcome.epoch, status)
+                    now = Sighting(admin.welcome.epoch, status, instance=admin.welcome.instance)
                     code, text = verdict(goal, before, now), _describe(run, status)
                     if _is_older(now, before):
                         code, now = None, before or now
@@ -123,8 +124,9 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
     if new is None:
         if before is None:
             return EXIT_NO_RUN if goal == "ended" else None
-        # Nodes come back to a server that lost its state. Otherwise it forgot an ended run.
-        if before.epoch != now.epoch or old is None or old.phase in ("ended", "idle"):
+        # Nodes come back to a new server that lacks their run. Otherwise it forgot an ended run.
+        is_new = (before.epoch, before.instance) != (now.epoch, now.instance)
+        if is_new or old is None or old.phase in ("ended", "idle"):
             return None
         return 0 if goal == "ended" else EXIT_FAILED
     return_ms = 0 if new.diagnosis is None else RETURN_MS.get(new.diagnosis.code, 0)

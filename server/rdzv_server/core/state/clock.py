@@ -27,6 +27,9 @@ K = TypeVar("K", bound=Hashable)
 STALE_MIN = 1_024
 """The heaps may always hold this many stale entries, so that small ones are rarely rebuilt."""
 
+STALE_PER_CALL = 256
+"""One call clears this many stale entries, in about a millisecond. A run can leave a million."""
+
 
 class RunClock:
     """Turns monotonic readings into running time, and counts the stalls."""
@@ -125,8 +128,9 @@ class Deadlines(Generic[K]):
         self._due.pop(key, None)
 
     def next(self) -> float | None:
-        """The time of the next turn, or None. That is the earliest deadline unless one is due."""
-        return None if self._settle() is None else self._fronts[0][0]
+        """The time of the next turn, or None. A turn may only clear stale entries."""
+        self._settle(STALE_PER_CALL)
+        return self._fronts[0][0] if self._fronts else None
 
     def none_before(self, at: float) -> bool:
         """A cheap test that no turn is before `at`. It may return False although none is."""
@@ -134,16 +138,22 @@ class Deadlines(Generic[K]):
 
     def first_due(self, now: float) -> str | None:
         """Return the owner whose turn it is, if any deadline is due."""
-        lane = self._settle()
-        return None if lane is None or self._fronts[0][0] > now else lane.owner
+        self._settle(STALE_PER_CALL)
+        return self._turn(now)
 
     def pop_due(self, now: float, most: int, only: str | None = None) -> Iterator[K]:
         """Remove and yield up to `most` due keys, earliest first. The caller may stop early.
 
-        With `only`, this ends when it is another owner's turn.
+        With `only`, this ends when it is another owner's turn. It also ends, and the owner gives
+        way, after many stale entries.
         """
+        left = STALE_PER_CALL
         for _ in range(most):
-            if (owner := self.first_due(now)) is None or only not in (None, owner):
+            left = self._settle(left)
+            if (owner := self._turn(now)) is None or only not in (None, owner):
+                return
+            if not left:
+                self.postpone(owner, now)
                 return
             key, self._last = self._pop(self._lanes[owner]), owner
             del self._queued[key], self._due[key]
@@ -184,6 +194,8 @@ class Deadlines(Generic[K]):
             heapq.heappush(self._fronts, lane.front)
         else:
             del self._lanes[lane.owner]
+            if not self._lanes:
+                self._fronts.clear()
 
     def _compact(self) -> None:
         """Drop stale entries. Otherwise they leave only at the head, which may take years."""
@@ -194,9 +206,16 @@ class Deadlines(Generic[K]):
             heapq.heapify(lane.heap)
             self._line_up(lane)
 
-    def _settle(self) -> _Lane[K] | None:
-        """Return the first lane, after bringing its head in line with the true deadlines."""
-        while self._fronts:
+    def _turn(self, now: float) -> str | None:
+        return self._fronts[0][2] if self._fronts and self._fronts[0][0] <= now else None
+
+    def _settle(self, left: int) -> int:
+        """Bring the first front in line with the true deadlines, clearing at most `left` entries.
+
+        Return how many more it could have cleared. If that is 0, the front may still be stale.
+        """
+        while self._fronts and left:
+            left -= 1
             lane = self._lanes.get(self._fronts[0][2])
             if lane is None or lane.front is not self._fronts[0]:
                 heapq.heappop(self._fronts)
@@ -207,8 +226,8 @@ class Deadlines(Generic[K]):
                 continue
             due = self._due.get(key)
             if due == at:
-                return lane
+                return left + 1
             del self._queued[self._pop(lane)]
             if due is not None:
                 self._push(key, due, lane.owner)
-        return None
+        return left

@@ -52,6 +52,7 @@ COURSES = {
     "is unknown": ("ended", [ABSENT], 3),
     "restarts first": ("ended", [seen("live"), seen("forming"), seen("ended", 2, "failed")], 0),
     "is forgotten at once": ("ended", [seen("live"), ABSENT], 0),
+    "is younger than a snapshot": ("ended", [seen("live"), ABSENT._replace(instance="new")], None),
     "server loses its state": ("ended", [seen("live"), STATE_LOST, STATE_LOST], None),
 }
 

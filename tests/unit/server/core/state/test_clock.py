@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_server.core.state.clock import STALL_S, TICK_S, Deadlines, RunClock
+from rdzv_server.core.state.clock import STALE_PER_CALL, STALL_S, TICK_S, Deadlines, RunClock
 
 
 def test_time_runs_as_the_monotonic_clock_does() -> None:
@@ -145,3 +145,20 @@ def test_owners_that_give_way_take_turns_and_keep_their_own_order() -> None:
         deadlines.give_way(10)
     assert order == [0, 1, 2, 3, 4, 6, 7]
     assert deadlines.next() == 11
+
+
+@pytest.mark.parametrize("moved", [False, True], ids=["cancelled", "moved"])
+def test_l10_stale_entries_are_cleared_in_portions_and_hold_up_no_other_owner(moved: bool) -> None:
+    deadlines: Deadlines[tuple[str, int]] = Deadlines(lambda key: key[0])
+    keys = [("many", n) for n in range(10 * STALE_PER_CALL)]
+    for key in (*keys, ("many", -1), ("other", 0)):
+        deadlines.set(key, 1.0)
+    for key in keys:
+        if moved:
+            deadlines.set(key, 9.0)
+        else:
+            deadlines.cancel(key)
+    calls = [list(deadlines.pop_due(2.0, 100)) for _ in range(12)]
+    assert calls[:3] == [[], [("other", 0)], []]
+    assert [key for call in calls[3:] for key in call] == [("many", -1)]
+    assert deadlines.next() == (9.0 if moved else None)
