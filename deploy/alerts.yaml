@@ -77,6 +77,12 @@ groups:
         annotations:
           summary: The servers of {{ $labels.job }} keep losing the lead, and jobs wait each time.
           description: Look for deposed in their logs, and check etcd and the way to it.
+      - alert: RdzvRestarting
+        expr: resets(rdzv_uptime_seconds[15m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: The server {{ $labels.instance }} keeps starting again, and jobs wait each time.
+          description: Read its log and the kernel's. It may run out of memory.
       - alert: RdzvStarved
         expr: rate(rdzv_stalled_seconds_total[5m]) > 0.05
         for: 10m

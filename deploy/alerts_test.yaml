@@ -129,6 +129,16 @@ tests:
       - {eval_time: 25m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvLeaderFlapping"}', value: 1}]}
       - {eval_time: 45m, expr: *firing}
 
+  - name: a server is upgraded, and later crashes again and again
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_uptime_seconds{job="rdzv",instance="a"}', values: 900 5+60x20 30 90 20 80 10+60x20}
+    promql_expr_test:
+      - {eval_time: 5m, expr: *firing}
+      - {eval_time: 25m, expr: *firing}
+      - {eval_time: 26m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvRestarting"}', value: 1}]}
+      - {eval_time: 45m, expr: *firing}
+
   - name: one long stall is followed by constant throttling
     interval: 1m
     input_series:

@@ -83,8 +83,8 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
             raise Refused(ErrorCode.MALFORMED, f"generation {last} does not exist yet")
     member = session.member or _enter(tables, run, session, ask)
     rival = _rank_rival(tables, run, member, ask.rank_hint)
-    if run.live is not None and session.id in run.live.rank_of:
-        generations.end(tables, run, _rejoined(tables, run, member, ask.reason))
+    if (ending := _ending(tables, run, member, ask)) is not None:
+        generations.end(tables, run, ending)
         rival = _rank_rival(tables, run, member, ask.rank_hint)  # A successor may hold it now.
     _park(tables, run, member, request_id, ask, rival)
     drains.notify(tables, run, member)
@@ -442,6 +442,21 @@ def _ahead_of_copy(tables: Tables, live: msg.Fence, last: msg.Fence | None) -> b
     The state was then restored from an old copy, and the run has to form again in a new epoch.
     """
     return last is not None and last > live and last.epoch < tables.identity.fresh_epoch
+
+
+def _ending(tables: Tables, run: Run, member: Member, ask: msg.Join) -> msg.Ended | None:
+    """Say why a join ends the live generation, if it does."""
+    if run.live is None:
+        return None
+    if member.session.id in run.live.rank_of:
+        return _rejoined(tables, run, member, ask.reason)
+    if not _ahead_of_copy(tables, run.live.fence, ask.last):
+        return None
+    if any(one.seat is not None and one.session.seen_since_start for one in run.members.values()):
+        return None
+    # As a standby of that generation, it would take its own training state for outdated.
+    text = f"the server has an old backup, and {words.node(member)} knows a later generation"
+    return msg.Ended(kind="server_restarted", reason=text)
 
 
 def _rejoined(tables: Tables, run: Run, member: Member, reason: str) -> msg.Ended:

@@ -176,6 +176,18 @@ def test_a_job_ahead_of_a_snapshot_forms_in_a_fresh_epoch(lab: Lab, last: Fence)
     assert lab.run().fence == Fence(EPOCH + 5, 2)
 
 
+@pytest.mark.parametrize("is_back", [False, True])
+def test_a_node_ahead_of_a_snapshot_stands_by_only_for_nodes_that_are_back(
+    lab: Lab, is_back: bool
+) -> None:
+    (old,) = lab.world("a", rules=policy(1))
+    lab.restart(fresh_epoch=EPOCH + 5)
+    if is_back:
+        old.resume()
+    lab.node("b", rules=policy(1)).join(last=Fence(EPOCH, 3))
+    assert (lab.run().live is not None) == is_back
+
+
 def test_a_session_id_reused_after_a_snapshot_is_lost_and_not_denied(lab: Lab) -> None:
     lab.world("early", run="early")
     snapshot = dict(lab.stored)
