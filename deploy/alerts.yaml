@@ -98,6 +98,12 @@ groups:
         annotations:
           summary: The server {{ $labels.instance }} is near its connection limit or has reached it.
           description: Raise its limit of open files and restart it.
+      - alert: RdzvRunsRunningOut
+        expr: sum by (job, instance) (rdzv_runs{phase=~"live|forming|last_call"}) > 800
+        labels: {severity: warning}
+        annotations:
+          summary: The server {{ $labels.instance }} has {{ $value }} active runs, and refuses new ones at 1,000.
+          description: Close runs that nobody needs, or use shards.
       - alert: RdzvLogFailing
         expr: rdzv_log_failing == 1
         for: 5m

@@ -139,6 +139,15 @@ tests:
       - {eval_time: 26m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvRestarting"}', value: 1}]}
       - {eval_time: 45m, expr: *firing}
 
+  - name: many runs have ended, and later many are active
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_runs{job="rdzv",instance="a",phase="ended"}', values: 900 100}
+      - {series: 'rdzv_runs{job="rdzv",instance="a",phase="live"}', values: 100 900}
+    promql_expr_test:
+      - {eval_time: 0m, expr: *firing}
+      - {eval_time: 1m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvRunsRunningOut"}', value: 1}]}
+
   - name: one long stall is followed by constant throttling
     interval: 1m
     input_series:

@@ -7,6 +7,7 @@ the script or a library may hold on to its parts.
 import contextlib
 import copy
 import functools
+import logging
 import operator
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -16,6 +17,8 @@ import torch
 
 from rdzv.torch.inprocess.packing import Packed, bytes_of, is_equal, pack, unpack
 from rdzv.torch.inprocess.positions import loaders_left_idle
+
+log = logging.getLogger("rdzv")
 
 
 def load_module(module: torch.nn.Module, state: dict[str, Any]) -> None:
@@ -99,6 +102,12 @@ def load_object(one: Any, packed: Packed, dicts: Sequence[object]) -> None:
     own = read_state(one)
     ties = list(_ties(state_of(one), dicts))
     packed = _load_tensors(one, packed, {tensor.data_ptr() for tensor in own.tensors})
+    if hasattr(one, "optimizer") and own.tree == packed.tree != read_state(one).tree:
+        log.warning(
+            "rdzv: this %s has changed by loading its own state, so the schedule is probably wrong "
+            "from here on. Pass a wrapper whose load_state_dict() resets it first",
+            type(one).__name__,
+        )
     # A torch scheduler replaces what it holds. Another object may empty it, and so got a copy.
     if ties and len(list(_ties(state_of(one), dicts))) < len(ties):
         state = unpack(packed, {}, to_gpu=True)

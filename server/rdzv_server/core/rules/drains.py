@@ -145,6 +145,8 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     fills = size and policy.node_unit > 1 and any(m.has_state for m in _usable(policy, counted))
     if run.elastic and not ask.force and (seated or fills):
         _check_state_is_kept(run, _usable(policy, staying - away) if size else staying - away)
+    if ranked and run.elastic and not ask.force:
+        _check_spares_are_elastic(tables, run, policy, staying - away)
     if not size:
         when = "at its next change " if live is not None and not (ranked and ask.now) else ""
         return f"{when}the run waits up to {timeout} for more nodes, and fails without them"
@@ -260,6 +262,20 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
             ErrorCode.DRAIN_REFUSED,
             f"the other nodes of run {run.id!r} are still receiving the training state",
             "Try again when they train. With `--force`, they continue from the last checkpoint.",
+        )
+
+
+def _check_spares_are_elastic(
+    tables: Tables, run: Run, policy: msg.Policy, staying: set[Member]
+) -> None:
+    cold = {member for member in staying if member.seat is None and not member.warm}
+    if _next_size(tables, run, policy, staying) > _next_size(tables, run, policy, staying - cold):
+        raise Refused(
+            ErrorCode.DRAIN_REFUSED,
+            f"all workers of run {run.id!r} would restart, because the command of "
+            f"{words.names(sorted(map(label, cold)))} is not known to be elastic",
+            "Start the spare with --rdzv-conf=elastic=yes. With `--force`, the job continues from "
+            "the last checkpoint.",
         )
 
 

@@ -326,6 +326,16 @@ def test_a_newcomer_without_the_state_does_not_count_while_the_run_gathers(lab: 
     assert "still receiving" in refused(drain(lab, "old", now=True)).message
 
 
+@pytest.mark.parametrize("warm", [False, True])
+def test_a_spare_that_would_restart_an_elastic_job_needs_force(lab: Lab, warm: bool) -> None:
+    a, _ = (lab.node(name).join(workers="ready") for name in "ab")
+    a.ask(msg.WorkersUp(fence=a.assignment.fence, elastic=True))
+    lab.node("spare").join(workers="ready" if warm else "stopped")
+    if not warm:
+        assert "spare is not known to be elastic" in refused(drain(lab, "a", now=True)).message
+    assert "with 2 nodes" in effect(drain(lab, "a", now=True, force=not warm))
+
+
 def test_the_last_holder_is_protected_between_two_generations_too(lab: Lab) -> None:
     _, b, _, _ = (lab.node(name).join(workers="ready") for name in "abcd")
     b.leave("drained")

@@ -377,3 +377,9 @@ def test_a_standby_does_not_repeat_a_job_that_finished_during_a_server_restart(
         standby.resume()
     error = some(standby.join(launch=AGENT).error)
     assert (error.code, error.same_launch) == (ErrorCode.RUN_FINISHED, True)
+
+
+def test_a_standby_that_was_cut_off_does_not_repeat_the_job_that_finished(lab: Lab) -> None:
+    for node in [lab.node(name).join(launch=AGENT) for name in "ab"]:
+        node.finish()
+    assert lab.node("standby").join(launch=AGENT, stood_by=2).code is ErrorCode.RUN_FINISHED

@@ -1,0 +1,31 @@
+"""Loading a state dict into an object that is in use."""
+
+import pytest
+
+from rdzv.torch.inprocess import state_dicts
+
+pytestmark = pytest.mark.torch
+
+
+class Schedule:
+    """With `adds`, it loads a state as Megatron's scheduler does."""
+
+    def __init__(self, adds: bool) -> None:
+        self.optimizer, self._adds, self._steps = None, adds, 3
+
+    def state_dict(self) -> dict[str, int]:
+        return {"steps": self._steps}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._steps = state["steps"] + (self._steps if self._adds else 0)
+
+
+@pytest.mark.parametrize("adds", [False, True])
+def test_a_scheduler_that_its_own_state_changes_gets_a_warning(
+    monkeypatch: pytest.MonkeyPatch, adds: bool
+) -> None:
+    warned: list[str] = []
+    monkeypatch.setattr(state_dicts.log, "warning", lambda _, name: warned.append(name))
+    schedule = Schedule(adds)
+    state_dicts.load_object(schedule, state_dicts.read_state(schedule), ())
+    assert warned == ["Schedule"] * adds
