@@ -26,6 +26,7 @@ TORCHRUN_FLAGS = {
 }
 ETCD_FLAGS = {
     "--auto-compaction-retention",
+    "--snapshot-count",
     "--client-cert-auth",
     "--max-request-bytes",
     "--max-txn-ops",

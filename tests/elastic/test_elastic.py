@@ -608,18 +608,6 @@ def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluste
 
 
 @slow
-def test_state_that_cannot_be_sent_a_second_time_is_a_failure(cluster: Cluster) -> None:
-    job = Job(cluster, "1:2", restarts=0)
-    (first,) = job.start(1)
-    command(first, "keep-an-object")
-    job.trains([first, second := job.add()])
-    command(first, "keep-an-object")
-    second.signal(signal.SIGTERM)
-    first.error()
-    assert first.log.count("cannot go on: elastic() cannot send dicts[0]['odd']") == 2
-
-
-@slow
 def test_a_signal_for_a_new_child_is_not_taken_for_the_workers_own(cluster: Cluster) -> None:
     job = Job(cluster, "1")
     nodes = job.start(1)

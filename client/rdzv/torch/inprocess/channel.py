@@ -69,8 +69,6 @@ class Did(enum.Enum):
     """The script has its own handler for SIGTERM."""
     GIVE_UP = "give_up"
     """It needs a restart, through no fault of the script."""
-    CANNOT_SEND = "cannot_send"
-    """It needs a restart, because its state has something that cannot be sent."""
     FAIL = "fail"
     DETACH = "detach"
     """It continues as an ordinary worker."""

@@ -1,6 +1,5 @@
 """An elastic node's join. It waits in the background, and outlasts a restart of the workers."""
 
-import itertools
 from collections.abc import Callable
 
 from rdzv.blocking import Generation
@@ -19,8 +18,6 @@ class BackgroundJoin:
         self._request: Join | None = None
         self.reply: AnyReply | None = None
         self.on_reply: Callable[[], None] = lambda: None
-        self.unsent_states = itertools.count()
-        """Counts the restarts of this node's workers for a state that could not be sent."""
 
     @property
     def stage(self) -> WorkerStage | None:

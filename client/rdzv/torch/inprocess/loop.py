@@ -483,7 +483,7 @@ class _Trainer(_Ordinary):
         try:
             self._state.put_aside(steps)
         except (TypeError, ValueError) as error:  # The script has added something since its start.
-            self._link.tell(Did.CANNOT_SEND, str(error))
+            self._link.tell(Did.GIVE_UP, str(error))
             self._link.pause(for_good=True)
         self._caches.forget(stepped=steps != 0)  # It refers to the old model.
         release_old_world(self._parts or Parts(()))

@@ -24,7 +24,7 @@ from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
 
 LASTING = {
     Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP,
-    Did.CANNOT_SEND, Did.PROGRESS,
+    Did.PROGRESS,
 }  # fmt: skip
 """These updates are about the process, so they count in any world."""
 

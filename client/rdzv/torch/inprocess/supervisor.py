@@ -19,7 +19,6 @@ from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.endings import ClosedError, DetachedError, FailedError, RestartError
 from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.keys import PAUSE_KEY, STATE_KEY
 from rdzv.torch.inprocess.patience import (
     AGREE_S,
     CHECK_S,
@@ -37,6 +36,12 @@ from rdzv.torch.workers import Workers
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+
+PAUSE_KEY = "rdzv/elastic/pause"
+"""A node that wants to leave sets this key of the generation. All nodes wait for it."""
+
+STATE_KEY = "rdzv/elastic/state"
+"""A node sets this key of the generation once its workers have entered it with the state."""
 
 
 class Supervisor:
@@ -530,10 +535,7 @@ class Supervisor:
             raise FailedError(f"{found[0]} left the loop before the others")
         if gone := next((w for w in pool.workers if w.gone and Did.EXIT not in w.said), None):
             raise FailedError(f"{gone} has died")
-        if found := pool.first(Did.CANNOT_SEND, Did.GIVE_UP):
-            if pool.first(Did.CANNOT_SEND) and next(self._join.unsent_states):
-                pool.kill()  # It must count, or two nodes would restart each other for ever.
-                raise FailedError(found[1].text)
+        if found := pool.first(Did.GIVE_UP):
             raise RestartError(found[1].text)
         if self._join.needs_restart:
             raise RestartError(

@@ -33,12 +33,21 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
     elif not member.warm:
         member.has_state = False
         history.workers_failed(tables, run, member, reason)
-        if member.connecting:  # The others have paused in vain, and would do so at each try.
+        # The others have paused in vain, and would do so at each try.
+        if member.connecting or _fell_out_of_a_pause(run, member):
             member.connecting = False
             generations.count_flap(tables, run, member)
         if join is not None and join.workers == "stopped":
             _forget_without_witness(tables, run)
         _ask_to_warm_up(tables, run, member)
+
+
+def _fell_out_of_a_pause(run: Run, member: Member) -> bool:
+    """Its workers restart because of a pause for a newcomer, and their return causes the next."""
+    ended = None if run.generation is None else run.generation.ended
+    if ended is None or ended.node_id != member.node_id or member.seat is None:
+        return False
+    return any(one.connecting for one in run.members.values())
 
 
 def companions(run: Run, ask: msg.Join) -> list[str]:

@@ -15,10 +15,9 @@ from rdzv.engine.latch import Latch
 from rdzv.torch.handler import RdzvHandler
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.keys import PAUSE_KEY
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import NodeShape, ranks_of
-from rdzv.torch.inprocess.supervisor import Supervisor
+from rdzv.torch.inprocess.supervisor import PAUSE_KEY, Supervisor
 from rdzv.torch.node import Node
 from rdzv_proto.messages import Fence
 from tests.kit.cluster import Cluster

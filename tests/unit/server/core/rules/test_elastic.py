@@ -207,6 +207,22 @@ def test_the_status_names_the_newcomer_that_a_job_pauses_for(lab: Lab) -> None:
     assert some(lab.status().diagnosis).code != "NewcomersConnecting"
 
 
+@pytest.mark.parametrize("in_the_pause", [False, True])
+def test_nodes_that_restart_each_other_in_turn_are_held_back(lab: Lab, in_the_pause: bool) -> None:
+    old, new = training(lab, policy(1, 2), "a", "b")
+    join(new, workers="starting")
+    join(old)
+    for _ in range(3):
+        admit(old, new)
+        if not in_the_pause:
+            is_up(old, new)
+        join(old, workers="starting")
+        join(new)
+        is_up(new)
+        old, new = new, old
+    assert bool(lab.reported("newcomers_held_back")) == in_the_pause
+
+
 @pytest.mark.parametrize("connects", [False, True])
 @pytest.mark.parametrize("leaves", [False, True])
 def test_a_newcomer_that_never_connects_is_held_back_after_three_tries(
