@@ -6,8 +6,10 @@ A port listens before the core learns its number, so no worker can connect too e
 import asyncio
 import errno
 import socket
-from collections.abc import Callable, Container
+from bisect import bisect_left
+from collections.abc import Callable, Container, Iterator
 from functools import partial
+from itertools import chain
 
 from msgspec import Struct
 
@@ -176,9 +178,10 @@ class StorePorts(Struct, frozen=True):
         """This server may have led another shard, whose workers can still come to its ports."""
         return range(self.low + self.shard, self.high + 1, self.shards)
 
-    def in_order(self, first: int) -> list[int]:
+    def in_order(self, first: int) -> Iterator[int]:
         """Ports rotate, so that late clients of an ended store do not reach a new one."""
-        return sorted(self.own, key=lambda port: port < first)
+        start = bisect_left(self.own, first)
+        return chain(self.own[start:], self.own[:start])
 
 
 class NoPortError(Exception):

@@ -122,9 +122,9 @@ async def test_the_least_recently_used_port_of_the_range_is_next(
 
 def test_shards_never_share_a_port() -> None:
     first, second = (StorePorts("h", 10, 14, shard, 2) for shard in range(2))
-    assert first.in_order(10) == [10, 12, 14]
-    assert second.in_order(12) == [13, 11]
-    assert second.in_order(15) == [11, 13]
+    assert list(first.in_order(10)) == [10, 12, 14]
+    assert list(second.in_order(12)) == [13, 11]
+    assert list(second.in_order(15)) == [11, 13]
 
 
 async def test_a_port_in_use_is_skipped(seen: list[int]) -> None:
