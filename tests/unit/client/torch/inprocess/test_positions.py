@@ -88,6 +88,14 @@ def test_a_position_is_handed_on_by_ranks_that_have_not_read_a_batch(
         assert [int(batch) for batch in loader] == list(range(SAMPLES))
 
 
+def test_reading_the_state_starts_no_loader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its processes would read ahead, and with the sampler from before the block."""
+    loader = make()
+    monkeypatch.setattr(loader, "_get_iterator", lambda: pytest.fail("it has started"))
+    parts = Parts([hidden(loader)])
+    parts.load_rest(parts.capture().rest)
+
+
 def test_the_script_can_set_its_sampler_after_the_state_was_read() -> None:
     loader = make()
     Parts([hidden(loader)]).capture()
