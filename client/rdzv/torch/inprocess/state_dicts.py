@@ -101,7 +101,11 @@ def load_object(one: Any, packed: Packed, dicts: Sequence[object]) -> None:
     """Load a state, and keep the object's ties to the script's `dicts`."""
     own = read_state(one)
     ties = list(_ties(state_of(one), dicts))
-    packed = _load_tensors(one, packed, {tensor.data_ptr() for tensor in own.tensors})
+    counters = {key: value for key, value in getattr(one, "__dict__", {}).items() if _counts(value)}
+    mine = {tensor.data_ptr() for tensor in own.tensors}
+    packed = _load_tensors(one, packed, mine)
+    if hasattr(one, "optimizer") and _reset_sums(one, counters, unpack(packed, {}, to_gpu=False)):
+        packed = _load_tensors(one, packed, mine)
     if hasattr(one, "optimizer") and own.tree == packed.tree != read_state(one).tree:
         log.warning(
             "rdzv: this %s has changed by loading its own state, so the schedule is probably wrong "
@@ -115,6 +119,21 @@ def load_object(one: Any, packed: Packed, dicts: Sequence[object]) -> None:
         for (*path, key), tied in ties:
             functools.reduce(operator.getitem, path, state)[key] = tied
         one.load_state_dict(state)
+
+
+def _counts(value: object) -> bool:
+    return type(value) is int and value > 0
+
+
+def _reset_sums(one: Any, before: dict[str, int], sent: object) -> bool:
+    """Megatron's scheduler adds a loaded step to its own. So it must start from 0."""
+    if not isinstance(sent, dict):
+        return False
+    loaded = [key for key in before if _counts(sent.get(key))]
+    sums = [key for key in loaded if vars(one).get(key) == before[key] + sent[key]]
+    for key in sums:
+        setattr(one, key, 0)
+    return bool(sums)
 
 
 def _ties(
