@@ -61,6 +61,9 @@ REPLIES_RECORDED_MAX = 1_024
 REPLIES_PER_RUN_MAX = 300_000
 """Unacknowledged recorded replies of one run: all that a server can give between two heartbeats."""
 
+HEARTBEATS_PER_LEASE = 3
+"""A session then survives a lost heartbeat. The server knows from this when one is overdue."""
+
 REPLIES_FREE = 16
 """A session with fewer recorded replies is outside that limit, so it can always join and leave."""
 

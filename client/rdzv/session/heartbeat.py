@@ -3,6 +3,8 @@
 import random
 from collections import deque
 
+from rdzv_proto.limits import HEARTBEATS_PER_LEASE
+
 SLOW_S = 0.15
 """With a shorter round trip a reconnect fits into the server's usual grace of 1 s."""
 
@@ -49,7 +51,7 @@ class Heartbeats:
     def start(self, now: float, lease_s: float, rng: random.Random) -> None:
         self._lease_s, self._waiting = lease_s, None
         # A random phase keeps the nodes of a job from sending their heartbeats together.
-        self.due_at = now + lease_s / 3 * rng.uniform(0.5, 1.0)
+        self.due_at = now + lease_s / HEARTBEATS_PER_LEASE * rng.uniform(0.5, 1.0)
 
     def stop(self) -> None:
         self.due_at = self._waiting = None
@@ -71,7 +73,7 @@ class Heartbeats:
         return min(self.due_at, overdue_at)
 
     def sent(self, now: float, request_id: int) -> None:
-        self.due_at = now + self._lease_s / 3
+        self.due_at = now + self._lease_s / HEARTBEATS_PER_LEASE
         if self._waiting is None:
             self._waiting = (request_id, now)
             self.asked_at = now

@@ -27,6 +27,7 @@ from rdzv_proto.auth import PASS_TLS_THROUGH, TLS_ENDS_EARLY
 from rdzv_proto.codec import MalformedError, SupportedVersions
 from rdzv_proto.errors import ErrorCode, Retry, info
 from rdzv_proto.framing import LENGTH_BYTES, FrameTooLargeError
+from rdzv_proto.limits import HEARTBEATS_PER_LEASE
 
 UNPROVABLE = (ErrorCode.UNAUTHENTICATED, ErrorCode.UNSUPPORTED)
 """Even the real server cannot prove these refusals, since it shares no token or version with us."""
@@ -227,7 +228,7 @@ class ClientSession:
 
     def ran_late(self, now: float, late_s: float, silent_s: float) -> None:
         """The driver woke `late_s` after its deadline and `silent_s` after it last ran."""
-        if late_s < self.lease_s / 3 or self._resume is None or self.over:
+        if late_s < self.lease_s / HEARTBEATS_PER_LEASE or self._resume is None or self.over:
             return
         text = (
             f"this process could not send heartbeats for {silent_s:.1f} s, and its lease is "

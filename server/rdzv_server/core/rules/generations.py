@@ -13,6 +13,7 @@ from itertools import islice
 import msgspec
 
 from rdzv_proto.errors import ErrorCode
+from rdzv_proto.limits import HEARTBEATS_PER_LEASE
 from rdzv_proto.messages import Address, Ended, Error, Fence, Join, Joined
 from rdzv_proto.reasons import Reason
 from rdzv_server.core.rules import (
@@ -328,7 +329,7 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     communicator_ends.session_gone(tables, run, session, ended.reason)
     if member.seat is not None:
         # A silent node may have lived until its next heartbeat was due.
-        due_at = min(session.heard_at + session.lease_s / 3, tables.t)
+        due_at = min(session.heard_at + session.lease_s / HEARTBEATS_PER_LEASE, tables.t)
         alive_at = due_at if session.dropped_at is None else session.dropped_at
         run.seated_until = max(run.seated_until or 0.0, alive_at)
     join, member.join = member.join, None
