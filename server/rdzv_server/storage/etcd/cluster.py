@@ -10,6 +10,7 @@ from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.election import POLL_S, Claim, Election, LeaderCallback
 from rdzv_server.storage.etcd.gateway import Gateway, pause
 from rdzv_server.storage.etcd.owner import register
+from rdzv_server.storage.etcd.padding import Padding
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from rdzv_server.storage.etcd.store import EtcdStore
 
@@ -41,6 +42,7 @@ class Cluster:
         self._claim: Claim | None = None
         self._renewal: asyncio.Task[None] | None = None
         self._survey: asyncio.Task[None] | None = None
+        self._padding: asyncio.Task[None] | None = None
 
     @property
     def where(self) -> str:
@@ -77,7 +79,11 @@ class Cluster:
             claim, lead = await self._election.win(on_leader, on_trouble)
             self._claim, self.shard = claim, claim.shard
             self._renewal = asyncio.create_task(self._election.keep(claim, lead))
-            store = EtcdStore(self._gateway, self._place, claim, lead, self._name)
+            padding = Padding(self._gateway, self._place)
+            self._padding = asyncio.create_task(padding.run())
+            store = EtcdStore(
+                self._gateway, self._place, claim, lead, self._name, written=padding.written
+            )
             try:
                 await self.check()  # etcd may have been emptied since the start
                 records = await asyncio.to_thread(store.load)
@@ -106,11 +112,11 @@ class Cluster:
     async def resign(self) -> None:
         """Let another server lead at once."""
         claim, self._claim = self._claim, None
-        if self._renewal is not None:
-            self._renewal.cancel()
+        for task in filter(None, (self._padding, self._renewal)):
+            task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._renewal
-            self._renewal = None
+                await task
+        self._padding = self._renewal = None
         if claim is not None:
             await self._election.resign(claim)
 

@@ -13,7 +13,7 @@ import asyncio
 import hashlib
 import itertools
 import time
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
@@ -65,7 +65,8 @@ T = TypeVar("T")
 class EtcdStore:
     """The `RecordStore` of a cluster's leader. It ends `lead` when a write is fenced off.
 
-    Create it in the gateway's event loop, and call it from another thread.
+    Create it in the gateway's event loop, and call it from another thread. `written` is called in
+    that loop with the size of each transaction.
     """
 
     name = "etcd"
@@ -78,7 +79,10 @@ class EtcdStore:
         lead: Lead,
         cluster: str,
         layout: Schema = CURRENT,
+        *,
+        written: Callable[[int], None] = lambda size: None,
     ) -> None:
+        self._count_write = written
         self._gateway, self._claim, self._lead = gateway, claim, lead
         self._place, self._leader_key = place.of_shard(claim.shard), place.leader_keys[claim.shard]
         self._key = self._place.key
@@ -260,6 +264,7 @@ class EtcdStore:
             self._head = found  # a write that counted as failed got through; continue after it
         self._head = name
         self._unsure.clear()
+        self._loop.call_soon_threadsafe(self._count_write, _size(operations))
 
     def _transact(self, name: str, operations: list[_Operation]) -> dict[str, Any]:
         leader, head = encoded(self._leader_key), encoded(self._key(b"head"))
@@ -361,6 +366,12 @@ def _batches(changes: Changes) -> Iterator[dict[bytes, bytes | None]]:
         batch[key] = value
         size += more
     yield batch
+
+
+def _size(operations: list[_Operation]) -> int:
+    """Return the bytes of the keys and values, which are in base64 here."""
+    requests = (request for operation in operations for request in operation.values())
+    return sum(len(text) for request in requests for text in request.values()) * 3 // 4
 
 
 def _split(data: bytes, size: int) -> list[bytes]:
