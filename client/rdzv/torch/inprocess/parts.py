@@ -302,6 +302,19 @@ class Parts:
         """The script has loaded its checkpoint into the objects."""
         self._as_built.clear()
 
+    def differences(self, values: list[Packed]) -> int:
+        """Return a bit for each object whose state is not the one in these values of `rest`."""
+        objects = enumerate(pairs(self._objects, values[3:]))
+        return sum({_bit(at) for at, (one, sent) in objects if not is_equal(read_state(one), sent)})
+
+    def note_differences(self, bits: int) -> None:
+        """Another rank loads these objects, so this one must too. A loader that was read before
+        the loop would otherwise begin anew here, and continue there.
+        """
+        for at, one in enumerate(self._objects):
+            if bits & _bit(at):
+                self._as_built[id(one)] = b""
+
     def _load_object(self, one: Any, packed: Packed, *, as_built: bool) -> None:
         """Leave an unused object alone. A stream shows a loaded position only once it is read."""
         unused = as_built and self._as_built.setdefault(id(one), packed.tree) == packed.tree
@@ -358,6 +371,11 @@ class Parts:
         with self.freezing.thawed(self.freezing.reduced):
             for wrapper in self.wrappers:
                 _rewrap(wrapper)
+
+
+def _bit(number: int) -> int:
+    """The bits travel in one int64, so the objects beyond them share the last."""
+    return 1 << min(number, 62)
 
 
 def _rewrap(wrapper: DistributedDataParallel) -> None:

@@ -7,8 +7,9 @@ up or overtake the loaded position.
 
 import contextlib
 import sys
+import weakref
 from collections.abc import Callable, Iterator
-from functools import partialmethod
+from functools import cache, partialmethod
 from typing import Any
 
 import torch
@@ -20,11 +21,14 @@ BEGINNING = "rdzv_generators"
 @contextlib.contextmanager
 def loaders_left_idle() -> Iterator[None]:
     """Replace the methods in torchdata's classes, since any object may hide or extend a loader."""
+    if (stateful := sys.modules.get("torchdata.stateful_dataloader")) is not None:
+        _accept_beginning(stateful.StatefulDataLoader)
     with contextlib.ExitStack() as stack:
         for module, name, method, new in (
             ("torchdata.stateful_dataloader", "StatefulDataLoader", "state_dict", _read),
             ("torchdata.stateful_dataloader", "StatefulDataLoader", "load_state_dict", _load),
             ("torchdata.nodes", "Loader", "state_dict", _read_nodes),
+            ("torchdata.nodes", "Loader", "load_state_dict", _load_nodes),
         ):
             if (kind := getattr(sys.modules.get(module), name, None)) is not None:
                 old = getattr(kind, method)
@@ -41,7 +45,13 @@ def _read(loader: Any, read: Callable[[Any], Any]) -> Any:
     return read(loader)
 
 
-def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
+@cache
+def _accept_beginning(kind: Any) -> None:
+    """This change stays, because a loader's owner may hand it the state only when it is read."""
+    kind.load_state_dict = partialmethod(_load_beginning, kind.load_state_dict)
+
+
+def _load_beginning(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
     if BEGINNING not in state_dict:
         load(loader, state_dict)
         return
@@ -49,6 +59,22 @@ def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> Non
     loader.next_iter_state = None  # torchdata keeps an earlier position when it gets an empty one.
     for generator, state in zip(_generators(loader), state_dict[BEGINNING], strict=True):
         generator.set_state(state)
+
+
+def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
+    """The script may go on with an iterator that it has. That must follow the loaded position."""
+    if (iterator := getattr(loader, "_iterator", None)) is not None:
+        old = weakref.ref(iterator)  # Its processes must end as soon as the script drops it.
+
+        def follow() -> Any:
+            getattr(old(), "_shutdown_workers", lambda: None)()
+            if loader._iterator is None or loader._initial_iter_for_state_dict:
+                # The `__iter__` of a subclass may be the generator that is calling us.
+                sys.modules["torchdata.stateful_dataloader"].StatefulDataLoader.__iter__(loader)
+            return next(loader._iterator)
+
+        iterator._next_data = follow
+    load(loader, state_dict)
 
 
 def _generators(loader: Any) -> list[torch.Generator]:
@@ -67,3 +93,17 @@ def _read_nodes(loader: Any, read: Callable[[Any], Any]) -> Any:
     if (loaded := getattr(loader, "_next_iter_state_dict", None)) is not None:
         return loaded
     return {"root": None, "num_yielded": 0} if getattr(loader, "_it", ...) is None else read(loader)
+
+
+def _load_nodes(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
+    """This loader keeps its iterator, but moves it to the loaded position only in `iter()`."""
+    load(loader, state_dict)
+    if (iterator := getattr(loader, "_it", None)) is not None:
+
+        def follow() -> Any:
+            del iterator.next
+            if loader._next_iter_state_dict is not None:
+                sys.modules["torchdata.nodes"].Loader.__iter__(loader)
+            return iterator.next()
+
+        iterator.next = follow

@@ -20,7 +20,7 @@ OUTDATED = -1
 TORN = -2
 """A step or a load was interrupted."""
 
-EXCHANGE_FORMAT = 2
+EXCHANGE_FORMAT = 3
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
 that disagree on those abort each other. Only the first one, which compares this, never changes.
 """
@@ -175,6 +175,10 @@ class TrainingState:
         if (found := Origin(*unpack(origin, {}, to_gpu=False))) != self._origin:
             check_origin(self._own, found)
             self._origin = found
+        if handover.version == BUILT:
+            rows = self._courier.gather((mine, parts.differences(rest)))
+            for bits in {bits for source, bits in rows if source == mine}:
+                parts.note_differences(bits)
         self._as_built &= self.version == handover.version and not rebuilt
         self._capture, self.version = None, TORN
         if sent.tensors is not statistics:

@@ -30,6 +30,15 @@ FORMATS: dict[int, dict[str, Any]] = {
         "chunk": 64 * 1024 * 1024,
         "parameters": ([], [True, True], [], [], [True], [[0, 1]]),
     },
+    3: {
+        "calls": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3, send [1]",
+        "at the start": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 2",
+        "fields": ["version has needs by_hand checksum statistics", "script text arguments"],
+        "broadcasts": [8, 106, 8],
+        "checksum": 28227826753688004,
+        "chunk": 64 * 1024 * 1024,
+        "parameters": ([], [True, True], [], [], [True], [[0, 1]]),
+    },
 }
 """Never edit an entry. Raise `EXCHANGE_FORMAT`, and add one."""
 
@@ -59,6 +68,8 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
     model.register_buffer("table", torch.ones(3), persistent=False)
     courier, parts = Survivor(), Parts((model, torch.optim.SGD(model.parameters()), {"step": 7}))
     own, buffers = state.TrainingState(courier), caches.Caches(courier)
+    state.TrainingState(courier).restore(parts, None, rebuilt=False)
+    at_the_start = ", ".join(courier.calls)
     own.version = 1
     buffers.share(parts, rebuilt=False)
     buffers.forget(stepped=True)
@@ -71,6 +82,7 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
     Courier.send(courier, sample)
     assert {
         "calls": ", ".join(courier.calls),
+        "at the start": at_the_start,
         "fields": [" ".join(one._fields) for one in (state.Offer, Origin)],
         "broadcasts": [len(one.args[0]) for one in dist.broadcast.call_args_list],
         "checksum": courier.checksum(sample),

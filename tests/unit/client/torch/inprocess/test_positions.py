@@ -150,3 +150,43 @@ def test_the_script_still_gets_a_whole_state_for_its_checkpoint() -> None:
     loader = make()
     Parts([loader]).capture()
     assert loader.state_dict()["_num_yielded"] == 0
+
+
+@pytest.mark.parametrize("new", [make, make_nodes])
+def test_an_iterator_that_the_script_keeps_follows_each_loaded_position(
+    new: Callable[[], Any],
+) -> None:
+    sender, loader = new(), new()
+    sent, kept = iter(sender), iter(loader)
+    for position in (2, 4):
+        next(sent), next(sent)
+        Parts([loader]).load_rest(Parts([sender]).capture().rest)
+        assert int(next(kept)) == position
+    later = new()
+    later.load_state_dict(loader.state_dict())  # This is what a checkpoint would have.
+    assert [int(batch) for batch in later] == [int(batch) for batch in kept] == [5, 6, 7]
+    assert [int(batch) for batch in loader] == list(range(SAMPLES))
+
+
+def test_the_owner_of_a_loader_may_hand_it_the_beginning_later() -> None:
+    pending: dict[str, Any] = {}
+    owner = SimpleNamespace(state_dict=dict, load_state_dict=pending.update)
+    Parts([owner]).load_rest(Parts([make()]).capture().rest)
+    loader = make()
+    loader.load_state_dict(pending)
+    assert [int(batch) for batch in loader] == list(range(SAMPLES))
+
+
+def test_ranks_that_looked_at_a_batch_before_the_loop_go_on_alike() -> None:
+    loaders = [StatefulDataLoader(list(range(50)), shuffle=True) for _ in range(2)]
+    for loader in loaders:
+        next(iter(loader))
+    ranks = [Parts([loader]) for loader in loaders]
+    rest = ranks[0].capture().rest
+    rows = [parts.differences(rest) for parts in ranks]
+    for parts in ranks:
+        for bits in rows:
+            parts.note_differences(bits)
+        parts.load_rest(rest, as_built=True)
+    first, second = ([int(batch) for batch in loader] for loader in loaders)
+    assert first == second
