@@ -4,9 +4,11 @@ A port listens before the core learns its number, so no worker can connect too e
 """
 
 import asyncio
+import contextlib
 import errno
 import socket
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Container, Iterator
 from functools import partial
 from itertools import chain
@@ -31,6 +33,11 @@ HELLO_BYTES = 5
 
 BIND_ATTEMPTS = 8
 """A port that is free on one address may be taken on another, so several ports are tried."""
+
+USED_PORTS_MAX = 512
+"""Beyond this many closed ports, the oldest is used again. Closed connections keep a port from the
+system for minutes, so a run that takes a new one for each generation could take all of the host's.
+"""
 
 _NOFILE_ADVICE = " (raise the limit of open files of rdzv-server)"
 
@@ -212,6 +219,8 @@ class StoreListeners:
         self._report = report
         self._next = ports.low
         self._open: dict[int, _Listener] = {}
+        self._used: deque[int] = deque()
+        """The closed ports that the system had chosen, oldest first."""
 
     def open(self, listener: int, avoid: Container[int] = ()) -> int:
         """Open a port and return its number. Raises NoPortError if ports or descriptors ran out."""
@@ -241,6 +250,8 @@ class StoreListeners:
         entry = self._open.pop(listener, None)
         if entry is None:
             return
+        if not self._ports.low:
+            self._used.append(entry.sockets[0].getsockname()[1])
         entry.acceptor.stop()
         for sock in entry.sockets:
             self._admission.closed(sock)
@@ -271,6 +282,10 @@ class StoreListeners:
         )
 
     def _bind_any(self, avoid: Container[int]) -> list[socket.socket]:
+        while len(self._used) > USED_PORTS_MAX:
+            if (port := self._used.popleft()) not in avoid:
+                with contextlib.suppress(OSError):  # Another program may have it by now.
+                    return bind(self._ports.host, port)
         reason = "the system offers only ports that other jobs still use"
         for _ in range(BIND_ATTEMPTS):
             try:

@@ -78,6 +78,18 @@ def refused(port: int) -> bool:
         return sock.connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED
 
 
+async def test_many_generations_use_a_bounded_set_of_ports(
+    any_port: StoreListeners, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcpstore, "USED_PORTS_MAX", 4)
+    ports = []
+    for listener in range(100):
+        ports.append(any_port.open(listener))
+        any_port.close(listener)
+    assert 1 < len(set(ports)) < 20, "five, and a few that other programs took meanwhile"
+    assert any_port.open(100, avoid=ports) not in ports
+
+
 async def test_a_port_can_be_connected_to_before_the_loop_accepts(
     any_port: StoreListeners, seen: list[int]
 ) -> None:
