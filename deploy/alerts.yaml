@@ -78,7 +78,7 @@ groups:
           summary: The servers of {{ $labels.job }} keep losing the lead, and jobs wait each time.
           description: Look for deposed in their logs, and check etcd and the way to it.
       - alert: RdzvRestarting
-        expr: resets(rdzv_uptime_seconds[15m]) >= 3
+        expr: changes(rdzv_start_time_seconds[15m]) >= 3
         labels: {severity: warning}
         annotations:
           summary: The server {{ $labels.instance }} keeps starting again, and jobs wait each time.

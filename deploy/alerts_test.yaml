@@ -132,7 +132,7 @@ tests:
   - name: a server is upgraded, and later crashes again and again
     interval: 1m
     input_series:
-      - {series: 'rdzv_uptime_seconds{job="rdzv",instance="a"}', values: 900 5+60x20 30 90 20 80 10+60x20}
+      - {series: 'rdzv_start_time_seconds{job="rdzv",instance="a"}', values: 1 2+0x20 3 3 4 4 5+0x20}
     promql_expr_test:
       - {eval_time: 5m, expr: *firing}
       - {eval_time: 25m, expr: *firing}

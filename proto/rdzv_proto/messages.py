@@ -539,6 +539,8 @@ class Join(Request, frozen=True, kw_only=True):
     """The caller was a standby beside this many participants when the server lost its session.
     The first generation keeps their places free.
     """
+    stood_by_for: Fence | None = None
+    """Their generation. If it or a later one has finished, the caller must not repeat the job."""
 
 
 class Joined(Reply, frozen=True, kw_only=True):
@@ -1287,6 +1289,8 @@ class Progress(Push, frozen=True, kw_only=True):
     """Names of missing nodes as far as they are known (at most 8)."""
     reason: Text = ""
     standby: bool = False
+    stands_by_for: Fence | None = None
+    """The live generation, unless the node waits for the next job under this run id."""
 
 
 class Notice(Push, frozen=True, kw_only=True):

@@ -35,6 +35,9 @@ RETURN_MS = {
 long as nodes try by default. A closed connection usually means a kill, but proxies restart too.
 """
 
+CLOCKS_DIFFER_S = 60.0
+"""A new leader dates the history of the old one by its own clock."""
+
 
 class Sighting(NamedTuple):
     """One answer of the server. `status` is None if it does not have the run."""
@@ -44,6 +47,8 @@ class Sighting(NamedTuple):
     unstored: bool = False
     """The server had the run, but could not store its state."""
     instance: str = ""
+    at: float = 0.0
+    """The monotonic time of the answer."""
 
 
 @click.command()
@@ -85,7 +90,10 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         status = admin.runs(run, DURATION_MS_MAX if goal == "ended" else 0)[0]
                     except UnknownRun:
                         status = None
-                    now = Sighting(admin.welcome.epoch, status, instance=admin.welcome.instance)
+                    server = admin.welcome
+                    now = Sighting(
+                        server.epoch, status, instance=server.instance, at=time.monotonic()
+                    )
                     code, text = verdict(goal, before, now), _describe(run, status)
                     if _is_older(now, before):
                         code, now = None, before or now
@@ -112,6 +120,10 @@ def _is_older(now: Sighting, before: Sighting | None) -> bool:
     if before is None or new is None or new.phase != "ended":
         return False
     if new.fence is None:  # A repair drops the generation. Only time can tell which job this was.
+        ended_at = now.at - new.phase_age_ms / 1000
+        restored = before.epoch == now.epoch and before.instance != now.instance
+        if restored and old is not None and ended_at < before.at - CLOCKS_DIFFER_S:
+            return old.phase not in ("ended", "closed")
         queued = old is None and not before.unstored
         may_return = queued or new.phase_age_ms < RETURN_MS[Reason.STATE_LOST.code]
         return before.epoch != now.epoch and may_return

@@ -88,8 +88,9 @@ class ClientSession:
         self._pause_s = 0.0
         self._put_off: tuple[float, int] | None = None
         """The time at which to repeat a join that the server has put off, and its request id."""
-        self._stands_by = self._stood_by = 0
-        """The size of the world that runs without this node, now and when the server forgot it."""
+        self._stands_by: msg.Progress | None = None
+        self._stood_by: msg.Progress | None = None
+        """The news of the world that runs without this node, now and when the server forgot it."""
         self._stall: tuple[float, str] | None = None
         """The time and description of the last stall that delayed heartbeats."""
 
@@ -309,9 +310,9 @@ class ClientSession:
             case msg.ViewChanged(view=view):
                 self._note(self.cache.take(view))
             case msg.Progress():
-                self._stands_by = message.joined if message.standby else 0
+                self._stands_by = message if message.standby else None
                 if message.standby:  # The server knows the job again.
-                    self._stood_by = 0
+                    self._stood_by = None
                 self._events.append(message)
             case msg.Notice() | msg.NcclRevoked():
                 self._events.append(message)
@@ -362,7 +363,7 @@ class ClientSession:
 
     def _answered(self, now: float, request_id: int, reply: msg.AnyReply) -> None:
         if isinstance(reply, msg.Joined):
-            self._stands_by = self._stood_by = 0
+            self._stands_by = self._stood_by = None
             self._note(self.cache.joined(reply.fence))
         self._events.append(Answered(request_id, reply))
         if self._in_flight.acknowledgement_due and self._resume is not None:
@@ -452,8 +453,8 @@ class ClientSession:
 
     def _current(self, join: msg.Join) -> msg.Join:
         """Bring a join up to date. It may have been made for a connection to another server."""
-        if self._stood_by:
-            join = replace(join, stood_by=self._stood_by)
+        if (job := self._stood_by) is not None:
+            join = replace(join, stood_by=job.joined, stood_by_for=job.stands_by_for)
         old = join.address
         if old.host in self._former_hosts and not old.explicit:
             join = replace(join, address=msg.Address(host=self._local_host, port=old.port))

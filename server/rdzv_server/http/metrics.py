@@ -42,6 +42,9 @@ RUNS_NAMED_MAX = 100
 
 OTHER = "other"
 
+STARTED_AT = time.time_ns() / 1e9
+"""A server makes new `Metrics` for each term, so the start of its process is noted here."""
+
 PHASES = (*(phase.value for phase in Phase), "idle")
 """An idle run has keys, but no node has joined it."""
 
@@ -124,7 +127,9 @@ class Metrics:
             yield _gauges("rdzv_epoch", text, "shard", {str(shard): identity.epoch})
         yield _gauge("rdzv_shards", "The number of servers that should lead.", self.config.shards)
         running_s = 0.0 if tables.started_at is None else tables.t - tables.started_at
-        yield _gauge("rdzv_uptime_seconds", "Time since the start.", running_s + clock.stalled_s)
+        text = "Time since this server began to serve; 0 while it stands by."
+        yield _gauge("rdzv_uptime_seconds", text, running_s + clock.stalled_s)
+        yield _gauge("rdzv_start_time_seconds", "Unix time of the process's start.", STARTED_AT)
         yield _gauge("rdzv_insecure", "1 with --insecure-no-auth.", self.config.insecure_no_auth)
         states = {state: state == self.health.state for state in STATES}
         yield _gauges("rdzv_state", "1 for the server's current state.", "state", states)

@@ -7,6 +7,7 @@ ends the generation, so the participants choose the moment.
 the effect on the run.
 """
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable
 
@@ -269,13 +270,16 @@ def _check_spares_are_elastic(
     tables: Tables, run: Run, policy: msg.Policy, staying: set[Member]
 ) -> None:
     cold = {member for member in staying if member.seat is None and not member.warm}
-    if _next_size(tables, run, policy, staying) > _next_size(tables, run, policy, staying - cold):
+    # Places go by arrival, so a warm spare does not help if it stands behind a cold one.
+    first = min((member.order for member in cold), default=math.inf)
+    ahead = {member for member in staying if member.seat is not None or member.order < first}
+    if _next_size(tables, run, policy, staying) > _next_size(tables, run, policy, ahead):
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
             f"all workers of run {run.id!r} would restart, because the command of "
             f"{words.names(sorted(map(label, cold)))} is not known to be elastic",
-            "Start the spare with --rdzv-conf=elastic=yes. With `--force`, the job continues from "
-            "the last checkpoint.",
+            "Stop that spare, and start it with --rdzv-conf=elastic=yes. With `--force`, the job "
+            "continues from the last checkpoint.",
         )
 
 

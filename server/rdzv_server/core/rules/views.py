@@ -1,5 +1,7 @@
 """Builds the pushes that members get: their view of the generation, and progress while forming."""
 
+from msgspec.structs import replace
+
 from rdzv_proto.messages import Progress, View, ViewChanged
 from rdzv_proto.names import label
 from rdzv_server.core.rules import missing, words
@@ -61,7 +63,11 @@ def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
     summary = (message.joined, tuple(message.waiting_for), message.reason, standby, len(run.joins))
     if summary != run.progress_sent:
         run.progress_sent = summary
-        tables.broadcast([m.session for m in run.joins.values()], message, latest=True)
+        own = replace(message, stands_by_for=run.fence) if standby else message
+        waiting = [m.session for m in run.joins.values() if not m.successor]
+        tables.broadcast(waiting, own, latest=True)
+        successors = [m.session for m in run.successors.values() if m.join]
+        tables.broadcast(successors, message, latest=True, audience="successors")
 
 
 def reason_of(tables: Tables, run: Run) -> str:

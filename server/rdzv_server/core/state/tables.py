@@ -269,11 +269,15 @@ class Tables:
         if session.connection is not None:
             self.effects.append(events.Send(session.connection.id, 0, message))
 
-    def broadcast(self, sessions: list[Session], message: AnyPush, *, latest: bool = False) -> None:
-        """Push to sessions of one run. With `latest`, only the newest of this kind must arrive."""
+    def broadcast(
+        self, sessions: list[Session], message: AnyPush, *, latest: bool = False, audience: str = ""
+    ) -> None:
+        """Push to sessions of one run. With `latest`, only the newest of this kind and for this
+        `audience` must arrive.
+        """
         conns = tuple(s.connection.id for s in sessions if s.connection is not None)
         if conns:
-            topic = (sessions[0].run_id, message.op) if latest else None
+            topic = (sessions[0].run_id, message.op + audience) if latest else None
             self.effects.append(events.Broadcast(conns, message, topic))
 
     def answer(self, session: Session, request_id: int, message: AnyReply, *, keep: bool) -> None:

@@ -129,3 +129,9 @@ def test_a_repair_does_not_end_the_wait_for_a_job_that_has_not_begun(age_ms: int
 def test_a_repair_ends_the_wait_for_a_job_whose_end_the_failing_server_had_shown() -> None:
     status = msg.RunStatus(run="r", phase="ended", phase_age_ms=300_000)
     assert not _is_older(Sighting(ABSENT.epoch + 1, status), ABSENT._replace(unstored=True))
+
+
+@pytest.mark.parametrize(("age_ms", "older"), [(86_400_000, True), (1_000, False)])
+def test_the_history_of_a_restored_etcd_may_have_an_earlier_job(age_ms: int, older: bool) -> None:
+    status, before = msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms), seen("live")
+    assert _is_older(Sighting(before.epoch, status, instance="next"), before) is older

@@ -28,11 +28,13 @@ def test_a_standby_tells_an_empty_server_how_many_nodes_had_ranks(
     online: Driver, standby: bool, code: ErrorCode
 ) -> None:
     join_id = online.ask()
-    online.receive(0, msg.Progress(joined=3, min_nodes=3, max_nodes=4, standby=standby))
+    fence = joined().fence if standby else None
+    news = msg.Progress(joined=3, min_nodes=3, max_nodes=4, standby=standby, stands_by_for=fence)
+    online.receive(0, news)
     online.drop()
     online.receive(online.connect()[0][0], error(code))
     sent = online.greet(online.sent()[0][0], epoch=8)
-    assert sent == [(join_id, replace(JOIN, stood_by=3 * standby))]
+    assert sent == [(join_id, replace(JOIN, stood_by=3 * standby, stood_by_for=fence))]
     online.receive(join_id, joined())
     assert [(online.ask(), JOIN)] == online.sent()
 

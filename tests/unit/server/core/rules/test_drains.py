@@ -336,6 +336,17 @@ def test_a_spare_that_would_restart_an_elastic_job_needs_force(lab: Lab, warm: b
     assert "with 2 nodes" in effect(drain(lab, "a", now=True, force=not warm))
 
 
+@pytest.mark.parametrize("cold_is_first", [False, True])
+def test_of_two_spares_the_one_that_gets_the_place_must_be_elastic(
+    lab: Lab, cold_is_first: bool
+) -> None:
+    a, _ = (lab.node(name).join(workers="ready") for name in "ab")
+    a.ask(msg.WorkersUp(fence=a.assignment.fence, elastic=True))
+    for name, cold in (("s", cold_is_first), ("t", not cold_is_first)):
+        lab.node(name).join(workers="stopped" if cold else "ready")
+    assert isinstance(drain(lab, "a", now=True), msg.Error if cold_is_first else msg.Acted)
+
+
 def test_the_last_holder_is_protected_between_two_generations_too(lab: Lab) -> None:
     _, b, _, _ = (lab.node(name).join(workers="ready") for name in "abcd")
     b.leave("drained")

@@ -1,9 +1,20 @@
 """Tests of consecutive jobs under one run id."""
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Allocation, Error, Heartbeat, Join, Joined, KvAdd, KvCount, Launch
+from rdzv_proto.messages import (
+    Allocation,
+    Error,
+    Heartbeat,
+    Join,
+    Joined,
+    KvAdd,
+    KvCount,
+    Launch,
+    Progress,
+)
 from rdzv_server.core.settings import Settings
 from tests.lab import RUN, Lab, Node, beat_all, policy, some, value
 
@@ -48,6 +59,14 @@ def test_the_next_job_forms_although_its_nodes_enter_one_by_one(restart: bool) -
     following.append(lab.node("d", node_id="d2", rules=rules).join())
     lab.advance(0.1)
     assert [node.rank for node in following] == [0, 1, 2, 3]
+
+
+def test_a_node_of_the_next_job_is_no_standby_of_this_one(lab: Lab) -> None:
+    slow = half_finished(lab)
+    fast, standby = lab.node("a", node_id="a2").join(), lab.node("c").join()
+    lab.advance(1.5)
+    news = [some(node.wire.last(Progress)).stands_by_for for node in (fast, standby)]
+    assert news == [None, slow.live_fence()]
 
 
 def test_surplus_nodes_do_not_run_the_job_again(lab: Lab) -> None:
@@ -382,4 +401,12 @@ def test_a_standby_does_not_repeat_a_job_that_finished_during_a_server_restart(
 def test_a_standby_that_was_cut_off_does_not_repeat_the_job_that_finished(lab: Lab) -> None:
     for node in [lab.node(name).join(launch=AGENT) for name in "ab"]:
         node.finish()
-    assert lab.node("standby").join(launch=AGENT, stood_by=2).code is ErrorCode.RUN_FINISHED
+    standby = lab.node("standby").join(launch=AGENT, stood_by=2, stood_by_for=lab.run().fence)
+    assert standby.code is ErrorCode.RUN_FINISHED
+
+
+def test_an_earlier_job_in_a_backup_does_not_send_the_standby_of_a_later_one_away(lab: Lab) -> None:
+    for node in [lab.node(name).join(launch=AGENT) for name in "ab"]:
+        node.finish()
+    later = replace(some(lab.run().fence), generation=7)
+    assert lab.node("standby").join(launch=AGENT, stood_by=2, stood_by_for=later).code is None
