@@ -25,11 +25,14 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.torch.inprocess.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.groups import CollectiveMark
-from rdzv.torch.inprocess.link import Link, WorldEnded
+from rdzv.torch.inprocess.link import Link, WorldEnded, exit_without_cleanup
 from rdzv.torch.inprocess.outer import Habits, OuterSteps, autograd_nodes, callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts, instances
 from rdzv.torch.inprocess.undo import Buffers, Modes
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, watching
+
+REFUSED_STEPS_MAX = 16
+"""After the end of a world, `finally` blocks may still try a step with each optimizer."""
 from rdzv.torch.logs import NameWarning
 
 log = logging.getLogger("rdzv")
@@ -320,12 +323,25 @@ class StepGate:
         """An `early` gate stands before a wrapper, whose work the GPU could not skip."""
         self._on_device = False
         self._modes.note_start()
-        if self._iterations.begins(optimizer):
-            self._begin_iteration(optimizer, can_skip=not early and _skips_on_device(optimizer))
-        elif self._flag is not None and self._mark.passed():
-            self.check()  # Optimizers that share one backward pass share one decision.
+        try:
+            if self._iterations.begins(optimizer):
+                self._begin_iteration(optimizer, can_skip=not early and _skips_on_device(optimizer))
+            elif self._flag is not None and self._mark.passed():
+                self.check()  # Optimizers that share one backward pass share one decision.
+        except WorldEnded:
+            self._count_refusal()
+            raise
         if self._flag is not None:
             self._mark.set()
+
+    def _count_refusal(self) -> None:
+        """A script that swallows this exception would swallow any other too, and train nothing."""
+        self._link.stay.refused_steps += 1
+        if self._link.stay.refused_steps > REFUSED_STEPS_MAX:
+            exit_without_cleanup(
+                "its script swallows the exception that ends a world, so no optimizer.step() has "
+                "any effect. Replace `except:` around the step with `except Exception:`"
+            )
 
     def _begin_iteration(self, optimizer: torch.optim.Optimizer, *, can_skip: bool) -> None:
         if reason := self._link.begin_step():

@@ -69,6 +69,7 @@ class Stay:
     steps: int = 0
     own_steps: int = 0
     """Those of optimizers that `elastic` was not given. They only show that the world works."""
+    refused_steps: int = 0
     held: bool = False
     last: Order | None = None
     """The order that names the last step."""

@@ -177,6 +177,13 @@ class Parts:
         both = ((one.state_dict(), one.optimizer.state_dict()) for one in self._outer)
         return any(list(outer) != list(inner) for outer, inner in both)
 
+    def steps_taken(self) -> float:
+        """Read the optimizers' own count. State without a count shows at least one step."""
+        states = (next(iter(one.state.values()), None) for one in self.optimizers)
+        counts = (one.get("step", 1) for one in states if isinstance(one, dict) and one)
+        numbers = (one for one in counts if isinstance(one, int | float | torch.Tensor))
+        return max((float(torch.as_tensor(one).sum()) for one in numbers), default=0.0)
+
     def is_reduced(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Return True if DDP reduces the gradients of all of these."""
         return {self.parameters[at] for at in self.freezing.reduced}.issuperset(parameters)

@@ -4,6 +4,7 @@ Each rank's state has a version, which grows with every step. The newest version
 wins, and its holders send it to the ranks that need it.
 """
 
+import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -12,6 +13,8 @@ import torch.distributed as dist
 from rdzv.torch.inprocess.origin import Origin, check_origin, own_origin
 from rdzv.torch.inprocess.packing import Courier, Packed, pack, unpack
 from rdzv.torch.inprocess.parts import Capture, Parts
+
+log = logging.getLogger("rdzv")
 
 BUILT = 0
 """The state as the script built or loaded it. It may differ from rank to rank."""
@@ -185,7 +188,13 @@ class TrainingState:
             for own, theirs in zip(statistics, sent.tensors, strict=True):
                 own.copy_(theirs)
         if receives or rebuilt:
+            loaded_steps = parts.steps_taken() if handover.version == BUILT else 0
             parts.load_weights(weights)
+            if loaded_steps and loaded_steps > parts.steps_taken():
+                log.warning(
+                    "rdzv: rank %d had loaded a later checkpoint than rank %d, and goes on with "
+                    "the state of that rank. All nodes must see the same checkpoints", me, mine,
+                )  # fmt: skip
         parts.load_rest(rest, as_built=self._as_built)
         return receives
 

@@ -581,3 +581,17 @@ def test_a_wrapper_that_accumulates_is_paused_only_at_its_inner_step(one: Guarde
         wrapper.step()
     assert wrapper in one.gate._wrappers, "it is found through the wrapper between them"
     assert gated == [2, 4, 6, 8]
+
+
+def test_a_script_that_swallows_a_pause_again_and_again_is_ended(
+    one: Guarded, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    last_words: list[str] = []
+    monkeypatch.setattr(gate, "exit_without_cleanup", last_words.append)
+    one.link.begin_step = lambda: "a node wants to join"
+    for _ in range(gate.REFUSED_STEPS_MAX + 1):
+        assert not last_words
+        one.model(torch.eye(2)).sum().backward()
+        with pytest.raises(WorldEnded):
+            one.optimizers[0].step()
+    assert "except Exception" in last_words[0]

@@ -1,9 +1,17 @@
 """The choice of the state that a new world begins with."""
 
+from unittest.mock import Mock
+
 import pytest
+import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rdzv.torch.inprocess import state
+from rdzv.torch.inprocess.origin import own_origin
+from rdzv.torch.inprocess.packing import pack
+from rdzv.torch.inprocess.parts import Parts
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, Handover, Offer, choose
 
 pytestmark = pytest.mark.torch
@@ -41,3 +49,25 @@ def test_statistics_are_sent_alone_only_to_a_replica_that_has_the_rest() -> None
         for version, shard, statistics in ((7, 0, 1), (7, 1, 2), (7, 0, 1), (7, 1, 3), (6, 0, 4))
     ]
     assert Handover(7, {0: 0, 1: 1}).sources_of_statistics(offers) == [1]
+
+
+@pytest.mark.parametrize(("own_steps", "warns"), [(0, False), (2, False), (3, True)])
+def test_a_rank_warns_if_it_gives_up_a_later_checkpoint(
+    monkeypatch: pytest.MonkeyPatch, own_steps: int, warns: bool
+) -> None:
+    def loaded(steps: int) -> Parts:
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.Adam(model.parameters())
+        for _ in range(steps):
+            model(torch.ones(1)).backward()
+            optimizer.step()
+        return Parts((model, optimizer))
+
+    monkeypatch.setattr(state, "dist", Mock(get_rank=lambda: 1, get_world_size=lambda: 2))
+    monkeypatch.setattr(state, "log", log := Mock())
+    sent = loaded(2).capture()
+    origin = pack(own_origin(), "origin")
+    courier = Mock(gather=lambda row: [list(row)] * 2)
+    courier.receive.side_effect = [sent.weights, [*sent.rest, origin]]
+    state.TrainingState(courier).restore(loaded(own_steps), None, rebuilt=False)
+    assert log.warning.called is warns
