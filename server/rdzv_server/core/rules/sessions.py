@@ -408,7 +408,7 @@ def _proven(tables: Tables, grant: Grant, resume: Resume, incarnation: bytes, wh
     proved = known is not None and hmac.compare_digest(known.token_hash, hash_of(resume.token))
     # State restored from an old copy reuses session ids, so another process may have this one.
     maybe_copy = tables.identity.fresh_epoch > tables.identity.epoch
-    if known is None or (maybe_copy and not proved and known.incarnation != incarnation):
+    if known is None or (maybe_copy and not proved):
         raise Refused(
             ErrorCode.SESSION_LOST,
             f"session {resume.session} is over: this {what} was lost while it was away",

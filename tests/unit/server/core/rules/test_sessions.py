@@ -696,6 +696,13 @@ def test_s5_a_lost_process_is_fenced_once_replaced(last_request: str, forgotten:
     assert not new.wire.closed
 
 
+def test_a_process_with_a_token_from_after_the_backup_gets_a_new_session(lab: Lab) -> None:
+    node = lab.node("a")
+    lab.restart(fresh_epoch=EPOCH + 1)
+    later = msg.Resume(EPOCH, node.resume_proof.session, bytes(16))
+    assert code(node.hello(later).refused) is ErrorCode.SESSION_LOST
+
+
 def test_s5_fencing_survives_server_restarts(lab: Lab) -> None:
     old = lab.node("a", rules=policy(1)).join()
     lab.advance(old.lease_s + 1)
