@@ -192,6 +192,9 @@ class Admission:
         recently_pressed, self._pressed_at = now - self._pressed_at < STALL_S, now
         if recently_pressed and now - self._judged_at < JUDGED_AFTER_S:
             return True
+        failing = self._balance <= -self.openings_max and now - self._judged_at < FLOOD_LASTS_S
+        if not recently_pressed and failing:
+            return False  # A flood must not wipe out its record by hanging up for a moment.
         if recently_pressed:
             stuck = sum(
                 one.since <= self._judged_at and one.stage in FLOOD_EVICT_AFTER_S

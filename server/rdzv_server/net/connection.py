@@ -268,7 +268,6 @@ class Connection(FrameStream):
         self._bucket = TokenBucket(self._pace.now())
         # A one-way link would otherwise last for 15 minutes.
         self._set_tcp_timeout(max(welcome.lease_ms, UNACKNOWLEDGED_MS_MIN))
-        self._host.admission.greeted(self)
 
     def _with_proof(self, answer: msg.Welcome | msg.Error) -> msg.Welcome | msg.Error:
         """Add the server's proof to the answer to a hello, if the client has given its own."""
@@ -510,7 +509,8 @@ class Connection(FrameStream):
         self._host.received(self, request_id, message)
         if (payer := self._host.core.payer(self.conn)) is not None:
             self._accepted = True
-            self._host.admission.advanced(self, Stage.CREDIBLE)  # It may wait for a commit.
+            # Its welcome may wait for a commit. It must not keep others out meanwhile.
+            self._host.admission.greeted(self)
             self.share = self._pace.share(payer)
             self.backlog = self._host.backlogs.of(payer, self.share)
             self._is_tool = isinstance(message, msg.HelloAdmin)

@@ -286,6 +286,20 @@ def test_a_large_job_gets_in_during_a_flood() -> None:
     assert max(caller.in_at - caller.came_at for caller in herd) < 2
 
 
+@pytest.mark.parametrize("gets_in", [False, True])
+def test_a_flood_that_hangs_up_just_before_each_judgement_is_noticed(gets_in: bool) -> None:
+    admission = Admission(20_000)
+    for began in (0.0, 1.3):
+        entries = [object() for _ in range(OPENINGS_MAX)]
+        for entry in entries:
+            admission.opened(entry, "host", began, lambda: None)
+        for tenth in range(10):
+            admission.pressed(began + tenth / 10)
+        for entry in entries:
+            (admission.greeted if gets_in else admission.closed)(entry)
+    assert admission.flooded(2.3) is not gets_in
+
+
 def test_a_flood_is_forgotten() -> None:
     admission = play(flood("one", Stage.SILENT), 3)
     assert admission.flooded(3)

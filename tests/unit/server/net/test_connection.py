@@ -253,7 +253,7 @@ async def test_t11_the_refused_hellos_of_one_token_protect_only_half_of_the_plac
     assert +rig.server.admission._by_stage == {Stage.CREDIBLE: 2 + 1, Stage.SPOKE: 2}
 
 
-async def test_an_accepted_hello_keeps_its_place_while_it_waits_for_the_storage(
+async def test_an_accepted_hello_needs_no_place_while_it_waits_for_the_storage(
     serve: Serve, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rig = await serve(600, gate=gate, admission=Admission(100, 4))
@@ -261,7 +261,7 @@ async def test_an_accepted_hello_keeps_its_place_while_it_waits_for_the_storage(
         patch.setattr(rig.server._group_commit, "take", lambda effects: None)
         for name in "abcd":
             await prove_in_a_place(rig, hello_of(name), MASTER)
-    assert +rig.server.admission._by_stage == {Stage.CREDIBLE: 4}
+    assert (rig.server.admission.openings, rig.server.admission.connections) == (0, 4)
 
 
 async def prove_in_a_place(rig: Rig, hello: msg.HelloNode, token: Token) -> None:
