@@ -64,6 +64,8 @@ def _is_carried(one: object, number: str, parts: Parts) -> bool:
     setattr(one, number, value + MARK)
     try:
         marked = read()
+    except Exception:  # noqa: BLE001 (whatever objects to the number has read it)
+        return True
     finally:
         setattr(one, number, value)
     # A part with a clock or a random seed differs each time, so it must show the number itself.

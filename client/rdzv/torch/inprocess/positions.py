@@ -14,15 +14,15 @@ from typing import Any
 
 import torch
 
-BEGINNING = "rdzv_generators"
-"""This key marks the state of a StatefulDataLoader that has not started."""
+BEGINNING, GENERATORS = "rdzv_beginning", "rdzv_generators"
+"""We add these keys to the state of a StatefulDataLoader. The first marks one that is idle."""
 
 
 @contextlib.contextmanager
 def loaders_left_idle() -> Iterator[None]:
     """Replace the methods in torchdata's classes, since any object may hide or extend a loader."""
     if (stateful := sys.modules.get("torchdata.stateful_dataloader")) is not None:
-        _accept_beginning(stateful.StatefulDataLoader)
+        _accept_our_keys(stateful.StatefulDataLoader)
     with contextlib.ExitStack() as stack:
         for module, name, method, new in (
             ("torchdata.stateful_dataloader", "StatefulDataLoader", "state_dict", _read),
@@ -38,27 +38,27 @@ def loaders_left_idle() -> Iterator[None]:
 
 
 def _read(loader: Any, read: Callable[[Any], Any]) -> Any:
-    if (loaded := getattr(loader, "next_iter_state", None)) is not None:
-        return loaded
-    if getattr(loader, "_iterator", ...) is None:
-        return {"_num_yielded": 0, BEGINNING: [one.get_state() for one in _generators(loader)]}
-    return read(loader)
+    if (state := getattr(loader, "next_iter_state", None)) is None:
+        is_idle = getattr(loader, "_iterator", ...) is None
+        state = {"_num_yielded": 0, BEGINNING: True} if is_idle else read(loader)
+    return {**state, GENERATORS: [one.get_state() for one in _generators(loader)]}
 
 
 @cache
-def _accept_beginning(kind: Any) -> None:
+def _accept_our_keys(kind: Any) -> None:
     """This change stays, because a loader's owner may hand it the state only when it is read."""
-    kind.load_state_dict = partialmethod(_load_beginning, kind.load_state_dict)
+    kind.load_state_dict = partialmethod(_load_our_keys, kind.load_state_dict)
 
 
-def _load_beginning(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
-    if BEGINNING not in state_dict:
-        load(loader, state_dict)
-        return
-    load(loader, {})
-    loader.next_iter_state = None  # torchdata keeps an earlier position when it gets an empty one.
-    for generator, state in zip(_generators(loader), state_dict[BEGINNING], strict=True):
-        generator.set_state(state)
+def _load_our_keys(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
+    if GENERATORS in state_dict:
+        for generator, state in zip(_generators(loader), state_dict[GENERATORS], strict=True):
+            generator.set_state(state)
+        state_dict = {key: value for key, value in state_dict.items() if key != GENERATORS}
+    if BEGINNING in state_dict:
+        # torchdata keeps an earlier position when it gets an empty one.
+        state_dict, loader.next_iter_state = {}, None
+    load(loader, state_dict)
 
 
 def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:

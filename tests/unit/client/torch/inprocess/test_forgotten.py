@@ -57,6 +57,15 @@ def test_a_scheduler_may_reach_the_state_in_any_way(how: str, warnings: list[str
     assert "LinearLR" not in warnings
 
 
+def test_a_holder_may_compute_its_state_from_the_scheduler(warnings: list[str]) -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    scheduler = lr_scheduler.OneCycleLR(optimizer, 0.1, 10)
+    vars(scheduler)["_get_lr_called_within_step"] = True  # torch would warn otherwise.
+    elastic(model, optimizer, SimpleNamespace(state_dict=scheduler.get_lr, load_state_dict=print))
+    assert "OneCycleLR" not in warnings
+
+
 @pytest.mark.parametrize("case", ["forgotten", "passed", "disabled"])
 def test_a_scaler_that_was_not_passed_gets_a_warning(case: str, warnings: list[str]) -> None:
     model = torch.nn.Linear(1, 1)

@@ -10,6 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
+from torch.utils.data import SubsetRandomSampler
 from torchdata import nodes
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
@@ -190,3 +192,14 @@ def test_ranks_that_looked_at_a_batch_before_the_loop_go_on_alike() -> None:
         parts.load_rest(rest, as_built=True)
     first, second = ([int(batch) for batch in loader] for loader in loaders)
     assert first == second
+
+
+def test_a_loader_that_has_started_hands_on_the_generator_of_its_sampler() -> None:
+    samples = list(range(50))
+    samplers = (SubsetRandomSampler(samples, torch.Generator().manual_seed(0)) for _ in range(2))
+    survivor, newcomer = (StatefulDataLoader(samples, sampler=one) for one in samplers)
+    assert len([*survivor, next(iter(survivor))]) == 51
+    rest = Parts([survivor]).capture().rest
+    for loader in (survivor, newcomer):
+        Parts([loader]).load_rest(rest)
+    assert [int(batch) for batch in survivor] == [int(batch) for batch in newcomer]
