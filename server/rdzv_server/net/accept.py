@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import errno
 import resource
+import select
 import socket
 import ssl
 from collections import deque
@@ -103,6 +104,13 @@ async def first_connection(sockets: Sequence[socket.socket]) -> None:
     finally:
         for sock in sockets:
             loop.remove_reader(sock)
+
+
+def _has_connections(sockets: Sequence[socket.socket]) -> bool:
+    poller = select.poll()
+    for sock in sockets:
+        poller.register(sock, select.POLLIN)
+    return bool(poller.poll(0))
 
 
 def _given_up(sock: socket.socket) -> bool:
@@ -329,6 +337,10 @@ class Acceptor:
                 if self._handshakes_full():  # There may be room again before the next look.
                     break
                 if self._no_room():
+                    return
+            else:
+                if not _has_connections(self._sockets):
+                    self._catch_up()
                     return
             self._fall_behind()
         elif self._admission.pressed(now):

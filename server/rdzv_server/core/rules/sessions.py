@@ -37,6 +37,9 @@ GIVEN_UP_S = 7.5
 stall, the kernel may take as long again to deliver the close.
 """
 
+BRIEF_BACKLOG_S = 0.05
+"""Such a backlog costs a node little of its grace, and any burst of connections causes one."""
+
 RELAPSE_S = 3.0
 """Clients retry every two seconds. Until all are back, too few can break to show a second fault."""
 
@@ -227,9 +230,12 @@ def set_backlog(tables: Tables, behind: bool) -> None:
     A disconnected node may be waiting in the backlog. So it keeps its lease while the server is
     behind, and its grace period starts again afterward.
     """
+    if behind and not tables.accepting.behind:
+        tables.accepting.behind_since = tables.t
     tables.accepting.behind = behind
     if not behind:
-        tables.accepting.caught_up_at = tables.t
+        if tables.t - tables.accepting.behind_since > BRIEF_BACKLOG_S:
+            tables.accepting.caught_up_at = tables.t
         spared, tables.accepting.spared = tables.accepting.spared, {}
         for session in map(tables.sessions.__getitem__, spared):
             if session.suspect and session.expiring_since is None:

@@ -87,6 +87,7 @@ class Accepting(Struct):
 
     behind: bool = False
     """True while connections wait to be accepted."""
+    behind_since: float = float("-inf")
     spared: dict[int, None] = field(default_factory=dict)
     """The sessions whose deadlines were extended for that reason."""
     caught_up_at: float = float("-inf")

@@ -183,6 +183,15 @@ async def test_l10_the_start_and_the_end_of_a_listen_backlog_are_reported(listen
     await until(lambda: port.behind == [True, False])
 
 
+async def test_a_burst_that_one_turn_accepts_is_no_backlog(
+    listen: Listen, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(accept, "ACCEPTS_PER_TURN", 1)
+    port = listen(Admission(100, 4))
+    await port.opening()
+    assert not port.behind
+
+
 async def test_l10_the_backlog_ends_when_its_clients_give_up(listen: Listen) -> None:
     port = listen(Admission(100, 1))
     first = await port.opening()

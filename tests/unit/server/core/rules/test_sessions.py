@@ -527,6 +527,17 @@ def test_l10_a_backlog_that_comes_and_goes_does_not_keep_a_dead_node_alive(lab: 
     assert b.ended.kind == "lost"
 
 
+def test_bursts_of_connections_do_not_lengthen_the_grace(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    a.lose()
+    for _ in range(3):
+        lab.handle(AcceptBacklog(True))
+        lab.advance(0.01)
+        lab.handle(AcceptBacklog(False))
+        beat_all(lab, [b], 0.4)
+    assert b.ended.kind == "lost"
+
+
 def test_a_node_that_dies_long_after_a_backlog_has_its_usual_grace(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     lab.handle(AcceptBacklog(True))
