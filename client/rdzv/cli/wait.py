@@ -1,5 +1,6 @@
 """`rdzv wait` blocks a script until a run is live or has ended."""
 
+import math
 import sys
 import time
 from contextlib import closing
@@ -34,6 +35,8 @@ RETURN_MS = {
 """How long a run that ended for this reason may come back. After a repair or a silence, that is as
 long as nodes try by default. A closed connection usually means a kill, but proxies restart too.
 """
+
+ABSENT_S_MAX = RETURN_MS[Reason.STATE_LOST.code] / 1000
 
 CLOCKS_DIFFER_S = 60.0
 """A new leader dates the history of the old one by its own clock."""
@@ -82,6 +85,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
     """Return the exit code and the message. After the first answer, outages are waited out."""
     deadline, pause_s = time.monotonic() + timeout_s, PAUSE_MIN_S
     before: Sighting | None = None
+    absent_since = math.inf
     while True:
         try:
             with closing(target.admin(run)) as admin:
@@ -95,6 +99,9 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         server.epoch, status, instance=server.instance, at=time.monotonic()
                     )
                     code, text = verdict(goal, before, now), _describe(run, status)
+                    absent_since = min(absent_since, now.at) if status is None else math.inf
+                    if goal == "ended" and now.at - absent_since > ABSENT_S_MAX:
+                        return EXIT_NO_RUN, f"the server has lost run {run}, and no node came back"
                     if _is_older(now, before):
                         code, now = None, before or now
                         text = f"the server was repaired or restored; run {run} has not come back"

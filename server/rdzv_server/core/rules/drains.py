@@ -136,6 +136,8 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
         if _next_size(tables, run, policy, staying):
             why = f", because it has no connection to {words.names(sorted(map(label, away)))}"
             action = "Try again in a few seconds, or start a spare."
+        elif run.counts.warming:
+            action = "Try again when the spare has started its workers."
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
             f"without {words.names(ask.nodes)}, run {run.id!r} would be below its minimum of "
@@ -256,8 +258,9 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
             f"no node that has the training state of run {run.id!r} would remain in its world",
             "With `--force`, the spares continue from the last checkpoint.",
         )
-    sending = run.generation is not None and not run.generation.trained
-    holders = {member for member in run.members.values() if member.has_state} if sending else None
+    # Between two generations, the workers of a node with a rank may have restarted.
+    all_have_it = run.live is not None and run.live.trained
+    holders = None if all_have_it else {m for m in run.members.values() if m.has_state}
     if holders and holders.isdisjoint(staying):
         raise Refused(
             ErrorCode.DRAIN_REFUSED,

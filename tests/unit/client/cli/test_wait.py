@@ -135,3 +135,17 @@ def test_a_repair_ends_the_wait_for_a_job_whose_end_the_failing_server_had_shown
 def test_the_history_of_a_restored_etcd_may_have_an_earlier_job(age_ms: int, older: bool) -> None:
     status, before = msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms), seen("live")
     assert _is_older(Sighting(before.epoch, status, instance="next"), before) is older
+
+
+def test_the_wait_for_a_lost_run_ends_when_no_node_can_come_back(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live, gone = (
+        [msg.RunStatus(run="r", phase="live")],
+        msg.Error(code=ErrorCode.UNKNOWN_RUN, message="no such run"),
+    )
+    server.on(msg.ListRuns, lambda _: msg.Runs(runs=[live.pop()]) if live else gone)
+    monkeypatch.setattr("rdzv.cli.wait.verdict", lambda *_: None)
+    monkeypatch.setattr("rdzv.cli.wait.ABSENT_S_MAX", 0)
+    result = CliRunner().invoke(commands.command, f"--server {server.address} wait r --for ended")
+    assert (result.exit_code, "no node came back" in result.output) == (3, True)

@@ -347,6 +347,16 @@ def test_of_two_spares_the_one_that_gets_the_place_must_be_elastic(
     assert isinstance(drain(lab, "a", now=True), msg.Error if cold_is_first else msg.Acted)
 
 
+def test_a_node_whose_workers_have_restarted_is_no_holder(lab: Lab) -> None:
+    a, b, c = nodes = [lab.node(name, rules=policy(3)).join(workers="ready") for name in "abc"]
+    for node in nodes:
+        node.ask(msg.WorkersUp(fence=node.assignment.fence, elastic=True))
+    c.leave("drained")
+    a.join(workers="ready")
+    b.join(workers="stopped")
+    assert "training state" in refused(drain(lab, "a", now=True)).message
+
+
 def test_the_last_holder_is_protected_between_two_generations_too(lab: Lab) -> None:
     _, b, _, _ = (lab.node(name).join(workers="ready") for name in "abcd")
     b.leave("drained")
