@@ -329,15 +329,15 @@ class StepGate:
             elif self._flag is not None and self._mark.passed():
                 self.check()  # Optimizers that share one backward pass share one decision.
         except WorldEnded:
-            self._count_refusal()
+            self._link.stay.refused_steps += 1
+            self.exit_if_swallowed(REFUSED_STEPS_MAX)
             raise
         if self._flag is not None:
             self._mark.set()
 
-    def _count_refusal(self) -> None:
+    def exit_if_swallowed(self, refusals_max: int = 0) -> None:
         """A script that swallows this exception would swallow any other too, and train nothing."""
-        self._link.stay.refused_steps += 1
-        if self._link.stay.refused_steps > REFUSED_STEPS_MAX:
+        if self._link.stay.refused_steps > refusals_max:
             exit_without_cleanup(
                 "its script swallows the exception that ends a world, so no optimizer.step() has "
                 "any effect. Replace `except:` around the step with `except Exception:`"

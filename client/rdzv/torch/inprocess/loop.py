@@ -380,6 +380,7 @@ class _Trainer(_Ordinary):
         if is_success(error) or (error is None and (link.signalled or link.interrupted)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:
+            self._gate.exit_if_swallowed()
             with contextlib.suppress(WorldEnded):
                 self._gate.check()
                 if link.complete():

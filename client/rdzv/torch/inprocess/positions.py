@@ -6,13 +6,17 @@ up or overtake the loaded position.
 """
 
 import contextlib
+import logging
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from functools import cache, partialmethod
 from typing import Any
 
 import torch
+
+log = logging.getLogger("rdzv")
 
 BEGINNING, GENERATORS = "rdzv_beginning", "rdzv_generators"
 """We add these keys to the state of a StatefulDataLoader. The first marks one that is idle."""
@@ -28,7 +32,6 @@ def loaders_left_idle() -> Iterator[None]:
             ("torchdata.stateful_dataloader", "StatefulDataLoader", "state_dict", _read),
             ("torchdata.stateful_dataloader", "StatefulDataLoader", "load_state_dict", _load),
             ("torchdata.nodes", "Loader", "state_dict", _read_nodes),
-            ("torchdata.nodes", "Loader", "load_state_dict", _load_nodes),
         ):
             if (kind := getattr(sys.modules.get(module), name, None)) is not None:
                 old = getattr(kind, method)
@@ -41,7 +44,7 @@ def _read(loader: Any, read: Callable[[Any], Any]) -> Any:
     if (state := getattr(loader, "next_iter_state", None)) is None:
         is_idle = getattr(loader, "_iterator", ...) is None
         state = {"_num_yielded": 0, BEGINNING: True} if is_idle else read(loader)
-    return {**state, GENERATORS: [one.get_state() for one in _generators(loader)]}
+    return {**state, GENERATORS: [one and one.get_state() for one in _generators(loader)]}
 
 
 @cache
@@ -51,34 +54,39 @@ def _accept_our_keys(kind: Any) -> None:
 
 
 def _load_our_keys(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
-    if GENERATORS in state_dict:
-        for generator, state in zip(_generators(loader), state_dict[GENERATORS], strict=True):
-            generator.set_state(state)
+    if state_dict and GENERATORS in state_dict:
+        for generator, state in zip(_generators(loader), state_dict[GENERATORS], strict=False):
+            if generator is not None and state is not None:
+                generator.set_state(state)
         state_dict = {key: value for key, value in state_dict.items() if key != GENERATORS}
-    if BEGINNING in state_dict:
+    if state_dict and BEGINNING in state_dict:
         # torchdata keeps an earlier position when it gets an empty one.
         state_dict, loader.next_iter_state = {}, None
     load(loader, state_dict)
 
 
 def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
-    """The script may go on with an iterator that it has. That must follow the loaded position."""
+    """Warn if the script goes on with the iterator that torchdata drops here."""
     if (iterator := getattr(loader, "_iterator", None)) is not None:
-        old = weakref.ref(iterator)  # Its processes must end as soon as the script drops it.
+        # Its processes must end as soon as the script drops it too.
+        dropped = weakref.proxy(iterator)
 
-        def follow() -> Any:
-            getattr(old(), "_shutdown_workers", lambda: None)()
-            if loader._iterator is None or loader._initial_iter_for_state_dict:
-                # The `__iter__` of a subclass may be the generator that is calling us.
-                sys.modules["torchdata.stateful_dataloader"].StatefulDataLoader.__iter__(loader)
-            return next(loader._iterator)
+        def next_data() -> Any:
+            vars(dropped).pop("_next_data", None)
+            if threading.current_thread() is threading.main_thread():  # Another may be a leftover.
+                log.warning(
+                    "rdzv: the script goes on with an old iterator of its loader. That does not "
+                    "follow the job's position, and later checkpoints do not follow the iterator. "
+                    "Call iter(loader) inside the loop"
+                )
+            return dropped._next_data()
 
-        iterator._next_data = follow
+        iterator._next_data = next_data
     load(loader, state_dict)
 
 
-def _generators(loader: Any) -> list[torch.Generator]:
-    """All ranks must shuffle alike, and a sampler draws its own seed unless it is given one."""
+def _generators(loader: Any) -> list[torch.Generator | None]:
+    """All ranks must shuffle alike. A sampler may have no generator, or none until it runs."""
     samplers: dict[int, Any] = {}
     for sampler in (loader.sampler, loader.batch_sampler):
         inner = sampler
@@ -86,24 +94,10 @@ def _generators(loader: Any) -> list[torch.Generator]:
             samplers[id(inner)] = inner
             inner = getattr(inner, "sampler", None)
     found = (getattr(one, "generator", None) for one in samplers.values())
-    return [one for one in found if isinstance(one, torch.Generator)]
+    return [one if isinstance(one, torch.Generator) else None for one in found]
 
 
 def _read_nodes(loader: Any, read: Callable[[Any], Any]) -> Any:
     if (loaded := getattr(loader, "_next_iter_state_dict", None)) is not None:
         return loaded
     return {"root": None, "num_yielded": 0} if getattr(loader, "_it", ...) is None else read(loader)
-
-
-def _load_nodes(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
-    """This loader keeps its iterator, but moves it to the loaded position only in `iter()`."""
-    load(loader, state_dict)
-    if (iterator := getattr(loader, "_it", None)) is not None:
-
-        def follow() -> Any:
-            del iterator.next
-            if loader._next_iter_state_dict is not None:
-                sys.modules["torchdata.nodes"].Loader.__iter__(loader)
-            return iterator.next()
-
-        iterator.next = follow

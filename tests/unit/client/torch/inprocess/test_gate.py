@@ -595,3 +595,16 @@ def test_a_script_that_swallows_a_pause_again_and_again_is_ended(
         with pytest.raises(WorldEnded):
             one.optimizers[0].step()
     assert "except Exception" in last_words[0]
+
+
+def test_a_block_that_ends_normally_after_one_refused_step_has_swallowed_it(
+    one: Guarded, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    last_words: list[str] = []
+    monkeypatch.setattr(gate, "exit_without_cleanup", last_words.append)
+    one.gate.exit_if_swallowed()
+    one.link.begin_step = lambda: "a node wants to join"
+    with pytest.raises(WorldEnded):
+        one.step()
+    one.gate.exit_if_swallowed()
+    assert len(last_words) == 1

@@ -17,6 +17,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import tests
+from rdzv.torch.inprocess import positions
 from rdzv.torch.inprocess.parts import Parts
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:.*set_vital")]
@@ -154,19 +155,30 @@ def test_the_script_still_gets_a_whole_state_for_its_checkpoint() -> None:
     assert loader.state_dict()["_num_yielded"] == 0
 
 
-@pytest.mark.parametrize("new", [make, make_nodes])
-def test_an_iterator_that_the_script_keeps_follows_each_loaded_position(
-    new: Callable[[], Any],
+@pytest.mark.parametrize("keeps", [False, True])
+def test_a_script_that_goes_on_with_an_old_iterator_gets_one_warning(
+    monkeypatch: pytest.MonkeyPatch, keeps: bool
 ) -> None:
-    sender, loader = new(), new()
-    sent, kept = iter(sender), iter(loader)
-    for position in (2, 4):
-        next(sent), next(sent)
-        Parts([loader]).load_rest(Parts([sender]).capture().rest)
-        assert int(next(kept)) == position
-    later = new()
-    later.load_state_dict(loader.state_dict())  # This is what a checkpoint would have.
-    assert [int(batch) for batch in later] == [int(batch) for batch in kept] == [5, 6, 7]
+    warned: list[str] = []
+    monkeypatch.setattr(positions.log, "warning", warned.append)
+    parts = Parts([loader := make()])
+    next(old := iter(loader))
+    parts.load_rest(parts.capture().rest)
+    assert [int(batch) for batch in (old if keeps else loader)] == list(range(1, SAMPLES))
+    assert len(warned) == keeps
+
+
+def test_a_sampler_may_get_its_generator_only_when_it_runs() -> None:
+    survivor, newcomer = make(), make()
+    survivor.sampler.generator = torch.Generator()
+    next(iter(survivor))
+    Parts([newcomer]).load_rest(Parts([survivor]).capture().rest)
+    assert [int(batch) for batch in newcomer] == list(range(1, SAMPLES))
+
+
+def test_a_checkpoint_may_still_have_none_for_the_loader() -> None:
+    Parts([loader := make()]).capture()
+    loader.load_state_dict(None)
     assert [int(batch) for batch in loader] == list(range(SAMPLES))
 
 
