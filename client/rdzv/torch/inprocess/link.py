@@ -144,6 +144,8 @@ class Link:
         self.stay = Stay(-1, "", over="no world has begun")
         """The world of the main thread."""
         self.newest = Stay(0, "the job started") if os.environ[worker.FENCE] else self.stay
+        self.first_try = -1
+        """The newest world that was no retry. It may end before the main thread has seen it."""
         self.outdated = False
         """The job has gone on without this worker. The main thread resets it."""
         self.counts_steps = False
@@ -398,6 +400,7 @@ class Link:
         match order.what:
             case Do.ENTER:
                 self.outdated |= order.outdated
+                self.first_try = self.first_try if order.retries else order.world
                 self.newest = Stay(
                     order.world, order.text, order.environment, retries=order.retries
                 )

@@ -5,6 +5,7 @@ import contextlib
 import functools
 import gc
 import logging
+import math
 import multiprocessing.util
 import os
 import sys
@@ -290,11 +291,9 @@ class _Trainer(_Ordinary):
         self._gate = StepGate(link, device)
         courier = Courier(device, self._gate.check)
         self._state, self._caches = TrainingState(courier), Caches(courier)
-        self.mixed = self._connected = self._resumed = self._began = self._stepped = False
-        self._proven = False
-        """A world of this worker has ended without a fault. A script without state has no other
-        sign that it is not the newcomer.
-        """
+        self.mixed = self._resumed = self._began = self._stepped = False
+        self._connected_in = math.inf
+        """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
         self._world: World | None = None
         link.counts_steps = parts is not None and bool(parts.optimizers)
@@ -497,8 +496,9 @@ class _Trainer(_Ordinary):
             if link.outdated:
                 self._state.version, link.outdated = min(self._state.version, OUTDATED), False
         forget_world(stay.environment)
-        self._proven |= self._connected and not stay.retries
-        established = self._state.version > BUILT or (self._state.version == BUILT and self._proven)
+        # A world that ended without a fault is the only sign that a stateless script is not new.
+        proven = self._connected_in < link.first_try
+        established = self._state.version > BUILT or (self._state.version == BUILT and proven)
         if stay.retries >= (RETRIES_MAX if established else RETRIES_MAX // 2):
             raise RuntimeError(
                 f"{stay.retries} worlds in a row have failed although no node was lost. Check the "
@@ -507,7 +507,7 @@ class _Trainer(_Ordinary):
         try:
             self._gate.check()
             self.mixed = not self._groups.open(stay)
-            self._connected = True
+            self._connected_in = min(self._connected_in, stay.number)
             link.tell(Did.CONNECT)
             world = World(self, stay.reason)
             if self.mixed:

@@ -3,10 +3,12 @@
 import faulthandler
 import signal
 import sys
+from unittest.mock import Mock
 
 import pytest
 
-from rdzv.torch.inprocess.link import _handled_in_c
+from rdzv.torch.inprocess.channel import Do, Order
+from rdzv.torch.inprocess.link import Link, _handled_in_c
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -18,3 +20,10 @@ def test_a_handler_that_python_cannot_restore_is_recognised() -> None:
         assert _handled_in_c(signal.SIGUSR2)
     finally:
         faulthandler.unregister(signal.SIGUSR2)
+
+
+def test_a_first_try_is_remembered_even_if_the_main_thread_sees_only_its_retry() -> None:
+    link = Mock(first_try=-1, outdated=False)
+    for world, retries in ((2, 0), (3, 1)):
+        Link._follow(link, Order(Do.ENTER, world, retries=retries))
+    assert (link.newest.number, link.first_try) == (3, 2)
