@@ -203,10 +203,8 @@ def any_epoch_resumes(patch: Patch) -> None:
     """A session of a server that forgot everything is looked up in the new one."""
     proven = sessions._proven
 
-    def believed(tables: Tables, grant: Any, resume: Any, incarnation: bytes, what: str) -> Session:
-        return proven(
-            tables, grant, replace(resume, epoch=tables.identity.epoch), incarnation, what
-        )
+    def believed(tables: Tables, grant: Any, resume: Any, what: str) -> Session:
+        return proven(tables, grant, replace(resume, epoch=tables.identity.epoch), what)
 
     patch(sessions, "_proven", believed)
 

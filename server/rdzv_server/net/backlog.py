@@ -32,8 +32,8 @@ it could write without limit through new connections. This leaves room for thous
 """
 
 UNSTORED_HELLOS_MAX = 256
-"""A run may have this many new sessions that wait for a commit. That lets thousands start in a
-second, and bounds what clients leave behind that hang up without their welcome.
+"""A run may have this many new sessions that wait for a commit. That bounds what clients leave
+behind that hang up without their welcome. With slow commits, a large job's start reaches it too.
 """
 
 PILED_BYTES_MAX = 64 << 20

@@ -30,12 +30,12 @@ from rdzv.torch.inprocess.outer import Habits, OuterSteps, autograd_nodes, calle
 from rdzv.torch.inprocess.parts import Parts, instances
 from rdzv.torch.inprocess.undo import Buffers, Modes
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, watching
-
-REFUSED_STEPS_MAX = 16
-"""After the end of a world, `finally` blocks may still try a step with each optimizer."""
 from rdzv.torch.logs import NameWarning
 
 log = logging.getLogger("rdzv")
+
+REFUSED_STEPS_MAX = 16
+"""After the end of a world, `finally` blocks may still try a step with each optimizer."""
 
 SELF_TEST_CYCLES = 50_000_000
 """This keeps a GPU busy for about 25 ms, while the host queues a read and then changes the flag."""

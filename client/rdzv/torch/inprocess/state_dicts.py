@@ -101,12 +101,14 @@ def load_object(one: Any, packed: Packed, dicts: Sequence[object]) -> None:
     """Load a state, and keep the object's ties to the script's `dicts`."""
     own = read_state(one)
     ties = list(_ties(state_of(one), dicts))
-    counters = {key: value for key, value in getattr(one, "__dict__", {}).items() if _counts(value)}
+    is_scheduler = hasattr(one, "optimizer")
+    attributes = getattr(one, "__dict__", {}) if is_scheduler else {}
+    counters = {key: value for key, value in attributes.items() if _counts(value)}
     mine = {tensor.data_ptr() for tensor in own.tensors}
     packed = _load_tensors(one, packed, mine)
-    if hasattr(one, "optimizer") and _reset_sums(one, counters, unpack(packed, {}, to_gpu=False)):
+    if counters and _reset_sums(one, counters, unpack(packed, {}, to_gpu=False)):
         packed = _load_tensors(one, packed, mine)
-    if hasattr(one, "optimizer") and own.tree == packed.tree != read_state(one).tree:
+    if is_scheduler and own.tree == packed.tree != read_state(one).tree:
         log.warning(
             "rdzv: this %s has changed by loading its own state, so the schedule is probably wrong "
             "from here on. Pass a wrapper whose load_state_dict() resets it first",

@@ -64,7 +64,7 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
         )
     session = tables.nodes.get(key)
     if hello.resume is not None:
-        session = _proven(tables, connection.grant, hello.resume, hello.incarnation, "node")
+        session = _proven(tables, connection.grant, hello.resume, "node")
         if _bound_to(session) != (Role.NODE, *key, hello.incarnation, None):
             raise Refused(ErrorCode.UNAUTHENTICATED, "the session belongs to another process")
     elif session is None:
@@ -100,9 +100,7 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
     key = (hello.run, hello.node_id, hello.incarnation)
     session = tables.workers.get(key)
     if hello.resume is not None:
-        session = _proven(
-            tables, connection.grant, hello.resume, hello.incarnation, "training process"
-        )
+        session = _proven(tables, connection.grant, hello.resume, "training process")
         if _bound_to(session) != (Role.WORKER, *key, hello.fence):
             raise Refused(ErrorCode.UNAUTHENTICATED, "the session belongs to another process")
     resumed = session is not None
@@ -403,7 +401,7 @@ def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: b
     )
 
 
-def _proven(tables: Tables, grant: Grant, resume: Resume, incarnation: bytes, what: str) -> Session:
+def _proven(tables: Tables, grant: Grant, resume: Resume, what: str) -> Session:
     """Verify a resume and return its session. `what` names its kind in a refusal."""
     if resume.epoch != tables.identity.epoch:
         raise _unknown_epoch(tables, resume.epoch)
@@ -412,7 +410,7 @@ def _proven(tables: Tables, grant: Grant, resume: Resume, incarnation: bytes, wh
     if known and not grant.covers(known.run_id if isinstance(known, Session) else known.run):
         known = None  # A token for one run must not reveal the sessions of other runs.
     proved = known is not None and hmac.compare_digest(known.token_hash, hash_of(resume.token))
-    # State restored from an old copy reuses session ids, so another process may have this one.
+    # State restored from an old copy reuses session ids, so this one may have another token.
     maybe_copy = tables.identity.fresh_epoch > tables.identity.epoch
     if known is None or (maybe_copy and not proved):
         raise Refused(
