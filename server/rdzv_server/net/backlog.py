@@ -31,9 +31,9 @@ OVERDRAWN_BYTES = 16 << 20
 it could write without limit through new connections. This leaves room for thousands of joins.
 """
 
-UNSTORED_HELLOS_MAX = 256
-"""A run may have this many new sessions that wait for a commit. That bounds what clients leave
-behind that hang up without their welcome. With slow commits, a large job's start reaches it too.
+ABANDONED_HELLOS_MAX = 256
+"""This many new clients of a run may be gone before their sessions are stored. They count against
+no quota of connections, so their records would pile up behind a slow commit.
 """
 
 PILED_BYTES_MAX = 64 << 20
@@ -225,7 +225,7 @@ class Backlog:
         self._pace, self._share = pace, share
         self.unsent = Room(pace, share, UNSENT_BYTES_MAX)
         self.unstored = Room(pace, share, UNSTORED_BYTES_MAX)
-        self.hellos = Room(pace, share, UNSTORED_HELLOS_MAX)
+        self.abandoned = Room(pace, share, ABANDONED_HELLOS_MAX)
         """This counts hellos instead of bytes."""
         self.pinned = Pinned()
         self.input_bytes = self.piled_bytes = 0
@@ -317,7 +317,7 @@ class Backlogs:
 
     def takes_sessions(self, run: str) -> bool:
         backlog = self._by_run.get((run, False))
-        return backlog is None or not (backlog.overdrawn or backlog.hellos.exceeded)
+        return backlog is None or not (backlog.overdrawn or backlog.abandoned.exceeded)
 
 
 class WriteRate:

@@ -247,6 +247,7 @@ class Server:
             self.pace.spend_later(stream.share, partial(self._store_lost, stream))
         if (connection := self._connections.get(stream.conn)) is None:
             return
+        self._count_abandoned(connection)
         if connection.unread:
             # A paused node must keep its lease, and not only its grace. So the core keeps a dead
             # link, which it closes when the session resumes or expires.
@@ -285,11 +286,18 @@ class Server:
             if not connection.greeted and self.tables.read_only:
                 self._bypass_storage(effects)
             commit.take(effects)
-            # A reply that merely waits for an earlier commit holds memory too.
-            if not commit.clean and payer is not None:
-                self._charge(payer, effects, message)
+            if not commit.clean:
+                for close in (one for one in effects if isinstance(one, events.Close)):
+                    self._count_abandoned(self._connections.get(close.conn))
+                if payer is not None:  # A reply that waits for an earlier commit holds memory too.
+                    self._charge(payer, effects, message)
         if self.tables.waking:
             self._wake_in_portions(connection)
+
+    def _count_abandoned(self, connection: Connection | None) -> None:
+        """Count a new client that hangs up or is replaced before its welcome."""
+        if connection and connection.backlog and not (connection.greeted or connection.resuming):
+            self._group_commit.charge(connection.backlog.abandoned, 1)
 
     def _charge(
         self, run: str, effects: list[events.Effect], cause: msg.AnyRequest | None = None
@@ -301,8 +309,6 @@ class Server:
         self._group_commit.charge(backlog, size)
         if cause is not None and is_bulk(cause):
             self._group_commit.charge(backlog.bulk, size)
-        elif isinstance(cause, msg.HelloNode | msg.HelloWorker) and cause.resume is None:
-            self._group_commit.charge(backlog.hellos, 1)
         if self._write_rate is None or not self._write_rate.charge(run, backlog, effects):
             return False
         text = "its requests wait, so that it does not fill etcd; keep large data elsewhere"

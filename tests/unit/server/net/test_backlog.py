@@ -581,23 +581,38 @@ async def test_pushes_cannot_pile_up_behind_a_full_socket(
     assert some(end.backlog).piled_bytes == 0
 
 
-async def test_hellos_of_clients_that_hang_up_cannot_pile_up(
-    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("end", ["hang up", "are replaced", "stay"])
+async def test_only_hellos_of_clients_that_are_gone_count_against_their_run(
+    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    monkeypatch.setattr(backlog, "UNSTORED_HELLOS_MAX", 2)
+    monkeypatch.setattr(backlog, "ABANDONED_HELLOS_MAX", 2)
     monkeypatch.setattr(group_commit, "HANG_S", 600)
     rig, stored = await serve(stored=Stored(disk, {}, "disk")), threading.Event()
     disk.commit.side_effect = lambda *_: stored.wait(60)
     try:
-        for name in "abc":
-            (await rig.connect(PREAMBLE)).send(hello_of(name))
+        peers = [await rig.connect(PREAMBLE) for _ in "abc"]
+        for name, peer in zip("abc", peers, strict=True):
+            peer.send(hello_of(name))
         await until(lambda: len(rig.server.tables.sessions) == 3)
-        refusal = await (await rig.connect(PREAMBLE)).ask(hello_of("d"), msg.Error)
-        assert refusal.code == ErrorCode.SERVER_BUSY
+        (run,) = rig.server.backlogs._by_run.values()
+        for name, peer in zip("abc", peers, strict=True):
+            if end == "hang up":
+                peer.writer.close()
+            elif end == "are replaced":
+                again = msgspec.structs.replace(hello_of(name), incarnation=b"2" * 16)
+                (await rig.connect(PREAMBLE)).send(again)
+        await until(lambda: run.abandoned.used == (0 if end == "stay" else 3))
+        last = await rig.connect(PREAMBLE)
+        last.send(hello_of("d"))
+        if end != "stay":
+            assert (await last.expect(msg.Error)).code == ErrorCode.SERVER_BUSY
         (await rig.connect(PREAMBLE)).send(hello_of("e", "other"))
-        await until(lambda: len(rig.server.tables.sessions) == 4)
+        await until(lambda: "e" in {one.node_id for one in rig.server.tables.sessions.values()})
     finally:
         stored.set()
+    if end == "stay":
+        await last.expect(msg.Welcome)
+    await until(lambda: not run.abandoned.used)
 
 
 async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig: Rig) -> None:
