@@ -85,8 +85,8 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
     """Return the exit code and the message. After the first answer, outages are waited out."""
     deadline, pause_s = time.monotonic() + timeout_s, PAUSE_MIN_S
     before: Sighting | None = None
-    absent_since = math.inf
     while True:
+        absent_since = math.inf  # No node can come back during an outage.
         try:
             with closing(target.admin(run)) as admin:
                 while True:
@@ -99,10 +99,12 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         server.epoch, status, instance=server.instance, at=time.monotonic()
                     )
                     code, text = verdict(goal, before, now), _describe(run, status)
-                    absent_since = min(absent_since, now.at) if status is None else math.inf
+                    older = _is_older(now, before)
+                    absent = status is None or older
+                    absent_since = min(absent_since, now.at) if absent else math.inf
                     if goal == "ended" and now.at - absent_since > ABSENT_S_MAX:
                         return EXIT_NO_RUN, f"the server has lost run {run}, and no node came back"
-                    if _is_older(now, before):
+                    if older:
                         code, now = None, before or now
                         text = f"the server was repaired or restored; run {run} has not come back"
                     elif code is not None:

@@ -8,6 +8,7 @@ from rdzv.cli import commands
 from rdzv.cli.wait import Sighting, _is_older, verdict
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from tests.lab import some
 from tests.ports import free_port
 from tests.unit.client.fake_server import FakeServer
 
@@ -149,3 +150,29 @@ def test_the_wait_for_a_lost_run_ends_when_no_node_can_come_back(
     monkeypatch.setattr("rdzv.cli.wait.ABSENT_S_MAX", 0)
     result = CliRunner().invoke(commands.command, f"--server {server.address} wait r --for ended")
     assert (result.exit_code, "no node came back" in result.output) == (3, True)
+
+
+def test_an_earlier_job_does_not_prolong_the_wait_for_a_lost_one(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live, earlier = [some(seen("live", 5).status)], some(seen("ended", 2).status)
+    server.on(msg.ListRuns, lambda _: msg.Runs(runs=[live.pop() if live else earlier]))
+    monkeypatch.setattr("rdzv.cli.wait.ABSENT_S_MAX", 0)
+    line = f"--server {server.address} wait r --for ended --timeout 30"
+    result = CliRunner().invoke(commands.command, line)
+    assert (result.exit_code, "no node came back" in result.output) == (3, True)
+
+
+def test_an_outage_does_not_use_up_the_time_in_which_nodes_may_come_back(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live, earlier, ended = (
+        msg.Runs(runs=[some(one.status)])
+        for one in (seen("live", 5), seen("ended", 2), seen("ended", 6))
+    )
+    outage = msg.Error(code=ErrorCode.SHUTTING_DOWN, message="bye")
+    answers: list[msg.AnyReply] = [live, earlier, outage, earlier, ended]
+    server.on(msg.ListRuns, lambda _: answers.pop(0))
+    monkeypatch.setattr("rdzv.cli.wait.ABSENT_S_MAX", 0)
+    result = CliRunner().invoke(commands.command, f"--server {server.address} wait r --for ended")
+    assert (result.exit_code, answers) == (0, [])
