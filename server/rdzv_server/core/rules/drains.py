@@ -7,7 +7,6 @@ ends the generation, so the participants choose the moment.
 the effect on the run.
 """
 
-import math
 from collections import Counter
 from collections.abc import Collection, Iterable
 
@@ -17,7 +16,7 @@ from rdzv_proto.auth import node_id_suffix
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.names import GENERATED_SUFFIX, label, one_host, same_host
 from rdzv_server.core.rules import history, roster, words
-from rdzv_server.core.rules.quorum import seats
+from rdzv_server.core.rules.quorum import Candidate, choose, seats
 from rdzv_server.core.rules.views import push_view
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Run
@@ -272,11 +271,13 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
 def _check_spares_are_elastic(
     tables: Tables, run: Run, policy: msg.Policy, staying: set[Member]
 ) -> None:
-    cold = {member for member in staying if member.seat is None and not member.warm}
-    # Places go by arrival, so a warm spare does not help if it stands behind a cold one.
-    first = min((member.order for member in cold), default=math.inf)
-    ahead = {member for member in staying if member.seat is not None or member.order < first}
-    if _next_size(tables, run, policy, staying) > _next_size(tables, run, policy, ahead):
+    by_id = {member.node_id: member for member in staying}
+    candidates = [
+        Candidate(m.node_id, m.name, m.order, m.seat, domain=m.session.domain) for m in staying
+    ]
+    size = _next_size(tables, run, policy, staying)
+    world = (by_id[one.node_id] for one in choose(candidates, size, policy.node_unit, run.seats))
+    if cold := [member for member in world if member.seat is None and not member.warm]:
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
             f"all workers of run {run.id!r} would restart, because the command of "

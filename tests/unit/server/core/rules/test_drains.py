@@ -336,6 +336,15 @@ def test_a_spare_that_would_restart_an_elastic_job_needs_force(lab: Lab, warm: b
     assert "with 2 nodes" in effect(drain(lab, "a", now=True, force=not warm))
 
 
+def test_a_cold_spare_that_fits_into_no_segment_does_not_block_a_drain(lab: Lab) -> None:
+    rules = policy(2, node_unit=2)
+    a, _ = (lab.node(name, rules=rules, domain="rack1").join(workers="ready") for name in "ab")
+    a.ask(msg.WorkersUp(fence=a.assignment.fence, elastic=True))
+    lab.node("cold", rules=rules, domain="rack2").join(workers="stopped")
+    lab.node("warm", rules=rules, domain="rack1").join(workers="ready")
+    assert "with 2 nodes" in effect(drain(lab, "a", now=True))
+
+
 @pytest.mark.parametrize("cold_is_first", [False, True])
 def test_of_two_spares_the_one_that_gets_the_place_must_be_elastic(
     lab: Lab, cold_is_first: bool
