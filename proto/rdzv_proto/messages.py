@@ -1290,7 +1290,7 @@ class Progress(Push, frozen=True, kw_only=True):
     reason: Text = ""
     standby: bool = False
     stands_by_for: Fence | None = None
-    """The live generation, unless the node waits for the next job under this run id."""
+    """The live generation, or the one after it if the node waits for the next job of this run."""
 
 
 class Notice(Push, frozen=True, kw_only=True):

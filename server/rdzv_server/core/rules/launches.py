@@ -118,6 +118,8 @@ def comes_too_late(run: Run, session: Session, ask: Join) -> bool:
         return ask.last < generation.fence and not generation.had(session.incarnation)
     if ask.stood_by_for is not None:
         return ask.stood_by_for <= generation.fence  # An old backup may have an earlier job.
+    if ask.stood_by:  # An older client does not say which job it stood by for.
+        return True
     # Any other spare may be early for the next job under this run id.
     known = launch.spare and bool(launch.job) and run.phase is Phase.ENDED
     return known and any(_same_start(launch, other) for other in generation.launches)

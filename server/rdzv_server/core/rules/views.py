@@ -67,6 +67,9 @@ def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
         waiting = [m.session for m in run.joins.values() if not m.successor]
         tables.broadcast(waiting, own, latest=True)
         successors = [m.session for m in run.successors.values() if m.join]
+        if standby and (fence := run.fence) is not None:
+            following = replace(fence, generation=fence.generation + 1)
+            message = replace(message, stands_by_for=following)
         tables.broadcast(successors, message, latest=True, audience="successors")
 
 

@@ -66,7 +66,7 @@ def test_a_node_of_the_next_job_is_no_standby_of_this_one(lab: Lab) -> None:
     fast, standby = lab.node("a", node_id="a2").join(), lab.node("c").join()
     lab.advance(1.5)
     news = [some(node.wire.last(Progress)).stands_by_for for node in (fast, standby)]
-    assert news == [None, slow.live_fence()]
+    assert news == [replace(slow.live_fence(), generation=2), slow.live_fence()]
 
 
 def test_surplus_nodes_do_not_run_the_job_again(lab: Lab) -> None:
@@ -398,11 +398,26 @@ def test_a_standby_does_not_repeat_a_job_that_finished_during_a_server_restart(
     assert (error.code, error.same_launch) == (ErrorCode.RUN_FINISHED, True)
 
 
-def test_a_standby_that_was_cut_off_does_not_repeat_the_job_that_finished(lab: Lab) -> None:
+@pytest.mark.parametrize("old_client", [False, True])
+def test_a_standby_that_was_cut_off_does_not_repeat_the_job_that_finished(
+    lab: Lab, old_client: bool
+) -> None:
     for node in [lab.node(name).join(launch=AGENT) for name in "ab"]:
         node.finish()
-    standby = lab.node("standby").join(launch=AGENT, stood_by=2, stood_by_for=lab.run().fence)
+    job = None if old_client else lab.run().fence
+    standby = lab.node("standby").join(launch=AGENT, stood_by=2, stood_by_for=job)
     assert standby.code is ErrorCode.RUN_FINISHED
+
+
+def test_a_successor_that_was_cut_off_still_runs_the_next_job(lab: Lab) -> None:
+    slow = half_finished(lab)
+    fast = lab.node("a", node_id="a2").join(launch=AGENT)
+    lab.advance(2)
+    news = some(fast.progress)
+    fast.leave("drained")
+    slow.leave()
+    again = lab.node("a", node_id="a3")
+    assert again.join(launch=AGENT, stood_by=2, stood_by_for=news.stands_by_for).code is None
 
 
 def test_an_earlier_job_in_a_backup_does_not_send_the_standby_of_a_later_one_away(lab: Lab) -> None:
