@@ -1,5 +1,6 @@
 """Jobs survive an etcd that is full, is rebuilt or changes its certificates."""
 
+import json
 import re
 import shutil
 import signal
@@ -11,6 +12,7 @@ import pytest
 import trustme
 
 from rdzv import Client
+from rdzv_server.storage.etcd.padding import ENTRY_BYTES
 from tests.kit import etcd
 from tests.kit.checkup import page
 from tests.kit.cluster import Cluster
@@ -55,6 +57,20 @@ def test_a_job_survives_a_full_etcd_and_the_cause_is_reported(cluster: Cluster) 
         store.ctl("alarm", "disarm")
         assert world.kv.add("n", 1) == 1
         assert len(second.log_lines("etcd_unreachable")) == 1
+
+
+def test_empty_entries_push_a_large_write_out_of_etcds_memory(cluster: Cluster) -> None:
+    store = cluster.etcd()
+
+    def entries() -> int:
+        (member,) = json.loads(store.ctl("endpoint", "status", "--write-out=json"))
+        return int(member["Status"]["raftIndex"])
+
+    with Client(server(cluster, store).endpoint, run="r") as client:
+        client.connect()
+        before = entries()
+        client.kv.set("large", bytes(60 * ENTRY_BYTES))
+        until(lambda: entries() >= before + 50, PATIENCE_S, "etcd has fifty more entries")
 
 
 def test_a_node_accepts_its_former_standby_after_etcd_was_emptied(cluster: Cluster) -> None:

@@ -58,3 +58,21 @@ for world in elastic(model, optimizer):
     with world:
         pass
 """
+
+SWALLOWS = """
+import torch
+from rdzv.torch import elastic
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+for world in elastic(model, optimizer):
+    with world:
+        wrapped = torch.nn.parallel.DistributedDataParallel(model)
+        print("trains", flush=True)
+        try:
+            while True:
+                wrapped(torch.ones(1)).backward()
+                optimizer.step()
+        except:
+            pass
+"""

@@ -2,11 +2,12 @@
 
 import pytest
 
-from tests.elastic.careless import FORGETFUL, UNCLOSED
+from tests.elastic.careless import FORGETFUL, SWALLOWS, UNCLOSED
 from tests.elastic.job import Job
 from tests.kit import roles
 from tests.kit.cluster import Cluster
 from tests.kit.processes import succeed
+from tests.kit.wait import until
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300), pytest.mark.slow]
 
@@ -34,3 +35,13 @@ def test_a_warning_before_the_loop_is_shown_without_any_logging_setup(cluster: C
     node = Job(cluster, "1").add(command=[str(script)])
     succeed([node])
     assert "a StepLR is not part of the state" in node.log
+
+
+def test_a_script_that_swallows_a_pause_fails_and_says_why(cluster: Cluster) -> None:
+    script, job = cluster.folder / "script.py", Job(cluster, "1:2")
+    script.write_text(SWALLOWS)
+    node = job.add(command=[str(script)], restarts=0)
+    until(lambda: "trains" in node.log, 120, "the first node trains")
+    job.add(command=[str(script)], restarts=0)
+    assert node.wait(120) == 1
+    assert "swallows the exception that ends a world" in node.log
