@@ -1,8 +1,8 @@
 """Encodes messages as frames and decodes them again, for each version of the protocol.
 
-A frame body is the msgpack array `[version, request_id, op, payload]`. A valid request is decoded
-in one step. Anything else takes two, envelope first, so that the error for a bad payload can still
-name its request. Decoding returns a message or raises `MalformedError`, whatever the input is.
+A frame body is the msgpack array `[version, request_id, op, payload]`. A small valid request is
+decoded in one step. Anything else takes two, envelope first, so that the error for a bad payload
+can still name its request. Decoding returns a message or raises `MalformedError` for any input.
 
 Replies and pushes are fitted to their bounds here, so a client can always read them. The
 module-level functions use the newest version.
@@ -172,7 +172,7 @@ class Codec:
         """Decode a stored result of `encode_tail`. Texts that were stored too long are cut."""
         body = self._head + _encode(1) + tail
         message: msg.AnyReply | msg.AnyPush
-        _, message = self._decode(body, self._answers, False, stored=True)
+        _, message = self._decode(_decode_envelope(body), self._answers, False, stored=True)
         return message
 
     def frame(self, request_id: int, tail: bytes) -> bytes:
@@ -192,20 +192,24 @@ class Codec:
         have another meaning.
         """
         if len(body) > UNCHECKED_BYTES_MAX:
-            _refuse_repeats(_decode_envelope(body))
-        try:
-            # The fast path guesses where the operation's name is. The decoder verifies the guess,
-            # and anything that it rejects is decoded in two steps.
-            op_at = 2 + _NUMBER_BYTES[body[2]]
-            whole = self._one_step[body[op_at + 1 : op_at + body[op_at] - 0x9F]].decode(body)
-        except (LookupError, *_BAD_INPUT):
-            request_id, message = self._decode(body, self._requests, agreed)
+            # Each pass over a million tiny values takes up to 10 ms, so none is made twice.
+            envelope = _decode_envelope(body)
+            _refuse_repeats(envelope)
+            request_id, message = self._decode(envelope, self._requests, agreed)
         else:
-            request_id, message = whole.request_id, whole.payload
-            if agreed and whole.version != self.version:
-                raise self._wrong_version(whole)
-            if self._up and (up := self._up.get(whole.op)) is not None:
-                message = up(message)
+            try:
+                # The fast path guesses where the operation's name is. The decoder verifies the
+                # guess, and anything that it rejects is decoded in two steps.
+                op_at = 2 + _NUMBER_BYTES[body[2]]
+                whole = self._one_step[body[op_at + 1 : op_at + body[op_at] - 0x9F]].decode(body)
+            except (LookupError, *_BAD_INPUT):
+                request_id, message = self._decode(_decode_envelope(body), self._requests, agreed)
+            else:
+                request_id, message = whole.request_id, whole.payload
+                if agreed and whole.version != self.version:
+                    raise self._wrong_version(whole)
+                if self._up and (up := self._up.get(whole.op)) is not None:
+                    message = up(message)
         if not 0 < request_id <= limits.REQUEST_ID_MAX:
             raise MalformedError(f"request id {request_id} is not from 1 to 2^40")
         return request_id, message
@@ -214,16 +218,15 @@ class Codec:
         self, body: bytes, *, agreed: bool = False
     ) -> tuple[int, msg.AnyReply | msg.AnyPush]:
         """Like `decode_request`, for a reply or a push. A push has request id 0."""
-        return self._decode(body, self._answers, agreed)
+        return self._decode(_decode_envelope(body), self._answers, agreed)
 
     def _to_wire_form(self, message: msg.Message) -> msg.Message:
         down = self._down.get(type(message))
         return message if down is None else down(message)
 
     def _decode(
-        self, body: bytes, types: _Types, agreed: bool, *, stored: bool = False
+        self, envelope: Envelope, types: _Types, agreed: bool, *, stored: bool = False
     ) -> tuple[int, Any]:
-        envelope = _decode_envelope(body)
         request_id, op = envelope.request_id, envelope.op
         decoder = _decoders[types[op]] if op in types else None
         if decoder is None:

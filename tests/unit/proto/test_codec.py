@@ -3,6 +3,7 @@
 import itertools
 import struct
 from typing import Any
+from unittest.mock import Mock
 
 import msgpack
 import pytest
@@ -406,3 +407,12 @@ def test_a_large_request_that_repeats_a_field_is_refused_unread(nested: bool) ->
 def test_a_large_request_with_thousands_of_unknown_fields_is_refused_unread() -> None:
     with pytest.raises(MalformedError, match="more than 128 fields"):
         codec.decode_request(pack(7, "heartbeat", {str(number): {} for number in range(10_000)}))
+
+
+def test_a_large_bad_request_is_not_read_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    envelopes = Mock(wraps=codec._decode_envelope)
+    monkeypatch.setattr(codec, "_decode_envelope", envelopes)
+    monkeypatch.setattr(codec.CURRENT, "_one_step", None)
+    with pytest.raises(MalformedError, match="missing required field"):
+        codec.decode_request(pack(7, "kv_set", {"?": [[]] * codec.UNCHECKED_BYTES_MAX}))
+    assert envelopes.call_count == 1
