@@ -289,6 +289,8 @@ class Server:
             if not commit.clean:
                 for close in (one for one in effects if isinstance(one, events.Close)):
                     self._count_abandoned(self._connections.get(close.conn))
+                    if close.goodbye is None:  # It reveals nothing, and no quota counts it now.
+                        self._to_clients(close)
                 if payer is not None:  # A reply that waits for an earlier commit holds memory too.
                     self._charge(payer, effects, message)
         if self.tables.waking:

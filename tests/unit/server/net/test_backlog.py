@@ -615,6 +615,27 @@ async def test_only_hellos_of_clients_that_are_gone_count_against_their_run(
     await until(lambda: not run.abandoned.used)
 
 
+async def test_a_session_that_resumes_behind_a_slow_commit_holds_one_connection(
+    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit, "HANG_S", 600)
+    rig, stored = await serve(stored=Stored(disk, {}, "disk")), threading.Event()
+    first = await rig.connect(PREAMBLE)
+    welcome = await first.ask(hello_of("a"), msg.Welcome)
+    resume = msg.Resume(welcome.epoch, welcome.session, welcome.token)
+    disk.commit.side_effect = lambda *_: stored.wait(60)
+    try:
+        first.send(msg.KvSet(key="k", value=b"v"))
+        await until(lambda: not rig.server._group_commit.clean)
+        for _ in range(5):
+            last = await rig.connect(PREAMBLE)
+            last.send(msgspec.structs.replace(hello_of("a"), resume=resume))
+            await until(lambda: list(rig.server._streams) == [rig.server._accepted])
+    finally:
+        stored.set()
+    assert (await last.expect(msg.Welcome)).resumed
+
+
 async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig: Rig) -> None:
     node, other = [await rig.node(name, 60) for name in "ab"]
     (run,) = rig.server.backlogs._by_run.values()
