@@ -5,8 +5,9 @@ Keys can also be set in the environment as `RDZV_<KEY>`, but the command line wi
 
 import contextlib
 import difflib
+import itertools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
@@ -100,6 +101,21 @@ def read(config: Mapping[str, object], environ: Mapping[str, str]) -> Conf:
             for key in warned
         ),
     )
+
+
+def dropped(words: Sequence[str], config: Mapping[str, object]) -> list[str]:
+    """Return a warning if the command line repeats `--rdzv-conf`, and so has lost some keys."""
+    flag = re.compile(r"--rdzv[-_]conf(?:=|$)")
+    values = [
+        word[found.end() :] or following
+        for word, following in itertools.pairwise([*words, ""])
+        if (found := flag.match(word))
+    ]
+    keys = {pair.partition("=")[0].strip() for value in values[:-1] for pair in value.split(",")}
+    if lost := ", ".join(sorted(keys & KEYS.keys() - config.keys())):
+        advice = "Give the flag once, with commas between its keys"
+        return [f"torchrun keeps only the last --rdzv-conf, so this is not set: {lost}. {advice}"]
+    return []
 
 
 def _options(values: Mapping[str, str]) -> dict[str, Any]:

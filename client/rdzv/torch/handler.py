@@ -170,7 +170,7 @@ class RdzvHandler(RendezvousHandler):
         # Two jobs of one pod may both lack a run id. The second must not fence the first.
         if not options["node_id"] and not launch.exclusive:
             options["node_id"] = os.environ.get(NODE_ID_VARIABLE, "")
-        for warning in settings.warnings:
+        for warning in (*settings.warnings, *conf.dropped(sys.argv, params.config)):
             log.warning("rdzv[%s] %s", run, warning)
         # Accelerate without --main_process_ip puts Python's None into the flag.
         flag = "" if (params.endpoint or "").startswith("None:") else params.endpoint

@@ -340,7 +340,8 @@ class StepGate:
         if self._link.stay.refused_steps > refusals_max:
             exit_without_cleanup(
                 "its script swallows the exception that ends a world, so no optimizer.step() has "
-                "any effect. Replace `except:` around the step with `except Exception:`"
+                "any effect. Replace `except:` around the step with `except Exception:`, and call "
+                "world.check() first in that block"
             )
 
     def _begin_iteration(self, optimizer: torch.optim.Optimizer, *, can_skip: bool) -> None:

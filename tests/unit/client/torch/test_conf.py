@@ -196,3 +196,10 @@ def test_a_pause_timeout_that_no_worker_can_meet_is_refused() -> None:
 def test_the_servers_way_to_write_a_duration_works_too() -> None:
     with_unit, plain = ({"RDZV_RECONNECT_GRACE": text} for text in ("500ms", "0.5"))
     assert conf.read({}, with_unit) == conf.read({}, plain) != conf.read({}, {})
+
+
+@pytest.mark.parametrize("first", [["--rdzv-conf=spare=yes,rank=1"], ["--rdzv_conf", "spare=yes"]])
+def test_the_keys_that_a_second_flag_drops_are_named(first: list[str]) -> None:
+    (warning,) = conf.dropped(["torchrun", *first, "--rdzv-conf=rank=2", "t.py"], {"rank": "2"})
+    assert "this is not set: spare." in warning
+    assert not conf.dropped(["torchrun", *first, "t.py"], {})
