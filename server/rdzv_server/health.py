@@ -1,5 +1,7 @@
 """The server's view of its own health: readiness, latencies and CPU starvation."""
 
+import time
+
 from msgspec import Struct, field
 
 from rdzv_proto.text import visible
@@ -15,6 +17,9 @@ COMMIT_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0
 
 REASON_CHARS_MAX = 256
 """A reason must fit on one line of a probe's event."""
+
+STARTED_AT = time.time_ns() / 1e9
+"""The metrics are imported only at the first scrape, so they cannot take this time themselves."""
 
 STATES = ("starting", "serving", "read_only", "standby", "shutting_down")
 

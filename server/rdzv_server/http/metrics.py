@@ -28,7 +28,7 @@ from rdzv_server.core.rules import history, silence
 from rdzv_server.core.state.histogram import Histogram
 from rdzv_server.core.state.runs import Phase
 from rdzv_server.core.state.tables import Tables
-from rdzv_server.health import LAG_S, STATES, CommitStats, Health
+from rdzv_server.health import LAG_S, STARTED_AT, STATES, CommitStats, Health
 from rdzv_server.net.admission import Admission
 
 LAG_INTERVAL_S = 0.25
@@ -41,9 +41,6 @@ RUNS_NAMED_MAX = 100
 """Scrapers keep every series, so only the oldest runs are named. The rest count as `other`."""
 
 OTHER = "other"
-
-STARTED_AT = time.time_ns() / 1e9
-"""A server makes new `Metrics` for each term, so the start of its process is noted here."""
 
 PHASES = (*(phase.value for phase in Phase), "idle")
 """An idle run has keys, but no node has joined it."""

@@ -10,7 +10,7 @@ from rdzv_proto.messages import Diagnosis
 from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
 from rdzv_server.core.rules import generations, launches, missing, refused_nodes, roster
-from rdzv_server.core.rules.quorum import ONLY_SPARES, natural_key, seats
+from rdzv_server.core.rules.quorum import ONLY_SPARES, UNHEARD, natural_key, seats
 from rdzv_server.core.state.runs import Generation, Phase, Run
 from rdzv_server.core.state.sessions import STOPPING, Kind
 from rdzv_server.core.state.tables import Tables
@@ -82,7 +82,8 @@ def _while_forming(run: Run) -> tuple[Reason, list[str]]:
         return Reason.TOO_FEW_NODES, stopping
     if stopping:
         return Reason.STOPPING_WORKERS, stopping
-    if away := [label(m) for m in run.members.values() if m.session.suspect]:
+    unheard = run.reason == UNHEARD
+    if away := [label(m) for m in run.members.values() if m.session.suspect or unheard]:
         return Reason.NODE_DISCONNECTED, away
     if run.phase is Phase.FORMING:
         warming = [label(m) for m in run.joins.values() if m.kind is Kind.WARMING]

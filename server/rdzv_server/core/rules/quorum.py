@@ -30,7 +30,12 @@ REJOIN_S = 35.0
 torn down when it arrives, and this could repeat forever.
 """
 
+HEAR_S = 0.5
+"""A heartbeat causes no new decision, so a run that waits for one decides again this often."""
+
 ONLY_SPARES = "only spares have joined, and a job needs a node without spare=yes to start"
+
+UNHEARD = "no node of the last world is left, and the others have missed their heartbeats"
 
 _NUMBER = re.compile(r"([0-9]+)")
 
@@ -86,6 +91,10 @@ class Roster(Struct, frozen=True):
     """The run is elastic and waits only for nodes whose connection has closed. If one of them is
     alive after all, taking it back costs only a pause.
     """
+    unheard: bool = False
+    """An elastic run has no survivor, and its other nodes are silent too. All may be behind one
+    broken link. A new world would outdate the state that the lost nodes can bring back.
+    """
 
 
 class Decision(Struct, frozen=True):
@@ -115,6 +124,8 @@ def decide(now: float, roster: Roster, policy: Policy) -> Decision:
     size = seats(policy, tally.ready - leftovers)
     if size == 0:
         return Decision(None, _too_few(tally, policy) + left_over(policy, leftovers))
+    if roster.unheard:
+        return Decision(None, UNHEARD, now + HEAR_S)
     why = None if roster.leaving or roster.returning else _complete(tally, roster, policy, size)
     if why is None:
         began = now if roster.min_met_at is None else roster.min_met_at

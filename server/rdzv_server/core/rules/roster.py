@@ -186,6 +186,11 @@ def _awaited_are_gone(run: Run, now: float) -> bool:
     )
 
 
+def _all_overdue(run: Run, now: float) -> bool:
+    ready = (m.session for m in run.joins.values() if m.kind in READY)
+    return all(now - session.heard_at > session.lease_s / 2 for session in ready)
+
+
 def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
     tally, spares, has_spares = run.counts, early_spares(run), bool(run.spares) and not run.formed
     enough = run.policy is not None and tally.ready >= run.policy.min_nodes
@@ -218,4 +223,5 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         returning=_returning(run) if has_spares else 0,
         leftovers=run.domains.leftovers,
         skip_awaited=run.elastic and _awaited_are_gone(run, now),
+        unheard=run.elastic and not tally.ready_prior and _all_overdue(run, now),
     )

@@ -72,6 +72,22 @@ def test_nodes_whose_workers_all_restart_keep_their_job_and_their_ranks(lab: Lab
     assert (a.rank, b.rank) == (0, 1)
 
 
+@pytest.mark.parametrize("speaks_again", [False, True])
+def test_a_silent_spare_gets_no_world_of_its_own(lab: Lab, speaks_again: bool) -> None:
+    (only,) = training(lab, policy(1), "a")
+    spare, bystander = lab.node("spare", rules=policy(1)), lab.node("other", run="other")
+    join(spare)
+    bystander.join()
+    beat_all(lab, [spare, bystander], 3)
+    beat_all(lab, [bystander], 3.5, every=0.5)
+    assert "a" not in lab.members()
+    assert "missed their heartbeats" in lab.status().reason
+    assert some(lab.status().diagnosis).late == ["spare"]
+    beat_all(lab, [spare, bystander] if speaks_again else [bystander], 1 if speaks_again else 3)
+    assert (spare.joined is not None) == speaks_again
+    assert lab.run().number == only.assignment.fence.generation + speaks_again
+
+
 def test_l13_a_warm_spare_replaces_a_node_that_warms_up(lab: Lab) -> None:
     a, b = training(lab, policy(2), "a", "b")
     spare = lab.node("c", rules=policy(2))
