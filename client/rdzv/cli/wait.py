@@ -85,6 +85,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
     """Return the exit code and the message. After the first answer, outages are waited out."""
     deadline, pause_s = time.monotonic() + timeout_s, PAUSE_MIN_S
     before: Sighting | None = None
+    had_nodes = False
     while True:
         absent_since = math.inf  # No node can come back during an outage.
         try:
@@ -100,7 +101,8 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                     )
                     code, text = verdict(goal, before, now), _describe(run, status)
                     older = _is_older(now, before)
-                    absent = status is None or older
+                    had_nodes |= status is not None and status.phase != "idle"
+                    absent = had_nodes and (status is None or older)
                     absent_since = min(absent_since, now.at) if absent else math.inf
                     if goal == "ended" and now.at - absent_since > ABSENT_S_MAX:
                         return EXIT_NO_RUN, f"the server has lost run {run}, and no node came back"

@@ -176,3 +176,15 @@ def test_an_outage_does_not_use_up_the_time_in_which_nodes_may_come_back(
     monkeypatch.setattr("rdzv.cli.wait.ABSENT_S_MAX", 0)
     result = CliRunner().invoke(commands.command, f"--server {server.address} wait r --for ended")
     assert (result.exit_code, answers) == (0, [])
+
+
+def test_a_run_that_only_had_keys_is_not_lost_while_its_job_is_queued(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gone = msg.Error(code=ErrorCode.UNKNOWN_RUN, message="no such run")
+    idle, ended = (msg.Runs(runs=[some(seen(phase).status)]) for phase in ("idle", "ended"))
+    answers: list[msg.AnyReply] = [idle, gone, gone, gone, ended]
+    server.on(msg.ListRuns, lambda _: answers.pop(0))
+    monkeypatch.setattr("rdzv.cli.wait.ABSENT_S_MAX", 0)
+    result = CliRunner().invoke(commands.command, f"--server {server.address} wait r --for ended")
+    assert (result.exit_code, answers) == (0, [])
