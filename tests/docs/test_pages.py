@@ -27,6 +27,7 @@ TORCHRUN_FLAGS = {
 ETCD_FLAGS = {
     "--auto-compaction-retention",
     "--snapshot-count",
+    "--quota-backend-bytes",
     "--client-cert-auth",
     "--max-request-bytes",
     "--max-txn-ops",

@@ -42,9 +42,9 @@ much, which is a few pushes of the longest texts for each node of the largest wo
 """
 
 WRITE_BYTES_PER_S, WRITE_BURST_BYTES = 512 << 10, 128 << 20
-"""etcd keeps old versions for up to ten minutes with the advised compaction, and has room for 2 GiB
-by default. With staged commits and bundles, a record takes up to four times its size there.
-At this rate a run then fills four fifths of it. The burst is twice what its keys can hold.
+"""etcd keeps old versions for up to ten minutes with the advised compaction, and has room for 8 GiB
+as advised. With staged commits and bundles, a record takes up to five times its size there.
+At this rate a run then fills about a quarter of it. The burst is twice what its keys can hold.
 """
 
 INPUT_BYTES_MAX = 256 << 20

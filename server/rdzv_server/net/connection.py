@@ -56,6 +56,9 @@ OPENING_FRAMES_MAX = 8
 lost. New connections share their time, so more frames would delay members that reconnect.
 """
 
+UNPROVED_FRAMES_MAX = 2
+"""If tokens are required, the second frame must be the proof. A flood would cost more otherwise."""
+
 
 PAUSE_S = 0.05
 """A connection with too many postponed requests is checked again after this long."""
@@ -124,6 +127,7 @@ class Connection(FrameStream):
         """The core has accepted its hello. The welcome may still wait for the storage."""
         self._is_tool = False
         self._opening_frames = 0
+        self._opening_frames_max = OPENING_FRAMES_MAX if host.gate is None else UNPROVED_FRAMES_MAX
         self._urgent = 0, 0
         """The `Room.times_full` in which it last passed the queue, and how often it did."""
         self._challenge: Challenge | None = None
@@ -403,12 +407,15 @@ class Connection(FrameStream):
             message = self._postponed(backlog).overtake(message)
         if self._accepted:
             self._host.received(self, request_id, message)
+        elif self._challenge is not None and isinstance(message, Hello):
+            text = "a second hello arrived in place of the proof"
+            self._reject("malformed_request", ErrorCode.MALFORMED, text)
         else:
             self._before_welcome(request_id, message, body)
 
     def _too_costly(self, body: bytes) -> str:
         """Return why a stranger's frame is not worth decoding, if it is not."""
-        if self._opening_frames > OPENING_FRAMES_MAX:
+        if self._opening_frames > self._opening_frames_max:
             return "too many frames arrived without an accepted hello"
         try:
             codec.check_opening(body, challenged=self._challenge is not None)
@@ -470,7 +477,7 @@ class Connection(FrameStream):
                 self._auth_failed(asked.hello, "a proxy ends its TLS" if proxy else "wrong token")
                 self._deny(request_id, error)
                 return
-            self._proof = passed.proof
+            self._proof, self._opening_frames_max = passed.proof, OPENING_FRAMES_MAX
             # Its hello may still be refused, so a proof protects no more places than a ticket.
             self._host.admission.advanced(self, Stage.CREDIBLE, holder(message))
             self._host.handle(

@@ -82,10 +82,10 @@ async def test_t19_unknown_keys_and_wrong_secrets_look_the_same(rig: Rig) -> Non
 
 
 async def test_t2_without_a_proof_nothing_happens(rig: Rig) -> None:
-    peer = await rig.connect(PREAMBLE)
     for request in (join_of(1), msg.Heartbeat(), msg.ListRuns()):
-        refused = await peer.ask(request, msg.Error)
+        refused = await (await rig.connect(PREAMBLE)).ask(request, msg.Error)
         assert refused.code == ErrorCode.NOT_A_MEMBER
+    peer = await rig.connect(PREAMBLE)
     await peer.ask(NODE, msg.Welcome)
     await peer.ask(join_of(1), msg.Error)
     assert not rig.server.tables.sessions
@@ -198,9 +198,11 @@ async def test_a_connection_is_closed_after_a_few_frames_without_a_welcome(
 ) -> None:
     peer = await rig.connect(PREAMBLE + frame * 50)
     goodbye = await peer.until(msg.Goodbye)
-    assert rig.server.requests < 10
     assert isinstance(goodbye, msg.Goodbye)
-    assert "without an accepted hello" in goodbye.message
+    if frame == codec.encode(1, NODE):
+        assert (rig.server.requests, "in place of the proof" in goodbye.message) == (2, True)
+    else:
+        assert (rig.server.requests, "without an accepted hello" in goodbye.message) == (3, True)
 
 
 @pytest.mark.parametrize("last", [b"last", b"\0ast"], ids=["valid", "malformed"])
