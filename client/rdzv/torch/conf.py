@@ -103,18 +103,18 @@ def read(config: Mapping[str, object], environ: Mapping[str, str]) -> Conf:
     )
 
 
-def dropped(words: Sequence[str], config: Mapping[str, object]) -> list[str]:
+def dropped(words: Sequence[object], config: Mapping[str, object]) -> list[str]:
     """Return a warning if the command line repeats `--rdzv-conf`, and so has lost some keys."""
     flag = re.compile(r"--rdzv[-_]conf(?:=|$)")
-    values = [
+    values = [  # A program that calls `elastic_launch` may have put anything into `sys.argv`.
         word[found.end() :] or following
-        for word, following in itertools.pairwise([*words, ""])
+        for word, following in itertools.pairwise([*map(str, words), ""])
         if (found := flag.match(word))
     ]
     keys = {pair.partition("=")[0].strip() for value in values[:-1] for pair in value.split(",")}
     if lost := ", ".join(sorted(keys & KEYS.keys() - config.keys())):
         advice = "Give the flag once, with commas between its keys"
-        return [f"torchrun keeps only the last --rdzv-conf, so this is not set: {lost}. {advice}"]
+        return [f"torchrun keeps only the last --rdzv-conf, not the one with {lost}. {advice}"]
     return []
 
 

@@ -201,5 +201,5 @@ def test_the_servers_way_to_write_a_duration_works_too() -> None:
 @pytest.mark.parametrize("first", [["--rdzv-conf=spare=yes,rank=1"], ["--rdzv_conf", "spare=yes"]])
 def test_the_keys_that_a_second_flag_drops_are_named(first: list[str]) -> None:
     (warning,) = conf.dropped(["torchrun", *first, "--rdzv-conf=rank=2", "t.py"], {"rank": "2"})
-    assert "this is not set: spare." in warning
-    assert not conf.dropped(["torchrun", *first, "t.py"], {})
+    assert "not the one with spare." in warning
+    assert not conf.dropped(["torchrun", *first, "t.py", 7], {})
