@@ -76,3 +76,34 @@ for world in elastic(model, optimizer):
         except:
             pass
 """
+
+SKIPS = """
+import os, signal, sys
+import torch
+from rdzv.torch import elastic
+
+caught = {"Exception": Exception, "everything": BaseException}[sys.argv[1]]
+dies_in, dies_at = sys.argv[2], int(sys.argv[3])
+model, progress = torch.nn.BatchNorm1d(2), {"step": 0}
+optimizer = torch.optim.Adam(model.parameters())
+
+def may_die(place):
+    if world.rank == 0 and world.size == 2 and (place, step) == (dies_in, dies_at):
+        os.kill(os.getppid(), signal.SIGKILL)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+for world in elastic(model, optimizer, progress):
+    with world:
+        wrapped = torch.nn.parallel.DistributedDataParallel(model)
+        for step in range(progress["step"], 50):
+            try:
+                may_die("forward")
+                loss = wrapped(torch.eye(2)).sum()
+                may_die("backward")
+                loss.backward()
+                optimizer.step()
+            except caught:
+                print("skipped", step, flush=True)
+            progress["step"] = step + 1
+print("real steps:", int(optimizer.state[model.weight]["step"]), flush=True)
+"""

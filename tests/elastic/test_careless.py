@@ -1,10 +1,13 @@
 """An elastic script can count on Python's cleanup, and sees its warnings, like any other."""
 
+import signal
+
 import pytest
 
-from tests.elastic.careless import FORGETFUL, SWALLOWS, UNCLOSED
+from tests.elastic.careless import FORGETFUL, SKIPS, SWALLOWS, UNCLOSED
 from tests.elastic.job import Job
 from tests.kit import roles
+from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
 from tests.kit.processes import succeed
 from tests.kit.wait import until
@@ -45,3 +48,32 @@ def test_a_script_that_swallows_a_pause_fails_and_says_why(cluster: Cluster) -> 
     job.add(command=[str(script)], restarts=0)
     assert node.wait(120) == 1
     assert "swallows the exception that ends a world" in node.log
+
+
+def survivor_of_a_skipping_script(cluster: Cluster, *arguments: str) -> Agent:
+    script, job = cluster.folder / "script.py", Job(cluster, "1:2")
+    script.write_text(SKIPS)
+    nodes = [job.add(command=[str(script), *arguments], restarts=0) for _ in range(2)]
+    assert nodes[0].wait(120) == -signal.SIGKILL
+    return nodes[1]
+
+
+@pytest.mark.parametrize(
+    ("place", "step"),
+    [("forward", "1"), ("forward", "5"), ("backward", "5")],
+    ids=["buckets", "buffers", "gradients"],
+)
+def test_a_script_that_skips_bad_batches_skips_none_when_a_node_dies(
+    cluster: Cluster, place: str, step: str
+) -> None:
+    node = survivor_of_a_skipping_script(cluster, "Exception", place, step)
+    succeed([node])
+    assert "real steps: 50" in node.log
+    assert "skipped" not in node.log
+
+
+def test_a_script_that_swallows_a_death_fails_long_before_its_last_batch(cluster: Cluster) -> None:
+    node = survivor_of_a_skipping_script(cluster, "everything", "backward", "5")
+    assert node.wait(120) == 1
+    assert "swallows the exception that ends a world" in node.log
+    assert "skipped 49" not in node.log

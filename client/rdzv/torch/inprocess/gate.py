@@ -24,12 +24,12 @@ from torch.amp import GradScaler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.torch.inprocess.forgotten import StrayOptimizers
-from rdzv.torch.inprocess.groups import CollectiveMark
+from rdzv.torch.inprocess.groups import CollectiveMark, describe, is_collective_error
 from rdzv.torch.inprocess.link import Link, WorldEnded, exit_without_cleanup
 from rdzv.torch.inprocess.outer import Habits, OuterSteps, autograd_nodes, callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts, instances
 from rdzv.torch.inprocess.undo import Buffers, Modes
-from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, watching
+from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, ON_ERROR, watching
 from rdzv.torch.logs import NameWarning
 
 log = logging.getLogger("rdzv")
@@ -175,6 +175,7 @@ class StepGate:
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
         self._hooks.enter_context(watching(AROUND_DDP, parts.freezing.wrapping))
         self._hooks.enter_context(watching(AROUND_LOAD, self._buffers.loading))
+        self._hooks.enter_context(watching(ON_ERROR, self._leave_broken_world))
         if self._flag is not None:
             # DDP's constructor broadcasts the weights in place.
             self._weights = {one: one.detach().to("cpu", copy=True) for one in parts.bare_weights()}
@@ -329,11 +330,25 @@ class StepGate:
             elif self._flag is not None and self._mark.passed():
                 self.check()  # Optimizers that share one backward pass share one decision.
         except WorldEnded:
-            self._link.stay.refused_steps += 1
-            self.exit_if_swallowed(REFUSED_STEPS_MAX)
+            self._note_refusal()
             raise
         if self._flag is not None:
             self._mark.set()
+
+    @torch.compiler.disable
+    def _leave_broken_world(self, error: RuntimeError) -> None:
+        """Many scripts skip a batch after a RuntimeError. They would skip all that are left."""
+        stay = self._link.stay
+        if is_collective_error(error, wrapped=False):
+            self._link.break_world(describe(error), stay)
+        elif not stay.refused_steps:  # After one, DDP only complains of its unfinished reduction.
+            return
+        self._note_refusal()
+        raise WorldEnded(stay.over or describe(error)) from error
+
+    def _note_refusal(self) -> None:
+        self._link.stay.refused_steps += 1
+        self.exit_if_swallowed(REFUSED_STEPS_MAX)
 
     def exit_if_swallowed(self, refusals_max: int = 0) -> None:
         """A script that swallows this exception would swallow any other too, and train nothing."""

@@ -62,10 +62,10 @@ last collective's tensors. 2.13 is the oldest version that we know to be safe.
 
 ELASTIC_RANKS = "rdzv/elastic_ranks"
 
-GLOO_SOURCE = re.compile(r"/gloo/[\w/.-]+\.(?:cc|cpp|cu|h):\d+\] ?")
+_GLOO_SOURCE = re.compile(r"/gloo/[\w/.-]+\.(?:cc|cpp|cu|h):\d+\] ?")
 """gloo names a line of its source. A path of the script may have a folder of that name too."""
 
-_GLOO = re.compile(f"{GLOO_SOURCE.pattern}|pair closure|failed to pass monitoredBarrier")
+_GLOO = re.compile(f"{_GLOO_SOURCE.pattern}|pair closure|failed to pass monitoredBarrier")
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 
@@ -78,6 +78,14 @@ def is_collective_error(error: BaseException | None, *, wrapped: bool = True) ->
     if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
         return True
     return wrapped and is_collective_error(error.__context__)
+
+
+def describe(error: BaseException) -> str:
+    """Return the gist. gloo puts a source path before it, and general advice behind it."""
+    text = str(error).partition("\n")[0].partition(". This is typically")[0]
+    if _GLOO_SOURCE.search(text):
+        return _GLOO_SOURCE.split(text)[-1]
+    return f"{type(error).__name__}: {text}".removesuffix(": ")
 
 
 def cut_connections(store_port: int = 0) -> None:

@@ -30,7 +30,7 @@ from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.drift import Rates, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
-from rdzv.torch.inprocess.groups import GLOO_SOURCE, Groups, is_collective_error
+from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_cleanup
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
@@ -324,7 +324,7 @@ class _Trainer(_Ordinary):
             self._end(Did.FAIL, "it left the loop before the training was complete")
             raise
         except BaseException as error:
-            self._end(Did.FAIL, _describe(error))
+            self._end(Did.FAIL, describe(error))
             self._exit_if_stateless(error)
             raise
         self._release()
@@ -367,7 +367,7 @@ class _Trainer(_Ordinary):
 
     def check(self) -> None:
         if (error := sys.exc_info()[1]) is not None and is_collective_error(error):
-            self._link.break_world(_describe(error), self._link.stay)
+            self._link.break_world(describe(error), self._link.stay)
         self._gate.check()
 
     def leave(self, reason: str) -> None:
@@ -389,7 +389,7 @@ class _Trainer(_Ordinary):
                 elif link.interrupted:  # The link's thread may see the signal after this one.
                     self._end(Did.EXIT)
         elif isinstance(error, KeyboardInterrupt | SystemExit):
-            self._end(Did.FAIL, _describe(error))
+            self._end(Did.FAIL, describe(error))
         elif leftover := self._leftover(error):
             self._end(Did.FAIL, leftover)
         elif isinstance(error, WorldEnded):
@@ -397,13 +397,11 @@ class _Trainer(_Ordinary):
         elif is_collective_error(error):
             if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.
                 log.warning("rdzv: ignored, because the world has ended:", exc_info=error)
-            link.break_world(_describe(error), link.stay)
+            link.break_world(describe(error), link.stay)
         elif link.stay.over and (self._device.type == "cuda" or is_from_helper(error)):
-            log.warning(
-                "rdzv: ignored, as an aborted collective may cause it: %s", _describe(error)
-            )
+            log.warning("rdzv: ignored, as an aborted collective may cause it: %s", describe(error))
         else:
-            self._end(Did.FAIL, _describe(error))
+            self._end(Did.FAIL, describe(error))
         if error is not None and link.closed:
             self._exit_if_stateless(error)
         return not link.closed
@@ -545,11 +543,3 @@ class _Trainer(_Ordinary):
         self._gate.remove()
         if self._link.signalled:
             forget_terminated_helper()  # A `finally` block may save once more.
-
-
-def _describe(error: BaseException) -> str:
-    """Return the gist. gloo puts a source path before it, and general advice behind it."""
-    text = str(error).partition("\n")[0].partition(". This is typically")[0]
-    if GLOO_SOURCE.search(text):
-        return GLOO_SOURCE.split(text)[-1]
-    return f"{type(error).__name__}: {text}".removesuffix(": ")

@@ -1,4 +1,4 @@
-"""Lets other modules see the script wrap a model in DDP, or load its state.
+"""Lets other modules see the script wrap a model in DDP or load its state, and see DDP fail.
 
 torch's own hooks would not do. They are pickled with a model, or make torch compile it again.
 """
@@ -8,6 +8,7 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
+import torch
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
@@ -17,6 +18,9 @@ AROUND_DDP: list[Callable[[Module, bool], contextlib.AbstractContextManager[obje
 """Each gets the model and `find_unused_parameters`. The constructor runs inside what it returns."""
 
 AROUND_LOAD: list[Callable[[Module], contextlib.AbstractContextManager[object]]] = []
+
+ON_ERROR: list[Callable[[RuntimeError], None]] = []
+"""Each gets an error from a place where DDP communicates, and may raise another one instead."""
 
 
 @functools.cache
@@ -38,6 +42,23 @@ def watch_models() -> None:
             return load(module, *args, **kwargs)
 
     DistributedDataParallel.__init__, Module.load_state_dict = watched, watched_load
+    _watch_errors(torch.autograd, "_engine_run_backward")
+    _watch_errors(DistributedDataParallel, "_sync_buffers")
+    _watch_errors(torch.distributed.Reducer, "_rebuild_buckets")
+
+
+def _watch_errors(owner: object, name: str) -> None:
+    function = getattr(owner, name)
+
+    def watched(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return function(*args, **kwargs)
+        except RuntimeError as error:
+            for watcher in ON_ERROR:
+                watcher(error)
+            raise
+
+    setattr(owner, name, torch.compiler.disable(watched, recursive=False))
 
 
 @contextlib.contextmanager

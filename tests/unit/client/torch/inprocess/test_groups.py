@@ -14,9 +14,8 @@ import torch.distributed.checkpoint as dcp
 
 from rdzv import errors
 from rdzv.torch.inprocess.checkpoints import pin_checkpoints
-from rdzv.torch.inprocess.groups import is_collective_error, open_store
+from rdzv.torch.inprocess.groups import describe, is_collective_error, open_store
 from rdzv.torch.inprocess.link import Stay
-from rdzv.torch.inprocess.loop import _describe
 
 pytestmark = pytest.mark.torch
 
@@ -70,7 +69,7 @@ def test_a_folder_named_gloo_does_not_make_an_error_that_of_a_collective(
 ) -> None:
     error = RuntimeError(text)
     assert is_collective_error(error) is is_gloos
-    assert _describe(error) == (text.partition("] ")[2] if is_gloos else f"RuntimeError: {text}")
+    assert describe(error) == (text.partition("] ")[2] if is_gloos else f"RuntimeError: {text}")
 
 
 def test_an_ended_world_does_not_use_a_store_that_has_got_its_port() -> None:
