@@ -100,9 +100,6 @@ def take_answers(
                     kept.append(Send(conn, 0, ViewChanged(view=welcome.view)))
                     welcome = replace(welcome, view=None)
                 answers.append(Send(conn, request_id, welcome))
-                # The session's old connection counts in no quota any more, so it must not stay.
-                answers += [one for one in kept if isinstance(one, Close)]
-                kept = [one for one in kept if not isinstance(one, Close)]
             case Send(conn, request_id, Error(code=code)) if code in _GONE and resuming(conn):
                 answers.append(Send(conn, request_id, refusal(why)))
             case _:

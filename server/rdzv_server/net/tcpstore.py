@@ -287,10 +287,12 @@ class StoreListeners:
                 with contextlib.suppress(OSError):  # Another program may have it by now.
                     return bind(self._ports.host, port)
         reason = "the system offers only ports that other jobs still use"
-        for _ in range(BIND_ATTEMPTS):
+        for left in reversed(range(BIND_ATTEMPTS)):
             try:
                 sockets = bind(self._ports.host, 0)
-                if sockets[0].getsockname()[1] not in avoid:
+                port = sockets[0].getsockname()[1]
+                # Late clients of an ended store may come to its port, so that is the last resort.
+                if port not in avoid and not (left and port in self._used):
                     return sockets
                 for sock in sockets:
                     sock.close()

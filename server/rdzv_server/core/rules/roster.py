@@ -223,5 +223,5 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         returning=_returning(run) if has_spares else 0,
         leftovers=run.domains.leftovers,
         skip_awaited=run.elastic and _awaited_are_gone(run, now),
-        unheard=run.elastic and not tally.ready_prior and _all_overdue(run, now),
+        unheard=enough and run.elastic and not tally.ready_prior and _all_overdue(run, now),
     )

@@ -615,10 +615,11 @@ async def test_only_hellos_of_clients_that_are_gone_count_against_their_run(
     await until(lambda: not run.abandoned.used)
 
 
+@pytest.mark.parametrize("hangs", [False, True])
 async def test_a_session_that_resumes_behind_a_slow_commit_holds_one_connection(
-    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch
+    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch, *, hangs: bool
 ) -> None:
-    monkeypatch.setattr(group_commit, "HANG_S", 600)
+    monkeypatch.setattr(group_commit, "HANG_S", 0.01 if hangs else 600)
     rig, stored = await serve(stored=Stored(disk, {}, "disk")), threading.Event()
     first = await rig.connect(PREAMBLE)
     welcome = await first.ask(hello_of("a"), msg.Welcome)
@@ -627,6 +628,7 @@ async def test_a_session_that_resumes_behind_a_slow_commit_holds_one_connection(
     try:
         first.send(msg.KvSet(key="k", value=b"v"))
         await until(lambda: not rig.server._group_commit.clean)
+        await until(lambda: bool(rig.server.tables.read_only) == hangs)
         for _ in range(5):
             last = await rig.connect(PREAMBLE)
             last.send(msgspec.structs.replace(hello_of("a"), resume=resume))

@@ -4,7 +4,7 @@ import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.events import Close, Effect, Send
+from rdzv_server.core.events import Effect, Send
 from rdzv_server.net.read_only import is_mere_refusal, take_answers
 from tests.lab import Lab
 
@@ -16,14 +16,6 @@ def test_the_welcome_of_a_new_session_waits_until_the_session_is_stored() -> Non
     effects: list[Effect] = [new, resumed]
     assert take_answers(effects, lambda conn: conn == 2, lambda send: False, "full") == [resumed]
     assert effects == [new]
-
-
-def test_a_resume_closes_its_old_connection_at_once() -> None:
-    welcome = Lab().node("a").welcome
-    assert welcome is not None
-    effects: list[Effect] = [Close(1, None), Send(2, 1, welcome)]
-    assert Close(1, None) in take_answers(effects, lambda conn: True, lambda send: False, "full")
-    assert not effects
 
 
 @pytest.mark.parametrize(

@@ -90,6 +90,14 @@ async def test_many_generations_use_a_bounded_set_of_ports(
     assert any_port.open(100, avoid=ports) not in ports
 
 
+async def test_the_port_of_an_ended_store_is_not_taken_again_soon(any_port: StoreListeners) -> None:
+    ports = []
+    for listener in range(tcpstore.USED_PORTS_MAX):
+        ports.append(any_port.open(listener))
+        any_port.close(listener)
+    assert len(set(ports)) == len(ports)
+
+
 async def test_a_port_can_be_connected_to_before_the_loop_accepts(
     any_port: StoreListeners, seen: list[int]
 ) -> None:
