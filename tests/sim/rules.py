@@ -187,6 +187,9 @@ class Rules:
                 raise AssertionError(f"L4: {agent.label} waits in a run that could form")
             if live is not None and run.announced:
                 raise AssertionError(f"L8: {agent.label} waits though it was announced")
+            told = agent.client.session._stands_by
+            if live is not None and (told is None or told.joined != len(live.participants)):
+                raise AssertionError(f"L8: {agent.label} does not know that it stands by: {told}")
         elif agent.stage is not Stage.EXIT:
             raise AssertionError(f"L3: {agent.label} hangs in {agent.stage.value}")
 

@@ -505,7 +505,7 @@ def _park(
     roster.take_hint(run, member, ask.rank_hint, rival)
     if run.live is not None:
         run.newcomer_last_at = tables.t
-    run.joins[member.node_id] = member
+    run.joins[member.node_id], run.progress_sent = member, None
     if ask.stood_by or roster.is_unused_spare(member):
         member.join.stood_by = ask.stood_by
         run.spares[member.node_id] = member

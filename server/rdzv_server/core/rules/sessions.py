@@ -367,6 +367,8 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
+        if session.member is not None and session.member.join is not None:
+            run.progress_sent = None
         generation = run.generation
         if moved and generation and generation.store and session.id in generation.rank_of:
             generation.store.hosts = None

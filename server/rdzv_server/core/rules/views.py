@@ -60,7 +60,7 @@ def progress(tables: Tables, run: Run, ends_at: float | None) -> None:
         reason=reason_of(tables, run),
         standby=standby,
     )
-    summary = (message.joined, tuple(message.waiting_for), message.reason, standby, len(run.joins))
+    summary = (joined, tuple(message.waiting_for), message.reason, standby, run.fence)
     if summary != run.progress_sent:
         run.progress_sent = summary
         own = replace(message, stands_by_for=run.fence) if standby else message

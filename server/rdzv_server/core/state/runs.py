@@ -330,6 +330,9 @@ class Run:
     """The missing nodes at the last report of progress."""
     progress_at: float | None = None
     progress_sent: object = None
+    """What the waiting nodes last heard. It is reset for one that may have missed it, because
+    nothing else tells a node that it stands by.
+    """
     warned: set[str] = field(default_factory=set)
     trace: Trace = field(default_factory=Trace)
     store_quota: Quota | None = None

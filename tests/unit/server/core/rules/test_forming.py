@@ -526,6 +526,32 @@ def test_unchanged_progress_is_not_repeated(lab: Lab) -> None:
     assert len(a.wire.got) == count
 
 
+@pytest.mark.parametrize("how", ["swaps", "replaces", "asks again", "reconnects", "stays"])
+def test_a_standby_is_told_although_the_run_looks_as_before(lab: Lab, how: str) -> None:
+    a, b = lab.world("a", "b", lease_s=100)
+    standby = spare = lab.node("spare", lease_s=100).join()
+    if how == "stays":
+        a.join()
+        b.join()
+    lab.advance(2 * PROGRESS_S)
+    if how == "swaps":
+        standby = b.join(workers="starting")
+        a.join()
+    elif how == "replaces":
+        standby = lab.node("new", lease_s=100).join()
+        spare.leave("drained")
+    elif how == "asks again":
+        spare.join()
+    elif how == "reconnects":  # The last push may have been lost.
+        spare.resume()
+    else:
+        a.join()
+        b.join()
+    standby.wire.got.clear()
+    lab.advance(PROGRESS_S)
+    assert some(standby.progress).stands_by_for == a.live_fence()
+
+
 # --- joins with their own timeout -----------------------------------------------------------------
 
 THREE = Policy(min_nodes=3, max_nodes=3)
