@@ -4,6 +4,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from rdzv.torch.inprocess.patience import PROGRESS_STEPS
 from rdzv_proto.messages import Released
 
 T = TypeVar("T")
@@ -21,8 +22,8 @@ class NodeShape(NamedTuple):
     """Its workers were in the last generation."""
     broke: bool = False
     """One of them saw a collective fail there."""
-    trained: bool = False
-    """Before that, it had made `PROGRESS_STEPS` steps."""
+    steps: int = 0
+    """It had made this many steps in that world by then."""
     busy: bool = False
     """One of them never entered that world, so its failure says nothing new."""
     late: bool = False
@@ -44,12 +45,18 @@ def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[
     }
 
 
-def retries_of(shapes: list[NodeShape], last_size: int, before: int) -> int:
-    """Count the worlds in a row that have failed although all their nodes are still there."""
+def retries_of(
+    shapes: list[NodeShape], last_size: int, before: int, earlier: list[NodeShape]
+) -> int:
+    """Count the worlds in a row that have failed although all their nodes are still there.
+
+    A world that got exactly as far as the `earlier` one may only have repeated its epoch.
+    """
     same = last_size == len(shapes) and all(node.survivor for node in shapes)
     if not same or not any(node.broke for node in shapes):
         return 0
-    before = 0 if any(node.trained for node in shapes) else before
+    steps, last_steps = (max((node.steps for node in one), default=0) for one in (shapes, earlier))
+    before = 0 if steps >= PROGRESS_STEPS and steps != last_steps else before
     return max(1, before + (not any(node.busy for node in shapes)))
 
 
