@@ -13,8 +13,8 @@ from rdzv_server.core.state.quotas import bytes_of
 from rdzv_server.core.state.records import Key
 from rdzv_server.core.state.sessions import Session
 
-INLINE_BYTES_MAX = 1_024
-"""A copy of a smaller reply costs less than a second record."""
+INLINE_BYTES_MAX = 128
+"""A copy of a smaller reply costs little more than a pointer. Thousands of ranks may share one."""
 
 POINTER = b"\xc1"
 """The first byte of a pointer. No reply starts with it, because msgpack never uses it."""

@@ -23,6 +23,11 @@ from rdzv_server.core.state.tables import Tables
 
 _PRINTABLE = re.compile(PRINTABLE)
 
+REPLIES_MOVED_PER_STEP = 4_096
+"""An evicted decision leaves a record for each arrival that has not acknowledged it. A step evicts
+no further decision after this many, since other runs wait for its commit.
+"""
+
 
 def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> AnyReply | None:
     """Handle an arrival. Returns None if the decision on the open round answers it."""
@@ -42,9 +47,6 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
     if opens := not barrier.arrivals:  # The first arrival sets the terms and the timeout for all.
         barrier.terms, barrier.began_at = terms, tables.t
         barrier.timeout_s = ask.timeout_ms / 1000
-    elif barrier.terms is not None and not barrier.terms.includes(member):
-        text = f"{title(barrier)}: {words.node(session)} is not one of {barrier.terms}"
-        raise Refused(ErrorCode.NOT_A_MEMBER, text)
     arrival = Arrival(member, session, request_id, ask.payload, ask.vote)
     try:
         _enter(tables, run, generation, barrier, arrival)
@@ -62,6 +64,8 @@ def arrive(tables: Tables, session: Session, request_id: int, ask: Barrier) -> A
         _withdraw_disconnected(barrier)
     if barrier.complete:
         _decide(tables, barrier, _release(barrier))
+    if opens or not barrier.arrivals:
+        _trim_history(tables, run, generation, barrier)
     return None
 
 
@@ -84,6 +88,7 @@ def expire_round(tables: Tables, serial: int) -> None:
         missing = describe(tables, run, generation, barrier)
         text += f" Missing: {missing}."
     _fail(tables, barrier, ErrorCode.BARRIER_TIMEOUT, text)
+    _trim_history(tables, run, generation, barrier)
 
 
 def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> None:
@@ -202,16 +207,18 @@ def _new(tables: Tables, run: Run, generation: Generation | None, name: str) -> 
 def _trim_history(
     tables: Tables, run: Run, generation: Generation | None, current: BarrierRounds
 ) -> None:
-    if current.usage.history_bytes <= limits.BARRIER_HISTORY_BYTES_MAX:
-        return
-    scope = _scope_of(generation)
+    """A departure can break a thousand rounds at once, so it leaves this to their next arrivals."""
+    scope, moved = _scope_of(generation), 0
     for barrier, decision in _barriers(run, generation).trim(current):
         tables.save("barrier", run.id, scope, barrier.name)
-        _evicted(tables, run, scope, barrier.name, decision)
+        moved += _evicted(tables, run, scope, barrier.name, decision)
+        if moved >= REPLIES_MOVED_PER_STEP:
+            return
 
 
-def _evicted(tables: Tables, run: Run, scope: int, name: str, decision: RoundResult) -> None:
-    """Delete the record of a decision, and store it with each session that may still retry."""
+def _evicted(tables: Tables, run: Run, scope: int, name: str, decision: RoundResult) -> int:
+    """Move a decision's record to the sessions that may still retry, and return their number."""
+    moved = 0
     tables.save("decision", run.id, scope, name, decision.round)
     tables.cleaned_up += len(decision.answered)
     for session_id, request_id in decision.answered:
@@ -219,6 +226,8 @@ def _evicted(tables: Tables, run: Run, scope: int, name: str, decision: RoundRes
         if session is not None and request_id in session.transient:
             session.transient.discard(request_id)
             tables.save("reply", session_id, request_id)
+            moved += 1
+    return moved
 
 
 def _scope_of(generation: Generation | None) -> int:
@@ -233,6 +242,9 @@ def _enter(
     arrival: Arrival,
 ) -> None:
     """Park an arrival in the open round, or refuse it without changing anything."""
+    if barrier.arrivals and barrier.terms and not barrier.terms.includes(arrival.member):
+        text = f"{title(barrier)}: {words.node(arrival.session)} is not one of {barrier.terms}"
+        raise Refused(ErrorCode.NOT_A_MEMBER, text)
     old = barrier.arrivals.get(arrival.member)
     if old is not None and old.session is not arrival.session and not old.session.suspect:
         raise Refused(
@@ -324,17 +336,12 @@ def _decide(tables: Tables, barrier: BarrierRounds, reply: Released | Error) -> 
     else:
         tables.totals.rounds_failed += 1
     tables.close_round(barrier)
-    kept = barrier.decisions
-    oldest = kept[0] if kept and len(kept) == kept.maxlen else None
     arrivals = barrier.decide(reply)
     _barriers(run, generation).used(barrier)
     scope = _scope_of(generation)
     tables.save("barrier", run.id, scope, barrier.name)
     tables.save("decision", run.id, scope, barrier.name, barrier.round - 1)
-    if oldest is not None:
-        _evicted(tables, run, scope, barrier.name, oldest)
     tables.release([(a.session, a.request_id) for a in arrivals], reply, keep=True)
-    _trim_history(tables, run, generation, barrier)
 
 
 def _break_if_finished(tables: Tables, generation: Generation, barrier: BarrierRounds) -> None:

@@ -117,9 +117,7 @@ class BarrierRounds(Struct, eq=False):
     timeout_s: float = 0.0
     serial: int = 0
     """Identifies the deadline of the open round."""
-    decisions: deque[RoundResult] = msgspec.field(
-        default_factory=lambda: deque(maxlen=limits.BARRIER_ROUNDS_KEPT)
-    )
+    decisions: deque[RoundResult] = msgspec.field(default_factory=deque)
     had: dict[str, int] = msgspec.field(default_factory=dict)
     """The last round whose decision each member has received. It stays empty with `count`.
     The ranks are texts, for the reason given in `IntMap`.
@@ -161,9 +159,6 @@ class BarrierRounds(Struct, eq=False):
         return self.take()
 
     def keep(self, decision: RoundResult) -> None:
-        """Add a decision, and evict the oldest one if there are too many."""
-        if len(self.decisions) == self.decisions.maxlen:
-            self.usage.history_bytes -= self.decisions[0].size
         self.decisions.append(decision)
         self.usage.history_bytes += decision.size
 
@@ -254,18 +249,21 @@ class Barriers:
         if self._by_name.pop(barrier.name, None) is not None:
             self._by_name[barrier.name] = barrier
 
-    def trim(self, current: BarrierRounds) -> list[tuple[BarrierRounds, RoundResult]]:
-        """Evict and return decisions until the history fits its quota.
+    def trim(self, current: BarrierRounds) -> Iterator[tuple[BarrierRounds, RoundResult]]:
+        """Evict and yield the surplus decisions of `current`, and more until the history fits.
 
         The least recently used barrier goes first. The newest decision of `current` always stays.
         """
-        gone: list[tuple[BarrierRounds, RoundResult]] = []
+        while len(current.decisions) > limits.BARRIER_ROUNDS_KEPT:
+            self.usage.history_bytes -= current.decisions[0].size
+            yield current, current.decisions.popleft()
+        if self.usage.history_bytes <= limits.BARRIER_HISTORY_BYTES_MAX:
+            return
         for barrier in self._by_name.values():
             while len(barrier.decisions) > (1 if barrier is current else 0):
+                yield barrier, barrier.forget_oldest()
                 if self.usage.history_bytes <= limits.BARRIER_HISTORY_BYTES_MAX:
-                    return gone
-                gone.append((barrier, barrier.forget_oldest()))
-        return gone
+                    return
 
     def clear(self) -> None:
         self._by_name.clear()

@@ -7,6 +7,7 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core import coordinator, events
+from rdzv_server.core.rules import barriers
 from rdzv_server.core.state.barriers import Terms
 from tests.ids import Process
 from tests.lab import RUN, Lab, Node, policy
@@ -153,3 +154,47 @@ def test_l10_timeouts_that_evict_large_old_rounds_take_several_steps(
         lab.stall(0.02)
         left.append(len(nodes[0].session.parked))
     assert left == [2, 1, 0]
+
+
+def replies_stored(lab: Lab) -> int:
+    return sum(name.startswith(b"reply") for name in lab.stored)
+
+
+def with_unacknowledged_rounds(lab: Lab, names: list[str]) -> list[Node]:
+    """All nodes wait for the receipt of each barrier's oldest round, which the next one evicts."""
+    first, *others = nodes = lab.world(*"abcd")
+    for name in names:
+        for node in nodes:
+            node.meet(name)
+        for _ in range(limits.BARRIER_ROUNDS_KEPT - 1):
+            first.meet(name, members=[0])
+        first.meet(name)
+    return [first, *others]
+
+
+def test_l10_a_finish_that_breaks_many_rounds_leaves_their_evictions_to_later_steps(
+    lab: Lab,
+) -> None:
+    first, *_, last = with_unacknowledged_rounds(lab, ["x", "y", "z"])
+    counts = [replies_stored(lab)]
+    last.finish()
+    lab.restart()
+    first.resume()
+    for name in "xyz":
+        counts.append(replies_stored(lab))
+        first.meet(name, members=[0, 1])
+    counts.append(replies_stored(lab))
+    assert counts == [0, 1, 5, 9, 13], "the finish itself, and then four arrivals each time"
+
+
+def test_l10_a_full_history_of_barriers_is_evicted_in_several_steps(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, *_ = with_unacknowledged_rounds(lab, ["x", "y", "z"])
+    monkeypatch.setattr(barriers, "REPLIES_MOVED_PER_STEP", 11)
+    monkeypatch.setattr(limits, "BARRIER_HISTORY_BYTES_MAX", 0)
+    counts = []
+    for _ in range(3):
+        first.meet("other", members=[0])
+        counts.append(replies_stored(lab))
+    assert counts == [11, 22, 33]

@@ -66,3 +66,13 @@ def test_failed_swaps_store_the_value_once_more(lab: Lab) -> None:
     for _ in range(10):
         node.ask(KvCas(key="k", value=b""))
     assert copies(lab) == 2
+
+
+def test_an_error_that_left_the_history_is_stored_once(lab: Lab) -> None:
+    first, *others = lab.nodes("a", "b", "c", "d")
+    for node in others:
+        node.ask(Barrier(name="b", of="count", count=9, timeout_ms=10))
+    lab.advance(0.1)
+    for _ in range(limits.BARRIER_ROUNDS_KEPT):
+        first.ask(Barrier(name="b", of="count", count=1, timeout_ms=9_000))
+    assert sum(record.count(b"3 of 9 arrived") for record in lab.stored.values()) == 1

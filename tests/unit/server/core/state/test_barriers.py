@@ -62,12 +62,14 @@ def test_s14_a_decision_is_owed_only_to_absent_members() -> None:
 
 
 def test_s15_decisions_are_kept_for_a_while_and_rounds_rise_by_one() -> None:
-    barrier = BarrierRounds("b", "run 'r'")
+    barrier, barriers = BarrierRounds("b", "run 'r'"), Barriers()
+    barriers.add(barrier)
     for number in range(1, 20):
         barrier.terms = Terms("nodes", 1)
         arrive(barrier, 0)
         assert barrier.round == number
         barrier.decide(Released(round=number))
+        list(barriers.trim(barrier))
     assert barrier.decision(19 - limits.BARRIER_ROUNDS_KEPT) is None
     assert barrier.decision(20 - limits.BARRIER_ROUNDS_KEPT) is not None
     assert barrier.terms is None
