@@ -50,7 +50,7 @@ def fit(value: T, *, request: bool = False) -> T:
     """
     kind: Any = type(value)
     try:
-        _decoder(kind).decode(_encode(value))
+        decoder(kind).decode(_encode(value))
     except _NO_FIT:
         plain = msgspec.to_builtins(value, builtin_types=(bytes, bytearray, memoryview))
         value = _rebuild(plain, kind, request)
@@ -61,7 +61,7 @@ def encode_request(request: T) -> tuple[T, bytes]:
     """Fit a request, and return it with its bytes. One that already fits is encoded only once."""
     kind: Any = type(request)
     try:
-        _decoder(kind).decode(payload := _encode(request))
+        decoder(kind).decode(payload := _encode(request))
     except _NO_FIT:
         request = fit(request, request=True)
         payload = _encode(request)
@@ -74,7 +74,7 @@ def load(data: bytes | msgspec.Raw, kind: Any) -> Any:
     Raises msgspec.MsgspecError if the bytes are not of this type.
     """
     try:
-        return _decoder(kind).decode(data)
+        return decoder(kind).decode(data)
     except msgspec.ValidationError as error:
         try:
             return _rebuild(msgspec.msgpack.decode(data), kind, False)
@@ -92,7 +92,12 @@ def bounded(kind: Any) -> bool:
 
 
 @functools.cache
-def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
+def decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
+    """Return the decoder of a type. If threads share the type, call this first at import.
+
+    msgspec publishes a type's description before it is complete, and a second thread that decodes
+    with it crashes the process. A lock would not help against signal handlers and forks.
+    """
     return msgspec.msgpack.Decoder(kind)
 
 
@@ -121,7 +126,7 @@ _FREE = (
 
 def _rebuild(plain: Any, kind: Any, request: bool) -> Any:
     try:
-        return _decoder(kind).decode(_encode(_fit(plain, _info(kind), "", request)))
+        return decoder(kind).decode(_encode(_fit(plain, _info(kind), "", request)))
     except _NO_FIT as error:
         raise BoundsError(str(error)) from None
 

@@ -81,7 +81,7 @@ PROOF_BYTES_MAX = 1_024
 
 _HELLOS = (msg.HelloNode.op, msg.HelloWorker.op, msg.HelloAdmin.op)
 
-_Types = dict[str, Any]
+_Decoders = dict[str, msgspec.msgpack.Decoder[Any]]
 
 
 K = TypeVar("K")
@@ -98,9 +98,6 @@ class _OnDemand(dict[K, V]):
         return self.setdefault(key, self._make(key))
 
 
-_decoders = _OnDemand[Any, msgspec.msgpack.Decoder[Any]](msgspec.msgpack.Decoder)
-
-
 class Codec:
     """Encodes and decodes the messages of one protocol version."""
 
@@ -113,10 +110,9 @@ class Codec:
         self._up: dict[str, Callable[[Any], msg.Message]] = {
             kind.op: form.up for kind, form in version.forms.items()
         }
-        self._requests: _Types = {op: version.wire(t) for op, t in version.requests.items()}
-        self._answers: _Types = {
-            op: version.wire(t) for op, t in (*version.replies.items(), *version.pushes.items())
-        }
+        decoders = {op: bounds.decoder(version.wire(t)) for op, t in version.messages.items()}
+        self._requests = {op: decoders[op] for op in version.requests}
+        self._answers = {op: decoders[op] for op in (*version.replies, *version.pushes)}
         answers = frozenset((*version.replies.values(), *version.pushes.values()))
         self._bounded = _OnDemand[Any, bool](lambda kind: kind in answers and bounds.bounded(kind))
         self._wide = frozenset(t for t in answers if len(t.__struct_fields__) > _SHORT_MAP_MAX)
@@ -225,11 +221,10 @@ class Codec:
         return message if down is None else down(message)
 
     def _decode(
-        self, envelope: Envelope, types: _Types, agreed: bool, *, stored: bool = False
+        self, envelope: Envelope, decoders: _Decoders, agreed: bool, *, stored: bool = False
     ) -> tuple[int, Any]:
         request_id, op = envelope.request_id, envelope.op
-        decoder = _decoders[types[op]] if op in types else None
-        if decoder is None:
+        if (decoder := decoders.get(op)) is None:
             raise MalformedError(
                 f"unknown operation {op[:32]!r} (protocol version {self.version})",
                 request_id,

@@ -12,6 +12,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from rdzv_proto import bounds
+
 VARIABLE = "RDZV_AGENT_SOCKET"
 """The agent's name in Linux's abstract socket namespace, which no cleaner of /tmp can remove."""
 
@@ -131,12 +133,15 @@ def own_peer(sock: socket.socket) -> int | None:
     return int(pid) if uid == os.geteuid() else None
 
 
+_DECODERS = {kind: bounds.decoder(kind) for kind in (Order, Update)}
+
+
 class Channel(Generic[T]):
     """One end of the socket. It receives messages of type `T`."""
 
     def __init__(self, sock: socket.socket, kind: type[T]) -> None:
         self.sock = sock
-        self._kind: type[T] = kind
+        self._decoder: msgspec.msgpack.Decoder[T] = _DECODERS[kind]
 
     def send(self, message: Order | Update) -> None:
         """Never block or raise. A dead or frozen peer shows in its answers."""
@@ -147,6 +152,6 @@ class Channel(Generic[T]):
     def receive(self) -> T | None:
         """Return the next message, or None if the peer is gone or makes no sense."""
         try:
-            return msgspec.msgpack.decode(self.sock.recv(PACKET_BYTES_MAX), type=self._kind)
+            return self._decoder.decode(self.sock.recv(PACKET_BYTES_MAX))
         except (OSError, ValueError, msgspec.DecodeError):
             return None

@@ -2,9 +2,8 @@
 
 from typing import NamedTuple, TypeVar
 
-import msgspec
-
 from rdzv.torch.inprocess.patience import PROGRESS_STEPS
+from rdzv_proto import bounds
 from rdzv_proto.messages import Released
 
 T = TypeVar("T")
@@ -30,6 +29,9 @@ class NodeShape(NamedTuple):
     """They did not connect to the other ranks in time."""
     new: str = ""
     """Its node id, if its workers have yet to get the job's state."""
+
+
+bounds.decoder(NodeShape)
 
 
 def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:
@@ -70,4 +72,4 @@ def newcomers(shapes: list[NodeShape]) -> str:
 
 
 def payloads(meeting: Released, kind: type[T]) -> list[T]:
-    return [msgspec.msgpack.decode(payload or b"", type=kind) for payload in meeting.payloads]
+    return [bounds.load(payload or b"", kind) for payload in meeting.payloads]
