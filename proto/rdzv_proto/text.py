@@ -7,6 +7,8 @@ bytes of other protocols, and Unicode characters that are invisible or reverse t
 
 def visible(text: str, chars_max: int | None = None) -> str:
     """Escape unprintable characters as Python does, and cut the result after `chars_max`."""
+    if chars_max is not None:
+        text = text[: chars_max + 1]
     if not text.isprintable():
         # Backslashes are escaped too, or the text could forge an escape.
         text = "".join(

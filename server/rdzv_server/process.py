@@ -93,7 +93,7 @@ def serve(config: Config) -> int:
     async def run_term(resources: Resources) -> bool:
         return await Term(process, resources).run()
 
-    while not run(run_term(Resources(config, again=process.announced))):
+    while not (run(run_term(Resources(config, again=process.announced))) or process.signals):
         gc.unfreeze()
         gc.collect()
     log.event("stopped")
@@ -127,6 +127,8 @@ class Process(Struct):
     commits: CommitStats = field(default_factory=CommitStats)
     """A commit that hangs ends the term, usually before anybody has read the metrics."""
     terms_lost: int = 0
+    signals: list[signal.Signals] = field(default_factory=list)
+    """One may come after a term has ended, while its loop still waits for threads."""
 
     def just_stepped_down(self) -> bool:
         return any(at > time.monotonic() - ALERT_S for at in self.stepped_down_at)
@@ -140,7 +142,6 @@ class Term:
         self._health, self._throttle, self._notifier = Health(), Throttle(), Notifier()
         self._instance = secrets.token_hex(8)
         self._stop = asyncio.Event()
-        self._signals: list[signal.Signals] = []
         self._status = self._serving = f"serving on {host_port(self._config.host, resources.port)}"
         self._server: Server | None = None
         self._redirector: Redirector | None = None
@@ -163,7 +164,7 @@ class Term:
                 stack.callback(sock.close)
             if self._cluster is not None:
                 stack.push_async_callback(self._cluster.close)
-            _on_signals(self._stop, self._signals)
+            _on_signals(self._stop, self._process.signals)
             if self._resources.http:
                 http = asyncio.create_task(self._serve_http())
                 stack.push_async_callback(asyncio.wait, [http])
@@ -312,7 +313,7 @@ class Term:
         log.event("ready", host=host, port=port, instance=self._instance, epoch=epoch)
 
     def _stopping(self) -> None:
-        log.event("signal", signal=self._signals[0].name)
+        log.event("signal", signal=self._process.signals[0].name)
         self._health.stopping = True
         self._notifier.stopping()
 

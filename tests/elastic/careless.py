@@ -107,3 +107,12 @@ for world in elastic(model, optimizer, progress):
             progress["step"] = step + 1
 print("real steps:", int(optimizer.state[model.weight]["step"]), flush=True)
 """
+
+TOO_DEEP = """
+from rdzv.torch import elastic
+
+for world in elastic():
+    for step in range(3):
+        with world:
+            pass
+"""

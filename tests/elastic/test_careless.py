@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from tests.elastic.careless import FORGETFUL, SKIPS, SWALLOWS, UNCLOSED
+from tests.elastic.careless import FORGETFUL, SKIPS, SWALLOWS, TOO_DEEP, UNCLOSED
 from tests.elastic.job import Job
 from tests.kit import roles
 from tests.kit.agents import Agent
@@ -38,6 +38,14 @@ def test_a_warning_before_the_loop_is_shown_without_any_logging_setup(cluster: C
     node = Job(cluster, "1").add(command=[str(script)])
     succeed([node])
     assert "a StepLR is not part of the state" in node.log
+
+
+def test_a_block_around_each_step_gets_one_warning(cluster: Cluster) -> None:
+    script = cluster.folder / "script.py"
+    script.write_text(TOO_DEEP)
+    node = Job(cluster, "1").add(command=[str(script)])
+    succeed([node])
+    assert node.log.count("the job is no longer elastic") == 1
 
 
 def test_a_script_that_swallows_a_pause_fails_and_says_why(cluster: Cluster) -> None:

@@ -19,7 +19,7 @@ from rdzv.cli.common import (
     Target,
     say,
 )
-from rdzv.errors import RequestTimeout, UnknownRun, Unreachable
+from rdzv.errors import RequestTimeout, Unauthenticated, UnknownRun, Unreachable
 from rdzv_proto.limits import DURATION_MS_MAX
 from rdzv_proto.messages import RunStatus
 from rdzv_proto.reasons import Reason
@@ -119,10 +119,11 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         return EXIT_TIMEOUT, f"after {timeout_s:g} s, {text}"
                     time.sleep(min(pause_s, left_s))
                     before, pause_s = now, min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
-        except (Unreachable, RequestTimeout) as error:
+        except (Unreachable, RequestTimeout, Unauthenticated) as error:
+            refused = isinstance(error, Unauthenticated)  # A leader with old tokens steps down.
             if before is None or time.monotonic() >= deadline:
-                return EXIT_NO_SERVER, str(error)
-            time.sleep(PAUSE_MIN_S)
+                return EXIT_FAILED if refused else EXIT_NO_SERVER, str(error)
+            time.sleep(PAUSE_MAX_S if refused else PAUSE_MIN_S)
 
 
 def _is_older(now: Sighting, before: Sighting | None) -> bool:

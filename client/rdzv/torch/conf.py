@@ -50,8 +50,8 @@ VARIABLES = {key: f"RDZV_{key.upper()}" for key in KEYS if key != "node_id"} | {
 launcher's endpoint, and `RDZV_NODE_ID` applies only to the agent.
 """
 
-IGNORED = {"timeout"}
-"""torch always adds it, for the etcd backend."""
+IGNORED, TORCH_TIMEOUT = {"timeout"}, "900"
+"""torch always adds this key with this value, for the etcd backend."""
 
 C10D_ONLY = {"store_type", "is_host", "heartbeat_timeout"}
 """These have no effect here, because no agent hosts the rendezvous."""
@@ -82,7 +82,12 @@ def read(config: Mapping[str, object], environ: Mapping[str, str]) -> Conf:
             raise ValueError(_unknown(key))
     values = {key: environ[name] for key, name in VARIABLES.items() if environ.get(name)}
     values |= {key: str(value) for key, value in config.items() if key in KEYS}
-    warned = sorted(C10D_ONLY & config.keys())
+    warnings = [
+        f"--rdzv-conf {key} belongs to the c10d backend and has no effect here"
+        for key in sorted(C10D_ONLY & config.keys())
+    ]
+    if str(config.get("timeout", TORCH_TIMEOUT)) != TORCH_TIMEOUT:
+        warnings.append("--rdzv-conf timeout has no effect here; use join_timeout")
     options = _options(values)
     options["domain"] = find_domain(values.get("domain", ""), options["node_unit"], environ)
     return Conf(
@@ -96,10 +101,7 @@ def read(config: Mapping[str, object], environ: Mapping[str, str]) -> Conf:
         spare=_choice(values, "spare", ("no", "yes")) == "yes",
         elastic=_choice(values, "elastic", ("auto", "yes", "no")),
         pause_timeout_s=_pause_timeout_s(values),
-        warnings=tuple(
-            f"--rdzv-conf {key} belongs to the c10d backend and has no effect here"
-            for key in warned
-        ),
+        warnings=tuple(warnings),
     )
 
 

@@ -1,5 +1,8 @@
 """Loading and reloading the configured tokens and certificates."""
 
+import asyncio
+import contextlib
+import signal
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -186,6 +189,32 @@ def test_a_later_term_keeps_credentials_whose_files_have_gone_bad(
     assert process.serve(config) == 0
     failed = sorted(str(more["what"]) for event, more in lines if event == "reload_failed")
     assert failed == ["certificate", "certificate for etcd", "password for etcd", "tokens"]
+
+
+def test_a_signal_that_comes_while_a_lost_term_winds_down_stops_the_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    tasks: list[asyncio.Task[None]] = []
+    begun = asyncio.Event()
+
+    async def wind_down(term: process.Term) -> None:
+        begun.set()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        signal.raise_signal(signal.SIGTERM)
+        await term._stop.wait()
+
+    async def run(term: process.Term) -> bool:
+        assert not tasks, "another term has begun"
+        process._on_signals(term._stop, term._process.signals)
+        tasks.append(asyncio.create_task(wind_down(term)))
+        await begun.wait()
+        return False
+
+    monkeypatch.setattr(process.Term, "run", run)
+    monkeypatch.setattr(process, "Resources", Mock())
+    monkeypatch.setattr(log, "set_up", Mock())
+    assert process.serve(Config(state="memory", loop="asyncio")) == 0
 
 
 def test_the_expiry_of_the_certificate_for_etcd_is_known(cert: Path) -> None:

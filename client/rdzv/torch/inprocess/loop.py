@@ -89,7 +89,7 @@ class World:
         self.restored_from = ""
         """`memory` for a survivor, `peer` if it was behind or differed, or else `checkpoint`."""
         self._trainer = trainer
-        self._entered = False
+        self._entered = 0
 
     def restore(self, *state: Any, load: Load, shard: int | str = "") -> None:
         """Fill objects that were built in this world, such as a sharded model. All ranks call it.
@@ -118,7 +118,12 @@ class World:
         self._trainer.leave(arguments.instance(reason, str, "reason") or "no reason was given")
 
     def __enter__(self) -> "World":
-        self._entered = True
+        self._entered += 1
+        if self._entered == 2:
+            log.warning(
+                "rdzv: the first `with world:` block has completed the training, so the job is no "
+                "longer elastic. Put one such block around the whole body of the loop"
+            )
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:

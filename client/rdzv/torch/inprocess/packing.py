@@ -141,7 +141,7 @@ def _encode_leaf(value: Any, where: str) -> object:
     raise TypeError(
         f"elastic() cannot send {where}, which is a {kind.__qualname__}. State consists of "
         "tensors, arrays, numbers, strings and containers of them. Pass an object that has "
-        "state_dict() as an argument of its own"
+        "state_dict() as an argument of its own, and leave it out of any other state_dict()"
     )
 
 

@@ -163,6 +163,15 @@ def test_an_earlier_job_does_not_prolong_the_wait_for_a_lost_one(
     assert (result.exit_code, "no node came back" in result.output) == (3, True)
 
 
+def test_a_refusal_of_the_token_is_final_only_at_the_start(server: FakeServer) -> None:
+    forming, live = (msg.Runs(runs=[msg.RunStatus(run="r", phase=p)]) for p in ("forming", "live"))
+    refusal = msg.Error(code=ErrorCode.UNAUTHENTICATED, message="a wrong token")
+    answers: list[msg.AnyReply] = [refusal, forming, refusal, live]
+    server.on(msg.ListRuns, lambda _: answers.pop(0))
+    arguments = f"--server {server.address} wait r"
+    assert [CliRunner().invoke(commands.command, arguments).exit_code for _ in "12"] == [1, 0]
+
+
 def test_an_outage_does_not_use_up_the_time_in_which_nodes_may_come_back(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

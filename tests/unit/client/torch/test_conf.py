@@ -121,6 +121,11 @@ def test_values_need_not_be_text() -> None:
     assert settings.options["last_call_timeout_s"] == 0.5
 
 
+def test_a_timeout_that_torch_has_not_added_itself_gets_a_warning() -> None:
+    assert not read({"timeout": 900}, {}).warnings
+    assert "use join_timeout" in read({"timeout": "3"}, {}).warnings[0]
+
+
 def test_keys_specific_to_c10d_are_accepted_with_one_warning_each() -> None:
     settings = read({"store_type": "file", "is_host": "1", "heartbeat_timeout": 5}, {})
     assert settings.options == read({}, {}).options

@@ -56,13 +56,16 @@ def test_s28_no_action_is_confirmed_before_it_is_stored(lab: Lab) -> None:
         assert lab.core.request(wire.conn, number, ask) is None
 
 
-@pytest.mark.parametrize("restarted", [False, True])
-def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, restarted: bool) -> None:
+@pytest.mark.parametrize("since", ["", "a restart", "a slow commit"])
+def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, since: str) -> None:
     rules = msg.Policy(min_nodes=9, max_nodes=9, reconnect_grace_ms=3_600_000)
     for node in lab.nodes("a", "b", "c", rules=rules, lease_s=3_600):
         node.join().lose()
-    if restarted:
+    if since == "a restart":
         lab.restart()
+    elif since:
+        lab.handle(StorageTrouble("it hangs"))
+        lab.handle(StorageTrouble(""))
     lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
     lab.advance(14)
     assert len(lab.core.tables.sessions) == 3, "S33: they may be on their way back"
