@@ -650,7 +650,7 @@ def compiled(**_: object) -> None:
                 time.sleep(PACE_S)
             if number < 11:
                 optimizer = torch.optim.SGD([torch.ones(1)])
-                for _step in range(PROGRESS_STEPS + number):
+                for _step in range(PROGRESS_STEPS):
                     optimizer.step()
                 raise dist.DistNetworkError("a link went down")
 

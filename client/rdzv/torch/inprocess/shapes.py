@@ -2,8 +2,8 @@
 
 from typing import NamedTuple, TypeVar
 
-from rdzv.torch.inprocess.patience import PROGRESS_STEPS
-from rdzv_proto import bounds
+import msgspec
+
 from rdzv_proto.messages import Released
 
 T = TypeVar("T")
@@ -21,17 +21,14 @@ class NodeShape(NamedTuple):
     """Its workers were in the last generation."""
     broke: bool = False
     """One of them saw a collective fail there."""
-    steps: int = 0
-    """It had made this many steps in that world by then."""
+    trained: bool = False
+    """Before that, it had made `PROGRESS_STEPS` steps."""
     busy: bool = False
     """One of them never entered that world, so its failure says nothing new."""
     late: bool = False
     """They did not connect to the other ranks in time."""
     new: str = ""
     """Its node id, if its workers have yet to get the job's state."""
-
-
-bounds.decoder(NodeShape)
 
 
 def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:
@@ -47,18 +44,12 @@ def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[
     }
 
 
-def retries_of(
-    shapes: list[NodeShape], last_size: int, before: int, earlier: list[NodeShape]
-) -> int:
-    """Count the worlds in a row that have failed although all their nodes are still there.
-
-    A world that got exactly as far as the `earlier` one may only have repeated its epoch.
-    """
+def retries_of(shapes: list[NodeShape], last_size: int, before: int) -> int:
+    """Count the worlds in a row that have failed although all their nodes are still there."""
     same = last_size == len(shapes) and all(node.survivor for node in shapes)
     if not same or not any(node.broke for node in shapes):
         return 0
-    steps, last_steps = (max((node.steps for node in one), default=0) for one in (shapes, earlier))
-    before = 0 if steps >= PROGRESS_STEPS and steps != last_steps else before
+    before = 0 if any(node.trained for node in shapes) else before
     return max(1, before + (not any(node.busy for node in shapes)))
 
 
@@ -72,4 +63,4 @@ def newcomers(shapes: list[NodeShape]) -> str:
 
 
 def payloads(meeting: Released, kind: type[T]) -> list[T]:
-    return [bounds.load(payload or b"", kind) for payload in meeting.payloads]
+    return [msgspec.msgpack.decode(payload or b"", type=kind) for payload in meeting.payloads]

@@ -25,6 +25,7 @@ from rdzv.torch.inprocess.patience import (
     COMPLETE_S,
     FOLLOW_S,
     LEAVING_S,
+    PROGRESS_STEPS,
     STARTUP_S,
     UNREACHABLE,
 )
@@ -80,7 +81,7 @@ class Supervisor:
         """No node of the world will be left to carry its state on."""
         self._needed = False
         """These workers have the state, and no others have brought it into the new world."""
-        self._new, self._late, self._shapes = True, False, list[NodeShape]()
+        self._new, self._late, self._newcomers = True, False, ""
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
         self._polling_since = self._missed_at = math.inf
@@ -320,8 +321,8 @@ class Supervisor:
             self._stop_at_one_step(generation, until, reason or generation.ended.reason)
         if not generation.over and (found := pool.first(Did.BREAK)):
             reason = f"a collective of {found[0]} failed: {found[1].text}"
-            if (new := newcomers(self._shapes)) and self._up is not generation:
-                reason = f"the world could not start with the new {new}: {reason}"
+            if self._newcomers and self._up is not generation:
+                reason = f"the world could not start with the new {self._newcomers}: {reason}"
         return reason
 
     def _stop_at_one_step(
@@ -451,10 +452,10 @@ class Supervisor:
             meeting = self._meet(generation, "ranks", self._shape(survivor=last is not None))
             self._wait(meeting.is_set)
             if isinstance(meeting.value, msg.Released):
-                shapes, size = payloads(meeting.value, NodeShape), last.world_size if last else 0
-                self._retries = retries_of(shapes, size, self._retries, self._shapes)
-                self._shapes, is_late = shapes, any(shape.late for shape in shapes)
-                if self._new and newcomers(shapes) and self._retries and is_late:
+                shapes = payloads(meeting.value, NodeShape)
+                self._retries = retries_of(shapes, last.world_size if last else 0, self._retries)
+                self._newcomers = newcomers(shapes)
+                if self._new and self._newcomers and self._retries and any(s.late for s in shapes):
                     self._pool.kill()  # Each further try would hold up the others for as long.
                     raise FailedError(UNREACHABLE)
                 self._enter(generation, shapes, why)
@@ -464,12 +465,12 @@ class Supervisor:
 
     def _shape(self, *, survivor: bool) -> NodeShape:
         place, broken = self._pool.workers[0].place, self._pool.first(Did.BREAK)
-        steps = 0 if broken is None else broken[1].steps or 0
+        trained = broken is not None and (broken[1].steps or 0) >= PROGRESS_STEPS
         survivor &= not self._outdated
         busy = survivor and self._pool.silent(Did.ENTER) is not None
         self._new |= self._outdated
         return NodeShape(
-            place.role, place.local_size, survivor, broken is not None, steps, busy, self._late,
+            place.role, place.local_size, survivor, broken is not None, trained, busy, self._late,
             self._node.client.options.node_id if self._new else "",
         )  # fmt: skip
 

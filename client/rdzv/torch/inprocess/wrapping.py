@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import torch
+from torch._dynamo.eval_frame import skip_code
+from torch.distributed.algorithms.join import Join
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
@@ -43,6 +45,7 @@ def watch_models() -> None:
 
     DistributedDataParallel.__init__, Module.load_state_dict = watched, watched_load
     _watch_errors(torch.autograd, "_engine_run_backward")
+    _watch_errors(Join, "notify_join_context")
     _watch_errors(DistributedDataParallel, "_sync_buffers")
     _watch_errors(torch.distributed.Reducer, "_rebuild_buckets")
 
@@ -58,7 +61,9 @@ def _watch_errors(owner: object, name: str) -> None:
                 watcher(error)
             raise
 
-    setattr(owner, name, torch.compiler.disable(watched, recursive=False))
+    skip_code(watched.__code__)  # `torch.compiler.disable` would raise in an export.
+    is_static = isinstance(vars(owner)[name], staticmethod)
+    setattr(owner, name, staticmethod(watched) if is_static else watched)
 
 
 @contextlib.contextmanager

@@ -305,12 +305,12 @@ def test_a_worker_that_has_counted_fewer_steps_does_not_hold_up_a_pause(cluster:
 
 def test_failed_collectives_are_in_a_row_only_without_progress_between(cluster: Cluster) -> None:
     hosts, retries = pair(cluster), []
-    for steps in (0, 1, 200, 0, 200, 200, 200, 201):
+    for steps in (0, 1, 200, 0, 200):
         hosts[0].say(Did.BREAK, "a timeout", steps)
         for host in hosts:
             host.shuts()
         retries.append([host.enters().retries for host in hosts])
-    assert retries == [[count, count] for count in (1, 2, 1, 2, 1, 2, 3, 1)]
+    assert retries == [[count, count] for count in (1, 2, 1, 2, 1)]
 
 
 def test_a_planned_change_waits_for_a_step_beyond_the_join_timeout(cluster: Cluster) -> None:
