@@ -8,7 +8,7 @@ nothing for the others. When a generation ends, `waits` fails its open rounds.
 
 import re
 from functools import lru_cache
-from itertools import groupby
+from itertools import chain, groupby
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
@@ -103,20 +103,24 @@ def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> No
     if generation is None or not session.parked:
         return
     member = generation.rank_of.get(session.id, session.rank)
-    for barrier in generation.barriers.waiting():
+    waiting = generation.barriers.waiting()
+    for barrier in waiting:
         arrival = barrier.arrivals.get(member)
         if arrival is not None and arrival.session is session and barrier.terms is not None:
             who = caller_name(session, arrival.member, barrier.terms)
             text = f"{title(barrier)}: {who} was lost: {why}"
             _fail(tables, barrier, ErrorCode.BARRIER_BROKEN, text)
+    _trim_history(tables, run, generation, *waiting)
 
 
-def node_finished(tables: Tables, generation: Generation, rank: int | None) -> None:
+def node_finished(tables: Tables, run: Run, generation: Generation, rank: int | None) -> None:
     """Break the rounds that need a node that has just finished."""
-    for barrier in generation.barriers.waiting():
+    waiting = generation.barriers.waiting()
+    for barrier in waiting:
         terms = barrier.terms
         if rank is not None and terms is not None and terms.of == "nodes" and terms.includes(rank):
             _break(tables, generation, barrier, rank)
+    _trim_history(tables, run, generation, *waiting)
 
 
 # --- arrivals -----------------------------------------------------------------------------------
@@ -205,11 +209,11 @@ def _new(tables: Tables, run: Run, generation: Generation | None, name: str) -> 
 
 
 def _trim_history(
-    tables: Tables, run: Run, generation: Generation | None, current: BarrierRounds
+    tables: Tables, run: Run, generation: Generation | None, *changed: BarrierRounds
 ) -> None:
-    """A departure can break a thousand rounds at once, so it leaves this to their next arrivals."""
+    """Evict what one step allows. The next rounds of these barriers evict the rest."""
     scope, moved = _scope_of(generation), 0
-    for barrier, decision in _barriers(run, generation).trim(current):
+    for barrier, decision in chain.from_iterable(map(_barriers(run, generation).trim, changed)):
         tables.save("barrier", run.id, scope, barrier.name)
         moved += _evicted(tables, run, scope, barrier.name, decision)
         if moved >= REPLIES_MOVED_PER_STEP:

@@ -303,7 +303,7 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
     roster.recount(run, member)
     rank = generation.rank_of.get(member.session.id)
     tables.report("node_finished", run=run.id, node=member.node_id, fence=generation.fence)
-    barriers.node_finished(tables, generation, rank)
+    barriers.node_finished(tables, run, generation, rank)
     if generation.live:
         if len(generation.finished) == len(generation.participants):
             count = len(generation.participants)

@@ -173,8 +173,9 @@ def with_unacknowledged_rounds(lab: Lab, names: list[str]) -> list[Node]:
 
 
 def test_l10_a_finish_that_breaks_many_rounds_leaves_their_evictions_to_later_steps(
-    lab: Lab,
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(barriers, "REPLIES_MOVED_PER_STEP", 4)
     first, *_, last = with_unacknowledged_rounds(lab, ["x", "y", "z"])
     counts = [replies_stored(lab)]
     last.finish()
@@ -184,7 +185,7 @@ def test_l10_a_finish_that_breaks_many_rounds_leaves_their_evictions_to_later_st
         counts.append(replies_stored(lab))
         first.meet(name, members=[0, 1])
     counts.append(replies_stored(lab))
-    assert counts == [0, 1, 5, 9, 13], "the finish itself, and then four arrivals each time"
+    assert counts == [0, 5, 5, 9, 13], "the finish itself, and four arrivals for each barrier"
 
 
 def test_l10_a_full_history_of_barriers_is_evicted_in_several_steps(
