@@ -19,7 +19,7 @@ from rdzv.cli.common import (
     Target,
     say,
 )
-from rdzv.errors import RequestTimeout, Unauthenticated, UnknownRun, Unreachable
+from rdzv.errors import RdzvError, RequestTimeout, Unauthenticated, UnknownRun, Unreachable
 from rdzv_proto.limits import DURATION_MS_MAX
 from rdzv_proto.messages import RunStatus
 from rdzv_proto.reasons import Reason
@@ -85,7 +85,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
     """Return the exit code and the message. After the first answer, outages are waited out."""
     deadline, pause_s = time.monotonic() + timeout_s, PAUSE_MIN_S
     before: Sighting | None = None
-    had_nodes = False
+    had_nodes, refusals = False, set[str]()
     while True:
         absent_since = math.inf  # No node can come back during an outage.
         try:
@@ -120,10 +120,20 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                     time.sleep(min(pause_s, left_s))
                     before, pause_s = now, min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
         except (Unreachable, RequestTimeout, Unauthenticated) as error:
-            refused = isinstance(error, Unauthenticated)  # A leader with old tokens steps down.
+            refused = isinstance(error, Unauthenticated)
             if before is None or time.monotonic() >= deadline:
                 return EXIT_FAILED if refused else EXIT_NO_SERVER, str(error)
-            time.sleep(PAUSE_MAX_S if refused else PAUSE_MIN_S)
+            time.sleep(_pause_after(error, refusals))
+
+
+def _pause_after(error: RdzvError, refusals: set[str]) -> float:
+    """A new leader with old tokens steps down soon. But the token may be revoked, so say so."""
+    if not isinstance(error, Unauthenticated):
+        return PAUSE_MIN_S
+    if error.message not in refusals:
+        refusals.add(error.message)
+        say(f"rdzv: {error.message}; trying again until the timeout", err=True)
+    return PAUSE_MAX_S
 
 
 def _is_older(now: Sighting, before: Sighting | None) -> bool:

@@ -169,7 +169,9 @@ def test_a_refusal_of_the_token_is_final_only_at_the_start(server: FakeServer) -
     answers: list[msg.AnyReply] = [refusal, forming, refusal, live]
     server.on(msg.ListRuns, lambda _: answers.pop(0))
     arguments = f"--server {server.address} wait r"
-    assert [CliRunner().invoke(commands.command, arguments).exit_code for _ in "12"] == [1, 0]
+    first, second = (CliRunner().invoke(commands.command, arguments) for _ in range(2))
+    assert (first.exit_code, second.exit_code) == (1, 0)
+    assert "a wrong token; trying again" in second.output
 
 
 def test_an_outage_does_not_use_up_the_time_in_which_nodes_may_come_back(
