@@ -116,3 +116,19 @@ for world in elastic():
         with world:
             pass
 """
+
+FAILS_EACH_EPOCH = """
+import sys
+import torch
+from rdzv.torch import elastic
+
+model, progress = torch.nn.Linear(1, 1), {"epoch": 0, "step": 0}
+optimizer = torch.optim.SGD(model.parameters())
+for world in elastic(model, optimizer, progress):
+    with world:
+        while progress["step"] < 200:
+            for _ in range(20):
+                optimizer.step()
+                progress["step"] += sys.argv[1] == "steps"
+            raise torch.distributed.DistNetworkError("a rank is late")
+"""

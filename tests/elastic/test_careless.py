@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from tests.elastic.careless import FORGETFUL, SKIPS, SWALLOWS, TOO_DEEP, UNCLOSED
+from tests.elastic.careless import FAILS_EACH_EPOCH, FORGETFUL, SKIPS, SWALLOWS, TOO_DEEP, UNCLOSED
 from tests.elastic.job import Job
 from tests.kit import roles
 from tests.kit.agents import Agent
@@ -85,3 +85,14 @@ def test_a_script_that_swallows_a_death_fails_long_before_its_last_batch(cluster
     assert node.wait(120) == 1
     assert "swallows the exception that ends a world" in node.log
     assert "skipped 49" not in node.log
+
+
+@pytest.mark.parametrize(("counts", "code"), [("epochs", 1), ("steps", 0)])
+def test_a_failure_at_each_epochs_end_is_final_only_if_the_epoch_is_repeated(
+    cluster: Cluster, counts: str, code: int
+) -> None:
+    script = cluster.folder / "script.py"
+    script.write_text(FAILS_EACH_EPOCH)
+    node = Job(cluster, "1").add(command=[str(script), counts], restarts=0)
+    assert node.wait(120) == code
+    assert ("worlds in a row have failed" in node.log) == bool(code)

@@ -31,6 +31,7 @@ from rdzv.torch.inprocess.channel import (
     new_socket,
     own_peer,
 )
+from rdzv.torch.inprocess.laps import Laps
 from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
 from rdzv.torch.inprocess.warm_up import WITHOUT_CLEANUP, stop_wrapping, unguarded
@@ -73,6 +74,10 @@ class Stay:
     held: bool = False
     last: Order | None = None
     """The order that names the last step."""
+
+    @property
+    def all_steps(self) -> int:
+        return self.steps + self.own_steps
 
 
 def _ignore(number: int, frame: object) -> None:
@@ -148,7 +153,7 @@ class Link:
         """The newest world that was no retry. It may end before the main thread has seen it."""
         self.outdated = False
         """The job has gone on without this worker. The main thread resets it."""
-        self.counts_steps = False
+        self.counts_steps, self.laps = False, Laps()
         self.on_shut: Callable[[], None] = lambda: None
         self.is_whole: Callable[[], bool] = lambda: False
         """True if the script could save its state now. Only the main thread may ask."""
@@ -188,7 +193,7 @@ class Link:
         with self.changed:
             if not stay.over:
                 self._shut(stay, reason)
-                steps = stay.steps + stay.own_steps
+                steps = 0 if self.laps.repeats(stay.all_steps) else stay.all_steps
                 self._channel.send(Update(Did.BREAK, stay.number, printable(reason), steps))
 
     def pause(self, *, for_good: bool = False) -> None:

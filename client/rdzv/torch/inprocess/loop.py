@@ -345,6 +345,7 @@ class _Trainer(_Ordinary):
     def _release(self) -> None:
         """Let the script free its model after the loop. Exit handlers keep this object alive."""
         self._parts = self._load = None
+        self._link.laps.dicts = ()
         self._gate.release()
         self._state.release()
         self._caches.release()
@@ -364,6 +365,7 @@ class _Trainer(_Ordinary):
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)
+        self._link.laps.dicts = parts.given_dicts
         rates, weights = Rates(parts, source), Weights(parts)
         self._gate.on_iteration = functools.partial(self._check_step, parts, rates, weights)
         self._restored_in = self._link.stay
@@ -482,6 +484,7 @@ class _Trainer(_Ordinary):
 
     def _leave_old_world(self) -> None:
         self._groups.close()
+        self._link.laps.note_end(self._link.stay.all_steps)
         steps = self._gate.roll_back()
         try:
             self._state.put_aside(steps)
@@ -505,7 +508,8 @@ class _Trainer(_Ordinary):
         if stay.retries >= (RETRIES_MAX if established else RETRIES_MAX // 2):
             raise RuntimeError(
                 f"{stay.retries} worlds in a row have failed although no node was lost. Check the "
-                f"network, and that all ranks call the same collectives. At last, {stay.reason}"
+                "network, that all ranks call the same collectives, and that none is late by more "
+                f"than elastic(timeout=…). At last, {stay.reason}"
             )
         try:
             self._gate.check()

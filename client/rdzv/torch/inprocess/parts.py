@@ -113,7 +113,7 @@ class Parts:
                     f"but got a {type(one).__qualname__}. Put plain values into a dict"
                 )
         self.optimizers = list(dict.fromkeys(self.optimizers))  # One may come with its wrapper.
-        self._given_dicts = dicts
+        self.given_dicts = dicts
         self._as_built: dict[int, bytes] = {}
         """The state of each object in its first world, until another is loaded into it."""
         self._dicts, self._settings = Dicts(dicts), _Settings(self._groups)
@@ -328,7 +328,7 @@ class Parts:
         if unused and is_equal(read_state(one), packed):
             return
         self._as_built[id(one)] = b""
-        load_object(one, packed, self._given_dicts)
+        load_object(one, packed, self.given_dicts)
 
     def _others(self) -> dict[str, object]:
         """Return everything outside the dicts to which a value in them may refer."""

@@ -4,6 +4,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from rdzv_proto import bounds
 from rdzv_proto.messages import Released
 
 T = TypeVar("T")
@@ -29,6 +30,9 @@ class NodeShape(NamedTuple):
     """They did not connect to the other ranks in time."""
     new: str = ""
     """Its node id, if its workers have yet to get the job's state."""
+
+
+bounds.decoder(NodeShape)
 
 
 def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:
