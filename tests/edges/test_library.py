@@ -6,6 +6,7 @@ import pickle
 import queue
 import signal
 import socket
+import sys
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -15,7 +16,7 @@ import pytest
 from rdzv import AsyncClient, Client
 from rdzv.errors import JoinTimeout, RdzvError, RequestTimeout
 from tests.kit.cluster import Cluster
-from tests.kit.processes import succeed
+from tests.kit.processes import execute, succeed
 from tests.kit.wait import TIMEOUT_S
 
 
@@ -42,6 +43,25 @@ async def async_client(endpoint: str) -> AsyncIterator[AsyncClient]:
 )
 def test_the_client_survives(cluster: Cluster, name: str) -> None:
     succeed([cluster.start("library_edges", name, cluster.server().endpoint)])
+
+
+IMPORTS_IN_THREADS = """
+import sys, threading, rdzv
+
+def note(event, arguments):
+    if event == "import" and threading.current_thread() is not threading.main_thread():
+        print(arguments[0])
+
+sys.addaudithook(note)
+with rdzv.Client(sys.argv[1], run="r", min_nodes=1) as client:
+    client.join().barrier("b")
+"""
+
+
+def test_the_clients_threads_import_nothing_that_a_fork_could_inherit_half_done(
+    cluster: Cluster,
+) -> None:
+    assert not execute(sys.executable, "-c", IMPORTS_IN_THREADS, cluster.server().endpoint).stdout
 
 
 @pytest.mark.slow

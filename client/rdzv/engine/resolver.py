@@ -1,5 +1,6 @@
 """Looks up the servers' names. A running job must outlive a slow or failed name server."""
 
+import codecs
 import contextlib
 import socket
 import time
@@ -13,6 +14,9 @@ FRESH_S = 0.25
 """A working name server answers within this time. One that is down takes 5 s or more, which is a
 third of the lease for each attempt.
 """
+
+# Otherwise the first lookup imports it in a thread, and a child that is forked meanwhile hangs.
+codecs.lookup("idna")
 
 
 class Resolver:
