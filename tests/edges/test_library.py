@@ -61,7 +61,8 @@ with rdzv.Client(sys.argv[1], run="r", min_nodes=1) as client:
 def test_the_clients_threads_import_nothing_that_a_fork_could_inherit_half_done(
     cluster: Cluster,
 ) -> None:
-    assert not execute(sys.executable, "-c", IMPORTS_IN_THREADS, cluster.server().endpoint).stdout
+    done = execute(sys.executable, "-c", IMPORTS_IN_THREADS, cluster.server().endpoint)
+    assert (done.returncode, done.stdout) == (0, "")
 
 
 @pytest.mark.slow
