@@ -65,7 +65,7 @@ def released_early(patch: Patch) -> None:
     patch(barriers, "_release", _release_of_those_here)
 
 
-@mutant("S17", seed=9)
+@mutant("S17", seed=10)
 def decision_not_kept(patch: Patch) -> None:
     """A member that arrives after a round has failed opens the next one alone."""
     decide = BarrierRounds.decide
@@ -95,7 +95,7 @@ def decisions_mixed(patch: Patch) -> None:
     patch(barriers, "_decide", deciding)
 
 
-@mutant("S15", seed=9)
+@mutant("S15", seed=10)
 def round_skipped(patch: Patch) -> None:
     """A failure counts as two rounds."""
     decide = BarrierRounds.decide
@@ -126,7 +126,7 @@ def barrier_timeout_restarts(patch: Patch) -> None:
     patch(barriers, "_enter", entering)
 
 
-@mutant("L5", seed=9)
+@mutant("L5", seed=11)
 def no_deadline(patch: Patch) -> None:
     """A round has no time limit."""
     patch(barriers, "expire_round", lambda tables, serial: None)

@@ -12,6 +12,7 @@ from rdzv_server.core.rules import (
     quorum,
     replies,
     tcpstore,
+    views,
     waits,
 )
 from rdzv_server.core.state.keys import KeySpace
@@ -203,7 +204,7 @@ def last_call_without_end(patch: Patch) -> None:
     )
 
 
-@mutant("L8", seed=1)
+@mutant("L8", seed=7)
 def youngest_first(patch: Patch) -> None:
     """The newcomer that came last gets the free place."""
     choose = quorum.choose
@@ -250,7 +251,7 @@ def held_newcomer_slips_in(patch: Patch) -> None:
     patch(forming, "decide", decide)
 
 
-@mutant("L11", seed=8)
+@mutant("L11", seed=13)
 def held_below_the_minimum(patch: Patch) -> None:
     """Newcomers are held back from a job that cannot run without them."""
 
@@ -331,3 +332,17 @@ def deferred_join_is_forgotten(patch: Patch) -> None:
             release(tables, run, old)
 
     patch(generations, "_release_restarted_hosts", releasing)
+
+
+@mutant("L8", seed=6)
+def standby_is_not_told_again(patch: Patch) -> None:
+    """A standby that missed the news does not get it, as long as the run looks the same."""
+    sent: dict[str, object] = {}
+    progress = views.progress
+
+    def once(tables: Tables, run: Run, ends_at: float | None) -> None:
+        run.progress_sent = sent.get(run.id)
+        progress(tables, run, ends_at)
+        sent[run.id] = run.progress_sent
+
+    patch(forming, "progress", once)

@@ -52,7 +52,7 @@ def closed_connection_is_served(patch: Patch) -> None:
     patch(Tables, "close", close)
 
 
-@mutant("L2", seed=16)
+@mutant("L2", seed=17)
 def deadlines_are_dropped(patch: Patch) -> None:
     """Deadlines beyond the limit of one step are dropped."""
     pop_due = Deadlines.pop_due
@@ -209,7 +209,7 @@ def any_epoch_resumes(patch: Patch) -> None:
     patch(sessions, "_proven", believed)
 
 
-@mutant("S5", seed=9)
+@mutant("S5", seed=6)
 def old_session_lives_on(patch: Patch) -> None:
     """The member of a fenced process stays in the run."""
     replaced = generations.session_replaced
@@ -222,7 +222,7 @@ def old_session_lives_on(patch: Patch) -> None:
     patch(generations, "session_replaced", kept)
 
 
-@mutant("L12", seed=6)
+@mutant("L12", seed=11)
 def closed_run_waits(patch: Patch) -> None:
     """Joins of a closed run are not answered."""
     refuse = generations.refuse_joins
@@ -234,7 +234,7 @@ def closed_run_waits(patch: Patch) -> None:
     patch(generations, "refuse_joins", refusing)
 
 
-@mutant("L4", seed=9)
+@mutant("L4", seed=11)
 def lost_join_is_answered(patch: Patch) -> None:
     """A join of a session that was lost ends with it, instead of going on in the next one."""
     patch(generations, "_GONE", {})

@@ -39,7 +39,7 @@ def worker_is_a_member(patch: Patch) -> None:
     patch(generations, "end_waits", ended)
 
 
-@mutant("S10", Mode.DURABLE, seed=11)
+@mutant("S10", Mode.DURABLE, seed=130)
 def token_before_generation(patch: Patch) -> None:
     """A worker that outlived its node fails authentication after a restart."""
     hello = sessions.hello_worker
@@ -55,7 +55,7 @@ def token_before_generation(patch: Patch) -> None:
     patch(sessions, "hello_worker", checked)
 
 
-@mutant("S31", Mode.DURABLE, seed=5)
+@mutant("S31", Mode.DURABLE, seed=10)
 def only_new_worker_tokens(patch: Patch) -> None:
     """Worker tokens from before a restart are refused."""
     check = rights.check_worker_token
