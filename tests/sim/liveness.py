@@ -59,7 +59,16 @@ class HealedQuorum:
                 self._break(agent)
         while len(self.members) < policy.min_nodes:
             self.members.append(world.start(run, f"{run}-core{world.processes}", policy))
+        if any(map(self._remembers_lost_world, self.members)):
+            # It keeps the places of that world free, here until the joins time out.
+            self.bound_s = max(self.bound_s, CAP_S + JOIN_S + RETRY_S + TURN_S_MAX + SLACK_S)
         world.trace(f"core of {run}: {sorted(agent.label for agent in self.members)}")
+
+    def _remembers_lost_world(self, agent: Agent) -> bool:
+        """True if it stood by for a generation of a server that has lost its state since."""
+        session, epoch = agent.client.session, self._world.server.core.tables.identity.epoch
+        news = session._stands_by or session._stood_by
+        return bool(news and news.stands_by_for and news.stands_by_for.epoch < epoch)
 
     def _may_go_on(self, agent: Agent) -> bool:
         """True if it has work left, is reachable and has not been replaced."""
