@@ -13,10 +13,10 @@ from rdzv.cli import show
 from rdzv.cli.common import (
     EXIT_FAILED,
     EXIT_NO_RUN,
-    EXIT_NO_SERVER,
     EXIT_TIMEOUT,
     Seconds,
     Target,
+    exit_code,
     say,
 )
 from rdzv.errors import RdzvError, RequestTimeout, Unauthenticated, UnknownRun, Unreachable
@@ -120,9 +120,8 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                     time.sleep(min(pause_s, left_s))
                     before, pause_s = now, min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
         except (Unreachable, RequestTimeout, Unauthenticated) as error:
-            refused = isinstance(error, Unauthenticated)
             if before is None or time.monotonic() >= deadline:
-                return EXIT_FAILED if refused else EXIT_NO_SERVER, str(error)
+                return exit_code(error), str(error)
             time.sleep(_pause_after(error, refusals))
 
 

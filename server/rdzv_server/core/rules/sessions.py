@@ -263,8 +263,9 @@ def set_read_only(tables: Tables, reason: str) -> None:
 def hurry_absent(tables: Tables, run: Run) -> None:
     """Shorten the wait for the disconnected sessions of a closed run. Each holds a place."""
     for session in (one for one in tables.sessions.values() if one.run_id == run.id):
-        is_spared = leases.expires_at(tables, session) > tables.t + CLOSED_S
-        if session.suspect and (session.member or is_spared):
+        if not session.suspect:
+            continue
+        if session.member or leases.expires_at(tables, session) > tables.t + CLOSED_S:
             session.recover_until = until = tables.t + min(session.lease_s, CLOSED_S)
             session.stored_again_at = min(session.stored_again_at, until - session.lease_s)
             leases.arm(tables, session)
