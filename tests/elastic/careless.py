@@ -78,7 +78,7 @@ for world in elastic(model, optimizer):
 """
 
 SKIPS = """
-import os, signal, sys
+import contextlib, os, signal, sys
 import torch
 from rdzv.torch import elastic
 
@@ -95,16 +95,18 @@ def may_die(place):
 for world in elastic(model, optimizer, progress):
     with world:
         wrapped = torch.nn.parallel.DistributedDataParallel(model)
-        for step in range(progress["step"], 50):
-            try:
-                may_die("forward")
-                loss = wrapped(torch.eye(2)).sum()
-                may_die("backward")
-                loss.backward()
-                optimizer.step()
-            except caught:
-                print("skipped", step, flush=True)
-            progress["step"] = step + 1
+        uneven = wrapped.join(throw_on_early_termination=True) if "join" in sys.argv else None
+        with uneven or contextlib.nullcontext():
+            for step in range(progress["step"], 50):
+                try:
+                    may_die("forward")
+                    loss = wrapped(torch.eye(2)).sum()
+                    may_die("backward")
+                    loss.backward()
+                    optimizer.step()
+                except caught:
+                    print("skipped", step, flush=True)
+                progress["step"] = step + 1
 print("real steps:", int(optimizer.state[model.weight]["step"]), flush=True)
 """
 

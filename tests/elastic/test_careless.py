@@ -67,14 +67,14 @@ def survivor_of_a_skipping_script(cluster: Cluster, *arguments: str) -> Agent:
 
 
 @pytest.mark.parametrize(
-    ("place", "step"),
-    [("forward", "1"), ("forward", "5"), ("backward", "5")],
-    ids=["buckets", "buffers", "gradients"],
+    "death",
+    ["forward 1", "forward 5", "backward 5", "forward 5 join"],
+    ids=["buckets", "buffers", "gradients", "join"],
 )
 def test_a_script_that_skips_bad_batches_skips_none_when_a_node_dies(
-    cluster: Cluster, place: str, step: str
+    cluster: Cluster, death: str
 ) -> None:
-    node = survivor_of_a_skipping_script(cluster, "Exception", place, step)
+    node = survivor_of_a_skipping_script(cluster, "Exception", *death.split())
     succeed([node])
     assert "real steps: 50" in node.log
     assert "skipped" not in node.log

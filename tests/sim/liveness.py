@@ -32,6 +32,28 @@ they get another lease from that moment.
 SLACK_S = 1.0
 """Time for round trips, commits and ticks."""
 
+LOOK_S = 0.25
+"""How often the server is asked whether it keeps places free. That lasts seconds."""
+
+
+def check_progress(world: "World") -> None:
+    """Check each quorum at the bound. Only one that the server has made wait for the participants
+    of a lost state (L1) has until that wait is over.
+    """
+    clock, quorums = world.clock, world.quorums
+    began, waited = clock.now, set[HealedQuorum]()
+    end = began + max(quorum.bound_s for quorum in quorums)
+    while clock.now < end:
+        clock.run_until(min(clock.now + LOOK_S, end))
+        waited.update(filter(HealedQuorum.keeps_places_free, quorums))
+    for quorum in quorums:
+        if quorum not in waited:
+            quorum.check()
+    for quorum in quorums:
+        if quorum in waited:
+            clock.run_until(max(end, began + CAP_S + JOIN_S + RETRY_S + TURN_S_MAX + SLACK_S))
+            quorum.check()
+
 
 class HealedQuorum:
     """The healed nodes of one run, which must pass a barrier within `bound_s`.
@@ -59,16 +81,11 @@ class HealedQuorum:
                 self._break(agent)
         while len(self.members) < policy.min_nodes:
             self.members.append(world.start(run, f"{run}-core{world.processes}", policy))
-        if any(map(self._remembers_lost_world, self.members)):
-            # It keeps the places of that world free, here until the joins time out.
-            self.bound_s = max(self.bound_s, CAP_S + JOIN_S + RETRY_S + TURN_S_MAX + SLACK_S)
         world.trace(f"core of {run}: {sorted(agent.label for agent in self.members)}")
 
-    def _remembers_lost_world(self, agent: Agent) -> bool:
-        """True if it stood by for a generation of a server that has lost its state since."""
-        session, epoch = agent.client.session, self._world.server.core.tables.identity.epoch
-        news = session._stands_by or session._stood_by
-        return bool(news and news.stands_by_for and news.stands_by_for.epoch < epoch)
+    def keeps_places_free(self) -> bool:
+        run = self._world.server.core.tables.runs.get(self._run)
+        return run is not None and run.live is None and "that had a rank before" in run.reason
 
     def _may_go_on(self, agent: Agent) -> bool:
         """True if it has work left, is reachable and has not been replaced."""

@@ -29,7 +29,7 @@ from tests.sim.communicators import IdRules
 from tests.sim.disk import Disk
 from tests.sim.elastic_agent import ElasticAgent
 from tests.sim.history import Recorder
-from tests.sim.liveness import HealedQuorum
+from tests.sim.liveness import HealedQuorum, check_progress
 from tests.sim.net import Clock
 from tests.sim.rules import Rules
 from tests.sim.server import SimServer
@@ -153,9 +153,7 @@ class World:
             self.server.heal()
             for run in self.policies:
                 self.quorums.append(HealedQuorum(self, run))
-            self.clock.run_until(CHAOS_S + max(quorum.bound_s for quorum in self.quorums))
-            for quorum in self.quorums:
-                quorum.check()
+            check_progress(self)
         else:
             self.clock.run_until(CHAOS_S)
             self._faults_left, self.calm = False, True

@@ -26,17 +26,15 @@ BEGINNING, GENERATORS = "rdzv_beginning", "rdzv_generators"
 def loaders_left_idle() -> Iterator[None]:
     """Replace the methods in torchdata's classes, since any object may hide or extend a loader."""
     if (stateful := sys.modules.get("torchdata.stateful_dataloader")) is not None:
-        _accept_our_keys(stateful.StatefulDataLoader)
+        _watch_loads(stateful.StatefulDataLoader)
     with contextlib.ExitStack() as stack:
-        for module, name, method, new in (
-            ("torchdata.stateful_dataloader", "StatefulDataLoader", "state_dict", _read),
-            ("torchdata.stateful_dataloader", "StatefulDataLoader", "load_state_dict", _load),
-            ("torchdata.nodes", "Loader", "state_dict", _read_nodes),
+        for module, name, read in (
+            ("torchdata.stateful_dataloader", "StatefulDataLoader", _read),
+            ("torchdata.nodes", "Loader", _read_nodes),
         ):
             if (kind := getattr(sys.modules.get(module), name, None)) is not None:
-                old = getattr(kind, method)
-                stack.callback(setattr, kind, method, vars(kind)[method])
-                setattr(kind, method, partialmethod(new, old))
+                stack.callback(setattr, kind, "state_dict", vars(kind)["state_dict"])
+                kind.state_dict = partialmethod(read, kind.state_dict)
         yield
 
 
@@ -48,12 +46,15 @@ def _read(loader: Any, read: Callable[[Any], Any]) -> Any:
 
 
 @cache
-def _accept_our_keys(kind: Any) -> None:
-    """This change stays, because a loader's owner may hand it the state only when it is read."""
-    kind.load_state_dict = partialmethod(_load_our_keys, kind.load_state_dict)
+def _watch_loads(kind: Any) -> None:
+    """This change stays. The script loads checkpoints, and a loader's owner may hand it the state
+    only when it is read.
+    """
+    kind.load_state_dict = partialmethod(_load, kind.load_state_dict)
 
 
-def _load_our_keys(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
+def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
+    _watch_old_iterator(loader)
     if state_dict and GENERATORS in state_dict:
         for generator, state in zip(_generators(loader), state_dict[GENERATORS], strict=False):
             if generator is not None and state is not None:
@@ -65,8 +66,8 @@ def _load_our_keys(loader: Any, load: Callable[[Any, Any], None], state_dict: An
     load(loader, state_dict)
 
 
-def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> None:
-    """Warn if the script goes on with the iterator that torchdata drops here."""
+def _watch_old_iterator(loader: Any) -> None:
+    """Warn if the script goes on with the iterator that torchdata drops when it loads a state."""
     if (iterator := getattr(loader, "_iterator", None)) is not None:
         # Its processes must end as soon as the script drops it too.
         dropped = weakref.proxy(iterator)
@@ -82,7 +83,6 @@ def _load(loader: Any, load: Callable[[Any, Any], None], state_dict: Any) -> Non
             return dropped._next_data()
 
         iterator._next_data = next_data
-    load(loader, state_dict)
 
 
 def _generators(loader: Any) -> list[torch.Generator | None]:

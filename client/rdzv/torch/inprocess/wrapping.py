@@ -21,8 +21,16 @@ AROUND_DDP: list[Callable[[Module, bool], contextlib.AbstractContextManager[obje
 
 AROUND_LOAD: list[Callable[[Module], contextlib.AbstractContextManager[object]]] = []
 
+COMMUNICATING = (
+    (torch.autograd, "_engine_run_backward"),
+    (Join, "notify_join_context"),
+    (DistributedDataParallel, "_sync_buffers"),
+    (torch.distributed.Reducer, "_rebuild_buckets"),
+)
+"""The functions in which a step of DDP waits for other ranks."""
+
 ON_ERROR: list[Callable[[RuntimeError], None]] = []
-"""Each gets an error from a place where DDP communicates, and may raise another one instead."""
+"""Each gets the errors of those functions, and may raise another one instead."""
 
 
 @functools.cache
@@ -44,10 +52,8 @@ def watch_models() -> None:
             return load(module, *args, **kwargs)
 
     DistributedDataParallel.__init__, Module.load_state_dict = watched, watched_load
-    _watch_errors(torch.autograd, "_engine_run_backward")
-    _watch_errors(Join, "notify_join_context")
-    _watch_errors(DistributedDataParallel, "_sync_buffers")
-    _watch_errors(torch.distributed.Reducer, "_rebuild_buckets")
+    for owner, name in COMMUNICATING:
+        _watch_errors(owner, name)
 
 
 def _watch_errors(owner: object, name: str) -> None:

@@ -10,6 +10,7 @@ def watched_models(monkeypatch: pytest.MonkeyPatch) -> None:
     for kind, name in (
         (wrapping.DistributedDataParallel, "__init__"),
         (wrapping.Module, "load_state_dict"),
+        *wrapping.COMMUNICATING,
     ):
-        monkeypatch.setattr(kind, name, getattr(kind, name))
+        monkeypatch.setattr(kind, name, vars(kind)[name])
     wrapping.watch_models.__wrapped__()

@@ -18,6 +18,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.parts import Parts, release_old_world
+from rdzv.torch.inprocess.wrapping import watch_models
 
 pytestmark = pytest.mark.torch
 
@@ -196,3 +197,20 @@ def test_s39_the_cache_on_disk_does_not_bring_the_old_rank_back(
     tmp_path: Path, forced: dict[str, str]
 ) -> None:
     run_apart(add_in_two_worlds, tmp_path, **forced)
+
+
+class Forces(torch.nn.Module):
+    def forward(self, positions: torch.Tensor) -> torch.Tensor:
+        return torch.autograd.grad((positions * positions).sum(), positions)[0]
+
+
+def export_with_gradients() -> None:
+    watch_models()
+    positions = torch.arange(3.0, requires_grad=True)
+    exported = torch.export.export(Forces(), (positions,))
+    assert exported.module()(positions).tolist() == [0, 2, 4]
+
+
+@pytest.mark.slow
+def test_a_worker_can_export_a_model_that_computes_gradients(tmp_path: Path) -> None:
+    run_apart(export_with_gradients, tmp_path)

@@ -155,15 +155,20 @@ def test_the_script_still_gets_a_whole_state_for_its_checkpoint() -> None:
     assert loader.state_dict()["_num_yielded"] == 0
 
 
+@pytest.mark.parametrize("source", ["peer", "checkpoint"])
 @pytest.mark.parametrize("keeps", [False, True])
 def test_a_script_that_goes_on_with_an_old_iterator_gets_one_warning(
-    monkeypatch: pytest.MonkeyPatch, keeps: bool
+    monkeypatch: pytest.MonkeyPatch, keeps: bool, source: str
 ) -> None:
     warned: list[str] = []
     monkeypatch.setattr(positions.log, "warning", warned.append)
     parts = Parts([loader := make()])
     next(old := iter(loader))
-    parts.load_rest(parts.capture().rest)
+    rest = parts.capture().rest
+    if source == "peer":
+        parts.load_rest(rest)
+    else:
+        loader.load_state_dict(loader.state_dict())
     assert [int(batch) for batch in (old if keeps else loader)] == list(range(1, SAMPLES))
     assert len(warned) == keeps
 
