@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: No server of {{ $labels.job }} is serving, so no job can start or recover.
           description: If a server is running, its /readyz gives the reason.
+      - alert: RdzvTooManyLeaders
+        expr: count by (job) (rdzv_state{state="serving"} == 1) > max by (job) (rdzv_shards)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} servers of {{ $labels.job }} lead side by side, so they share no state."
+          description: Compare their --state and the cluster ids of `etcdctl endpoint status -w fields`. Stop the stray one.
       - alert: RdzvShardNotServing
         expr: max by (job) (rdzv_shards) - count by (job) (rdzv_state{state="serving"} == 1) > 0
         for: 1m

@@ -90,6 +90,17 @@ tests:
       - {eval_time: 4m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvShardNotServing"}', value: 1}]}
       - {eval_time: 7m, expr: *firing}
 
+  - name: two servers lead the same shard
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_shards{job="rdzv",instance="a"}', values: 1+0x10}
+      - {series: 'rdzv_state{job="rdzv",instance="a",state="serving"}', values: 1+0x10}
+      - {series: 'rdzv_state{job="rdzv",instance="b",state="serving"}', values: 0 0 1+0x4 0+0x3}
+    promql_expr_test:
+      - {eval_time: 3m, expr: *firing}
+      - {eval_time: 5m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvTooManyLeaders"}', value: 1}]}
+      - {eval_time: 8m, expr: *firing}
+
   - name: a server comes back without its state
     interval: 1m
     input_series:

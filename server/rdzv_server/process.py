@@ -8,7 +8,7 @@ import secrets
 import signal
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
@@ -94,6 +94,7 @@ def serve(config: Config) -> int:
         return await Term(process, resources).run()
 
     while not (run(run_term(Resources(config, again=process.announced))) or process.signals):
+        _note_signals(process.signals)
         gc.unfreeze()
         gc.collect()
     log.event("stopped")
@@ -122,13 +123,14 @@ class Process(Struct):
     announced: bool = False
     own_address: OwnAddress = field(default_factory=OwnAddress)
     last_shard: int | None = None
+    etcd_id: str = ""
     owed_leases: set[str] = field(default_factory=set)
     stepped_down_at: list[float] = field(default_factory=list)
     commits: CommitStats = field(default_factory=CommitStats)
     """A commit that hangs ends the term, usually before anybody has read the metrics."""
     terms_lost: int = 0
     signals: list[signal.Signals] = field(default_factory=list)
-    """One may come after a term has ended, while its loop still waits for threads."""
+    """One may come after a term has ended, and before the next one has begun."""
 
     def just_stepped_down(self) -> bool:
         return any(at > time.monotonic() - ALERT_S for at in self.stepped_down_at)
@@ -163,7 +165,7 @@ class Term:
             for sock in self._resources.sockets + self._resources.http:
                 stack.callback(sock.close)
             if self._cluster is not None:
-                stack.push_async_callback(self._cluster.close)
+                await stack.enter_async_context(self._in_cluster(self._cluster))
             _on_signals(self._stop, self._process.signals)
             if self._resources.http:
                 http = asyncio.create_task(self._serve_http())
@@ -177,6 +179,15 @@ class Term:
             elif won := await self._stand_by(self._cluster):
                 await self._serve(*won)
         return self.stopped
+
+    @contextlib.asynccontextmanager
+    async def _in_cluster(self, cluster: "Cluster") -> AsyncIterator[None]:
+        cluster.etcd_id = self._process.etcd_id
+        try:
+            yield
+        finally:
+            self._process.etcd_id = cluster.etcd_id
+            await cluster.close()
 
     async def _stand_by(self, cluster: "Cluster") -> tuple[Stored, Lead] | None:
         """Wait to become the leader. Return None if a signal comes first."""
@@ -427,6 +438,19 @@ def _on_signals(stop: asyncio.Event, received: list[signal.Signals]) -> None:
 
     for number in (signal.SIGTERM, signal.SIGINT):
         running.add_signal_handler(number, on_signal, number)
+    if received:
+        stop.set()
+
+
+def _note_signals(received: list[signal.Signals]) -> None:
+    """No loop runs between two terms. The next one acts on a signal, unless a second one comes."""
+
+    def note(number: int, _: object) -> None:
+        received.append(signal.Signals(number))
+        signal.signal(number, signal.SIG_DFL)
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, note)
 
 
 def _exit_now() -> None:

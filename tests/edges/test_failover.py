@@ -146,3 +146,20 @@ def test_a_hanging_etcd_shows_in_the_metrics_after_the_term_has_ended(cluster: C
         assert {"rdzv_commit_failures_total 1.0", "rdzv_terms_lost_total 1.0"} <= set(lines)
         member.signal(signal.SIGCONT)
         write.result(PATIENCE_S)
+
+
+def test_s30_a_deposed_leader_does_not_adopt_a_reinstalled_member(cluster: Cluster) -> None:
+    store = cluster.etcd(members=3)
+    leader = server(cluster, store)
+    leader.logged("leading")
+    for member in store.members:
+        member.kill()
+    shutil.rmtree(cluster.folder / member.name)
+    member.start(member.peer)
+    leader.logged("deposed", PATIENCE_S)
+    until(
+        lambda: "restart this server" in "".join(leader.log_lines("etcd_unreachable")),
+        PATIENCE_S,
+        "it refuses the stray member",
+    )
+    assert len(leader.log_lines("leading")) == 1

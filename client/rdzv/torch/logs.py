@@ -25,6 +25,15 @@ def set_up() -> None:
     log.setLevel(level if isinstance(level, int) else logging.INFO)
 
 
+def keep_warnings() -> None:
+    """Undo what usual setups do to all loggers: `dictConfig` disables them, and scripts raise the
+    level on most ranks. A warning may be the only sign that a job trains wrongly.
+    """
+    log.disabled = False
+    if log.level == logging.NOTSET and not log.isEnabledFor(logging.WARNING):
+        log.setLevel(logging.WARNING)
+
+
 class NameWarning:
     """A warning that lists names in place of its `%s`. It lists each name only once."""
 

@@ -37,7 +37,7 @@ from rdzv_server.net.admission import Admission
 from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook, holder
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.stream import CLOSE_S
-from rdzv_server.storage.base import Lead, Stored
+from rdzv_server.storage.base import FOREIGN_MEMBER, Lead, Stored
 
 if TYPE_CHECKING:
     from rdzv_server.storage.etcd.cluster import Cluster
@@ -414,7 +414,7 @@ class Standby:
     def _on_trouble(self, text: str) -> None:
         before = self._trouble
         self._trouble = self._health.cannot_lead = text
-        if bool(text) == bool(before):
+        if bool(text) == bool(before) and (FOREIGN_MEMBER in before or FOREIGN_MEMBER not in text):
             return
         if text:
             log.event("etcd_unreachable", "error", reason=text, text="no server can lead meanwhile")

@@ -9,6 +9,9 @@ from typing import Literal, Protocol
 Changes = Mapping[bytes, bytes | None]
 """Maps each key to its new value, or to None to delete the record."""
 
+FOREIGN_MEMBER = "is not in the etcd cluster of the other members"
+"""An outage with these words needs the operator, so it gets a log line of its own."""
+
 Cause = Literal[
     "full",  # no space left, or a quota is used up
     "io",  # the device or the file system failed

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -56,3 +58,23 @@ async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came
     server = Mock(admission=admission, tables=lab.core.tables)
     counts = meanwhile in ("a tool", "an expiry")
     assert await _is_cut_off(server, Mock(refuses=refuses), "proxy:1") is counts
+
+
+BETWEEN_TERMS = """
+import gc, os, signal, sys
+from rdzv_server import process
+from rdzv_server.cli import main
+
+async def deposed(term, *_):
+    process.Term._serve = serve
+
+serve, process.Term._serve = process.Term._serve, deposed
+gc.unfreeze = lambda: os.kill(os.getpid(), signal.SIGTERM)
+main()
+"""
+
+
+@pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
+def test_a_signal_between_two_terms_stops_the_server(loop: str) -> None:
+    flags = ["--state", "memory", "--port", "0", "--http-port", "off", "--loop", loop]
+    subprocess.run([sys.executable, "-c", BETWEEN_TERMS, *flags], check=True, timeout=60)

@@ -1,4 +1,4 @@
-"""Finds schedulers, scalers and optimizers that the script has not passed to `elastic`."""
+"""Finds objects that the script should have passed to `elastic`, or created inside its loop."""
 
 import gc
 import logging
@@ -6,8 +6,10 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch.amp import GradScaler
+from torch.distributed.device_mesh import DeviceMesh
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DistributedSampler
 
 from rdzv.torch.inprocess.packing import pack
 from rdzv.torch.inprocess.parts import Parts, instances
@@ -16,6 +18,22 @@ log = logging.getLogger("rdzv")
 
 MARK = 987_654
 """No other number in a state is likely to be this far from a scheduler's step."""
+
+
+def check_leftovers() -> None:
+    """Warn of objects that keep the first world's size. The loop may not use them."""
+    found = instances(DeviceMesh, DistributedSampler)
+    if any(isinstance(one, DeviceMesh) for one in found):  # One dimension needs no group.
+        log.warning(
+            "rdzv: a mesh from before the loop would leave out newcomers. If the loop uses it, "
+            "create it there"
+        )
+    # A subclass may ask for the size each time.
+    if any(isinstance(one, DistributedSampler) and "num_replicas" in vars(one) for one in found):
+        log.warning(
+            "rdzv: a DistributedSampler from before the loop keeps its rank and size, so samples "
+            "would be skipped or repeated after a change. If the loop uses it, create it there"
+        )
 
 
 def check_forgotten(parts: Parts) -> None:

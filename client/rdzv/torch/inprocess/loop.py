@@ -28,13 +28,13 @@ from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import forget_terminated_helper, is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.drift import Rates, Weights
-from rdzv.torch.inprocess.forgotten import check_forgotten
+from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_cleanup
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
-from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
+from rdzv.torch.inprocess.parts import Parts, release_old_world
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 from rdzv.torch.inprocess.wrapping import watch_models
@@ -150,6 +150,7 @@ def elastic(
     """
     if worker.RUN in os.environ:  # Most scripts configure no logging, and would see no warning.
         logs.set_up()
+        logs.keep_warnings()
     parts = Parts(state)
     parts.check_portable()
     if dist.group.WORLD in _inherited:
@@ -162,11 +163,7 @@ def elastic(
             "a process group or a mesh belongs to one world, and would leave out newcomers: create "
             "it inside the loop. If it is needed only before, pass it to destroy_process_group()"
         )
-    if instances(dist.DeviceMesh):  # One of a single dimension has no group of its own.
-        log.warning(
-            "rdzv: a mesh from before the loop would leave out newcomers. If the loop uses it, "
-            "create it there"
-        )
+    check_leftovers()
     check_forgotten(parts)
     parts.capture()  # State that cannot be sent must fail now, not at the first fault.
     if load is not None:

@@ -441,7 +441,7 @@ class Supervisor:
             self._wait(lambda: self._join.reply or self._leaving() or self._node.engine.stands_by)
             if self._node.engine.stands_by:
                 self._pool.order(Do.STAND_BY)
-                self._outdated = True  # A server that loses its state could not tell us later.
+                self._outdated, why = True, "this node joined"  # A new server could not tell us.
                 self._wait(lambda: self._join.reply or self._leaving())
             joined = self._join.reply
             if not isinstance(joined, msg.Joined):

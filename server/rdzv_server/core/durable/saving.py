@@ -29,6 +29,11 @@ DEFERRED_PER_STEP = 64
 and one node's write does not pay for the heartbeats of ten thousand others.
 """
 
+BYTES_PER_DEFERRED = 1024
+"""It takes along one more for this many of its bytes. The deletion of a large reply may wait behind
+300,000 small ones, and a run can store only 300 MB more until those are gone.
+"""
+
 
 class Saves:
     """Tracks what is stored, so that only changes are written."""
@@ -45,7 +50,8 @@ class Saves:
             self._add(tables, key, changes)
         if changes and marks.deferred:
             writers = dict.fromkeys(_run_of(tables, key) for key in marks.pending)
-            left = len(changes) + DEFERRED_PER_STEP
+            size = sum(map(len, filter(None, changes.values())))
+            left = len(changes) + DEFERRED_PER_STEP + size // BYTES_PER_DEFERRED
             for run_id in (*writers, ANY_RUN):
                 deferred = marks.deferred.pop(run_id, {})
                 for key in list(islice(deferred, left)):

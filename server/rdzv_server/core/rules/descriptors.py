@@ -5,14 +5,20 @@ cannot take the place of a node that is away. Runs have shares only if tokens ar
 them a client can use any number of run ids.
 """
 
+from rdzv_proto.auth import Scope
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.sessions import SCOPE_ACCOUNTS
+from rdzv_server.core.state.sessions import SCOPE_ACCOUNTS, ConnectionState
 from rdzv_server.core.state.tables import Tables
 
 HELD_PER_FREE = 7
 """A run may hold this many descriptors for each free one, or seven eighths of what the others
 leave. A fixed share would waste most of a server that has only one job.
+"""
+
+VIEWERS_PART = 8
+"""The tools that may only read get one connection in this many, for each run and for all runs. A
+token that is handed out for looking must not keep a job from replacing its nodes.
 """
 
 RETRY_AFTER_MS = 1_000
@@ -57,3 +63,15 @@ def shortage(tables: Tables, run_id: str, *, is_tool: bool = False) -> str:
 def check_room(tables: Tables, run_id: str, *, is_tool: bool = False) -> None:
     if why := shortage(tables, run_id, is_tool=is_tool):
         raise Refused(ErrorCode.SERVER_BUSY, why, retry_after_ms=RETRY_AFTER_MS)
+
+
+def check_viewers(tables: Tables, connection: ConnectionState) -> None:
+    held, most = tables.viewers[connection.tool_account], tables.settings.connections_max
+    if connection.grant.scope is Scope.READ and held * VIEWERS_PART >= most:
+        raise Refused(
+            ErrorCode.SERVER_BUSY,
+            f"tools with such a read-only token hold {held} of the server's {most} connections, "
+            "which is their share; close unused ones, or raise the limit of open files of "
+            "rdzv-server",
+            retry_after_ms=RETRY_AFTER_MS,
+        )

@@ -122,7 +122,8 @@ def _bound_to(session: Session) -> tuple[Role, str, str, bytes, Fence | None]:
 def hello_admin(tables: Tables, connection: ConnectionState, hello: HelloAdmin) -> Welcome:
     """Admit a tool such as `rdzv status`. Tools have no session."""
     descriptors.check_room(tables, connection.tool_account, is_tool=True)
-    tables.tools[connection.tool_account] += 1
+    descriptors.check_viewers(tables, connection)
+    tables.count_tool(connection, 1)
     connection.role, connection.user = Role.ADMIN, hello.user
     tables.deadlines.cancel(("hello", connection.id, 0))
     admin_heard(tables, connection)

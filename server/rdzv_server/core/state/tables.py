@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from msgspec import Struct, field
 
 from rdzv_proto import limits
+from rdzv_proto.auth import Scope
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyPush, AnyReply, Fence, Goodbye
 from rdzv_server.core import events
@@ -152,8 +153,8 @@ class Tables:
         self.stall_ended_at = 0.0
         """The running time at which the last stall ended."""
         self.connections: dict[int, ConnectionState] = {}
-        self.tools: Counter[str] = Counter()
-        """The number of admin connections, by the run of their token."""
+        self.tools, self.viewers = Counter[str](), Counter[str]()
+        """The number of admin connections by their account: all, and those that may only read."""
         self.sessions: dict[int, Session] = {}
         self.accounts: dict[str, Account] = {}
         """A run id has an account while it has sessions."""
@@ -325,13 +326,18 @@ class Tables:
         )
         self.forget_connection(connection)
 
+    def count_tool(self, connection: ConnectionState, change: int) -> None:
+        account, only_reads = connection.tool_account, connection.grant.scope is Scope.READ
+        for counts in (self.tools, self.viewers) if only_reads else (self.tools,):
+            counts[account] += change
+            if not counts[account]:
+                del counts[account]
+
     def forget_connection(self, connection: ConnectionState) -> None:
         """Remove a connection from the tables; its session outlives it."""
         known = self.connections.pop(connection.id, None) is not None
         if known and connection.role is Role.ADMIN:
-            self.tools[connection.tool_account] -= 1
-            if not self.tools[connection.tool_account]:
-                del self.tools[connection.tool_account]
+            self.count_tool(connection, -1)
         for kind in ("hello", "idle"):
             self.deadlines.cancel((kind, connection.id, 0))
         if connection.session is not None and connection.session.connection is connection:

@@ -52,6 +52,15 @@ class Cluster:
     def leaderless(self) -> bool:
         return self._election.leaderless
 
+    @property
+    def etcd_id(self) -> str:
+        """The next term must know this too, or it could adopt a reinstalled member."""
+        return self._gateway.cluster_id
+
+    @etcd_id.setter
+    def etcd_id(self, known: str) -> None:
+        self._gateway.cluster_id = known
+
     def prefer(self, shard: int | None) -> None:
         self._election.preferred = shard
 

@@ -20,7 +20,7 @@ import aiohttp
 
 from rdzv_proto.text import visible
 from rdzv_server.first_of import first_of
-from rdzv_server.storage.base import Cause, StorageError
+from rdzv_server.storage.base import FOREIGN_MEMBER, Cause, StorageError
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from rdzv_server.storage.etcd.resolver import MemberResolver, is_unresolved
 
@@ -123,7 +123,8 @@ class Gateway:
         """The member that answered last."""
         self._token: str | None = None
         """None until the next sign-in. It is empty if etcd has its authentication turned off."""
-        self._cluster = ""
+        self.cluster_id = ""
+        """The id that most members have had. Only most of the listed ones can replace it."""
         self._refused = False
         """The last answer was a refusal. One name may stand for several members, and only a new
         connection reaches another.
@@ -146,7 +147,7 @@ class Gateway:
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + deadline_s
-        failure, tried = "no attempt was made", 0
+        failure, stranger, tried = "no attempt was made", "", 0
         unsupported: set[int] = set()
         refusal: RefusedError | None = None
         while (left_s := until - loop.time()) > 0:
@@ -160,7 +161,7 @@ class Gateway:
                 self._credentials.answered(context)
                 if await self._belongs(_cluster_of(answer), until - loop.time()):
                     return answer
-                failure = f"{self._urls[member]} is not in the etcd cluster of the other members"
+                stranger = self._urls[member]
             except RefusedError as error:
                 if self._falls_back(context, error):
                     failure = str(error)
@@ -182,7 +183,7 @@ class Gateway:
                 break
         if refusal is not None:
             raise _translate(self._place, refusal)
-        failure = visible(failure, TEXT_CHARS_MAX) + self._advice(failure)
+        failure = self._explain(failure, stranger)
         raise StorageError(
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
             "io",
@@ -216,6 +217,14 @@ class Gateway:
         refused = by_etcd or isinstance(error, aiohttp.ClientSSLError)
         return refused and self._credentials.refused(context, by_etcd=by_etcd)
 
+    def _explain(self, failure: str, stranger: str) -> str:
+        if stranger:  # This matters more than which of the others was tried last.
+            return (
+                f"{stranger} {FOREIGN_MEMBER}. If you have restored etcd there and the others "
+                "are gone for good, restart this server"
+            )
+        return visible(failure, TEXT_CHARS_MAX) + self._advice(failure)
+
     def _advice(self, failure: str) -> str:
         cert = self._credentials.cert
         if cert and "connection closed" in failure:  # etcdctl may still work.
@@ -226,9 +235,9 @@ class Gateway:
 
     async def _belongs(self, cluster: str, left_s: float) -> bool:
         """A reinstalled member may form a cluster of its own, and would elect a second leader."""
-        if cluster not in ("", self._cluster) and len(self._urls) > 1:
-            self._cluster = await self._vote(left_s) or self._cluster
-            return cluster == self._cluster
+        if cluster not in ("", self.cluster_id) and len(self._urls) > 1:
+            self.cluster_id = await self._vote(left_s) or self.cluster_id
+            return cluster == self.cluster_id
         return True
 
     async def _vote(self, left_s: float) -> str:
@@ -248,7 +257,7 @@ class Gateway:
             await asyncio.gather(*map(ask, self._urls))
 
         await first_of(ask_all(), decided.wait())
-        voters = len(self._urls) if self._cluster else votes.total()
+        voters = len(self._urls) if self.cluster_id else votes.total()
         return next((one for one, count in votes.items() if 2 * count > voters), "")
 
     async def _ask(self, url: str, path: str, body: Body, left_s: float) -> dict[str, Any]:

@@ -96,3 +96,14 @@ def test_the_level_can_be_chosen(monkeypatch: pytest.MonkeyPatch, value: str, le
 def test_the_default_level_is_info() -> None:
     set_up()
     assert RDZV.level == logging.INFO
+
+
+@pytest.mark.parametrize(("own_level", "shown"), [(logging.NOTSET, True), (logging.ERROR, False)])
+def test_only_its_own_level_silences_the_warnings_of_a_worker(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, own_level: int, shown: bool
+) -> None:
+    caplog.set_level(logging.ERROR)
+    monkeypatch.setattr(RDZV, "disabled", True)
+    RDZV.setLevel(own_level)
+    logs.keep_warnings()
+    assert RDZV.isEnabledFor(logging.WARNING) is shown

@@ -84,3 +84,14 @@ def test_s39_a_mesh_of_one_dimension_from_before_the_loop_gets_a_warning(
     elastic({})
     del mesh
     assert "a mesh from before the loop" in "".join(said)
+
+
+def test_a_sampler_from_before_the_loop_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    said: list[str] = []
+    monkeypatch.setattr(forgotten.log, "warning", said.append)
+    sampler = torch.utils.data.DistributedSampler[int](
+        torch.utils.data.TensorDataset(torch.eye(2)), 2, 0
+    )
+    elastic({})
+    del sampler
+    assert "a DistributedSampler from before the loop" in "".join(said)

@@ -449,6 +449,22 @@ def test_l10_a_write_takes_along_only_a_part_of_the_deferred_changes(
     assert not marks_of(lab).deferred
 
 
+def test_large_replies_do_not_pile_up_behind_the_deletions_of_small_ones(
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(saving, "DEFERRED_PER_STEP", 2)
+    (node,) = lab.world("a")
+    node.ask(msg.KvSet(key="k", value=bytes(1 << 15)))
+    for _ in range(100):
+        node.add("n")
+    for number in range(8):
+        node.ask(msg.Heartbeat(acknowledged=next(node.ids)))
+        old, new = (bytes([one]) * (1 << 15) for one in (number, number + 1))
+        node.ask(msg.KvCas(key="k", expected=old, value=new))
+    stored = {name: record for changes in lab.since() for name, record in changes.items()}
+    assert sum(key_of(name)[0] == "content" for name in stored if stored[name]) == 1
+
+
 @pytest.mark.parametrize("writes", range(4))
 def test_the_state_loads_with_any_part_of_the_deferred_changes(
     lab: RecordingLab, writes: int

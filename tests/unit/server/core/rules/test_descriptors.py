@@ -14,9 +14,9 @@ from tests.lab import RUN, Lab, Node, policy
 SMALL = Settings(guarded=True, connections_max=32, admin_idle_s=1)
 
 
-def tool(lab: Lab, run: str = RUN) -> bool:
+def tool(lab: Lab, run: str = RUN, scope: Scope = Scope.JOIN) -> bool:
     wire = lab.connect()
-    lab.handle(Authenticated(wire.conn, Grant(Scope.JOIN, run), None))
+    lab.handle(Authenticated(wire.conn, Grant(scope, run), None))
     return isinstance(lab.send(wire, 1, HelloAdmin()), Welcome)
 
 
@@ -48,6 +48,16 @@ def test_a_dashboard_for_all_runs_leaves_room_and_time_for_the_operator() -> Non
         if isinstance(lab.send(wire, 1, HelloAdmin()), Welcome):
             payers[scope] = lab.core.payer(wire.conn)
     assert payers[Scope.READ] != payers[Scope.ADMIN]
+
+
+@pytest.mark.parametrize("run", [RUN, ""], ids=["one run", "all runs"])
+def test_t22_a_token_that_only_reads_leaves_room_for_the_job_and_its_owner(run: str) -> None:
+    lab = Lab(SMALL)
+    assert sum(tool(lab, run, Scope.READ) for _ in range(32)) == 4
+    assert all(lab.node(f"n{n}").refused is None for n in range(23))
+    assert tool(lab, RUN, Scope.ADMIN)
+    lab.advance(1.5)
+    assert not lab.core.tables.viewers
 
 
 def test_a_disconnected_session_counts_until_it_expires() -> None:

@@ -502,3 +502,11 @@ async def test_a_member_that_cannot_be_reached_is_named(status: int) -> None:
     async with members(2, extra=(absent,)) as (made, gateway):
         made.answer[1] = lambda request, body: web.Response(status=status)
         assert list(await gateway.unreachable()) == [absent, f"127.0.0.1:{made.ports[1]}"]
+
+
+async def test_the_last_member_of_a_restored_etcd_is_named_with_advice() -> None:
+    async with members(3) as (made, gateway):
+        gateway.cluster_id = "1"
+        made.answer[:] = [in_cluster("2"), *[lambda request, body: web.Response(status=503)] * 2]
+        with pytest.raises(StorageError, match="If you have restored etcd there"):
+            await gateway.call("kv/range", {}, 1)
