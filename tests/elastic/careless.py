@@ -134,3 +134,26 @@ for world in elastic(model, optimizer, progress):
                 progress["step"] += sys.argv[1] == "steps"
             raise torch.distributed.DistNetworkError("a rank is late")
 """
+
+STEPS_IN_A_GENERATOR = """
+import sys
+import torch
+from rdzv.torch import elastic
+
+model, progress = torch.nn.Linear(1, 1), {"step": 0}
+optimizer = torch.optim.SGD(model.parameters())
+
+def train():
+    while progress["step"] < 10:
+        optimizer.step()
+        progress["step"] += 1
+        if progress["step"] == 5:
+            raise torch.distributed.DistNetworkError("a rank is late")
+        yield
+
+kept = train()
+for world in elastic(model, optimizer, progress):
+    with world:
+        list(kept if sys.argv[1] == "kept" else train())
+print("steps:", progress["step"])
+"""

@@ -4,7 +4,15 @@ import signal
 
 import pytest
 
-from tests.elastic.careless import FAILS_EACH_EPOCH, FORGETFUL, SKIPS, SWALLOWS, TOO_DEEP, UNCLOSED
+from tests.elastic.careless import (
+    FAILS_EACH_EPOCH,
+    FORGETFUL,
+    SKIPS,
+    STEPS_IN_A_GENERATOR,
+    SWALLOWS,
+    TOO_DEEP,
+    UNCLOSED,
+)
 from tests.elastic.job import Job
 from tests.kit import roles
 from tests.kit.agents import Agent
@@ -96,3 +104,17 @@ def test_a_failure_at_each_epochs_end_is_final_only_if_the_epoch_is_repeated(
     node = Job(cluster, "1").add(command=[str(script), counts], restarts=0)
     assert node.wait(120) == code
     assert ("worlds in a row have failed" in node.log) == bool(code)
+
+
+@pytest.mark.parametrize(
+    ("generator", "code", "text"),
+    [("kept", 1, "ran in the generator train"), ("new", 0, "steps: 10")],
+)
+def test_a_generator_that_ended_with_a_world_does_not_complete_the_training(
+    cluster: Cluster, generator: str, code: int, text: str
+) -> None:
+    script = cluster.folder / "script.py"
+    script.write_text(STEPS_IN_A_GENERATOR)
+    node = Job(cluster, "1").add(command=[str(script), generator], restarts=0)
+    assert node.wait(120) == code
+    assert text in node.log

@@ -35,6 +35,7 @@ from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_clean
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
+from rdzv.torch.inprocess.resuming import Schedule, StepGenerators
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 from rdzv.torch.inprocess.wrapping import watch_models
@@ -42,6 +43,7 @@ from rdzv.torch.inprocess.wrapping import watch_models
 log = logging.getLogger("rdzv")
 
 Load = Callable[[], object]
+StepCheck = Rates | Schedule | StepGenerators | Weights
 
 RETRIES_MAX = 6
 """If collectives end this many worlds in a row although no node is lost, the fault will not go
@@ -298,6 +300,7 @@ class _Trainer(_Ordinary):
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
         self._world: World | None = None
+        self._generators = StepGenerators()
         link.counts_steps = parts is not None and bool(parts.optimizers)
         link.is_whole = self._is_whole
 
@@ -363,8 +366,10 @@ class _Trainer(_Ordinary):
         self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)
         self._link.laps.dicts = parts.given_dicts
-        rates, weights = Rates(parts, source), Weights(parts)
-        self._gate.on_iteration = functools.partial(self._check_step, parts, rates, weights)
+        checks: list[StepCheck] = [self._generators, Rates(parts, source), Weights(parts)]
+        if not self._stepped and dist.get_rank() == 0:
+            checks.append(Schedule(parts))
+        self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
         self._restored_in = self._link.stay
         self._link.tell(Did.RESTORE)
         return source
@@ -380,18 +385,13 @@ class _Trainer(_Ordinary):
     def end_world(self, error: BaseException | None) -> bool:
         """Return True if the error only ends this world, and not the program."""
         link = self._link
+        self._generators.note_error(error)
         if is_success(error) or (error is None and (link.signalled or link.interrupted)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:
             self._gate.exit_if_swallowed()
             with contextlib.suppress(WorldEnded):
-                self._gate.check()
-                if link.complete():
-                    self._warn_at_the_end()
-                    self._end(Did.DETACH)
-                    atexit.register(_destroy)
-                elif link.interrupted:  # The link's thread may see the signal after this one.
-                    self._end(Did.EXIT)
+                self._complete()
         elif isinstance(error, KeyboardInterrupt | SystemExit):
             self._end(Did.FAIL, describe(error))
         elif leftover := self._leftover(error):
@@ -410,18 +410,30 @@ class _Trainer(_Ordinary):
             self._exit_if_stateless(error)
         return not link.closed
 
+    def _complete(self) -> None:
+        self._gate.check()
+        if cut_short := self._generators.cut_short():
+            self._end(Did.FAIL, cut_short)
+            raise RuntimeError(cut_short)
+        if self._link.complete():
+            self._warn_at_the_end()
+            self._end(Did.DETACH)
+            atexit.register(_destroy)
+        elif self._link.interrupted:  # The link's thread may see the signal after this one.
+            self._end(Did.EXIT)
+
     def _check_entered(self) -> None:
         if self._world is not None and not self._world._entered:
             raise RuntimeError("the body of the loop must be inside `with world:`")
 
-    def _check_step(self, parts: Parts, rates: Rates, weights: Weights, number: int) -> None:
+    def _check_step(self, parts: Parts, checks: list[StepCheck], number: int) -> None:
         self._check_entered()
         if not self._stepped:  # This finds only what the block has created. The rest is frozen.
             self._stepped = True
             with contextlib.suppress(TypeError, ValueError):  # The end of the world reports that.
                 check_forgotten(parts)
-        rates.note_step(number)
-        weights.note_step(number)
+        for check in checks:
+            check.note_step(number)
 
     def _exit_if_stateless(self, error: BaseException) -> None:
         """A `finally` block would save untrained or half-loaded weights over the checkpoint."""
