@@ -70,6 +70,11 @@ REPLIES_FREE = 16
 PARKED_PER_SESSION_MAX = 1_024
 """Requests of one session that may wait at the same time (joins, KV waits, barriers, ids)."""
 
+PARKED_PER_RUN_MAX = 200_000
+"""Waiting requests of one run, of all kinds. The end of a generation answers them in one step,
+which must be shorter than a leader's lease. A session's first one is never refused for this.
+"""
+
 PENDING_MAX = REPLIES_RECORDED_MAX + PARKED_PER_SESSION_MAX
 """Unanswered requests that a heartbeat names: the server cannot hold more for a session."""
 

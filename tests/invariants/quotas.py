@@ -32,6 +32,7 @@ def check_accounts(tables: Tables, only: str | None) -> None:
                 if type(reply) in LARGE_REPLIES:
                     large[id(reply)] = reply
         assert roles == account.sessions, f"S25: sessions are {roles}, not {account.sessions}"
+        _same("waiting requests", account.parked, sum(len(one.parked) for one in sessions))
         _same("replies", account.replies, sum(one.counted_replies for one in sessions))
         _same("bytes of replies", account.reply_bytes, sum(map(bytes_of, large.values())))
 

@@ -44,7 +44,7 @@ def arrival_counted_twice(patch: Patch) -> None:
         connection = core.tables.connections.get(conn)
         session = None if connection is None else connection.session
         if session is not None and message.op == "barrier":
-            session.parked.pop(request_id, None)
+            session.unpark(request_id)
         return request(core, conn, request_id, message, *more)
 
     patch(BarrierRounds, "enter", entering)

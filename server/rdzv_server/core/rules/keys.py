@@ -130,7 +130,7 @@ def _wait(
     try:
         space.wait(waiter, ask)
     except Refused:
-        del session.parked[request_id]
+        session.unpark(request_id)
         raise
     tables.deadlines.set(("wait", *waiter), tables.t + ask.timeout_ms / 1000)
 

@@ -513,7 +513,7 @@ def _park(
     missing.note_allocation(run, member, ask.allocation)
     if ask.last is None:
         refused_nodes.admitted(tables, session)
-    session.parked[request_id] = msg.Join
+    session.park(request_id, msg.Join)
     roster.recount(run, member)
     tables.touch(run)
     tables.report(

@@ -49,7 +49,13 @@ def park(session: Session, request_id: int, kind: type[AnyRequest]) -> None:
             ErrorCode.LIMIT_EXCEEDED,
             f"this session already has {limits.PARKED_PER_SESSION_MAX} waiting requests",
         )
-    session.parked[request_id] = kind
+    if session.parked and session.account.parked >= limits.PARKED_PER_RUN_MAX:
+        raise Refused(
+            ErrorCode.LIMIT_EXCEEDED,
+            f"run {session.run_id!r} already has {limits.PARKED_PER_RUN_MAX} waiting requests",
+            "Let each process wait for fewer keys, barriers or ids at a time.",
+        )
+    session.park(request_id, kind)
 
 
 def check_retry(

@@ -93,16 +93,16 @@ def bytes_of(reply: LargeReply) -> int:
 
 
 class Account:
-    """Counts the sessions of one run id by role, and their recorded replies and bytes.
+    """Counts the sessions of one run id by role, their waiting requests and their replies.
 
     It is separate from the run, because sessions can exist before their run and outlast it.
     """
 
-    __slots__ = ("_holders", "pointers", "replies", "reply_bytes", "sessions")
+    __slots__ = ("_holders", "parked", "pointers", "replies", "reply_bytes", "sessions")
 
     def __init__(self) -> None:
         self.sessions: Counter[str] = Counter()
-        self.replies = self.reply_bytes = 0
+        self.parked = self.replies = self.reply_bytes = 0
         self._holders: dict[int, int] = {}
         """Reference counts by `id(reply)`. The members of a barrier share one reply."""
         self.pointers: dict[int, bytes] = {}

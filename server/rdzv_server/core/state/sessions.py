@@ -137,10 +137,15 @@ class Session:
         """False for a restored session whose process may have left while the server was down."""
         return self.protocol != 0
 
+    def park(self, request_id: int, kind: type[msg.AnyRequest]) -> None:
+        self.account.parked += request_id not in self.parked
+        self.parked[request_id] = kind
+
     def unpark(self, request_id: int) -> bool:
         """Return False if the request was not waiting."""
         if self.parked.pop(request_id, None) is None:
             return False
+        self.account.parked -= 1
         self.parked = shrunk(self.parked)
         return True
 

@@ -256,6 +256,7 @@ class Tables:
         del self.sessions[session.id]
         self.accepting.spared.pop(session.id, None)
         session.replies.clear()
+        session.account.parked -= len(session.parked)
         session.parked.clear()
         session.release_forgotten()
         session.account.sessions[session.role.value] -= 1

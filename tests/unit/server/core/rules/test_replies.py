@@ -4,7 +4,17 @@ import pytest
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Barrier, Done, Error, Finished, Heartbeat, KvAdd, KvNumber
+from rdzv_proto.messages import (
+    Barrier,
+    Done,
+    Error,
+    Finished,
+    Heartbeat,
+    KvAdd,
+    KvGet,
+    KvNumber,
+    NcclGet,
+)
 from rdzv_server.core.rules import replies
 from rdzv_server.core.state.refusal import Refused
 from tests.lab import Lab, code
@@ -116,3 +126,19 @@ def test_t15_the_replies_of_a_run_still_count_after_a_restart(lab: Lab) -> None:
         a.add("n")
     lab.restart()
     assert lab.core.tables.accounts[a.session.run_id].replies >= 30
+
+
+def test_l10_waits_of_all_kinds_share_one_quota_but_each_session_may_have_one(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PARKED_PER_RUN_MAX", 3)
+    a, b, _ = lab.world("a", "b", "c")
+    fence = a.live_fence()
+    asks = [
+        KvGet(fence=fence, key="k", timeout_ms=1_000),
+        Barrier(fence=fence, name="x", timeout_ms=1_000),
+        NcclGet(fence=fence, group="g", rank=1, nranks=2, timeout_ms=1_000),
+    ]
+    assert [a.ask(one) for one in asks] == [None] * 3
+    assert b.ask(asks[0]) is None
+    assert {code(b.ask(one)) for one in asks[:2]} == {ErrorCode.LIMIT_EXCEEDED}
