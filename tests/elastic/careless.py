@@ -157,3 +157,21 @@ for world in elastic(model, optimizer, progress):
         list(kept if sys.argv[1] == "kept" else train())
 print("steps:", progress["step"])
 """
+
+SKIPS_ALONE = """
+from datetime import timedelta
+import torch
+from rdzv.torch import elastic
+
+model, progress = torch.nn.Linear(1, 1), {"step": 0}
+optimizer = torch.optim.SGD(model.parameters())
+for world in elastic(model, optimizer, progress, timeout=timedelta(seconds=10)):
+    with world:
+        wrapped = torch.nn.parallel.DistributedDataParallel(model)
+        while progress["step"] < 50:
+            if world.rank or progress["step"] < 5:
+                wrapped(torch.ones(1)).backward()
+                optimizer.step()
+            progress["step"] += 1
+        torch.distributed.barrier()
+"""

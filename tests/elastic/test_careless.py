@@ -8,6 +8,7 @@ from tests.elastic.careless import (
     FAILS_EACH_EPOCH,
     FORGETFUL,
     SKIPS,
+    SKIPS_ALONE,
     STEPS_IN_A_GENERATOR,
     SWALLOWS,
     TOO_DEEP,
@@ -118,3 +119,11 @@ def test_a_generator_that_ended_with_a_world_does_not_complete_the_training(
     node = Job(cluster, "1").add(command=[str(script), generator], restarts=0)
     assert node.wait(120) == code
     assert text in node.log
+
+
+def test_a_rank_that_has_skipped_batches_alone_does_not_complete_the_job(cluster: Cluster) -> None:
+    script, job = cluster.folder / "script.py", Job(cluster, "2")
+    script.write_text(SKIPS_ALONE)
+    nodes = [job.add(command=[str(script)], restarts=0) for _ in range(2)]
+    assert [node.wait(120) for node in nodes] == [1, 1]
+    assert any("skipped batches alone" in node.log for node in nodes)

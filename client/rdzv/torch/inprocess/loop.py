@@ -35,7 +35,7 @@ from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_clean
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
-from rdzv.torch.inprocess.resuming import Schedule, StepGenerators
+from rdzv.torch.inprocess.resuming import Schedule, StepGenerators, check_together
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 from rdzv.torch.inprocess.wrapping import watch_models
@@ -293,7 +293,7 @@ class _Trainer(_Ordinary):
         self._link, self._groups, self._device = link, groups, device
         self._parts, self._load = parts, load
         self._gate = StepGate(link, device)
-        courier = Courier(device, self._gate.check)
+        self._courier = courier = Courier(device, self._gate.check)
         self._state, self._caches = TrainingState(courier), Caches(courier)
         self.mixed = self._resumed = self._began = self._stepped = False
         self._connected_in = math.inf
@@ -356,6 +356,9 @@ class _Trainer(_Ordinary):
         if load is not None and self._state.version <= BUILT:
             self._link.mute_handler()
         source = self._state.restore(parts, load, rebuilt=rebuilt)
+        self._link.laps.dicts = parts.given_dicts
+        if self._link.stay.retries:
+            check_together(self._courier, jumped=source == "memory" and self._link.laps.jumped())
         if rebuilt:
             self._link.unmute()
         if has_trained and source == "checkpoint" and dist.get_rank() == 0:
@@ -365,7 +368,6 @@ class _Trainer(_Ordinary):
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)
-        self._link.laps.dicts = parts.given_dicts
         checks: list[StepCheck] = [self._generators, Rates(parts, source), Weights(parts)]
         if not self._stepped and dist.get_rank() == 0:
             checks.append(Schedule(parts))

@@ -11,12 +11,25 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts
 
 log = logging.getLogger("rdzv")
 
 FIRST_STEP, LATER_STEP = 1, 4
 """A counter of steps or batches changes between these two."""
+
+
+def check_together(courier: Courier, *, jumped: bool) -> None:
+    """Fail on all ranks, as without `elastic`, if a collective broke because they were apart."""
+    behind = [rank for rank, (flag,) in enumerate(courier.gather((int(jumped),))) if flag]
+    if behind:
+        raise RuntimeError(
+            f"a collective has failed, and the counters in the dicts of rank {behind[0]} were "
+            "behind those of a rank with just as many steps. That rank has probably skipped "
+            "batches alone, and all would now skip them. Let all ranks skip a batch or none, and "
+            "pass only state that is the same on all ranks"
+        )
 
 
 class StepGenerators:

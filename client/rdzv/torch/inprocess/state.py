@@ -23,7 +23,7 @@ OUTDATED = -1
 TORN = -2
 """A step or a load was interrupted."""
 
-EXCHANGE_FORMAT = 3
+EXCHANGE_FORMAT = 4
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
 that disagree on those abort each other. Only the first one, which compares this, never changes.
 """

@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
-from rdzv.torch.inprocess import caches, packing, state
+from rdzv.torch.inprocess import caches, packing, resuming, state
 from rdzv.torch.inprocess.origin import Origin
 from rdzv.torch.inprocess.packing import Courier, Packed
 from rdzv.torch.inprocess.parts import Parts
@@ -39,6 +39,16 @@ FORMATS: dict[int, dict[str, Any]] = {
         "chunk": 64 * 1024 * 1024,
         "parameters": ([], [True, True], [], [], [True], [[0, 1]]),
     },
+    4: {
+        "calls": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], "
+        "gather 1, gather 3, send [1]",
+        "at the start": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 2",
+        "fields": ["version has needs by_hand checksum statistics", "script text arguments"],
+        "broadcasts": [8, 106, 8],
+        "checksum": 28227826753688004,
+        "chunk": 64 * 1024 * 1024,
+        "parameters": ([], [True, True], [], [], [True], [[0, 1]]),
+    },
 }
 """Never edit an entry. Raise `EXCHANGE_FORMAT`, and add one."""
 
@@ -53,7 +63,8 @@ class Survivor(Courier):
     def gather(self, numbers: tuple[int, ...]) -> list[list[int]]:
         self.calls.append(f"gather {len(numbers)}")
         theirs = list(numbers)
-        theirs[0 if isinstance(numbers, state.Offer) else 1] = 0  # It has no version or buffer.
+        at = 0 if isinstance(numbers, state.Offer) else min(1, len(numbers) - 1)
+        theirs[at] = 0  # It has no version or buffer.
         return [list(numbers), theirs]
 
     def send(self, values: list[Packed]) -> None:
@@ -75,6 +86,7 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
     buffers.forget(stepped=True)
     courier.calls.clear()
     own.restore(parts, None, rebuilt=False)
+    resuming.check_together(courier, jumped=False)  # Only after a failed collective.
     buffers.share(parts, rebuilt=False)
     buffers.forget(stepped=True)
 

@@ -497,3 +497,12 @@ def test_a_write_takes_along_no_record_of_another_run(lab: RecordingLab) -> None
     (changes,) = lab.since()
     assert ("session", other.session.id) in marks_of(lab).deferred["other"]
     assert "other" not in saving.by_run(lab.core.tables, changes)
+
+
+def test_a_session_that_ends_deletes_no_reply_that_was_never_stored(lab: RecordingLab) -> None:
+    (node,) = lab.world("a")
+    node.ask(msg.Barrier(fence=node.live_fence(), name="b", timeout_ms=1_000))
+    node.lose()
+    lab.advance(5)
+    assert not lab.core.tables.sessions
+    assert "reply" not in lab.kinds()

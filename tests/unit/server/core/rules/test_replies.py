@@ -134,7 +134,7 @@ def test_l10_waits_of_all_kinds_share_one_quota_but_each_session_may_have_one(
     monkeypatch.setattr(limits, "PARKED_PER_RUN_MAX", 3)
     a, b, _ = lab.world("a", "b", "c")
     fence = a.live_fence()
-    asks = [
+    asks: list[KvGet | Barrier | NcclGet] = [
         KvGet(fence=fence, key="k", timeout_ms=1_000),
         Barrier(fence=fence, name="x", timeout_ms=1_000),
         NcclGet(fence=fence, group="g", rank=1, nranks=2, timeout_ms=1_000),
