@@ -25,6 +25,7 @@ for world in elastic(model, optimizer, scheduler, progress):
         accelerator.unwrap_model(model, keep_fp32_wrapper=False)
         accelerator.state._reset_state(reset_partial_state=True)
         accelerator = Accelerator(cpu=not torch.cuda.is_available())
+        # Keep the originals. Accelerate would not split a prepared loader again.
         prepared = accelerator.prepare_model(model)
         while progress["step"] < STEPS:
             generator = torch.Generator().manual_seed(progress["step"])

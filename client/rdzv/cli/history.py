@@ -76,6 +76,8 @@ def headline(entry: HistoryEntry) -> str:
     if entry.code == Reason.NODES_ADDED.code and (entry.added or entry.node):
         others = " and others" if len(entry.added) > 1 else ""
         return f"{entry.added[0] if entry.added else entry.node}{others} joined"
+    if entry.code == Reason.REGROUPED.code and "a collective of " in entry.reason:
+        return f"a collective failed on {entry.node}"
     if entry.event in ("start", "restart") and entry.code in _HEADLINES:
         gone = [node for node in entry.removed if node != entry.node]
         others = f" ({'others' if gone[1:] else gone[0]} went too)" if gone else ""

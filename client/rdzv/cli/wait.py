@@ -10,6 +10,7 @@ import click
 
 from rdzv import options
 from rdzv.cli import show
+from rdzv.cli.admin import Admin
 from rdzv.cli.common import (
     EXIT_FAILED,
     EXIT_NO_RUN,
@@ -89,7 +90,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
     while True:
         absent_since = math.inf  # No node can come back during an outage.
         try:
-            with closing(target.admin(run)) as admin:
+            with closing(_connect(target, run, again=before is not None)) as admin:
                 while True:
                     try:
                         status = admin.runs(run, DURATION_MS_MAX if goal == "ended" else 0)[0]
@@ -123,6 +124,16 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
             if before is None or time.monotonic() >= deadline:
                 return exit_code(error), str(error)
             time.sleep(_pause_after(error, refusals))
+
+
+def _connect(target: Target, run: str, *, again: bool) -> Admin:
+    """A token file that was good may be empty for a moment, while it is rewritten."""
+    try:
+        return target.admin(run)
+    except ValueError as error:
+        if again:
+            raise Unauthenticated(str(error)) from None
+        raise
 
 
 def _pause_after(error: RdzvError, refusals: set[str]) -> float:

@@ -92,3 +92,9 @@ def test_the_document_has_every_key_and_counts_in_seconds() -> None:
 def test_a_node_that_left_by_itself_is_not_called_drained() -> None:
     assert history.plain("a was drained: SIGTERM") == "a left: SIGTERM"
     assert history.plain("a was drained by ana") == "a was drained by ana"
+
+
+def test_a_failed_collective_is_named_as_the_cause_of_a_pause() -> None:
+    reason = "gpu-017 rejoined: a collective of local worker 0 failed: timed out"
+    entry = replace(LOSS, code=Reason.REGROUPED.code, reason=reason)
+    assert history.headline(entry) == "a collective failed on gpu-017"

@@ -1,11 +1,14 @@
 """When `rdzv wait` ends, and with which exit code."""
 
+from unittest.mock import Mock
+
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
 from rdzv.cli import commands
 from rdzv.cli.wait import Sighting, _is_older, verdict
+from rdzv.credentials import Credentials
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from tests.lab import some
@@ -199,3 +202,19 @@ def test_a_run_that_only_had_keys_is_not_lost_while_its_job_is_queued(
     monkeypatch.setattr("rdzv.cli.wait.ABSENT_S_MAX", 0)
     result = CliRunner().invoke(commands.command, f"--server {server.address} wait r --for ended")
     assert (result.exit_code, answers) == (0, [])
+
+
+def test_a_token_file_may_be_empty_for_a_moment_during_an_outage(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forming, live = (msg.Runs(runs=[msg.RunStatus(run="r", phase=p)]) for p in ("forming", "live"))
+    answers: list[msg.AnyReply] = [
+        forming,
+        msg.Error(code=ErrorCode.SHUTTING_DOWN, message="bye"),
+        live,
+    ]
+    server.on(msg.ListRuns, lambda _: answers.pop(0))
+    monkeypatch.setattr(Credentials, "tokens", Mock(side_effect=[[], ValueError("0 tokens"), []]))
+    result = CliRunner().invoke(commands.command, f"--server {server.address} wait r")
+    assert (result.exit_code, answers) == (0, [])
+    assert "0 tokens; trying again" in result.output
