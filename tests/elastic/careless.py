@@ -175,3 +175,28 @@ for world in elastic(model, optimizer, progress, timeout=timedelta(seconds=10)):
             progress["step"] += 1
         torch.distributed.barrier()
 """
+
+OUT_OF_MEMORY_ONCE = """
+import torch
+from rdzv.torch import elastic
+
+model, progress = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)), {"step": 0}
+optimizer = torch.optim.Adam(model.parameters())
+
+def may_fail(gradient):
+    if progress["step"] == 5:
+        raise torch.OutOfMemoryError
+
+model[0].weight.register_hook(may_fail)
+for world in elastic(model, optimizer, progress):
+    with world:
+        wrapped = torch.nn.parallel.DistributedDataParallel(model)
+        while progress["step"] < 50:
+            try:
+                wrapped(torch.ones(1)).backward()
+                optimizer.step()
+            except RuntimeError:
+                pass
+            progress["step"] += 1
+print("real steps:", int(optimizer.state[model[0].weight]["step"]), flush=True)
+"""

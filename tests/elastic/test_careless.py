@@ -7,6 +7,7 @@ import pytest
 from tests.elastic.careless import (
     FAILS_EACH_EPOCH,
     FORGETFUL,
+    OUT_OF_MEMORY_ONCE,
     SKIPS,
     SKIPS_ALONE,
     STEPS_IN_A_GENERATOR,
@@ -127,3 +128,13 @@ def test_a_rank_that_has_skipped_batches_alone_does_not_complete_the_job(cluster
     nodes = [job.add(command=[str(script)], restarts=0) for _ in range(2)]
     assert [node.wait(120) for node in nodes] == [1, 1]
     assert any("skipped batches alone" in node.log for node in nodes)
+
+
+def test_a_caught_error_in_backward_costs_one_batch_and_not_all_later_ones(
+    cluster: Cluster,
+) -> None:
+    script = cluster.folder / "script.py"
+    script.write_text(OUT_OF_MEMORY_ONCE)
+    node = Job(cluster, "1").add(command=[str(script)], restarts=0)
+    succeed([node])
+    assert "real steps: 49" in node.log

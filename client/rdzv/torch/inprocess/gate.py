@@ -34,6 +34,8 @@ from rdzv.torch.logs import NameWarning
 
 log = logging.getLogger("rdzv")
 
+UNFINISHED = "Expected to have finished reduction"
+
 REFUSED_STEPS_MAX = 16
 """After the end of a world, `finally` blocks may still try a step with each optimizer."""
 
@@ -339,9 +341,12 @@ class StepGate:
     def _leave_broken_world(self, error: RuntimeError) -> None:
         """Many scripts skip a batch after a RuntimeError. They would skip all that are left."""
         stay = self._link.stay
-        if is_collective_error(error, wrapped=False):
+        # After an error in `backward`, as for lack of memory, this DDP fails in each iteration.
+        is_stuck = stay.step_failed and UNFINISHED in str(error)
+        if is_stuck or is_collective_error(error, wrapped=False):
             self._link.break_world(describe(error), stay)
         elif not stay.refused_steps:  # After one, DDP only complains of its unfinished reduction.
+            stay.step_failed = True
             return
         self._note_refusal()
         raise WorldEnded(stay.over or describe(error)) from error

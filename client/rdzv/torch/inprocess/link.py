@@ -71,6 +71,8 @@ class Stay:
     own_steps: int = 0
     """Those of optimizers that `elastic` was not given. They only show that the world works."""
     refused_steps: int = 0
+    step_failed: bool = False
+    """DDP has raised an error that was not a collective's."""
     held: bool = False
     last: Order | None = None
     """The order that names the last step."""

@@ -35,7 +35,7 @@ from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_clean
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
-from rdzv.torch.inprocess.resuming import Schedule, StepGenerators, check_together
+from rdzv.torch.inprocess.resuming import APART, Schedule, Splits, StepGenerators, check_together
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 from rdzv.torch.inprocess.wrapping import watch_models
@@ -43,7 +43,7 @@ from rdzv.torch.inprocess.wrapping import watch_models
 log = logging.getLogger("rdzv")
 
 Load = Callable[[], object]
-StepCheck = Rates | Schedule | StepGenerators | Weights
+StepCheck = Rates | Schedule | Splits | StepGenerators | Weights
 
 RETRIES_MAX = 6
 """If collectives end this many worlds in a row although no node is lost, the fault will not go
@@ -300,7 +300,7 @@ class _Trainer(_Ordinary):
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
         self._world: World | None = None
-        self._generators = StepGenerators()
+        self._generators, self._splits = StepGenerators(), Splits()
         link.counts_steps = parts is not None and bool(parts.optimizers)
         link.is_whole = self._is_whole
 
@@ -357,8 +357,11 @@ class _Trainer(_Ordinary):
             self._link.mute_handler()
         source = self._state.restore(parts, load, rebuilt=rebuilt)
         self._link.laps.dicts = parts.given_dicts
+        jumped = source == "memory" and self._link.laps.jumped()
         if self._link.stay.retries:
-            check_together(self._courier, jumped=source == "memory" and self._link.laps.jumped())
+            check_together(self._courier, jumped=jumped)
+        elif jumped:  # A counter of rank 0 alone must not turn the loss of a node into a failure.
+            log.warning("rdzv: %s", APART % dist.get_rank())
         if rebuilt:
             self._link.unmute()
         if has_trained and source == "checkpoint" and dist.get_rank() == 0:
@@ -369,6 +372,7 @@ class _Trainer(_Ordinary):
         self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)
         checks: list[StepCheck] = [self._generators, Rates(parts, source), Weights(parts)]
+        checks.append(self._splits)
         if not self._stepped and dist.get_rank() == 0:
             checks.append(Schedule(parts))
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)

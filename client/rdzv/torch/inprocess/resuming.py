@@ -2,34 +2,65 @@
 
 import inspect
 import logging
+import sys
 import traceback
 from itertools import islice
 from types import CodeType
 
+import torch.distributed as dist
 from torch.amp import GradScaler
 from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DistributedSampler
 
 from rdzv.torch.inprocess.packing import Courier
-from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.parts import Parts, instances
 
 log = logging.getLogger("rdzv")
 
 FIRST_STEP, LATER_STEP = 1, 4
 """A counter of steps or batches changes between these two."""
 
+APART = (
+    "the counters in the dicts of rank %d were behind those of a rank with just as many steps. "
+    "That rank has probably skipped batches alone, and now all skip them. Let all ranks skip a "
+    "batch or none, and pass only state that is the same on all ranks"
+)
+
 
 def check_together(courier: Courier, *, jumped: bool) -> None:
     """Fail on all ranks, as without `elastic`, if a collective broke because they were apart."""
     behind = [rank for rank, (flag,) in enumerate(courier.gather((int(jumped),))) if flag]
     if behind:
-        raise RuntimeError(
-            f"a collective has failed, and the counters in the dicts of rank {behind[0]} were "
-            "behind those of a rank with just as many steps. That rank has probably skipped "
-            "batches alone, and all would now skip them. Let all ranks skip a batch or none, and "
-            "pass only state that is the same on all ranks"
-        )
+        raise RuntimeError(f"a collective has failed, and {APART % behind[0]}")
+
+
+class Splits:
+    """Warns if the data is still split for an earlier size, as Fabric and Accelerate may do."""
+
+    def __init__(self) -> None:
+        self._sizes: set[int] = set()
+
+    def note_step(self, number: int) -> None:
+        if number != FIRST_STEP:
+            return
+        self._sizes.add(size := dist.get_world_size())
+        found = _splits() if len(self._sizes) > 1 else set()
+        if size not in found and (old := found & self._sizes):
+            log.warning(
+                "rdzv: a sampler splits the data for %d ranks, but this world has %d, so samples "
+                "are skipped or repeated. Create it in each world from the original loader, and "
+                "with a new Accelerator or Fabric if you use one",
+                min(old), size,
+            )  # fmt: skip
+
+
+def _splits() -> set[int]:
+    """This finds only what the loop has created. The rest is frozen."""
+    shard = getattr(sys.modules.get("accelerate.data_loader"), "BatchSamplerShard", None)
+    found = map(vars, instances(*filter(None, (DistributedSampler, shard))))
+    return {one.get("num_replicas") or one.get("num_processes", 0) for one in found}
 
 
 class StepGenerators:

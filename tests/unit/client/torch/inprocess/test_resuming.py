@@ -3,10 +3,12 @@
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
+from torch.utils.data import DistributedSampler, TensorDataset
 
 from rdzv.torch.inprocess import resuming
 from rdzv.torch.inprocess.parts import Parts
@@ -49,3 +51,18 @@ def test_a_scheduler_that_would_overrun_a_repeated_epoch_gets_a_warning(
         scheduler.last_epoch += case != "epoch scheduler"
         progress["step"] += case == "steps"
     assert len(said) == (case == "epochs")
+
+
+@pytest.mark.parametrize(("splits", "warns"), [([6], True), ([6, 5], False), ([3], False)])
+def test_a_split_for_an_earlier_size_gets_a_warning_unless_a_right_one_exists(
+    monkeypatch: pytest.MonkeyPatch, splits: list[int], warns: bool
+) -> None:
+    said, checked = Mock(), resuming.Splits()
+    monkeypatch.setattr(resuming.log, "warning", said)
+    monkeypatch.setattr(torch.distributed, "get_world_size", Mock(side_effect=[6, 5]))
+    data = TensorDataset(torch.eye(2))
+    samplers = [DistributedSampler[int](data, size, 0) for size in splits]
+    for _ in range(2):
+        checked.note_step(1)
+    del samplers
+    assert said.called is warns
