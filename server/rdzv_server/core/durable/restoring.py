@@ -277,7 +277,9 @@ def _decision(
     barrier.keep(RoundResult(number, terms, reply, answered))
     for session_id, request_id in answered:
         session = tables.sessions.get(session_id)
-        if session is not None and request_id > session.acknowledged:
+        if session is None or request_id in session.replies:  # A client may use an id twice.
+            continue
+        if request_id > session.acknowledged:
             session.record(request_id, reply, apart=True)
 
 

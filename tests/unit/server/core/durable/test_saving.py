@@ -506,3 +506,12 @@ def test_a_session_that_ends_deletes_no_reply_that_was_never_stored(lab: Recordi
     lab.advance(5)
     assert not lab.core.tables.sessions
     assert "reply" not in lab.kinds()
+
+
+def test_an_old_decision_does_not_hide_a_stored_reply_under_the_same_id(lab: RecordingLab) -> None:
+    (node,) = lab.world("a")
+    node.ask(msg.Barrier(fence=node.live_fence(), name="b", timeout_ms=1_000), 50)
+    node.ask(msg.Heartbeat(settled=50), 51)
+    reply = node.add("n", request_id=50)
+    lab.restart()
+    assert node.resume().add("n", request_id=50) == reply
