@@ -145,12 +145,17 @@ optimizer = torch.optim.SGD(model.parameters())
 
 def train():
     while progress["step"] < 10:
+        model(torch.ones(1)).backward()
         optimizer.step()
         progress["step"] += 1
-        if progress["step"] == 5:
-            raise torch.distributed.DistNetworkError("a rank is late")
         yield
 
+def may_fail(gradient):
+    if progress["step"] == 5 and faults:
+        raise faults.pop()
+
+faults = [torch.distributed.DistNetworkError("a rank is late")]
+model.weight.register_hook(may_fail)
 kept = train()
 for world in elastic(model, optimizer, progress):
     with world:

@@ -7,6 +7,7 @@ that has skipped batches alone would pass its position on to all others.
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 DEPTH_MAX, ENTRIES_MAX = 3, 1000
 """Counters are near the top. A dict may also hold a vocabulary, or itself."""
@@ -14,34 +15,49 @@ DEPTH_MAX, ENTRIES_MAX = 3, 1000
 Path = tuple[object, ...]
 
 
+class Jump(NamedTuple):
+    """The state of another rank has moved a counter of this one."""
+
+    text: str
+    is_position: bool
+    """No other counter of steps or batches shows that the ranks were together."""
+
+
 class Laps:
     """Compares where two worlds have ended: after how many steps, and with which counters."""
 
     def __init__(self) -> None:
-        self.dicts: Sequence[object] = ()
-        """The script's dicts in this world."""
+        self._dicts: Sequence[object] = ()
         self._steps = 0
-        self._counters: dict[Path, int] = {}
+        self._first: dict[Path, int] = {}
+        self._last: dict[Path, int] = {}
+
+    def begin(self, dicts: Sequence[object]) -> Jump | None:
+        """Follow the dicts of a new world, and return the jump if they have moved ahead.
+
+        Ranks may stand on both sides of an epoch's end, where a counter of batches returns to 0.
+        A number that this rank never changes, such as the best step of rank 0, is no position.
+        """
+        self._dicts, first, last = dicts, self._first, self._last
+        self._first = now = self._read()
+        grown = {path: last[path] - first[path] for path in last if path in first and path in now}
+        moves = {path: now[path] - last[path] for path in grown if now[path] and last[path]}
+        far = [path for path in moves if abs(moves[path]) > 1 and (grown[path] or not self._steps)]
+        if not far or max(moves.values()) <= 0:
+            return None
+        agreed = (abs(move) <= 1 and grown[path] >= self._steps > 0 for path, move in moves.items())
+        return Jump(f"{far[0][-1]!r} from {last[far[0]]} to {now[far[0]]}", not any(agreed))
 
     def repeats(self, steps: int) -> bool:
         """Any thread may ask. Without counters, nothing shows that the script went back."""
         counters = self._read()
-        return bool(counters) and (steps, counters) == (self._steps, self._counters)
+        return bool(counters) and (steps, counters) == (self._steps, self._last)
 
-    def jumped(self) -> bool:
-        """True if the state of another rank has moved this one ahead.
-
-        Ranks may stand on both sides of an epoch's end, where a counter of batches returns to 0.
-        """
-        old = self._counters
-        moves = [new - old[path] for path, new in self._read().items() if new and old.get(path)]
-        return any(move > 0 for move in moves) and any(abs(move) > 1 for move in moves)
-
-    def note_end(self, steps: int) -> None:
-        self._steps, self._counters, self.dicts = steps, self._read(), ()
+    def end(self, steps: int) -> None:
+        self._steps, self._last, self._dicts = steps, self._read(), ()
 
     def _read(self) -> dict[Path, int]:
-        return dict(_integers(dict(enumerate(self.dicts)), ()))
+        return dict(_integers(dict(enumerate(self._dicts)), ()))
 
 
 def _integers(value: object, path: Path) -> Iterator[tuple[Path, int]]:

@@ -35,7 +35,13 @@ from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_clean
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
-from rdzv.torch.inprocess.resuming import APART, Schedule, Splits, StepGenerators, check_together
+from rdzv.torch.inprocess.resuming import (
+    FIRST_STEP,
+    Schedule,
+    Splits,
+    StepGenerators,
+    check_together,
+)
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 from rdzv.torch.inprocess.wrapping import watch_models
@@ -345,7 +351,7 @@ class _Trainer(_Ordinary):
     def _release(self) -> None:
         """Let the script free its model after the loop. Exit handlers keep this object alive."""
         self._parts = self._load = None
-        self._link.laps.dicts = ()
+        self._link.laps.end(0)
         self._gate.release()
         self._state.release()
         self._caches.release()
@@ -356,12 +362,8 @@ class _Trainer(_Ordinary):
         if load is not None and self._state.version <= BUILT:
             self._link.mute_handler()
         source = self._state.restore(parts, load, rebuilt=rebuilt)
-        self._link.laps.dicts = parts.given_dicts
-        jumped = source == "memory" and self._link.laps.jumped()
-        if self._link.stay.retries:
-            check_together(self._courier, jumped=jumped)
-        elif jumped:  # A counter of rank 0 alone must not turn the loss of a node into a failure.
-            log.warning("rdzv: %s", APART % dist.get_rank())
+        jump, broke = self._link.laps.begin(parts.given_dicts), self._link.stay.retries > 0
+        check_together(self._courier, jump if source == "memory" else None, broke=broke)
         if rebuilt:
             self._link.unmute()
         if has_trained and source == "checkpoint" and dist.get_rank() == 0:
@@ -391,7 +393,7 @@ class _Trainer(_Ordinary):
     def end_world(self, error: BaseException | None) -> bool:
         """Return True if the error only ends this world, and not the program."""
         link = self._link
-        self._generators.note_error(error)
+        self._generators.note_error(error, in_step=link.stay.refused_steps > 0)
         if is_success(error) or (error is None and (link.signalled or link.interrupted)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:
@@ -418,7 +420,8 @@ class _Trainer(_Ordinary):
 
     def _complete(self) -> None:
         self._gate.check()
-        if cut_short := self._generators.cut_short():
+        source = "" if self._world is None else self._world.restored_from
+        if cut_short := self._generators.cut_short(source):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
         if self._link.complete():
@@ -434,6 +437,8 @@ class _Trainer(_Ordinary):
 
     def _check_step(self, parts: Parts, checks: list[StepCheck], number: int) -> None:
         self._check_entered()
+        if number == FIRST_STEP:  # A script that needs its rank for logging sets that up in here.
+            logs.keep_warnings()
         if not self._stepped:  # This finds only what the block has created. The rest is frozen.
             self._stepped = True
             with contextlib.suppress(TypeError, ValueError):  # The end of the world reports that.
@@ -499,7 +504,7 @@ class _Trainer(_Ordinary):
 
     def _leave_old_world(self) -> None:
         self._groups.close()
-        self._link.laps.note_end(self._link.stay.all_steps)
+        self._link.laps.end(self._link.stay.all_steps)
         steps = self._gate.roll_back()
         try:
             self._state.put_aside(steps)

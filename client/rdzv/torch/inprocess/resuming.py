@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DistributedSampler
 
+from rdzv.torch.inprocess.laps import Jump
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, instances
 
@@ -22,36 +23,41 @@ log = logging.getLogger("rdzv")
 FIRST_STEP, LATER_STEP = 1, 4
 """A counter of steps or batches changes between these two."""
 
-APART = (
-    "the counters in the dicts of rank %d were behind those of a rank with just as many steps. "
-    "That rank has probably skipped batches alone, and now all skip them. Let all ranks skip a "
-    "batch or none, and pass only state that is the same on all ranks"
-)
+ADVICE = "Let all ranks skip a batch or none, and pass only state that is the same on all ranks"
 
 
-def check_together(courier: Courier, *, jumped: bool) -> None:
-    """Fail on all ranks, as without `elastic`, if a collective broke because they were apart."""
-    behind = [rank for rank, (flag,) in enumerate(courier.gather((int(jumped),))) if flag]
-    if behind:
-        raise RuntimeError(f"a collective has failed, and {APART % behind[0]}")
+def check_together(courier: Courier, jump: Jump | None, *, broke: bool) -> None:
+    """Fail on all ranks, as without `elastic`, if a collective `broke` because they were apart."""
+    if jump is not None:
+        log.warning(
+            "rdzv: a rank with just as many steps has moved this rank's %s. If it has skipped "
+            "batches alone, all now skip them. %s", jump.text, ADVICE,
+        )  # fmt: skip
+    if broke and [1] in courier.gather((int(jump is not None and jump.is_position),)):
+        raise RuntimeError(
+            "a collective has failed, and the counters in the dicts show that a rank has skipped "
+            f"batches alone. {ADVICE}"
+        )
 
 
 class Splits:
     """Warns if the data is still split for an earlier size, as Fabric and Accelerate may do."""
 
     def __init__(self) -> None:
-        self._sizes: set[int] = set()
+        self._right: set[int] = set()
+        """The sizes of earlier worlds that had a sampler for all their ranks."""
 
     def note_step(self, number: int) -> None:
         if number != FIRST_STEP:
             return
-        self._sizes.add(size := dist.get_world_size())
-        found = _splits() if len(self._sizes) > 1 else set()
-        if size not in found and (old := found & self._sizes):
+        size, found = dist.get_world_size(), _splits()
+        if size in found:
+            self._right.add(size)
+        elif old := found & self._right:
             log.warning(
-                "rdzv: a sampler splits the data for %d ranks, but this world has %d, so samples "
-                "are skipped or repeated. Create it in each world from the original loader, and "
-                "with a new Accelerator or Fabric if you use one",
+                "rdzv: a sampler splits the data for %d ranks, but this world has %d. If it is "
+                "still used, samples are skipped or repeated. Create it in each world from the "
+                "original loader, and with a new Accelerator or Fabric if you use one",
                 min(old), size,
             )  # fmt: skip
 
@@ -70,31 +76,32 @@ class StepGenerators:
     """
 
     def __init__(self) -> None:
-        self._around_steps: set[CodeType] = set()
         self._ended: CodeType | None = None
+        self._owes_step = False
 
     def note_step(self, number: int) -> None:
-        self._ended = None
-        if number == FIRST_STEP:
-            codes = (frame.f_code for frame, _ in traceback.walk_stack(inspect.currentframe()))
-            self._around_steps = {one for one in codes if one.co_flags & inspect.CO_GENERATOR}
+        self._ended, self._owes_step = None, False
 
-    def note_error(self, error: BaseException | None) -> None:
+    def note_error(self, error: BaseException | None, *, in_step: bool) -> None:
         """The first frame has the `with` block, and goes on."""
         trace = None if error is None else error.__traceback__
         for frame, _ in islice(traceback.walk_tb(trace), 1, None):
-            if frame.f_code in self._around_steps:
-                self._ended = frame.f_code
+            if frame.f_code.co_flags & inspect.CO_GENERATOR:
+                self._ended, self._owes_step = frame.f_code, self._owes_step or in_step
 
-    def cut_short(self) -> str:
-        """Return why a block that has completed cannot be believed, if there is a reason."""
+    def cut_short(self, restored_from: str) -> str:
+        """Return why a block that has completed cannot be believed, or warn if that is unsure."""
         if (code := self._ended) is None:
             return ""
-        return (
-            "the block has completed without a step, so the training is probably cut short. Its "
-            f"steps ran in the generator {code.co_name} of {code.co_filename}, which ended with "
-            "the last world. Create that generator, or its trainer, inside the loop"
+        text = (
+            f"the block has completed without a step. The generator {code.co_name} of "
+            f"{code.co_filename} ended with the last world, so the training is cut short if you "
+            "have kept it. Create that generator, or its trainer, inside the loop"
         )
+        if self._owes_step and restored_from != "peer":  # The peer may have made the last step.
+            return text
+        log.warning("rdzv: %s", text)
+        return ""
 
 
 class Schedule:

@@ -86,7 +86,7 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
     buffers.forget(stepped=True)
     courier.calls.clear()
     own.restore(parts, None, rebuilt=False)
-    resuming.check_together(courier, jumped=False)  # Only after a failed collective.
+    resuming.check_together(courier, None, broke=True)
     buffers.share(parts, rebuilt=False)
     buffers.forget(stepped=True)
 

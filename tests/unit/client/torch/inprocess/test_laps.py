@@ -9,34 +9,36 @@ from rdzv.torch.inprocess.laps import Laps
 pytestmark = pytest.mark.torch
 
 
-def between(old: dict[str, Any], new: dict[str, Any]) -> Laps:
-    laps = Laps()
-    laps.dicts = [old]
-    laps.note_end(20)
-    laps.dicts = [new]
-    return laps
-
-
 @pytest.mark.parametrize(
-    ("old", "new", "jumped"),
+    ("old", "new", "verdict"),
     [
-        ((3, 20), (3, 300), True),
-        ((3, 80), (4, 10), True),
-        ((3, 20), (3, 21), False),
-        ((3, 300), (3, 20), False),
-        ((3, 99), (4, 0), False),
-        ((4, 0), (3, 99), False),
+        ({"batch": 20}, {"batch": 300}, "position"),
+        ({"batch": 20}, {"batch": 21}, ""),
+        ({"batch": 300}, {"batch": 20}, ""),
+        ({"epoch": 3, "batch": 80}, {"epoch": 4, "batch": 10}, "position"),
+        ({"epoch": 3, "batch": 99}, {"epoch": 4, "batch": 0}, ""),
+        ({"epoch": 4, "batch": 0}, {"epoch": 3, "batch": 99}, ""),
+        ({"epoch": 3, "best": -1}, {"epoch": 3, "best": 20}, ""),
+        ({"step": 20, "tokens": 900}, {"step": 20, "tokens": 950}, "other"),
     ],
 )
-def test_only_a_position_well_ahead_is_a_jump(
-    old: tuple[int, int], new: tuple[int, int], jumped: bool
+def test_only_a_position_well_ahead_shows_that_ranks_were_apart(
+    old: dict[str, int], new: dict[str, int], verdict: str
 ) -> None:
-    before, after = ({"epoch": epoch, "batch": batch} for epoch, batch in (old, new))
-    assert between(before, after).jumped() is jumped
+    laps, progress = Laps(), {name: -(name == "best") for name in old}
+    laps.begin([progress])
+    progress.update(old)
+    laps.end(20)
+    jump = laps.begin([new])
+    assert ("" if jump is None else "position" if jump.is_position else "other") == verdict
 
 
 @pytest.mark.parametrize("epoch", [1, 2])
 def test_a_counter_in_a_nested_dict_shows_progress(epoch: int) -> None:
-    old, new = ({"train": {"epoch": one}, "seed": 7} for one in (1, epoch))
-    new["itself"] = old["itself"] = old
-    assert between(old, new).repeats(20) is (epoch == 1)
+    laps, progress = Laps(), dict[str, Any](train={"epoch": 1}, seed=7)
+    progress["itself"] = progress
+    laps.begin([progress])
+    laps.end(20)
+    laps.begin([progress])
+    progress["train"]["epoch"] = epoch
+    assert laps.repeats(20) is (epoch == 1)

@@ -1,6 +1,6 @@
 """Scripts that cannot go on where the last world ended are noticed, and others are left alone."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -16,22 +16,26 @@ from rdzv.torch.inprocess.parts import Parts
 pytestmark = pytest.mark.torch
 
 
-def failing(before: Callable[[], object] = list) -> Iterator[None]:
+def failing() -> Iterator[None]:
     yield from ()
-    before()
     raise ConnectionError
 
 
-@pytest.mark.parametrize("case", ["steps", "steps again", "evaluates"])
-def test_only_an_ended_generator_around_the_last_steps_cuts_a_training_short(case: str) -> None:
-    generators = resuming.StepGenerators()
-    generators.note_step(1)
+@pytest.mark.parametrize("case", ["cut short", "steps again", "evaluates", "peer"])
+def test_only_a_generator_that_ended_in_a_step_that_nobody_made_fails_the_block(
+    monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    said, generators = Mock(), resuming.StepGenerators()
+    monkeypatch.setattr(resuming.log, "warning", said)
     with pytest.raises(ConnectionError) as raised:
-        next(failing() if case == "evaluates" else failing(lambda: generators.note_step(1)))
-    generators.note_error(raised.value)
+        next(failing())
+    generators.note_error(raised.value, in_step=case != "evaluates")
     if case == "steps again":
         generators.note_step(1)
-    assert bool(generators.cut_short()) is (case == "steps")
+    assert bool(generators.cut_short("peer" if case == "peer" else "memory")) is (
+        case == "cut short"
+    )
+    assert said.called is (case in ("evaluates", "peer"))
 
 
 @pytest.mark.parametrize("case", ["epochs", "steps", "nested", "loader", "epoch scheduler"])
@@ -53,7 +57,9 @@ def test_a_scheduler_that_would_overrun_a_repeated_epoch_gets_a_warning(
     assert len(said) == (case == "epochs")
 
 
-@pytest.mark.parametrize(("splits", "warns"), [([6], True), ([6, 5], False), ([3], False)])
+@pytest.mark.parametrize(
+    ("splits", "warns"), [([6], True), ([6, 5], False), ([3], False), ([5], False)]
+)
 def test_a_split_for_an_earlier_size_gets_a_warning_unless_a_right_one_exists(
     monkeypatch: pytest.MonkeyPatch, splits: list[int], warns: bool
 ) -> None:
