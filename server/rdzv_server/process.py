@@ -52,6 +52,8 @@ _BUSY = codec.SUPPORTED.oldest.encode(
     ),
 )
 
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
 LAST_LINE_S = 0.5
 """After a second signal, the last log line gets this long to be written."""
 
@@ -93,10 +95,13 @@ def serve(config: Config) -> int:
     async def run_term(resources: Resources) -> bool:
         return await Term(process, resources).run()
 
-    while not (run(run_term(Resources(config, again=process.announced))) or process.signals):
-        _note_signals(process.signals)
-        gc.unfreeze()
-        gc.collect()
+    with contextlib.ExitStack() as stack:
+        for number in STOP_SIGNALS:
+            stack.callback(signal.signal, number, signal.getsignal(number))
+        while not (run(run_term(Resources(config, again=process.announced))) or process.signals):
+            _note_signals(process.signals)
+            gc.unfreeze()
+            gc.collect()
     log.event("stopped")
     return 0
 
@@ -436,7 +441,7 @@ def _on_signals(stop: asyncio.Event, received: list[signal.Signals]) -> None:
             _exit_now()
         stop.set()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in STOP_SIGNALS:
         running.add_signal_handler(number, on_signal, number)
     if received:
         stop.set()
@@ -449,7 +454,7 @@ def _note_signals(received: list[signal.Signals]) -> None:
         received.append(signal.Signals(number))
         signal.signal(number, signal.SIG_DFL)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in STOP_SIGNALS:
         signal.signal(number, note)
 
 
