@@ -157,7 +157,7 @@ def may_fail(gradient):
 faults = [torch.distributed.DistNetworkError("a rank is late")]
 model.weight.register_hook(may_fail)
 kept = train()
-for world in elastic(model, optimizer, progress):
+for world in elastic(*(() if sys.argv[1] == "stateless" else (model, optimizer, progress))):
     with world:
         list(kept if sys.argv[1] == "kept" else train())
 print("steps:", progress["step"])

@@ -110,7 +110,7 @@ def test_a_failure_at_each_epochs_end_is_final_only_if_the_epoch_is_repeated(
 
 @pytest.mark.parametrize(
     ("generator", "code", "text"),
-    [("kept", 1, "The generator train of"), ("new", 0, "steps: 10")],
+    [("kept", 1, "The generator train of"), ("new", 0, "steps: 10"), ("stateless", 0, "steps: 10")],
 )
 def test_a_generator_that_ended_with_a_world_does_not_complete_the_training(
     cluster: Cluster, generator: str, code: int, text: str

@@ -35,6 +35,7 @@ from rdzv.torch.logs import NameWarning
 log = logging.getLogger("rdzv")
 
 UNFINISHED = "Expected to have finished reduction"
+"""DDP says this when its last backward pass has not produced all gradients."""
 
 REFUSED_STEPS_MAX = 16
 """After the end of a world, `finally` blocks may still try a step with each optimizer."""

@@ -373,8 +373,8 @@ class _Trainer(_Ordinary):
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)
-        checks: list[StepCheck] = [self._generators, Rates(parts, source), Weights(parts)]
-        checks.append(self._splits)
+        rates, weights = Rates(parts, source), Weights(parts)
+        checks: list[StepCheck] = [self._generators, self._splits, rates, weights]
         if not self._stepped and dist.get_rank() == 0:
             checks.append(Schedule(parts))
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
@@ -421,7 +421,8 @@ class _Trainer(_Ordinary):
     def _complete(self) -> None:
         self._gate.check()
         source = "" if self._world is None else self._world.restored_from
-        if cut_short := self._generators.cut_short(source):
+        is_idle = self._link.counts_steps and not self._link.stay.all_steps
+        if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
         if self._link.complete():

@@ -33,7 +33,7 @@ def check_together(courier: Courier, jump: Jump | None, *, broke: bool) -> None:
             "rdzv: a rank with just as many steps has moved this rank's %s. If it has skipped "
             "batches alone, all now skip them. %s", jump.text, ADVICE,
         )  # fmt: skip
-    if broke and [1] in courier.gather((int(jump is not None and jump.is_position),)):
+    if [1] in courier.gather((int(broke and jump is not None and jump.is_position),)):
         raise RuntimeError(
             "a collective has failed, and the counters in the dicts show that a rank has skipped "
             f"batches alone. {ADVICE}"
