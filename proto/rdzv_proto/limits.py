@@ -72,7 +72,7 @@ PARKED_PER_SESSION_MAX = 1_024
 
 PARKED_PER_RUN_MAX = 200_000
 """Waiting requests of one run, of all kinds. The end of a generation answers them in one step,
-which must be shorter than a leader's lease. A session's first one is never refused for this.
+for which all other runs wait. A session's first one is never refused for this.
 """
 
 PENDING_MAX = REPLIES_RECORDED_MAX + PARKED_PER_SESSION_MAX

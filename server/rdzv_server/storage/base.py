@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
@@ -70,17 +71,20 @@ class Lead:
     """From this time on, a renewal of the lease is under way."""
     why: str = ""
     over: asyncio.Event = field(default_factory=asyncio.Event)
+    _changing: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
     def end(self, why: str) -> None:
         """End the leadership. Only the first reason is kept."""
-        if not self.over.is_set():
-            self.until, self.why = -math.inf, why
-            self.over.set()
+        with self._changing:
+            if not self.over.is_set():
+                self.until, self.why = -math.inf, why
+                self.over.set()
 
     def extend(self, until: float) -> None:
-        """Apply a renewal. One that arrives after the end does not bring the leadership back."""
-        if not self.over.is_set():
-            self.until = max(self.until, until)
+        """Apply a renewal, from any thread. After the end, it does not bring the lead back."""
+        with self._changing:
+            if not self.over.is_set():
+                self.until = max(self.until, until)
 
     def lapsed(self, now: float) -> bool:
         """Return whether the leadership is over, and end it if its time has run out."""

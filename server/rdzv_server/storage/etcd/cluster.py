@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from rdzv_server import log
 from rdzv_server.storage.base import Lead, StorageError
+from rdzv_server.storage.etcd.backup_renewal import renew_while_busy
 from rdzv_server.storage.etcd.election import POLL_S, Claim, Election, LeaderCallback
 from rdzv_server.storage.etcd.gateway import Gateway, pause
 from rdzv_server.storage.etcd.owner import register
@@ -40,9 +41,8 @@ class Cluster:
         self.shard = 0
         """The shard that `win` has won."""
         self._claim: Claim | None = None
-        self._renewal: asyncio.Task[None] | None = None
+        self._while_leading: list[asyncio.Task[None]] = []
         self._survey: asyncio.Task[None] | None = None
-        self._padding: asyncio.Task[None] | None = None
 
     @property
     def where(self) -> str:
@@ -87,9 +87,12 @@ class Cluster:
         while True:
             claim, lead = await self._election.win(on_leader, on_trouble)
             self._claim, self.shard = claim, claim.shard
-            self._renewal = asyncio.create_task(self._election.keep(claim, lead))
             padding = Padding(self._gateway, self._place)
-            self._padding = asyncio.create_task(padding.run())
+            self._while_leading = [
+                asyncio.create_task(self._election.keep(claim, lead)),
+                asyncio.create_task(renew_while_busy(self._gateway, claim, lead)),
+                asyncio.create_task(padding.run()),
+            ]
             store = EtcdStore(
                 self._gateway, self._place, claim, lead, self._name, written=padding.written
             )
@@ -121,11 +124,10 @@ class Cluster:
     async def resign(self) -> None:
         """Let another server lead at once."""
         claim, self._claim = self._claim, None
-        for task in filter(None, (self._padding, self._renewal)):
-            task.cancel()
+        while self._while_leading:
+            (task := self._while_leading.pop()).cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
-        self._padding = self._renewal = None
         if claim is not None:
             await self._election.resign(claim)
 

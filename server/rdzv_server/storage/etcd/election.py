@@ -51,6 +51,8 @@ class Claim:
     """The create_revision of the leader key, which is unique."""
     lease: str
     shard: int = 0
+    lease_s: float = 0.0
+    """The length of the lease that etcd has granted."""
 
 
 def _copied(key: bytes) -> str:
@@ -161,7 +163,7 @@ class Election:
         if found is None or str(found.get("lease", "")) != lease:
             await self._revoke(lease)
             return None
-        return Claim(int(found["create_revision"]), lease, shard), lead
+        return Claim(int(found["create_revision"]), lease, shard, self._lease_s), lead
 
     async def _renew_meanwhile(self, lease: str, lead: Lead) -> None:
         """On a slow disk, a campaign's two writes outlast the lease. A renewal needs no write."""
@@ -185,9 +187,12 @@ class Election:
             asked_at = time.monotonic()
             if lead.lapsed(asked_at):
                 return
+            until = lead.until
             try:
-                answer = await self._renew(claim, max(0.1, lead.until - asked_at))
+                answer = await self._renew(claim, max(0.1, until - asked_at))
             except StorageError as error:
+                if lead.until > until:  # The loop was busy, and the backup has renewed.
+                    continue
                 lead.end(str(error))
                 return
             if answer is None:

@@ -7,6 +7,7 @@ HTTP 4xx or 5xx responses whose JSON body has a gRPC code.
 import asyncio
 import base64
 import contextlib
+import http.client
 import io
 import json
 import ssl
@@ -188,6 +189,25 @@ class Gateway:
             f"{self._place.name}: no answer from etcd within {deadline_s:.1f} s; last: {failure}",
             "io",
         )
+
+    def renew_blocking(self, lease: str) -> bool:
+        """Renew a lease without the event loop, in one attempt at the member that answered last."""
+        host, tls = self._place.endpoints[self._member], self._credentials.context()
+        headers = {"Authorization": token} if (token := self._token) else {}
+        connection = (
+            http.client.HTTPSConnection(host, timeout=self._attempt_s, context=tls)
+            if tls
+            else http.client.HTTPConnection(host, timeout=self._attempt_s)
+        )
+        try:
+            connection.request("POST", "/v3/lease/keepalive", json.dumps({"ID": lease}), headers)
+            answer = json.load(connection.getresponse())
+            is_ours = self.cluster_id in ("", _cluster_of(answer))
+            return is_ours and int(answer["result"]["TTL"]) > 0
+        except (OSError, http.client.HTTPException, AttributeError, LookupError, ValueError):
+            return False  # The loop's own attempts report the trouble.
+        finally:
+            connection.close()
 
     async def unreachable(self) -> dict[str, str]:
         """Return the members that do not answer, each with the reason."""
