@@ -101,7 +101,7 @@ def token_text(fence: Fence, token: bytes) -> bytes:
     return f"{fence} {token.hex()}\n".encode()
 
 
-def _open_token(path: str, link: str) -> TextIO:
+def open_token(path: str, link: str) -> TextIO:
     try:
         return open(path)
     except OSError:
@@ -113,7 +113,7 @@ def _open_token(path: str, link: str) -> TextIO:
 
 def _read_token(path: str, link: str, fence: str) -> bytes:
     try:
-        with _open_token(path, link) as file:
+        with open_token(path, link) as file:
             there, _, token = file.read().strip().partition(" ")
     except OSError as error:
         raise ValueError(

@@ -642,6 +642,14 @@ def test_a_second_elastic_script_of_one_worker_is_told_why_it_cannot_run(cluster
     assert "agent is gone" not in node.log
 
 
+def test_a_worker_whose_agent_was_killed_before_the_loop_does_not_train(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("early_orphan")
+    until(lambda: node.events("orphaned"), TIMEOUT_S, "an orphan")
+    until(lambda: not alive(node.last("orphaned")["worker"]), TIMEOUT_S, "its end")
+    assert "its torchrun agent is gone" in node.log
+    assert not node.events("saved")
+
+
 @slow
 def test_an_orphan_that_never_had_a_place_runs_no_cleanup(cluster: Cluster) -> None:
     worker = cluster.start(f"{TRAINER}:orphan")

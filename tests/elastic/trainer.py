@@ -35,6 +35,7 @@ from rdzv.torch.inprocess.patience import PROGRESS_STEPS
 from tests.kit import roles
 from tests.kit.processes import alive
 from tests.kit.roles import EVENTS, report
+from tests.kit.wait import TIMEOUT_S, until
 
 SAMPLES, MICRO_BATCHES, LAYERS = 12, 2, 4
 PACE_S = 0.02
@@ -619,6 +620,17 @@ def orphan(**_: object) -> None:
         next(elastic())
     finally:
         report("saved")
+
+
+def early_orphan(**_: object) -> None:
+    """Kill the agent before the loop, in a world that this worker could run alone."""
+    agent = os.getppid()
+    os.kill(agent, signal.SIGKILL)
+    until(lambda: os.getppid() != agent, TIMEOUT_S, "the agent's death")
+    report("orphaned", worker=os.getpid())
+    for world in elastic():
+        with world:
+            report("saved")
 
 
 def compiled(**_: object) -> None:

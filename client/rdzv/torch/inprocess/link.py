@@ -6,6 +6,7 @@ the agent have no deadline here. The agent has one for each, and its death ends 
 
 import contextlib
 import faulthandler
+import fcntl
 import multiprocessing
 import os
 import select
@@ -116,6 +117,19 @@ def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
         if child.daemon:
             child.kill()
     os._exit(code)
+
+
+def is_agent_gone() -> bool:
+    """An agent locks its token file. A worker in a container of its own may not see that file."""
+    path = os.environ.get(worker.TOKEN_FILE, "")
+    try:
+        with worker.open_token(path, os.environ.get(worker.TOKEN_LINK, "")) as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except FileNotFoundError:  # The next agent removes the files of dead ones.
+        return os.path.isdir(os.path.dirname(path))
+    except OSError:
+        return False
+    return True
 
 
 _before_fork = threading.local()

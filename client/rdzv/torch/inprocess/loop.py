@@ -31,7 +31,7 @@ from rdzv.torch.inprocess.drift import Rates, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
-from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_cleanup
+from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_cleanup, is_agent_gone
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
@@ -243,6 +243,8 @@ def connect(backend: str) -> Link | None:
             return Link(address)
         except OSError as error:
             obstacle = f"this worker cannot reach its torchrun agent ({error})"
+    if is_agent_gone():  # It would train on beside the job, and save.
+        exit_without_cleanup("its torchrun agent is gone")
     if not os.environ[worker.FENCE]:  # It has no place in the job, and would train alone.
         exit_without_cleanup(f"{obstacle}. If it is meant to restart, use --rdzv-conf=elastic=no")
     log.warning(

@@ -48,8 +48,7 @@ def forget(tables: Tables, session: Session, up_to: int, pending: set[int]) -> N
     if not (session.replies or session.counted_replies):
         return
     done = [i for i in session.replies if i <= up_to and i not in pending]
-    stored = (("reply", session.id, i) for i in done if i not in session.transient)
-    tables.save_later(session.run_id, stored)
+    tables.save_later(session.run_id, session.reply_keys(done))
     if len(done) == len(session.replies):  # The usual case is kept fast.
         session.replies.clear()
         session.transient.clear()
@@ -67,8 +66,7 @@ def outdated(tables: Tables, session: Session, recorded: AnyReply) -> bool:
     if not isinstance(recorded, Joined) or (live is not None and live.fence == recorded.fence):
         return False
     for request_id in [k for k, v in session.replies.items() if v is recorded]:
-        if request_id not in session.transient:
-            tables.save_later(session.run_id, [("reply", session.id, request_id)])
+        tables.save_later(session.run_id, session.reply_keys([request_id]))
         session.transient.discard(request_id)
         del session.replies[request_id]
     return True

@@ -292,8 +292,7 @@ def supersede(tables: Tables, session: Session) -> None:
 def remove(tables: Tables, session: Session) -> None:
     """Forget a session. The caller has already removed it from the run's members."""
     tables.save("session", session.id)
-    stored = (one for one in session.replies if one not in session.transient)
-    tables.save_all(("reply", session.id, request_id) for request_id in stored)
+    tables.save_all(session.reply_keys(session.replies))
     tables.drop_session(session)
     tables.deadlines.cancel(("session", session.id, 0))
     tables.silence.disconnects.remove(session.id)

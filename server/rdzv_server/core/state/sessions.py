@@ -6,6 +6,7 @@ becomes a member of its run when it joins. All times are running seconds (see `c
 
 import enum
 import math
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from msgspec import Struct
@@ -161,6 +162,10 @@ class Session:
         if isinstance(reply, LargeReply) and has_content(reply):
             self.large[request_id] = reply
             self.account.hold(reply)
+
+    def reply_keys(self, request_ids: Iterable[int]) -> Iterator[tuple[str, int, int]]:
+        """Yield the record keys of those replies that are stored with the session."""
+        return (("reply", self.id, one) for one in request_ids if one not in self.transient)
 
     def count_replies(self) -> None:
         """Charge the run for the recorded replies, and for those that waiting requests will get."""

@@ -17,6 +17,7 @@ from rdzv.blocking import Client
 from rdzv.credentials import Credentials
 from rdzv.errors import GenerationEnded
 from rdzv.torch.export import WorkerExport
+from rdzv.torch.inprocess.link import is_agent_gone
 from rdzv.worker import WorkerEnvironment
 from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_proto.messages import Fence, Join
@@ -122,6 +123,21 @@ def test_the_next_generation_gets_a_new_file_after_the_folder_was_cleaned(
     export.publish(client.join())
     assert stat.S_IMODE(token_file().stat().st_mode) == 0o600
     assert WorkerEnvironment.read().fence == FENCE
+
+
+def test_a_worker_takes_its_agent_for_dead_only_if_it_can_tell(
+    export: WorkerExport, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = Path(os.environ["RDZV_WORKER_TOKEN_FILE"])
+    assert not is_agent_gone()
+    path.unlink()  # /tmp was cleaned.
+    assert not is_agent_gone()
+    monkeypatch.setitem(os.environ, "RDZV_WORKER_TOKEN_LINK", "/proc/0/fd/3")
+    assert is_agent_gone()
+    path.touch()  # Nobody has locked this one.
+    assert is_agent_gone()
+    shutil.rmtree(path.parent)  # The worker has its own /tmp.
+    assert not is_agent_gone()
 
 
 def test_a_descriptor_of_another_file_is_not_read(client: Client, export: WorkerExport) -> None:
