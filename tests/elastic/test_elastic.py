@@ -418,6 +418,7 @@ def test_a_drain_is_a_pause_and_the_status_shows_its_cost(cluster: Cluster) -> N
     assert last_step(drained, fence) == last_step(other, fence)
     assert not job.server.rdzv("undrain", drained.name, "--run", RUN, "--yes").returncode
     job.trains(nodes)
+    assert drained.last("world")["why"] == "this node joined"
     status = job.server.rdzv("status", RUN).stdout
     assert "2 elastic nodes" in status
     assert "2 pauses" in status

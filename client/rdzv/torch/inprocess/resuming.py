@@ -4,8 +4,9 @@ import inspect
 import logging
 import sys
 import traceback
-from itertools import islice
-from types import CodeType
+from collections.abc import Iterable
+from itertools import dropwhile
+from types import CodeType, FrameType
 
 import torch.distributed as dist
 from torch.amp import GradScaler
@@ -19,6 +20,8 @@ from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, instances
 
 log = logging.getLogger("rdzv")
+
+Line = tuple[CodeType, int]
 
 FIRST_STEP, LATER_STEP = 1, 4
 """A counter of steps or batches changes between these two."""
@@ -69,6 +72,10 @@ def _splits() -> set[int]:
     return {one.get("num_replicas") or one.get("num_processes", 0) for one in found}
 
 
+def _lines(frames: Iterable[tuple[FrameType, int | None]]) -> list[Line]:
+    return [(frame.f_code, line or 0) for frame, line in frames]
+
+
 class StepGenerators:
     """An exception ends each generator that it passes, so a kept one seems to have no steps left.
 
@@ -78,16 +85,27 @@ class StepGenerators:
     def __init__(self) -> None:
         self._ended: CodeType | None = None
         self._owes_step = False
+        self._step: list[Line] = []
+        """The calls that led to this world's first step, outermost first."""
 
     def note_step(self, number: int) -> None:
         self._ended, self._owes_step = None, False
+        if number == FIRST_STEP:
+            self._step = _lines(traceback.walk_stack(inspect.currentframe()))[::-1]
 
     def note_error(self, error: BaseException | None, *, in_step: bool) -> None:
         """The first frame has the `with` block, and goes on."""
-        trace = None if error is None else error.__traceback__
-        for frame, _ in islice(traceback.walk_tb(trace), 1, None):
-            if frame.f_code.co_flags & inspect.CO_GENERATOR:
-                self._ended, self._owes_step = frame.f_code, self._owes_step or in_step
+        calls = _lines(traceback.walk_tb(None if error is None else error.__traceback__))[1:]
+        for depth, (code, _) in enumerate(calls):
+            if code.co_flags & inspect.CO_GENERATOR:
+                self._ended = code
+                self._owes_step |= in_step or self._is_before_step(calls[depth:])
+        self._step = []
+
+    def _is_before_step(self, calls: list[Line]) -> bool:
+        """Code above the step is on its way there. Code below it may be the last save."""
+        step = list(dropwhile(lambda one: one[0] is not calls[0][0], self._step))
+        return [line for _, line in calls] < [line for _, line in step]
 
     def cut_short(self, restored_from: str) -> str:
         """Return why a block that has completed cannot be believed, or warn if that is unsure."""
@@ -110,6 +128,10 @@ class Schedule:
     def __init__(self, parts: Parts) -> None:
         self._dicts = parts.given_dicts
         self._schedulers = [one for one in parts.given if isinstance(one, LRScheduler)]
+        # A ChainedScheduler counts no steps itself.
+        self._schedulers += [
+            s for one in self._schedulers for s in vars(one).get("_schedulers", ())
+        ]
         known = (Module, Optimizer, LRScheduler, GradScaler, dict)
         self._may_warn = all(isinstance(one, known) for one in parts.given)  # A loader would tell.
         self._first: tuple[list[int], list[int]] = [], []
@@ -121,7 +143,7 @@ class Schedule:
         if not all(value is None or isinstance(value, int | float | str) for value in values):
             return  # The position may be inside.
         counters = [value for value in values if type(value) is int]
-        steps = [one.last_epoch for one in self._schedulers]
+        steps = [getattr(one, "last_epoch", 0) for one in self._schedulers]
         if number == FIRST_STEP:
             self._first = counters, steps
         elif counters and counters == self._first[0] and steps != self._first[1]:

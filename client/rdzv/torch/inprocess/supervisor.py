@@ -441,7 +441,7 @@ class Supervisor:
             self._wait(lambda: self._join.reply or self._leaving() or self._node.engine.stands_by)
             if self._node.engine.stands_by:
                 self._pool.order(Do.STAND_BY)
-                self._outdated, why = True, "this node joined"  # A new server could not tell us.
+                self._outdated = True  # A server that loses its state could not tell us later.
                 self._wait(lambda: self._join.reply or self._leaving())
             joined = self._join.reply
             if not isinstance(joined, msg.Joined):
@@ -458,7 +458,7 @@ class Supervisor:
                 if self._new and self._newcomers and self._retries and any(s.late for s in shapes):
                     self._pool.kill()  # Each further try would hold up the others for as long.
                     raise FailedError(UNREACHABLE)
-                self._enter(generation, shapes, why)
+                self._enter(generation, shapes, "this node joined" if self._outdated else why)
                 return generation
             reason = "the nodes did not exchange their ranks"
         raise RestartError(self._leaving())

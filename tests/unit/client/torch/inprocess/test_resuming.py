@@ -1,6 +1,7 @@
 """Scripts that cannot go on where the last world ended are noticed, and others are left alone."""
 
 from collections.abc import Iterator
+from inspect import signature
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -8,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
+from torch.optim import lr_scheduler
 from torch.utils.data import DistributedSampler, TensorDataset
 
 from rdzv.torch.inprocess import resuming
@@ -36,6 +38,51 @@ def test_only_a_generator_that_ended_in_a_step_that_nobody_made_fails_the_block(
         case == "cut short"
     )
     assert said.called is (case in ("evaluates", "peer"))
+
+
+@pytest.mark.parametrize("fails", ["before", "after"])
+def test_a_generator_that_ended_on_its_way_to_the_step_fails_the_block(
+    monkeypatch: pytest.MonkeyPatch, fails: str
+) -> None:
+    generators = resuming.StepGenerators()
+    monkeypatch.setattr(resuming.log, "warning", Mock())
+
+    def all_reduce(place: str, number: int) -> None:
+        if (place, number) == (fails, 2):
+            raise ConnectionError
+
+    def iteration(number: int) -> int:
+        all_reduce("before", number)
+        generators.note_step(number)
+        all_reduce("after", number)
+        return number
+
+    with pytest.raises(ConnectionError) as raised:
+        sum(iteration(number) for number in (1, 2))
+    generators.note_error(raised.value, in_step=False)
+    assert bool(generators.cut_short("memory")) is (fails == "before")
+
+
+@pytest.mark.parametrize("name", [one for one in lr_scheduler.__all__ if one != "LRScheduler"])
+def test_the_check_for_an_overrun_works_with_every_scheduler_of_torch(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    said, model = Mock(), torch.nn.Linear(1, 1)
+    monkeypatch.setattr(resuming.log, "warning", said)
+    optimizer = torch.optim.SGD(model.parameters())
+    kind = getattr(lr_scheduler, name)
+    given = {
+        "schedulers": [lr_scheduler.ConstantLR(optimizer) for _ in range(2)], "milestones": [9],
+        "lr_lambda": lambda _: 1, "gamma": 0.9, "base_lr": 0.1, "max_lr": 1, "total_steps": 9,
+        "step_size": 1, "T_max": 9, "T_0": 9, "optimizer": optimizer,
+    }  # fmt: skip
+    scheduler = kind(**{key: given[key] for key in signature(kind).parameters if key in given})
+    schedule = resuming.Schedule(Parts((model, optimizer, scheduler, {"epoch": 0})))
+    for number in range(1, 6):
+        optimizer.step()
+        schedule.note_step(number)
+        scheduler.step(*[1.0] * (name == "ReduceLROnPlateau"))
+    said.assert_called_once()
 
 
 @pytest.mark.parametrize("case", ["epochs", "steps", "nested", "loader", "epoch scheduler"])
