@@ -453,7 +453,11 @@ class Acceptor:
             await self._first_record(sock)
             self._admission.advanced(peer, Stage.HANDSHAKE)
             tls = TlsTransport(self._tls(), peer, self._pace, peer.payer, self._verifiers)
-            await self._connect(peer, tls)
+            try:
+                await self._connect(peer, tls)
+            except asyncio.CancelledError:
+                tls.given_up = True
+                raise
             failure = await tls.handshake(max(RETRY_S, round(until - self._loop.time(), 1)))
             if failure is None:
                 return

@@ -39,6 +39,9 @@ sign-in as slow as bcrypt under load.
 PAUSE_S = 0.1
 """The delay before another round after all members have failed."""
 
+STALL_S = 0.25
+"""A timeout that is noticed this late has met a stall of the event loop."""
+
 AT_ONCE_BYTES_MAX = 1 << 20
 """A larger request is streamed: aiohttp warns that writing it at once holds up the event loop."""
 
@@ -112,6 +115,19 @@ class RefusedError(Exception):
         self.code = code
 
 
+class _Deadline:
+    """If the event loop was stalled at the deadline, etcd is not to blame. It gets one more try."""
+
+    def __init__(self, seconds: float, grace_s: float) -> None:
+        self._now = asyncio.get_running_loop().time
+        self._until, self._grace_s = self._now() + seconds, grace_s
+
+    def left_s(self) -> float:
+        if (now := self._now()) > self._until + STALL_S:
+            self._until, self._grace_s = now + self._grace_s, 0.0
+        return self._until - now
+
+
 class Gateway:
     """Calls the members of one etcd cluster. It sets `elected` when they change their leader."""
 
@@ -146,12 +162,11 @@ class Gateway:
 
         The request must be idempotent: it can take effect more than once, even if the call fails.
         """
-        loop = asyncio.get_running_loop()
-        until = loop.time() + deadline_s
+        deadline = _Deadline(deadline_s, self._attempt_s)
         failure, stranger, tried = "no attempt was made", "", 0
         unsupported: set[int] = set()
         refusal: RefusedError | None = None
-        while (left_s := until - loop.time()) > 0:
+        while (left_s := deadline.left_s()) > 0:
             if tried and tried % len(self._urls) == 0:
                 await pause(PAUSE_S)
             tried += 1
@@ -160,7 +175,7 @@ class Gateway:
             try:
                 answer = await self._ask(self._urls[member], path, body, left_s)
                 self._credentials.answered(context)
-                if await self._belongs(_cluster_of(answer), until - loop.time()):
+                if await self._belongs(_cluster_of(answer), deadline.left_s()):
                     return answer
                 stranger = self._urls[member]
             except RefusedError as error:

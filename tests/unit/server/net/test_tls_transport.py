@@ -306,3 +306,21 @@ async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_
     await until(lambda: len(started) > VERIFIERS)
     # An address that has got in needs none of the strangers' threads.
     assert list(started)[VERIFIERS:] == [f"{VERIFIERS + 1}/0", "0/1"]
+
+
+async def test_a_handshake_that_waits_for_its_turn_ends_quietly_if_its_arrival_is_cancelled(
+    rig: Rig, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attach, ends = TlsTransport.connection_made, list[TlsTransport]()
+
+    def cancel_arrival(end: TlsTransport, transport: asyncio.BaseTransport) -> None:
+        attach(end, transport)
+        ends.append(end)
+        for task in asyncio.all_tasks():
+            if "_arrive" in repr(task.get_coro()):
+                task.cancel()
+
+    monkeypatch.setattr(TlsTransport, "connection_made", cancel_arrival)
+    with pytest.raises(OSError):
+        await asyncio.open_connection("127.0.0.1", rig.port, ssl=certificates[1])
+    assert ends[0].is_closing()

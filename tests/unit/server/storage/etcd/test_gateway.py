@@ -510,3 +510,10 @@ async def test_the_last_member_of_a_restored_etcd_is_named_with_advice() -> None
         made.answer[:] = [in_cluster("2"), *[lambda request, body: web.Response(status=503)] * 2]
         with pytest.raises(StorageError, match="If you have restored etcd there"):
             await gateway.call("kv/range", {}, 1)
+
+
+async def test_a_stall_of_the_loop_is_not_blamed_on_etcd() -> None:
+    async with members(1) as (_, gateway):
+        call = asyncio.create_task(gateway.call("kv/range", {}, 0.1))
+        asyncio.get_running_loop().call_soon(threading.Event().wait, 0.2 + module.STALL_S)
+        assert await call == {"ok": "yes"}
