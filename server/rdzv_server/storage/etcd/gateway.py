@@ -137,7 +137,9 @@ class Gateway:
         self._urls = [f"{scheme}://{endpoint}" for endpoint in place.endpoints]
         self._place = place
         self._member = 0
-        """The member that answered last."""
+        """The member to ask next. A stall of the loop moves it on too."""
+        self._proven = 0
+        """The member that answered last, or the next one after `renew_blocking` has failed."""
         self._token: str | None = None
         """None until the next sign-in. It is empty if etcd has its authentication turned off."""
         self.cluster_id = ""
@@ -176,6 +178,7 @@ class Gateway:
                 answer = await self._ask(self._urls[member], path, body, left_s)
                 self._credentials.answered(context)
                 if await self._belongs(_cluster_of(answer), deadline.left_s()):
+                    self._proven = member
                     return answer
                 stranger = self._urls[member]
             except RefusedError as error:
@@ -206,23 +209,22 @@ class Gateway:
         )
 
     def renew_blocking(self, lease: str) -> bool:
-        """Renew a lease without the event loop, in one attempt at the member that answered last."""
-        host, tls = self._place.endpoints[self._member], self._credentials.context()
+        """Try once to renew a lease without the event loop. Two tries fit into the time left."""
+        host, tls = self._place.endpoints[self._proven], self._credentials.context()
         headers = {"Authorization": token} if (token := self._token) else {}
         connection = (
-            http.client.HTTPSConnection(host, timeout=self._attempt_s, context=tls)
+            http.client.HTTPSConnection(host, timeout=self._attempt_s / 2, context=tls)
             if tls
-            else http.client.HTTPConnection(host, timeout=self._attempt_s)
+            else http.client.HTTPConnection(host, timeout=self._attempt_s / 2)
         )
-        try:
+        faults = OSError, http.client.HTTPException, AttributeError, LookupError, ValueError
+        with contextlib.closing(connection), contextlib.suppress(*faults):  # `call` reports those.
             connection.request("POST", "/v3/lease/keepalive", json.dumps({"ID": lease}), headers)
             answer = json.load(connection.getresponse())
-            is_ours = self.cluster_id in ("", _cluster_of(answer))
-            return is_ours and int(answer["result"]["TTL"]) > 0
-        except (OSError, http.client.HTTPException, AttributeError, LookupError, ValueError):
-            return False  # The loop's own attempts report the trouble.
-        finally:
-            connection.close()
+            if self.cluster_id in ("", _cluster_of(answer)) and int(answer["result"]["TTL"]) > 0:
+                return True
+        self._proven = (self._proven + 1) % len(self._urls)
+        return False
 
     async def unreachable(self) -> dict[str, str]:
         """Return the members that do not answer, each with the reason."""

@@ -308,7 +308,7 @@ async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_
     assert list(started)[VERIFIERS:] == [f"{VERIFIERS + 1}/0", "0/1"]
 
 
-async def test_a_handshake_that_waits_for_its_turn_ends_quietly_if_its_arrival_is_cancelled(
+async def test_a_deferred_handshake_can_tell_that_its_arrival_is_cancelled(
     rig: Rig, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attach, ends = TlsTransport.connection_made, list[TlsTransport]()
@@ -321,6 +321,10 @@ async def test_a_handshake_that_waits_for_its_turn_ends_quietly_if_its_arrival_i
                 task.cancel()
 
     monkeypatch.setattr(TlsTransport, "connection_made", cancel_arrival)
-    with pytest.raises(OSError):
-        await asyncio.open_connection("127.0.0.1", rig.port, ssl=certificates[1])
+    client = Holder(await rig.connect(), certificates[1])
+    with pytest.raises(ssl.SSLWantReadError):
+        client.tls.do_handshake()
+    client.release()
+    with contextlib.suppress(ConnectionResetError):
+        await asyncio.wait_for(client.peer.reader.read(), PATIENCE_S)
     assert ends[0].is_closing()
