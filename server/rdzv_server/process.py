@@ -93,13 +93,13 @@ def serve(config: Config) -> int:
     run = _loop_runner(config.loop)
 
     async def run_term(resources: Resources) -> bool:
+        _note_signals(process.signals)
         return await Term(process, resources).run()
 
     with contextlib.ExitStack() as stack:
         for number in STOP_SIGNALS:
             stack.callback(signal.signal, number, signal.getsignal(number))
         while not (run(run_term(Resources(config, again=process.announced))) or process.signals):
-            _note_signals(process.signals)
             gc.unfreeze()
             gc.collect()
     log.event("stopped")
@@ -164,6 +164,7 @@ class Term:
         """Return True if a signal ended the term, and False if leadership was lost."""
         asyncio.get_running_loop().set_exception_handler(self._throttle.report_unhandled)
         async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(_on_signals(self._stop, self._process.signals))
             stack.callback(self._notifier.stop_watchdog)
             if self._process.announced:  # systemd keeps watching, however long etcd takes.
                 self._notifier.start_watchdog()
@@ -171,7 +172,6 @@ class Term:
                 stack.callback(sock.close)
             if self._cluster is not None:
                 await stack.enter_async_context(self._in_cluster(self._cluster))
-            _on_signals(self._stop, self._process.signals)
             if self._resources.http:
                 http = asyncio.create_task(self._serve_http())
                 stack.push_async_callback(asyncio.wait, [http])
@@ -431,20 +431,28 @@ def _on_hangup(reload: Callable[[], None]) -> Iterator[None]:
         signal.signal(signal.SIGHUP, before)
 
 
-def _on_signals(stop: asyncio.Event, received: list[signal.Signals]) -> None:
+@contextlib.contextmanager
+def _on_signals(stop: asyncio.Event, received: list[signal.Signals]) -> Iterator[None]:
+    """The loop's own handlers would lose a signal that comes while the loop winds down."""
     running = asyncio.get_running_loop()
 
-    def on_signal(number: signal.Signals) -> None:
-        received.append(number)
+    def act() -> None:
         if len(received) > 1:
-            log.event("killed", "warning", signal=number.name)
+            log.event("killed", "warning", signal=received[-1].name)
             _exit_now()
         stop.set()
 
-    for number in STOP_SIGNALS:
-        running.add_signal_handler(number, on_signal, number)
-    if received:
-        stop.set()
+    def note(number: int, _: object) -> None:
+        received.append(signal.Signals(number))
+        running.call_soon_threadsafe(act)
+
+    with contextlib.ExitStack() as stack:
+        for number in STOP_SIGNALS:
+            stack.callback(signal.signal, number, signal.signal(number, note))
+            signal.siginterrupt(number, False)
+        if received:
+            stop.set()
+        yield
 
 
 def _note_signals(received: list[signal.Signals]) -> None:

@@ -11,6 +11,7 @@ import pytest
 from rdzv_server.storage.base import Lead
 from rdzv_server.storage.etcd import backup_renewal
 from rdzv_server.storage.etcd.cluster import Cluster as Member
+from rdzv_server.storage.etcd.gateway import Gateway, encoded
 from rdzv_server.storage.etcd.place import EtcdCredentials, parse
 from tests.kit import etcd
 from tests.kit.cluster import Cluster
@@ -71,3 +72,15 @@ async def test_a_step_that_never_ends_loses_the_lead(
     monkeypatch.setattr(backup_renewal, "LEASES_MAX", 0.5)
     compute(lead, 10 * LEASE_S)
     assert lead.lapsed(time.monotonic())
+
+
+async def test_s30_a_busy_leader_whose_key_was_deleted_loses_the_lead(
+    lead: Lead, state: str
+) -> None:
+    place = parse(state)
+    gateway = Gateway(place, EtcdCredentials(), 60)
+    assert gateway.call_blocking("kv/deleterange", {"key": encoded(place.leader_keys[0])})
+    compute(lead, 1.5 * LEASE_S)
+    lapsed = lead.lapsed(time.monotonic())
+    await gateway.close()
+    assert lapsed

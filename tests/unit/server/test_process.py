@@ -24,7 +24,6 @@ async def test_a_deposed_leader_pings_the_watchdog_before_etcd_has_answered(
     pinged = asyncio.Event()
     monkeypatch.setattr(Notifier, "start_watchdog", lambda _: pinged.set())
     monkeypatch.setattr(Term, "_stand_by", lambda *_: asyncio.Event().wait())
-    monkeypatch.setattr("rdzv_server.process._on_signals", lambda *_: None)
     monkeypatch.setattr("rdzv_server.startup._raise_nofile", lambda: 128)
     config = Config(port=free_port(), http_port="off", state="etcd://127.0.0.1:1/rdzv")
     process = Process(config, ServerAccess(config), [], announced=True)
@@ -61,7 +60,7 @@ async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came
 
 
 BETWEEN_TERMS = """
-import gc, os, signal, sys
+import asyncio, gc, os, signal, sys
 from rdzv_server import process
 from rdzv_server.cli import main
 
@@ -69,12 +68,21 @@ async def deposed(term, *_):
     process.Term._serve = serve
 
 serve, process.Term._serve = process.Term._serve, deposed
-gc.unfreeze = lambda: os.kill(os.getpid(), signal.SIGTERM)
+
+def terminate(*_):
+    os.kill(os.getpid(), signal.SIGTERM)
+
+if sys.argv.pop() == "without a loop":
+    gc.unfreeze = terminate
+else:  # The loop has stopped, and is about to be closed.
+    all_tasks = asyncio.all_tasks
+    asyncio.all_tasks = asyncio.tasks.all_tasks = lambda loop: terminate() or all_tasks(loop)
 main()
 """
 
 
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
-def test_a_signal_between_two_terms_stops_the_server(loop: str) -> None:
+@pytest.mark.parametrize("when", ["without a loop", "as the loop ends"])
+def test_a_signal_between_two_terms_stops_the_server(loop: str, when: str) -> None:
     flags = ["--state", "memory", "--port", "0", "--http-port", "off", "--loop", loop]
-    subprocess.run([sys.executable, "-c", BETWEEN_TERMS, *flags], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", BETWEEN_TERMS, *flags, when], check=True, timeout=60)

@@ -197,17 +197,15 @@ def test_a_signal_that_comes_while_a_lost_term_winds_down_stops_the_server(
     tasks: list[asyncio.Task[None]] = []
     begun = asyncio.Event()
 
-    async def wind_down(term: process.Term) -> None:
+    async def wind_down() -> None:
         begun.set()
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
         signal.raise_signal(signal.SIGTERM)
-        await term._stop.wait()
 
     async def run(term: process.Term) -> bool:
         assert not tasks, "another term has begun"
-        process._on_signals(term._stop, term._process.signals)
-        tasks.append(asyncio.create_task(wind_down(term)))
+        tasks.append(asyncio.create_task(wind_down()))
         await begun.wait()
         return False
 

@@ -333,7 +333,7 @@ class StepGate:
             elif self._flag is not None and self._mark.passed():
                 self.check()  # Optimizers that share one backward pass share one decision.
         except WorldEnded:
-            self._note_refusal()
+            self._note_refusal(in_training=True)
             raise
         if self._flag is not None:
             self._mark.set()
@@ -349,11 +349,12 @@ class StepGate:
         elif not stay.refused_steps:  # After one, DDP only complains of its unfinished reduction.
             stay.step_failed = True
             return
-        self._note_refusal()
+        self._note_refusal(in_training=torch.is_grad_enabled())
         raise WorldEnded(stay.over or describe(error)) from error
 
-    def _note_refusal(self) -> None:
+    def _note_refusal(self, *, in_training: bool) -> None:
         self._link.stay.refused_steps += 1
+        self._link.stay.owes_step |= in_training
         self.exit_if_swallowed(REFUSED_STEPS_MAX)
 
     def exit_if_swallowed(self, refusals_max: int = 0) -> None:

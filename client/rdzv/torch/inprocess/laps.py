@@ -57,12 +57,18 @@ class Laps:
         self._steps, self._last, self._dicts = steps, self._read(), ()
 
     def _read(self) -> dict[Path, int]:
-        return dict(_integers(dict(enumerate(self._dicts)), ()))
+        return {path: value for path, value in leaves(self._dicts) if type(value) is int}
 
 
-def _integers(value: object, path: Path) -> Iterator[tuple[Path, int]]:
-    if type(value) is int:
-        yield path, value
-    elif isinstance(value, dict) and len(path) <= DEPTH_MAX:
+def leaves(dicts: Sequence[object]) -> Iterator[tuple[Path, object]]:
+    """Yield the values in these dicts, and in the dicts inside them."""
+    for number, one in enumerate(dicts):
+        yield from _leaves(one, (number,))
+
+
+def _leaves(value: object, path: Path) -> Iterator[tuple[Path, object]]:
+    if isinstance(value, dict) and len(path) <= DEPTH_MAX:
         for key, inner in list(islice(dict.items(value), ENTRIES_MAX)):
-            yield from _integers(inner, (*path, key))
+            yield from _leaves(inner, (*path, key))
+    else:
+        yield path, value

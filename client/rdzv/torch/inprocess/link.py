@@ -72,6 +72,8 @@ class Stay:
     own_steps: int = 0
     """Those of optimizers that `elastic` was not given. They only show that the world works."""
     refused_steps: int = 0
+    owes_step: bool = False
+    """One of those refusals has hit the training, and not an evaluation."""
     step_failed: bool = False
     """DDP has raised an error that was not a collective's."""
     held: bool = False

@@ -395,7 +395,7 @@ class _Trainer(_Ordinary):
     def end_world(self, error: BaseException | None) -> bool:
         """Return True if the error only ends this world, and not the program."""
         link = self._link
-        self._generators.note_error(error, in_step=link.stay.refused_steps > 0)
+        self._generators.note_error(error, in_step=link.stay.owes_step)
         if is_success(error) or (error is None and (link.signalled or link.interrupted)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:

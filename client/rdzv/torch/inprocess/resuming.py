@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DistributedSampler
 
-from rdzv.torch.inprocess.laps import Jump
+from rdzv.torch.inprocess.laps import ENTRIES_MAX, Jump, leaves
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, instances
 
@@ -25,6 +25,8 @@ Line = tuple[CodeType, int]
 
 FIRST_STEP, LATER_STEP = 1, 4
 """A counter of steps or batches changes between these two."""
+
+_PLAIN = (int, float, str, list, tuple, type(None))
 
 ADVICE = "Let all ranks skip a batch or none, and pass only state that is the same on all ranks"
 
@@ -139,16 +141,18 @@ class Schedule:
     def note_step(self, number: int) -> None:
         if number not in (FIRST_STEP, LATER_STEP) or not self._may_warn:
             return
-        values = [value for one in self._dicts for value in one.values()]
-        if not all(value is None or isinstance(value, int | float | str) for value in values):
+        values = [value for _, value in leaves(self._dicts)]
+        for one in [value for value in values if isinstance(value, list | tuple)]:
+            values += (len(one), *one[:ENTRIES_MAX])
+        if not all(isinstance(value, _PLAIN) for value in values):
             return  # The position may be inside.
         counters = [value for value in values if type(value) is int]
         steps = [getattr(one, "last_epoch", 0) for one in self._schedulers]
         if number == FIRST_STEP:
             self._first = counters, steps
-        elif counters and counters == self._first[0] and steps != self._first[1]:
+        elif counters == self._first[0] and steps != self._first[1]:
             log.warning(
                 "rdzv: the scheduler advances with each step, but no counter in the state does. If "
                 "the script begins its epoch again after a change, the schedule runs past its end. "
-                "Count the steps in the dict, and go on from there"
+                "Count the steps in a dict, and go on from there"
             )

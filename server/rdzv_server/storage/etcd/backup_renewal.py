@@ -12,8 +12,7 @@ import time
 
 from rdzv_server.background import in_thread
 from rdzv_server.storage.base import Lead
-from rdzv_server.storage.etcd.election import MARGIN, Claim
-from rdzv_server.storage.etcd.gateway import Gateway
+from rdzv_server.storage.etcd.election import Claim, Election
 
 LOOKS_PER_LEASE = 10
 """The thread then starts with at least two fifths of the lease left."""
@@ -25,7 +24,7 @@ LEASES_MAX = 3
 """The thread gives up if the loop is this many leases late. No step should take that long."""
 
 
-async def renew_while_busy(gateway: Gateway, claim: Claim, lead: Lead) -> None:
+async def renew_while_busy(election: Election, claim: Claim, lead: Lead) -> None:
     """Run the thread until this task is cancelled."""
     stop, loop_clock = threading.Event(), time.pthread_getcpuclockid(threading.get_ident())
     look_s = claim.lease_s / LOOKS_PER_LEASE
@@ -37,8 +36,8 @@ async def renew_while_busy(gateway: Gateway, claim: Claim, lead: Lead) -> None:
             is_busy = cpu_s - before_s >= BUSY_SHARE_MIN * look_s
             is_due = 0 < lead.until - now < claim.lease_s / 2
             may_help = now - lead.renew_at < LEASES_MAX * claim.lease_s
-            if is_busy and is_due and may_help and gateway.renew_blocking(claim.lease):
-                lead.extend(now + claim.lease_s * (1 - MARGIN))
+            if is_busy and is_due and may_help:
+                election.renew_blocking(claim, lead)
 
     thread = asyncio.wrap_future(in_thread("rdzv-lease", watch))
     try:

@@ -90,7 +90,7 @@ class Cluster:
             padding = Padding(self._gateway, self._place)
             self._while_leading = [
                 asyncio.create_task(self._election.keep(claim, lead)),
-                asyncio.create_task(renew_while_busy(self._gateway, claim, lead)),
+                asyncio.create_task(renew_while_busy(self._election, claim, lead)),
                 asyncio.create_task(padding.run()),
             ]
             store = EtcdStore(

@@ -205,6 +205,15 @@ class Election:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._until_renewal(claim, lead), self._lease_s / 3)
 
+    def renew_blocking(self, claim: Claim, lead: Lead) -> None:
+        """Try once to renew from another thread, if the leader key is still ours."""
+        asked_at, call = time.monotonic(), self._gateway.call_blocking
+        found = first(call("kv/range", {"key": encoded(self._keys[claim.shard])}))
+        if found is not None and int(found["create_revision"]) == claim.fence:
+            answer = call("lease/keepalive", {"ID": claim.lease})
+            if int(answer.get("result", {}).get("TTL", 0)) > 0:
+                lead.extend(asked_at + self._safe_s)
+
     async def _until_renewal(self, claim: Claim, lead: Lead) -> None:
         """Check that nobody has deleted our key, which its lease would survive. Then wait."""
         with contextlib.suppress(StorageError):  # The next renewal meets the same trouble.

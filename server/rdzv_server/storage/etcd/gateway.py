@@ -139,7 +139,7 @@ class Gateway:
         self._member = 0
         """The member to ask next. A stall of the loop moves it on too."""
         self._proven = 0
-        """The member that answered last, or the next one after `renew_blocking` has failed."""
+        """The member that answered last, or the next one after `call_blocking` has failed."""
         self._token: str | None = None
         """None until the next sign-in. It is empty if etcd has its authentication turned off."""
         self.cluster_id = ""
@@ -208,8 +208,8 @@ class Gateway:
             "io",
         )
 
-    def renew_blocking(self, lease: str) -> bool:
-        """Try once to renew a lease without the event loop. Two tries fit into the time left."""
+    def call_blocking(self, path: str, body: Body) -> dict[str, Any]:
+        """Make one short attempt without the event loop. A failure gives an empty answer."""
         host, tls = self._place.endpoints[self._proven], self._credentials.context()
         headers = {"Authorization": token} if (token := self._token) else {}
         connection = (
@@ -217,14 +217,14 @@ class Gateway:
             if tls
             else http.client.HTTPConnection(host, timeout=self._attempt_s / 2)
         )
-        faults = OSError, http.client.HTTPException, AttributeError, LookupError, ValueError
+        faults = OSError, http.client.HTTPException, AttributeError, ValueError
         with contextlib.closing(connection), contextlib.suppress(*faults):  # `call` reports those.
-            connection.request("POST", "/v3/lease/keepalive", json.dumps({"ID": lease}), headers)
-            answer = json.load(connection.getresponse())
-            if self.cluster_id in ("", _cluster_of(answer)) and int(answer["result"]["TTL"]) > 0:
-                return True
+            connection.request("POST", f"/v3/{path}", json.dumps(body), headers)
+            answer: dict[str, Any] = json.load(connection.getresponse())
+            if (cluster := _cluster_of(answer)) and self.cluster_id in ("", cluster):
+                return answer
         self._proven = (self._proven + 1) % len(self._urls)
-        return False
+        return {}
 
     async def unreachable(self) -> dict[str, str]:
         """Return the members that do not answer, each with the reason."""

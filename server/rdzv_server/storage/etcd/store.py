@@ -5,8 +5,8 @@ deposed leader out. The key `head` names the last write, so a delayed write cann
 one.
 
 etcd allows 128 operations and 1.5 MiB per transaction. A larger commit is staged in parts, made
-valid by a marker, and then applied to the records. `load` finishes an interrupted one. A record
-that is too large for a transaction is split into chunks, so every valid commit can be applied.
+valid by a marker, and then applied to the records. `load` finishes an interrupted one. A large
+record is split into chunks, so every valid commit can be applied and read in pages of known size.
 """
 
 import asyncio
@@ -31,19 +31,21 @@ OPERATIONS_MAX = 100
 BYTES_MAX = 1_200_000
 """The keys and values of a transaction must stay below etcd's --max-request-bytes of 1.5 MiB."""
 
-ROW_BYTES_MAX = 1_100_000
-"""Larger records are chunked. A 1 MiB value stays one row, and any row fits a transaction."""
+ROW_BYTES_MAX, CHUNK_BYTES = 4 << 10, 64 << 10
+"""A larger record is stored as chunks. etcd limits a page only in rows, and takes seven times its
+size in memory. So a reader must know how large the rows ahead of it can be.
+"""
 
-PAGE, PAGE_MAX = 500, 32_000
-"""The rows of the first page, and of later ones while rows are small. etcd counts all remaining
-keys for each page, so small pages would take quadratic time.
+PAGE_MAX, CHUNKS_PER_PAGE_MAX = 8_000, 256
+"""A page has at most 32 MiB of values. etcd counts all remaining keys for each page, so smaller
+pages would take quadratic time.
 """
 
 PAGE_BYTES_MAX = 4 << 20
 """The next page is twice as long if a page is smaller than this, and otherwise half as long."""
 
 PAGE_S = 2.0
-"""A page that takes longer is retried with fewer rows, because 500 rows can be half a gigabyte."""
+"""A page that takes longer is retried with fewer rows. Older servers wrote larger ones."""
 
 FAILING_S_MAX = 60.0
 """A leader that renews its lease but cannot write for this long steps down. Only its own way to
@@ -178,7 +180,7 @@ class EtcdStore:
             for number in range(self._chunks.get(key, 0)):
                 rows[_chunk(key, number)] = None
             if value is not None and len(value) > ROW_BYTES_MAX:
-                chunks = _split(value, ROW_BYTES_MAX)
+                chunks = _split(value, CHUNK_BYTES)
                 rows[key] = None
                 rows |= {_chunk(key, number): chunk for number, chunk in enumerate(chunks)}
                 self._chunks[key] = max(self._chunks.get(key, 0), len(chunks))
@@ -307,11 +309,19 @@ class EtcdStore:
 
     def _scan(self, base: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield all rows with the prefix, at a single revision."""
-        low, revision, limit = base, "0", PAGE
+        revision = self._read({"key": encoded(base)})["header"]["revision"]
+        chunks, after_chunks = base + CHUNK, base + CHUNK + b"\xff"
+        yield from self._pages(base, encoded(chunks), revision, PAGE_MAX)
+        yield from self._pages(chunks, encoded(after_chunks), revision, CHUNKS_PER_PAGE_MAX)
+        yield from self._pages(after_chunks, range_end(base), revision, PAGE_MAX)
+
+    def _pages(
+        self, low: bytes, end: str, revision: str, rows_max: int
+    ) -> Iterator[tuple[bytes, bytes]]:
+        limit = rows_max // 4
         while True:
             request = {
-                "key": encoded(low), "range_end": range_end(base), "limit": str(limit),
-                "revision": revision,
+                "key": encoded(low), "range_end": end, "limit": str(limit), "revision": revision,
             }  # fmt: skip
             try:
                 answer = self._read(request, TIMEOUT_S if limit == 1 else PAGE_S)
@@ -320,7 +330,6 @@ class EtcdStore:
                     raise
                 limit = max(1, limit // 8)
                 continue
-            revision = answer["header"]["revision"] if revision == "0" else revision
             found = answer.get("kvs") or []
             for row in found:
                 yield decoded(row["key"]), value_of(row)
@@ -330,7 +339,7 @@ class EtcdStore:
             small = (
                 sum(len(row["key"]) + len(row.get("value", "")) for row in found) < PAGE_BYTES_MAX
             )
-            limit = min(PAGE_MAX, limit * 2) if small else max(1, limit // 2)
+            limit = min(rows_max, limit * 2) if small else max(1, limit // 2)
 
     def _read(self, request: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         return self._await(self._gateway.call("kv/range", request, timeout_s))

@@ -85,7 +85,9 @@ def test_the_check_for_an_overrun_works_with_every_scheduler_of_torch(
     said.assert_called_once()
 
 
-@pytest.mark.parametrize("case", ["epochs", "steps", "nested", "loader", "epoch scheduler"])
+@pytest.mark.parametrize(
+    "case", ["epochs", "list", "no dict", "steps", "tensor", "losses", "loader", "epoch scheduler"]
+)
 def test_a_scheduler_that_would_overrun_a_repeated_epoch_gets_a_warning(
     monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
@@ -94,14 +96,17 @@ def test_a_scheduler_that_would_overrun_a_repeated_epoch_gets_a_warning(
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    progress: dict[str, Any] = {"epoch": 0, "step": 0, "more": [] if case == "nested" else None}
+    progress: dict[str, Any] = {"epoch": 0, "step": 0, "more": {"losses": []}}
+    progress["other"] = {"tensor": torch.zeros(1), "list": [0.5]}.get(case)
+    dicts = [progress] * (case != "no dict")
     loaders = [SimpleNamespace(state_dict=dict, load_state_dict=print)] * (case == "loader")
-    schedule = resuming.Schedule(Parts((model, optimizer, scheduler, progress, *loaders)))
+    schedule = resuming.Schedule(Parts((model, optimizer, scheduler, *dicts, *loaders)))
     for number in range(1, 10):
         schedule.note_step(number)
         scheduler.last_epoch += case != "epoch scheduler"
         progress["step"] += case == "steps"
-    assert len(said) == (case == "epochs")
+        progress["more"]["losses"] += [0.5] * (case == "losses")
+    assert len(said) == (case in ("epochs", "list", "no dict"))
 
 
 @pytest.mark.parametrize(

@@ -519,12 +519,12 @@ async def test_a_stall_of_the_loop_is_not_blamed_on_etcd() -> None:
         assert await call == {"ok": "yes"}
 
 
-async def test_a_blocking_renewal_moves_on_until_a_member_of_its_cluster_has_the_lease() -> None:
-    def says(cluster: str, **more: str) -> Answer:
-        return lambda *_: web.json_response({"result": {"header": {"cluster_id": cluster}, **more}})
+async def test_a_blocking_call_moves_on_until_a_member_of_its_cluster_answers() -> None:
+    def says(cluster: str) -> Answer:
+        return lambda *_: web.json_response({"header": {"cluster_id": cluster}})
 
-    async with members(4, extra=(f"127.0.0.1:{free_port()}",)) as (made, gateway):
-        made.answer[:] = error(14, "no leader"), says("2", TTL="5"), says("1"), says("1", TTL="5")
+    async with members(3, extra=(f"127.0.0.1:{free_port()}",)) as (made, gateway):
+        made.answer[:] = error(14, "no leader"), says("2"), says("1")
         gateway.cluster_id, gateway._attempt_s = "1", 60
-        renewed = [await asyncio.to_thread(gateway.renew_blocking, "7") for _ in range(6)]
-    assert renewed == [False] * 4 + [True] * 2
+        answers = [await asyncio.to_thread(gateway.call_blocking, "kv/range", {}) for _ in range(5)]
+    assert list(map(bool, answers)) == [False] * 3 + [True] * 2

@@ -17,7 +17,7 @@ from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import Place
-from rdzv_server.storage.etcd.store import OPERATIONS_MAX, EtcdStore
+from rdzv_server.storage.etcd.store import OPERATIONS_MAX, SCHEMA, EtcdStore
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 from tests.lab import some
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
@@ -145,7 +145,7 @@ async def test_a_commit_of_any_size_is_split_to_fit_etcds_limits(
     cluster = Cluster()
     store, _ = await cluster.loaded()
     await off(store.commit, large)
-    assert cluster.etcd.records() == large
+    assert await off(store._records) == {**large, SCHEMA: b"%d" % CURRENT.version}
     assert cluster.etcd.operations_most <= OPERATIONS_MAX + 1
     assert cluster.etcd.bytes_most < 1_500_000
     assert (await cluster.loaded())[1] == large
@@ -392,6 +392,25 @@ async def test_a_large_state_is_read_in_few_pages(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(cluster.etcd, "_range", read)
     assert len((await cluster.loaded())[1]) == 60_000
     assert sum(int(call.args[0].get("limit", 0)) > 1 for call in read.call_args_list) < 12
+
+
+async def test_no_order_of_small_and_large_records_makes_a_huge_page(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Cluster()
+    store, _ = await cluster.loaded()
+    large = {b"z%d" % number: bytes(1 << 20) for number in range(40)}
+    await off(store.commit, changes(3000) | large)
+    sizes, read = [0], cluster.etcd._range
+
+    def measured(body: dict[str, Any]) -> dict[str, Any]:
+        answer = read(body)
+        sizes.append(sum(len(row.get("value", "")) for row in answer.get("kvs", ())) * 3 // 4)
+        return answer
+
+    monkeypatch.setattr(cluster.etcd, "_range", measured)
+    assert (await cluster.loaded())[1].items() >= large.items()
+    assert max(sizes) <= 32 << 20
 
 
 async def test_a_leader_steps_down_if_its_writes_keep_failing(
