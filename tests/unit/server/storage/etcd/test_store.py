@@ -329,7 +329,7 @@ async def test_damaged_parts_are_not_applied() -> None:
     with pytest.raises(StorageError):
         await off(store.commit, changes(250))
     row = next(row for key, row in cluster.etcd.rows.items() if b"/parts/" in key)
-    row.value = row.value[:-1] + b"?"
+    row.value = row.value[:-1] + bytes([row.value[-1] ^ 1])
     with pytest.raises(StorageError, match="do not match their checksum") as caught:
         await cluster.loaded()
     assert caught.value.cause == "corrupt"
