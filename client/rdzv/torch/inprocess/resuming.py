@@ -1,12 +1,13 @@
 """Finds scripts that have the right state in a new world, but cannot go on where they were."""
 
+import gc
 import inspect
 import logging
 import sys
 import traceback
 from collections.abc import Iterable
-from itertools import dropwhile
-from types import CodeType, FrameType
+from itertools import islice
+from types import CodeType, FrameType, GeneratorType
 
 import torch.distributed as dist
 from torch.amp import GradScaler
@@ -20,8 +21,6 @@ from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, instances
 
 log = logging.getLogger("rdzv")
-
-Line = tuple[CodeType, int]
 
 FIRST_STEP, LATER_STEP = 1, 4
 """A counter of steps or batches changes between these two."""
@@ -74,8 +73,8 @@ def _splits() -> set[int]:
     return {one.get("num_replicas") or one.get("num_processes", 0) for one in found}
 
 
-def _lines(frames: Iterable[tuple[FrameType, int | None]]) -> list[Line]:
-    return [(frame.f_code, line or 0) for frame, line in frames]
+def _generators(frames: Iterable[tuple[FrameType, int]]) -> list[CodeType]:
+    return [frame.f_code for frame, _ in frames if frame.f_code.co_flags & inspect.CO_GENERATOR]
 
 
 class StepGenerators:
@@ -87,27 +86,23 @@ class StepGenerators:
     def __init__(self) -> None:
         self._ended: CodeType | None = None
         self._owes_step = False
-        self._step: list[Line] = []
-        """The calls that led to this world's first step, outermost first."""
+        self._kept: set[CodeType] = set()
+        """The generators around the steps that are older than the loop."""
 
     def note_step(self, number: int) -> None:
         self._ended, self._owes_step = None, False
         if number == FIRST_STEP:
-            self._step = _lines(traceback.walk_stack(inspect.currentframe()))[::-1]
+            self._kept = set(_generators(traceback.walk_stack(inspect.currentframe())))
+            if self._kept:  # The search finds only what the loop has created. The rest is frozen.
+                found = [one for one in gc.get_referrers(*self._kept) if type(one) is GeneratorType]
+                self._kept -= {one.gi_code for one in found if one.gi_running}
 
     def note_error(self, error: BaseException | None, *, in_step: bool) -> None:
         """The first frame has the `with` block, and goes on."""
-        calls = _lines(traceback.walk_tb(None if error is None else error.__traceback__))[1:]
-        for depth, (code, _) in enumerate(calls):
-            if code.co_flags & inspect.CO_GENERATOR:
-                self._ended = code
-                self._owes_step |= in_step or self._is_before_step(calls[depth:])
-        self._step = []
-
-    def _is_before_step(self, calls: list[Line]) -> bool:
-        """Code above the step is on its way there. Code below it may be the last save."""
-        step = list(dropwhile(lambda one: one[0] is not calls[0][0], self._step))
-        return [line for _, line in calls] < [line for _, line in step]
+        trace = None if error is None else error.__traceback__
+        for code in _generators(islice(traceback.walk_tb(trace), 1, None)):
+            self._ended = code
+            self._owes_step |= in_step or code in self._kept
 
     def cut_short(self, restored_from: str) -> str:
         """Return why a block that has completed cannot be believed, or warn if that is unsure."""

@@ -41,8 +41,8 @@ PAGE_MAX, CHUNKS_PER_PAGE_MAX = 8_000, 256
 pages would take quadratic time.
 """
 
-PAGE_BYTES_MAX = 4 << 20
-"""The next page is twice as long if a page is smaller than this, and otherwise half as long."""
+PAGE_BYTES, GROWTH_MAX = 4 << 20, 16
+"""Each page aims at this size, judging by the last one. The first is small."""
 
 PAGE_S = 2.0
 """A page that takes longer is retried with fewer rows. Older servers wrote larger ones."""
@@ -318,7 +318,7 @@ class EtcdStore:
     def _pages(
         self, low: bytes, end: str, revision: str, rows_max: int
     ) -> Iterator[tuple[bytes, bytes]]:
-        limit = rows_max // 4
+        limit, growth_max = rows_max // GROWTH_MAX, GROWTH_MAX
         while True:
             request = {
                 "key": encoded(low), "range_end": end, "limit": str(limit), "revision": revision,
@@ -328,7 +328,7 @@ class EtcdStore:
             except StorageError as error:
                 if limit == 1 or not (error.cause == "io" or "larger than max" in str(error)):
                     raise
-                limit = max(1, limit // 8)
+                limit, growth_max = max(1, limit // 8), 2
                 continue
             found = answer.get("kvs") or []
             for row in found:
@@ -336,10 +336,8 @@ class EtcdStore:
             if not answer.get("more"):
                 return
             low = decoded(found[-1]["key"]) + b"\0"
-            small = (
-                sum(len(row["key"]) + len(row.get("value", "")) for row in found) < PAGE_BYTES_MAX
-            )
-            limit = min(rows_max, limit * 2) if small else max(1, limit // 2)
+            size = sum(len(row["key"]) + len(row.get("value", "")) for row in found)
+            limit = max(1, min(rows_max, limit * growth_max, limit * PAGE_BYTES // size))
 
     def _read(self, request: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         return self._await(self._gateway.call("kv/range", request, timeout_s))

@@ -1,5 +1,6 @@
 """Scripts that cannot go on where the last world ended are noticed, and others are left alone."""
 
+import gc
 from collections.abc import Iterator
 from inspect import signature
 from types import SimpleNamespace
@@ -40,27 +41,26 @@ def test_only_a_generator_that_ended_in_a_step_that_nobody_made_fails_the_block(
     assert said.called is (case in ("evaluates", "peer"))
 
 
-@pytest.mark.parametrize("fails", ["before", "after"])
-def test_a_generator_that_ended_on_its_way_to_the_step_fails_the_block(
-    monkeypatch: pytest.MonkeyPatch, fails: str
+@pytest.mark.parametrize("kept", [True, False])
+def test_a_generator_from_before_the_loop_fails_the_block_wherever_it_ended(
+    monkeypatch: pytest.MonkeyPatch, kept: bool
 ) -> None:
     generators = resuming.StepGenerators()
     monkeypatch.setattr(resuming.log, "warning", Mock())
 
-    def all_reduce(place: str, number: int) -> None:
-        if (place, number) == (fails, 2):
-            raise ConnectionError
+    def train() -> Iterator[None]:
+        generators.note_step(1)
+        yield from failing()
 
-    def iteration(number: int) -> int:
-        all_reduce("before", number)
-        generators.note_step(number)
-        all_reduce("after", number)
-        return number
-
-    with pytest.raises(ConnectionError) as raised:
-        sum(iteration(number) for number in (1, 2))
+    old = train()
+    gc.freeze()
+    try:
+        with pytest.raises(ConnectionError) as raised:
+            next(old if kept else train())
+    finally:
+        gc.unfreeze()
     generators.note_error(raised.value, in_step=False)
-    assert bool(generators.cut_short("memory")) is (fails == "before")
+    assert bool(generators.cut_short("memory")) is kept
 
 
 @pytest.mark.parametrize("name", [one for one in lr_scheduler.__all__ if one != "LRScheduler"])
