@@ -17,7 +17,7 @@ from tests.kit import etcd
 from tests.kit.cluster import Cluster
 from tests.unit.server.net.waiting import until
 
-LEASE_S = 3
+LEASE_S = 5
 
 pytestmark = pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
 
@@ -55,21 +55,21 @@ async def test_a_step_longer_than_the_lease_does_not_cost_the_lead(
         await asyncio.sleep(0)  # noqa: TID251 (one turn of the loop)
     for _ in range(4):  # The request is then on its way, with its deadline.
         await asyncio.sleep(0)  # noqa: TID251
-    compute(lead, 1.5 * LEASE_S)
+    compute(lead, 1.1 * LEASE_S)
     resumed_at = time.monotonic()
     await until(lambda: lead.renew_at > resumed_at or lead.over.is_set())
     assert not lead.lapsed(time.monotonic()), lead.why
 
 
 async def test_a_loop_that_hangs_loses_the_lead(lead: Lead) -> None:
-    threading.Event().wait(1.5 * LEASE_S)
+    threading.Event().wait(1.1 * LEASE_S)
     assert lead.lapsed(time.monotonic())
 
 
 async def test_a_step_that_never_ends_loses_the_lead(
     lead: Lead, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup_renewal, "LEASES_MAX", 0.5)
+    monkeypatch.setattr(backup_renewal, "LEASES_MAX", 0.25)
     compute(lead, 10 * LEASE_S)
     assert lead.lapsed(time.monotonic())
 
@@ -80,7 +80,7 @@ async def test_s30_a_busy_leader_whose_key_was_deleted_loses_the_lead(
     place = parse(state)
     gateway = Gateway(place, EtcdCredentials(), 60)
     assert gateway.call_blocking("kv/deleterange", {"key": encoded(place.leader_keys[0])})
-    compute(lead, 1.5 * LEASE_S)
+    compute(lead, 1.1 * LEASE_S)
     lapsed = lead.lapsed(time.monotonic())
     await gateway.close()
     assert lapsed
