@@ -18,6 +18,7 @@ from typing import Any
 from rdzv_server.first_of import first_of
 from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.gateway import (
+    Body,
     Gateway,
     absent,
     decoded,
@@ -50,9 +51,18 @@ class Claim:
     fence: int
     """The create_revision of the leader key, which is unique."""
     lease: str
-    shard: int = 0
-    lease_s: float = 0.0
+    shard: int
+    lease_s: float
     """The length of the lease that etcd has granted."""
+
+    def holds(self, answer: Body) -> bool:
+        """Return True if this read of the leader key shows the one that was won."""
+        found = first(answer)
+        return found is not None and int(found["create_revision"]) == self.fence
+
+
+def _is_renewed(answer: Body) -> bool:
+    return int(answer.get("result", {}).get("TTL", 0)) > 0
 
 
 def _copied(key: bytes) -> str:
@@ -172,7 +182,7 @@ class Election:
             asked_at = time.monotonic()
             with contextlib.suppress(StorageError):
                 answer = await self._gateway.call("lease/keepalive", {"ID": lease}, self._lease_s)
-                if int(answer.get("result", {}).get("TTL", 0)) > 0:
+                if _is_renewed(answer):
                     lead.extend(asked_at + self._safe_s)
 
     async def keep(self, claim: Claim, lead: Lead) -> None:
@@ -197,7 +207,7 @@ class Election:
                 return
             if answer is None:
                 continue
-            if int(answer.get("result", {}).get("TTL", 0)) <= 0:
+            if not _is_renewed(answer):
                 lead.end("etcd ended its lease")
                 return
             lead.extend(asked_at + self._safe_s)
@@ -208,18 +218,15 @@ class Election:
     def renew_blocking(self, claim: Claim, lead: Lead) -> None:
         """Try once to renew from another thread, if the leader key is still ours."""
         asked_at, call = time.monotonic(), self._gateway.call_blocking
-        found = first(call("kv/range", {"key": encoded(self._keys[claim.shard])}))
-        if found is not None and int(found["create_revision"]) == claim.fence:
-            answer = call("lease/keepalive", {"ID": claim.lease})
-            if int(answer.get("result", {}).get("TTL", 0)) > 0:
-                lead.extend(asked_at + self._safe_s)
+        is_ours = claim.holds(call("kv/range", {"key": encoded(self._keys[claim.shard])}))
+        if is_ours and _is_renewed(call("lease/keepalive", {"ID": claim.lease})):
+            lead.extend(asked_at + self._safe_s)
 
     async def _until_renewal(self, claim: Claim, lead: Lead) -> None:
         """Check that nobody has deleted our key, which its lease would survive. Then wait."""
         with contextlib.suppress(StorageError):  # The next renewal meets the same trouble.
             ask = {"key": encoded(self._keys[claim.shard])}
-            found = first(await self._gateway.call("kv/range", ask, self._lease_s))
-            if found is None or int(found["create_revision"]) != claim.fence:
+            if not claim.holds(await self._gateway.call("kv/range", ask, self._lease_s)):
                 lead.end("its leader key was deleted in etcd")
                 return
         await self._gateway.elected.wait()

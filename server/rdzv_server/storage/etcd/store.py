@@ -250,12 +250,10 @@ class EtcdStore:
             answer = self._transact(name, operations)
             if answer.get("succeeded"):
                 break
-            leader, head = (
-                first(response.get("response_range", {})) for response in answer["responses"]
-            )
-            if leader is None or int(leader["create_revision"]) != self._claim.fence:
+            leader, last = (one.get("response_range", {}) for one in answer["responses"])
+            if not self._claim.holds(leader):
                 self._deposed()
-            found = "" if head is None else value_of(head).decode()
+            found = "" if (head := first(last)) is None else value_of(head).decode()
             if found == name:
                 break  # an earlier attempt of this very call got through
             if found not in self._unsure:
