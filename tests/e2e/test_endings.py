@@ -85,7 +85,7 @@ def test_b39b_a_waiting_agent_exits_at_once(cluster: Cluster, number: signal.Sig
     code = agent.wait(2)
     assert code == -signal.SIGTERM if number == signal.SIGTERM else code != 0
     until(lambda: not server.members("b39b"), 0.5, "its entry is gone")
-    assert "drained" in server.log_lines("node_left")[0]
+    assert "drained" in server.logged("node_left")
 
 
 @pytest.mark.alone

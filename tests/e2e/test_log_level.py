@@ -16,7 +16,7 @@ def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_p
     node = cluster.node(server, "levels", min_nodes=1, max_nodes=1)
     node.joined(1)
     server.live("levels", 1, 5)
-    assert server.log_lines("ready"), "info is the default"
+    server.logged("ready")  # Info is the default.
     assert not server.log_lines("connection_opened")
 
     path.write_text("debug\n")
@@ -25,7 +25,7 @@ def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_p
     for event in ("connection_opened", "connection_welcomed", "connection_closed"):
         server.logged(event)
         assert all("peer=" in line for line in server.log_lines(event))
-    assert "protocol=1" in server.log_lines("connection_welcomed")[0]
+    assert "protocol=1" in server.logged("connection_welcomed")
 
     path.write_text("warning\n")
     assert "was=debug now=warning" in server.reload("log_level")

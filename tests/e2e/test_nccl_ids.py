@@ -154,7 +154,7 @@ def test_ids_lead_all_ranks_to_one_ring(cluster: Cluster, count: int, n_ids: int
         assert node.wait_for("ring")["met"] == count
         node.wait_for("ready")
     same_ids(nodes)
-    assert cluster.servers[0].log_lines("nccl_ready")
+    cluster.servers[0].logged("nccl_ready")
 
 
 @needs_nccl

@@ -58,8 +58,7 @@ def test_b40b_a_missing_or_wrong_token_is_refused(cluster: Cluster, guarded: Gua
         refused = node.wait_for("refused")
         assert refused["error"] == "Unauthenticated"
         assert why in refused["message"]
-    assert guarded.server.log_lines("auth_failed")
-    assert "peer=127.0.0.1:" in guarded.server.log_lines("auth_failed")[0]
+    assert "peer=127.0.0.1:" in guarded.server.logged("auth_failed")
     good = guarded.server.rdzv("status", "secret-run", "-o", "wide")
     assert good.returncode == 0
     assert inside.node_id in good.stdout
@@ -223,7 +222,7 @@ print(s.recv(4) or 'closed')
     stranger = knocks(far.prefix())
     assert stranger == "closed" or "reset" in stranger
     assert knocks(near.prefix()) == repr(b"\x02\0\0\0")
-    assert f"peer={far.address}" in guarded.server.log_lines("store_client_closed")[0]
+    assert f"peer={far.address}" in guarded.server.logged("store_client_closed")
 
 
 @pytest.mark.slow

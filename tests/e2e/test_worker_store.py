@@ -47,7 +47,7 @@ def test_workers_meet_in_the_store_of_the_server(cluster: Cluster) -> None:
         assert {row["MASTER_ADDR"] for row in agent.events("start")} == {"127.0.0.1"}
         assert "workers' store: the server. MASTER_ADDR=127.0.0.1 MASTER_PORT=" in agent.log
     (port,) = {row["MASTER_PORT"] for row in events(agents, "start")}
-    assert f"port={port}" in server.log_lines("store_opened")[0]
+    assert f"port={port}" in server.logged("store_opened")
     server.logged("store_closing")
 
 
@@ -65,7 +65,7 @@ def test_the_c10d_backend_works_with_a_server_that_speaks_tcpstore(cluster: Clus
     agents = pair(cluster, server, "plain", *PARTS, "barrier", nproc=2, **PLAIN)
     succeed(agents)
     assert len(events(agents, "exit")) == 4
-    assert server.log_lines("tcpstore_opened")
+    server.logged("tcpstore_opened")
     server.logged("tcpstore_closed")
 
 
@@ -149,4 +149,4 @@ def test_master_addr_alone_points_a_job_at_the_server(cluster: Cluster) -> None:
     prefixes = [[*net.host(rank + 1).prefix(), *env, f"RANK={rank}"] for rank in range(2)]
     steps = ("gloo", "groups", "collectives", "barrier")
     succeed([cluster.start("worker", *steps, prefix=prefix) for prefix in prefixes])
-    assert server.log_lines("tcpstore_opened")
+    server.logged("tcpstore_opened")

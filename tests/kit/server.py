@@ -29,16 +29,18 @@ def _log_written(pid: int) -> None:
     """Wait until the server's log thread is idle, because a reply can overtake its log line.
 
     It is the first thread that the server starts. When it is idle it waits on a semaphore without a
-    timeout, whereas a wait for the GIL has one. Asking the server instead would change its counters
-    and its log.
+    timeout, whereas a wait for the GIL has one. The thread must also be asleep, because Linux shows
+    the old system call until a woken thread has a core. Asking the server instead would change its
+    counters and its log.
     """
     idle = ["0x189", "0x0", "0x0"]  # The operation, value and timeout of futex(2).
     deadline = time.monotonic() + LOG_S
     with contextlib.suppress(OSError, IndexError):  # The process has ended.
         thread = Path(f"/proc/{pid}/task", os.listdir(f"/proc/{pid}/task")[1])
-        while (thread / "syscall").read_text().split()[2:5] != idle:
-            stopped = (thread / "stat").read_text().rpartition(")")[2].split()[0] == "T"
-            if stopped or time.monotonic() > deadline:
+        while time.monotonic() < deadline:
+            state = (thread / "stat").read_text().rpartition(")")[2].split()[0]
+            waits = (thread / "syscall").read_text().split()[2:5] == idle
+            if state == "T" or (state == "S" and waits):
                 return
             time.sleep(0.001)
 

@@ -53,7 +53,7 @@ def test_a_frame_is_refused_by_its_length_before_any_of_it_is_read(
     assert goodbye.code == ErrorCode.FRAME_TOO_LARGE
     assert str(claimed) in goodbye.message
     assert str(limit) in goodbye.message
-    assert server.log_lines("frame_too_large")
+    server.logged("frame_too_large")
 
 
 def test_t8_only_values_may_use_large_frames(cluster: Cluster) -> None:

@@ -86,4 +86,4 @@ def test_b40d_a_network_address_needs_the_insecure_flag(cluster: Cluster) -> Non
 def test_the_variable_of_the_insecure_switch_warns_as_the_flag_does(cluster: Cluster) -> None:
     """T1: An image may set the variable without the operator knowing."""
     server = cluster.server(environment={"RDZV_INSECURE_NO_AUTH": "1"})
-    assert server.log_lines("insecure")
+    server.logged("insecure")
