@@ -12,6 +12,7 @@ record is split into chunks, so every valid commit can be applied and read in pa
 import asyncio
 import hashlib
 import itertools
+import math
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any, NoReturn, TypeVar
@@ -187,9 +188,11 @@ class EtcdStore:
         return rows
 
     def _written(self, changes: Changes) -> None:
-        """Forget the chunks of records that certainly have none any more."""
+        """Forget the chunks that are certainly gone, so that no write deletes them again."""
         for key in self._chunks.keys() & changes.keys():
-            if len(changes[key] or b"") <= ROW_BYTES_MAX:
+            if (size := len(changes[key] or b"")) > ROW_BYTES_MAX:
+                self._chunks[key] = math.ceil(size / CHUNK_BYTES)
+            else:
                 del self._chunks[key]
 
     def _records(self) -> dict[bytes, bytes]:

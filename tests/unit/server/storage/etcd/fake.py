@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import itertools
+import re
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -94,9 +95,13 @@ class FakeGateway:
         return [bool(self._apply(body).get("succeeded")) for body in late]
 
     def records(self, prefix: bytes = b"/p/records/") -> dict[bytes, bytes]:
-        """Return the records without the schema version."""
-        names = (key for key in self.rows if key.startswith(prefix) and not key.endswith(b"schema"))
-        return {key[len(prefix) :]: self.rows[key].value for key in names}
+        """Return the records without the schema version. A leftover row spoils its record."""
+        records: dict[bytes, bytes] = {}
+        for row in sorted(self.rows):
+            if row.startswith(prefix) and not row.endswith(b"schema"):
+                key = re.sub(rb"^\xc1chunk\d{6}", b"", row.removeprefix(prefix))
+                records[key] = records.get(key, b"") + self.rows[row].value
+        return records
 
     # --- internals ----------------------------------------------------------------------------
 

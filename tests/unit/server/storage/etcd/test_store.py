@@ -17,7 +17,7 @@ from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import Place
-from rdzv_server.storage.etcd.store import OPERATIONS_MAX, SCHEMA, EtcdStore
+from rdzv_server.storage.etcd.store import OPERATIONS_MAX, EtcdStore
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 from tests.lab import some
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
@@ -145,7 +145,7 @@ async def test_a_commit_of_any_size_is_split_to_fit_etcds_limits(
     cluster = Cluster()
     store, _ = await cluster.loaded()
     await off(store.commit, large)
-    assert await off(store._records) == {**large, SCHEMA: b"%d" % CURRENT.version}
+    assert cluster.etcd.records() == large
     assert cluster.etcd.operations_most <= OPERATIONS_MAX + 1
     assert cluster.etcd.bytes_most < 1_500_000
     assert (await cluster.loaded())[1] == large
@@ -234,7 +234,7 @@ async def test_a_record_of_any_size_is_stored_and_leaves_nothing_behind(same_lea
     for size in (5, 4 << 20, 1_100_001, 1_100_000, 2_200_000, 0, 1_800_000):
         record = {b"k": os.urandom(size)}
         await off(store.commit, record)
-        assert b"".join(v for _, v in sorted(cluster.etcd.records().items())) == record[b"k"]
+        assert cluster.etcd.records() == record
         if not same_leader:
             store, found = await cluster.loaded()
             assert found == record
@@ -262,8 +262,25 @@ async def test_a_large_record_is_old_or_new_wherever_its_commit_is_interrupted(
         if not same_leader:
             store, found = await cluster.loaded()
             assert found in (old, new), at
-        await off(store.commit, {b"k": b"small"})
-        assert cluster.etcd.records() == {b"k": b"small"}, at
+        for later in ({b"k": os.urandom(size)} for size in (100_000, 5)):
+            await off(store.commit, later)
+            assert cluster.etcd.records() == later, at
+
+
+@pytest.mark.parametrize("earlier", [5, 5_000, 1 << 20])
+@pytest.mark.parametrize("size", [5, 5_000, 100_000])
+async def test_a_rewrite_costs_the_same_however_large_the_record_once_was(
+    earlier: int, size: int
+) -> None:
+    operations = set()
+    for first in (size, earlier):
+        cluster = Cluster()
+        store, _ = await cluster.loaded()
+        for each in (first, size, size):
+            cluster.etcd.operations_most = 0
+            await off(store.commit, {b"k": bytes(each)})
+        operations.add(cluster.etcd.operations_most)
+    assert len(operations) == 1
 
 
 async def test_an_unapplied_commit_of_an_older_server_is_finished() -> None:
