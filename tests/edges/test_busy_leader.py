@@ -69,7 +69,7 @@ async def test_a_loop_that_hangs_loses_the_lead(lead: Lead) -> None:
 async def test_a_step_that_never_ends_loses_the_lead(
     lead: Lead, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup_renewal, "LEASES_MAX", 0.25)
+    monkeypatch.setattr(backup_renewal, "LATE_S_MAX", LEASE_S / 4)
     compute(lead, 10 * LEASE_S)
     assert lead.lapsed(time.monotonic())
 

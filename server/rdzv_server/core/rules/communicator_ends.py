@@ -37,6 +37,11 @@ RESENT_MAX = 32
 than a few communicators at a time.
 """
 
+REASON_CHARS_SHARED, REASON_CHARS_MIN = 64 << 10, 64
+"""Each failed attempt stores its reason, and all runs wait for that commit. So attempts that fail
+together share this many characters. Up to 64 get the longest text in full.
+"""
+
 
 def save(tables: Tables, run_id: str, generation: Generation) -> None:
     """Mark the records of the parts that have changed."""
@@ -83,6 +88,7 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
     if not attempts:
         return
     tables.cleaned_up += sum(len(attempt.of_session[session.id]) for attempt in attempts)
+    why = _shared(why, len(attempts))
     gone = f"{process_name(session)}: {why}"
     waiters = {Waiter(session.id, request_id) for request_id in session.parked}
     for attempt in attempts:
@@ -103,8 +109,14 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
 
 def generation_over(tables: Tables, run: Run, generation: Generation, text: str) -> None:
     """Fail all active attempts, because no id may outlive its generation."""
-    for attempt in generation.communicators.active():
+    attempts = list(generation.communicators.active())
+    text = _shared(text, len(attempts))
+    for attempt in attempts:
         fail(tables, run, generation, attempt, ErrorCode.STALE_GENERATION, text, quiet=True)
+
+
+def _shared(reason: str, attempts: int) -> str:
+    return cut(reason, max(REASON_CHARS_MIN, REASON_CHARS_SHARED // max(1, attempts)))
 
 
 def resend_revocations(tables: Tables, session: Session) -> None:

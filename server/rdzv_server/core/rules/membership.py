@@ -315,7 +315,7 @@ def _check_policy(tables: Tables, run: Run, session: Session, ask: msg.Join) -> 
         )  # fmt: skip
         raise Refused(ErrorCode.POLICY_MISMATCH, f"run {run.id!r}: {values}")
     differs = [name for name in _MAY_DIFFER if getattr(fixed, name) != getattr(policy, name)]
-    if differs and (session.member is None or session.member.join is None):
+    if differs and session.member is None:
         text = "; ".join(
             f"{name.removesuffix('_ms')}: the run keeps {_setting(fixed, name)} from its "
             f"first node and ignores {_setting(policy, name)}"

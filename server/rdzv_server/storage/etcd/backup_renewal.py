@@ -20,8 +20,8 @@ LOOKS_PER_LEASE = 10
 BUSY_SHARE_MIN = 0.1
 """A loop that gets less of a core is not working, or another host would serve better."""
 
-LEASES_MAX = 3
-"""The thread gives up if the loop is this many leases late. No step should take that long."""
+LATE_S_MAX = 15.0
+"""The thread gives up if the loop is this late. No step should take that long."""
 
 
 async def renew_while_busy(election: Election, claim: Claim, lead: Lead) -> None:
@@ -35,7 +35,7 @@ async def renew_while_busy(election: Election, claim: Claim, lead: Lead) -> None
             before_s, cpu_s, now = cpu_s, time.clock_gettime(loop_clock), time.monotonic()
             is_busy = cpu_s - before_s >= BUSY_SHARE_MIN * look_s
             is_due = 0 < lead.until - now < claim.lease_s / 2
-            may_help = now - lead.renew_at < LEASES_MAX * claim.lease_s
+            may_help = now - lead.renew_at < LATE_S_MAX
             if is_busy and is_due and may_help:
                 election.renew_blocking(claim, lead)
 

@@ -7,7 +7,7 @@ import pytest
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core import coordinator, events
-from rdzv_server.core.rules import barriers
+from rdzv_server.core.rules import barriers, communicator_ends
 from rdzv_server.core.state.barriers import Terms
 from tests.ids import Process
 from tests.lab import RUN, Lab, Node, policy
@@ -199,3 +199,20 @@ def test_l10_a_full_history_of_barriers_is_evicted_in_several_steps(
         first.meet("other", members=[0])
         counts.append(replies_stored(lab))
     assert counts == [11, 22, 33]
+
+
+@pytest.mark.parametrize("leaver", [0, 1], ids=["the minter", "a bystander"])
+def test_l10_a_long_reason_is_not_stored_once_for_each_thing_that_it_ends(
+    monkeypatch: pytest.MonkeyPatch, leaver: int
+) -> None:
+    monkeypatch.setattr(communicator_ends, "REASON_CHARS_SHARED", 1_024)
+    count, sizes = 40, []
+    for detail in ("x", "x" * limits.TEXT_CHARS_MAX):
+        lab = Lab()
+        nodes = lab.world("a", "b")
+        for number in range(count):
+            Process(lab, nodes[0].wire, nodes[0].live_fence(), 0).get(group=f"g{number}")
+            small_round(nodes[0], number)
+        nodes[leaver].leave("failed", detail=detail)
+        sizes.append(sum(map(len, lab.stored.values())))
+    assert sizes[1] - sizes[0] < count * limits.TEXT_CHARS_MAX / 4
