@@ -2,6 +2,8 @@
 
 A newcomer gets its shards from a replica. With a mesh of one dimension (plain FSDP2), there is no
 replica, so a loss or a new size loads the checkpoint instead. The process stays warm either way.
+
+The arguments are the number of steps, the folder for checkpoints, and the number of shards.
 """
 
 import os
@@ -18,7 +20,9 @@ from torch.distributed.fsdp import fully_shard
 from rdzv.torch import World, elastic
 
 STEPS, FOLDER = int(sys.argv[1]), Path(sys.argv[2])  # All nodes must see this folder.
-SHARDS = int(os.environ["LOCAL_WORLD_SIZE"])
+SHARDS = int(sys.argv[3])
+if int(os.environ["LOCAL_WORLD_SIZE"]) != SHARDS:  # Another mesh would hang all nodes.
+    sys.exit(f"start this script with --nproc-per-node={SHARDS}")
 device = "cuda" if torch.cuda.is_available() else "cpu"
 if device == "cuda":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))

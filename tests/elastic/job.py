@@ -108,6 +108,7 @@ class Job:
         for node in self.nodes:
             node.kill()
             assert "other weights than its replicas" not in node.log, node.log
+            assert "like another rank" not in node.log, node.log
         rows = events(self.nodes, "step") + events(self.nodes, "world")
         steps = max(row["step"] for row in rows)
         reference = self.cluster.start(f"{TRAINER}:reference", steps=steps, **self._model)

@@ -652,6 +652,21 @@ def test_a_worker_whose_agent_was_killed_before_the_loop_does_not_train(cluster:
 
 
 @slow
+def test_a_worker_that_has_outlived_a_restart_does_not_train(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=1).add("outlives_restart")
+    node.logs("its torchrun agent has replaced it")
+    assert not node.events("saved")
+
+
+@slow
+def test_a_newcomer_with_another_number_of_workers_is_warned(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0"})
+    (first,) = job.start(1)
+    job.add(nproc=2).logs("different numbers of workers: 2 of 3 are on this one")
+    assert "different numbers" not in first.log
+
+
+@slow
 def test_an_orphan_that_never_had_a_place_runs_no_cleanup(cluster: Cluster) -> None:
     worker = cluster.start(f"{TRAINER}:orphan")
     assert worker.wait(TIMEOUT_S) == 1
@@ -757,6 +772,16 @@ def test_replicas_that_drift_apart_after_a_newcomer_get_a_warning(
     until(lambda: all(one.last("step")["step"] > 8 for one in nodes), TIMEOUT_S, "nine steps")
     warnings = sum(one.log.count("other weights than its replicas") for one in nodes)
     assert warnings in ((1, 2) if mistake else (0,))
+
+
+@slow
+def test_a_newcomer_that_seeds_from_its_rank_before_the_loop_is_warned(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0"}, nproc=2)
+    nodes = []
+    for _ in range(2):
+        nodes.append(job.add("drifts", environment={"MISTAKE": "early-seed"}))
+        job.trains(nodes)
+    nodes[1].logs("rank 2 has the seed 0 like another rank")
 
 
 @slow

@@ -24,6 +24,7 @@ def test_the_example_goes_on_in_the_same_process(cluster: Cluster, name: str) ->
         need_sharding()
     server, nproc = cluster.server(), 2 if name == "hsdp" else 1
     command = [str(ROOT / f"docs/elastic/{name}.py"), "1000000", str(cluster.folder / "saved")]
+    command += [str(nproc)] * (name == "hsdp")
     conf = {"last_call_timeout": "0", "join_timeout": "180"}
 
     def start() -> Agent:
@@ -54,6 +55,16 @@ def test_the_example_saves_its_result_in_a_world_without_steps(cluster: Cluster,
         need_sharding()
     saved = cluster.folder / "saved"
     command = [str(ROOT / f"docs/elastic/{name}.py"), "0", str(saved)]
+    command += ["1"] * (name == "hsdp")
     node = cluster.agent(cluster.server(), RUN, "1", command=command)
     assert node.wait(2 * TIMEOUT_S) == 0, node.log
     assert (saved / "0/.metadata" if name == "hsdp" else saved).exists()
+
+
+def test_a_node_with_too_few_workers_for_the_shards_does_not_join(cluster: Cluster) -> None:
+    command = [str(ROOT / "docs/elastic/hsdp.py"), "1", str(cluster.folder / "saved"), "2"]
+    need_sharding()
+    node = cluster.agent(cluster.server(), RUN, "1", command=command, conf={"elastic": "yes"})
+    assert node.wait(2 * TIMEOUT_S) == 1
+    assert "start this script with --nproc-per-node=2" in node.log
+    assert "generation 1" not in node.log

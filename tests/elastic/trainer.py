@@ -633,6 +633,20 @@ def early_orphan(**_: object) -> None:
             report("saved")
 
 
+def outlives_restart(**_: object) -> None:
+    """Fail once, and leave a child behind that reaches the loop after the restart."""
+    if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
+        Path("restarted").touch()
+        signal.pause()
+    if os.fork():
+        sys.exit(1)
+    os.setsid()
+    until(Path("restarted").exists, TIMEOUT_S, "the restart")
+    for world in elastic():
+        with world:
+            report("saved")
+
+
 def compiled(**_: object) -> None:
     """Report what compiled code takes for its place, from before the loop to the twelfth world."""
     graphs: Counter[str] = Counter()
@@ -692,7 +706,7 @@ def other_format(**options: Any) -> None:
 def drifts(**_: object) -> None:
     """Make the mistake that the variable MISTAKE names, if any."""
     mistake = os.environ["MISTAKE"]
-    torch.manual_seed(0)
+    torch.manual_seed(int(os.environ["RANK"]) if mistake == "early-seed" else 0)
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     for world in elastic(model, optimizer):

@@ -86,6 +86,11 @@ class WorkerExport:
         if os.fstat(self._file).st_size > size:
             os.ftruncate(self._file, size)
 
+    def withdraw(self) -> None:
+        """Tell a worker that has outlived its restart that its generation is over."""
+        if not self._removed:  # The file keeps its block, because the disk may be full by now.
+            os.pwrite(self._file, b" " * os.fstat(self._file).st_size, 0)
+
     def _create_file(self, folder: str) -> None:
         self._file, self._path = _locked_file(folder)
         link = f"/proc/{os.getpid()}/fd/{self._file}"

@@ -243,6 +243,7 @@ class RdzvHandler(RendezvousHandler):
         job this returns at once, with a world of this node alone in which its workers warm up.
         """
         self._stop_supervising()
+        self._export.withdraw()
         self._exit_if_left()
         self._finished = self._finish_confirmed = False
         try:

@@ -8,6 +8,7 @@ The ranks compare through the store, because a collective would need all of them
 import contextlib
 import logging
 import math
+import os
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -72,6 +73,42 @@ class Rates:
                     "all nodes the same script and arguments, and do not build the schedule from "
                     "WORLD_SIZE or the length of a loader: before the loop, a newcomer is alone"
                 )
+
+
+class Seeds:
+    """Warns if ranks share a seed from before the loop, in a job whose seeds are meant to differ.
+
+    That follows from `manual_seed(seed + rank)`, because each node that warms up has a rank 0.
+    """
+
+    def __init__(self) -> None:
+        self._seed = torch.initial_seed()
+        self._differed = self._warned = False
+
+    def note_step(self, number: int) -> None:
+        if number not in (COMPARED_STEP, COMPARED_STEP + 1) or dist.get_world_size() == 1:
+            return
+        if self._warned or torch.initial_seed() != self._seed:  # The loop may seed for itself.
+            return
+        if number == COMPARED_STEP:
+            _ask_store(self._register)
+        elif os.environ["LOCAL_RANK"] == "0" and _ask_store(self._is_shared):
+            self._warned = True
+            log.warning(
+                "rdzv: rank %d has the seed %d like another rank, although the ranks' seeds are "
+                "meant to differ. If they draw their batches at random, they train on the same "
+                "ones. Seed inside the loop: before it, each node may count its ranks from 0",
+                dist.get_rank(), self._seed,
+            )  # fmt: skip
+
+    def _register(self, store: dist.Store) -> None:
+        """Count the seeds. A rank that has seen different ones before vouches for one more."""
+        if count := (store.add(f"rdzv/seeds/{self._seed}", 1) == 1) + self._differed:
+            store.add("rdzv/seeds", count)
+
+    def _is_shared(self, store: dist.Store) -> bool:
+        self._differed = store.add("rdzv/seeds", 0) > 1
+        return self._differed and store.add(f"rdzv/seeds/{self._seed}", 0) > 1
 
 
 class Weights:

@@ -134,6 +134,14 @@ def is_agent_gone() -> bool:
     return True
 
 
+def has_agent_moved_on() -> bool:
+    """A restart misses a worker that a wrapper such as `timeout` has put into its own group."""
+    path, link = (os.environ.get(name, "") for name in (worker.TOKEN_FILE, worker.TOKEN_LINK))
+    with contextlib.suppress(OSError), worker.open_token(path, link) as file:
+        return file.read().partition(" ")[0] != os.environ[worker.FENCE]
+    return False
+
+
 _before_fork = threading.local()
 
 

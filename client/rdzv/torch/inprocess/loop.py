@@ -27,12 +27,20 @@ from rdzv.torch.inprocess.caches import Caches
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import forget_terminated_helper, is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
-from rdzv.torch.inprocess.drift import Rates, Weights
+from rdzv.torch.inprocess.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
-from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, exit_without_cleanup, is_agent_gone
+from rdzv.torch.inprocess.link import (
+    Link,
+    Stay,
+    WorldEnded,
+    exit_without_cleanup,
+    has_agent_moved_on,
+    is_agent_gone,
+)
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
+from rdzv.torch.inprocess.origin import check_worker_count
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
 from rdzv.torch.inprocess.resuming import (
@@ -49,7 +57,7 @@ from rdzv.torch.inprocess.wrapping import watch_models
 log = logging.getLogger("rdzv")
 
 Load = Callable[[], object]
-StepCheck = Rates | Schedule | Splits | StepGenerators | Weights
+StepCheck = Rates | Schedule | Seeds | Splits | StepGenerators | Weights
 
 RETRIES_MAX = 6
 """If collectives end this many worlds in a row although no node is lost, the fault will not go
@@ -247,6 +255,8 @@ def connect(backend: str) -> Link | None:
         exit_without_cleanup("its torchrun agent is gone")
     if not os.environ[worker.FENCE]:  # It has no place in the job, and would train alone.
         exit_without_cleanup(f"{obstacle}. If it is meant to restart, use --rdzv-conf=elastic=no")
+    if has_agent_moved_on():
+        exit_without_cleanup("its torchrun agent has replaced it")
     log.warning(
         "rdzv[%s] every change will restart the workers: %s", os.environ[worker.RUN], obstacle
     )
@@ -308,7 +318,7 @@ class _Trainer(_Ordinary):
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
         self._world: World | None = None
-        self._generators, self._splits = StepGenerators(), Splits()
+        self._generators, self._splits, self._seeds = StepGenerators(), Splits(), Seeds()
         link.counts_steps = parts is not None and bool(parts.optimizers)
         link.is_whole = self._is_whole
 
@@ -376,7 +386,7 @@ class _Trainer(_Ordinary):
         self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)
         rates, weights = Rates(parts, source), Weights(parts)
-        checks: list[StepCheck] = [self._generators, self._splits, rates, weights]
+        checks: list[StepCheck] = [self._generators, self._splits, self._seeds, rates, weights]
         if not self._stepped and dist.get_rank() == 0:
             checks.append(Schedule(parts))
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
@@ -525,6 +535,8 @@ class _Trainer(_Ordinary):
             if link.outdated:
                 self._state.version, link.outdated = min(self._state.version, OUTDATED), False
         forget_world(stay.environment)
+        if stay.environment and not self._began:
+            check_worker_count()
         # A world that ended without a fault is the only sign that a stateless script is not new.
         proven = self._connected_in < link.first_try
         established = self._state.version > BUILT or (self._state.version == BUILT and proven)

@@ -55,3 +55,14 @@ def check_origin(own: Origin, state: Origin) -> None:
             "such as a learning rate, must be the same as on the other nodes. %s",
             version + state.script + arguments, START_ANEW,
         )  # fmt: skip
+
+
+def check_worker_count() -> None:
+    """A replacement may have been started without the job's `--nproc-per-node`."""
+    own, nodes, size = (int(os.environ[f"{one}WORLD_SIZE"]) for one in ("LOCAL_", "GROUP_", ""))
+    if own * nodes != size and os.environ["LOCAL_RANK"] == "0":
+        log.warning(
+            "rdzv: the nodes have different numbers of workers: %d of %d are on this one, in a "
+            "world of %d nodes. Check --nproc-per-node. A mesh built from LOCAL_WORLD_SIZE would "
+            "hang all nodes", own, size, nodes,
+        )  # fmt: skip

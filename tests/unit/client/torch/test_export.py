@@ -17,7 +17,7 @@ from rdzv.blocking import Client
 from rdzv.credentials import Credentials
 from rdzv.errors import GenerationEnded
 from rdzv.torch.export import WorkerExport
-from rdzv.torch.inprocess.link import is_agent_gone
+from rdzv.torch.inprocess.link import has_agent_moved_on, is_agent_gone
 from rdzv.worker import WorkerEnvironment
 from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_proto.messages import Fence, Join
@@ -138,6 +138,21 @@ def test_a_worker_takes_its_agent_for_dead_only_if_it_can_tell(
     assert is_agent_gone()
     shutil.rmtree(path.parent)  # The worker has its own /tmp.
     assert not is_agent_gone()
+
+
+def test_a_worker_knows_when_its_agent_has_moved_on(
+    client: Client, export: WorkerExport, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generation = client.join()
+    export.publish(generation)
+    assert not has_agent_moved_on()
+    export.withdraw()
+    assert has_agent_moved_on()
+    export.publish(generation)
+    monkeypatch.setitem(os.environ, "RDZV_FENCE", "1.0")
+    assert has_agent_moved_on()
+    monkeypatch.setitem(os.environ, "RDZV_WORKER_TOKEN_FILE", "/its/own/tmp")
+    assert not has_agent_moved_on()
 
 
 def test_a_descriptor_of_another_file_is_not_read(client: Client, export: WorkerExport) -> None:

@@ -113,3 +113,52 @@ def test_a_group_that_does_not_count_its_collectives_is_compared_too(
     pair.group._get_sequence_number_for_group = Mock(side_effect=RuntimeError("not supported"))
     pair.train(2, lambda rank, step: rank)
     assert len(caplog.records) == 1
+
+
+class Seeded:
+    """Ranks that each have a node of their own, and the given seeds before the loop."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._patch, self._torch = monkeypatch.setattr, Mock()
+        monkeypatch.setenv("LOCAL_RANK", "0")
+        monkeypatch.setattr(drift, "torch", self._torch)
+        monkeypatch.setattr(drift, "dist", Mock(get_rank=int, get_world_size=lambda: 2))
+        self._ranks: list[tuple[int, drift.Seeds]] = []
+
+    def world(self, seeds: list[int], *, reseeds: bool) -> None:
+        """The first seeds of the last world stay if they are the same."""
+        kept = [one for one, seed in zip(self._ranks, seeds, strict=False) if one[0] == seed]
+        for seed in seeds[len(kept) :]:
+            self._torch.initial_seed.return_value = seed
+            kept.append((seed, drift.Seeds()))
+        self._ranks, store = kept, torch.distributed.HashStore()
+        self._patch(drift, "c10d", Mock(_get_default_store=lambda: store))
+        for step in range(1, 6):
+            for seed, rank in kept:
+                self._torch.initial_seed.return_value = 100 + step if reseeds else seed
+                rank.note_step(step)
+
+
+@pytest.mark.parametrize("reseeds", [False, True])
+@pytest.mark.parametrize(
+    ("worlds", "warnings"),
+    [
+        ([[7, 7], [7, 7, 7], [7, 7]], 0),
+        ([[7, 8], [7, 8, 9]], 0),
+        ([[7, 8], [7, 8, 7], [7, 8, 7]], 2),
+        ([[7, 8], [7, 7]], 2),
+        ([[7, 8, 7, 8]], 4),
+    ],
+    ids=["one seed", "own seeds", "a newcomer", "a replacement", "a restart"],
+)
+def test_ranks_that_share_a_seed_by_mistake_are_warned_once(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    worlds: list[list[int]],
+    warnings: int,
+    reseeds: bool,
+) -> None:
+    job = Seeded(monkeypatch)
+    for seeds in worlds:
+        job.world(seeds, reseeds=reseeds)
+    assert caplog.text.count("like another rank") == (0 if reseeds else warnings)
