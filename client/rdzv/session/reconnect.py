@@ -144,10 +144,10 @@ class Reconnect:
     def redirected(self, now: float, goodbye: Goodbye, *, has_session: bool) -> None:
         """Handle a standby's reply. Without a leader no lease expires, so the timeout restarts."""
         self.leader, self._only_broke = goodbye.leader, False
-        if goodbye.leaderless:
+        if goodbye.leaderless or not goodbye.leader:  # That says more than a dead server's timeout.
             self.remark = goodbye.message
-            if has_session:
-                self._excused_s = math.ceil(now - self.away_since)
+        if goodbye.leaderless and has_session:
+            self._excused_s = math.ceil(now - self.away_since)
 
     def begin(self, now: float) -> None:
         """Start the clock. A client may be created long before it is used."""

@@ -128,6 +128,8 @@ class Stream(Abortable):
     def resume_writing(self) -> None:
         self._full = False
         self._write_pieces()
+        if self._closing and not self._pieces and self._transport is not None:
+            self._pace.later(0, self._transport.close)  # In here, asyncio would close it twice.
         if not self._full:
             self._pace.slow_peers.drained(self)
             self._pile(-self._piled_bytes)
@@ -227,7 +229,7 @@ class Stream(Abortable):
         return size
 
     def _write_pieces(self) -> None:
-        """Write until the transport is full. Close it after the last piece, if that is due."""
+        """Write until the transport is full."""
         while self._pieces and self._transport is not None and not self._full:
             piece = self._pieces.popleft()
             if len(piece) > PIECE_BYTES:
@@ -235,8 +237,6 @@ class Stream(Abortable):
                 piece = piece[:PIECE_BYTES]
             self._pieces_bytes -= len(piece)
             self._transport.write(piece)
-        if self._closing and not self._pieces and self._transport is not None:
-            self._transport.close()
 
     def finish(self, *, linger: bool = True) -> None:
         """Send what is queued and close. Abort if that takes too long.
@@ -247,6 +247,8 @@ class Stream(Abortable):
         self.flush()
         self._closing = True
         self._write_pieces()
+        if not self._pieces and self._transport is not None:
+            self._transport.close()
         if self.unsent_bytes and not linger:
             self.abort()
         elif self._transport is not None:

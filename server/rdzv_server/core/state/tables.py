@@ -15,6 +15,7 @@ from msgspec import Struct, field
 
 from rdzv_proto import limits
 from rdzv_proto.auth import Scope
+from rdzv_proto.bounds import cut
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyPush, AnyReply, Fence, Goodbye
 from rdzv_server.core import events
@@ -355,6 +356,9 @@ class Tables:
         **fields: str | float,
     ) -> None:
         """Add a line to the log and to the trace of the run."""
+        for name, value in fields.items():
+            if isinstance(value, str) and len(value) > limits.TEXT_CHARS_MAX:  # No quota counts it.
+                fields[name] = cut(value, limits.TEXT_CHARS_MAX)
         line = events.Report(event, level, run, node, "-" if fence is None else str(fence), fields)
         self.effects.append(line)
         known = self.runs.get(run)

@@ -36,6 +36,9 @@ _Write = (
 _NUMBER_BYTES = 20
 """The longest decimal number of 64 bits."""
 
+QUEUE_BYTES = 800
+"""The memory of an empty queue."""
+
 WAITED_KEY_BYTES = 280
 WAITER_BYTES = 110
 """The memory of one key's table of waiters, and of each entry in it."""
@@ -284,7 +287,7 @@ class StoreKeys(Generic[C]):
     # --- queues ---------------------------------------------------------------------------------
 
     def _push(self, key: bytes, value: bytes) -> None:
-        grown = len(key) + len(value)
+        grown = len(key) + len(value) + QUEUE_BYTES * (key not in self._queues)
         self._check(grown, 1)
         self._queues.setdefault(key, deque()).append(value)
         self._account(grown, 1)
@@ -299,7 +302,7 @@ class StoreKeys(Generic[C]):
         length, value = len(queue), queue.popleft()
         if not queue:
             del self._queues[key]
-        self._account(-len(key) - len(value), -1)
+        self._account(-len(key) - len(value) - QUEUE_BYTES * (not queue), -1)
         return number(length) + blob(value)
 
     # --- waits ----------------------------------------------------------------------------------

@@ -92,6 +92,7 @@ class Cluster:
                 asyncio.create_task(self._election.keep(claim, lead)),
                 asyncio.create_task(renew_while_busy(self._election, claim, lead)),
                 asyncio.create_task(padding.run()),
+                asyncio.create_task(self._gateway.avoid_slow_member()),
             ]
             store = EtcdStore(
                 self._gateway, self._place, claim, lead, self._name, written=padding.written

@@ -36,6 +36,9 @@ SLOW_ATTEMPT_S = 5.0
 sign-in as slow as bcrypt under load.
 """
 
+SLOW_WRITE_S, SURVEY_PAUSE_S = 0.1, 2.0
+"""After a write that takes ten times as long as usual, look for etcd's leader. Then pause."""
+
 PAUSE_S = 0.1
 """The delay before another round after all members have failed."""
 
@@ -149,6 +152,7 @@ class Gateway:
         connection reaches another.
         """
         self.elected = asyncio.Event()
+        self._slow = asyncio.Event()
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
         self._waits_s: dict[tuple[str, str], float] = {}
@@ -247,6 +251,27 @@ class Gateway:
             self._place.endpoints, await asyncio.gather(*map(fault, self._urls)), strict=True
         )
         return {member: why for member, why in faults if why}
+
+    async def avoid_slow_member(self) -> None:
+        """Turn to etcd's leader whenever writes are slow, until this task is cancelled.
+
+        A follower answers only after its own disk has the write. The leader need not wait for it.
+        """
+
+        async def look(member: int) -> None:
+            with contextlib.suppress(
+                RefusedError, aiohttp.ClientError, OSError, asyncio.TimeoutError
+            ):
+                url = self._urls[member]
+                answer = await self._post(url, "maintenance/status", {}, self._attempt_s)
+                leads = answer.get("leader", "") == _header(answer).get("member_id")
+                if leads and _cluster_of(answer) == self.cluster_id:
+                    self._member = member
+
+        while len(self._urls) > 1 and await self._slow.wait():
+            await asyncio.gather(*map(look, range(len(self._urls))))
+            await pause(SURVEY_PAUSE_S)
+            self._slow.clear()
 
     def _falls_back(self, context: ssl.SSLContext | None, error: Exception) -> bool:
         text = str(error)
@@ -348,6 +373,8 @@ class Gateway:
         # Only this member's growth counts. If another one was silent, it may still be.
         self._waits_s = {key: s for key, s in self._waits_s.items() if key[1] != path}
         self._waits_s[url, path] = self._attempt_s + loop.time() - began
+        if path == "kv/txn" and loop.time() - began > SLOW_WRITE_S:
+            self._slow.set()
         return answer
 
     async def _post(self, url: str, path: str, body: Body, timeout_s: float) -> dict[str, Any]:

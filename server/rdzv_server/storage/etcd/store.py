@@ -289,7 +289,7 @@ class EtcdStore:
         }  # fmt: skip
         left_s = min(TIMEOUT_S, self._lead.until - time.monotonic())
         if left_s <= 0:
-            self._deposed()
+            self._deposed("its lease was not renewed in time")
         try:
             return self._await(self._gateway.call("kv/txn", body, left_s))
         except StorageError:

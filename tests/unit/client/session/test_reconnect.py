@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from rdzv.session import reconnect
 from rdzv.session.reconnect import WARN_S, Reconnect
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import Goodbye
 from tests.unit.proto.strategies import often
 
 START = 1000.0
@@ -229,3 +231,10 @@ def test_the_quick_attempts_lie_within_the_servers_grace() -> None:
 def test_the_bounds_are_consistent() -> None:
     assert 0 < reconnect.BASE_S < reconnect.CAP_S
     assert reconnect.QUICK_CONNECT_S < 1.0 < reconnect.CONNECT_S
+
+
+def test_the_answer_of_a_standby_without_a_leader_outlasts_the_timeouts_of_others() -> None:
+    plan = new()
+    goodbye = Goodbye(code=ErrorCode.NOT_LEADER, message="no answer from etcd")
+    plan.redirected(START, goodbye, has_session=False)
+    assert plan.explain("b:1: timed out") == "b:1: timed out; no answer from etcd"

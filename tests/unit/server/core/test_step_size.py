@@ -216,3 +216,11 @@ def test_l10_a_long_reason_is_not_stored_once_for_each_thing_that_it_ends(
         nodes[leaver].leave("failed", detail=detail)
         sizes.append(sum(map(len, lab.stored.values())))
     assert sizes[1] - sizes[0] < count * limits.TEXT_CHARS_MAX / 4
+
+
+def test_a_report_keeps_no_text_longer_than_a_message_could(lab: Lab) -> None:
+    node = lab.world("a")[0]
+    lab.core.tables.report("barrier_failed", run=RUN, reason="x" * 100_000)
+    node.beat()
+    (line,) = lab.reported("barrier_failed")
+    assert len(str(line.fields["reason"])) == limits.TEXT_CHARS_MAX

@@ -33,7 +33,7 @@ from rdzv_proto.tcpstore import (
     Wait,
 )
 from rdzv_server.core.state.quotas import Quota
-from rdzv_server.core.state.tcpstore import StoreKeys, rank_in_key
+from rdzv_server.core.state.tcpstore import QUEUE_BYTES, StoreKeys, rank_in_key
 from tests.unit.proto.tcpstore_bytes import NO, YES, blob, number
 
 CLOSED = "closed"
@@ -65,6 +65,7 @@ class Play:
         space = self.space
         values = sum(len(k) + len(v) for k, v in space._values.items())
         queued = sum(len(k) + len(v) for k, q in space._queues.items() for v in q)
+        queued += QUEUE_BYTES * len(space._queues)
         waits = sum(len(k) for p in space._waits.values() for k in p.missing)
         assert values + queued <= space.bytes_used
         assert space.bytes_used == self.quota.bytes_used
@@ -328,9 +329,9 @@ def test_a_request_above_the_quota_changes_nothing(
 
 
 def test_freed_space_can_be_used_again() -> None:
-    play = Play(Quota(bytes_max=10, keys_max=1))
+    play = Play(Quota(bytes_max=QUEUE_BYTES + 10, keys_max=1))
     for _ in range(3):
-        assert play.step("a", Set(b"k", b"123456789")) == b""
+        assert play.step("a", Set(b"k", bytes(QUEUE_BYTES + 9))) == b""
         assert play.step("a", DeleteKey(b"k")) == number(1)
         assert play.step("a", QueuePush(b"q", b"123456789")) == b""
         assert play.step("a", QueuePop(b"q")) == number(1) + blob(b"123456789")

@@ -80,6 +80,9 @@ class FakeGateway:
             case _:
                 raise AssertionError(f"no such call: {path}")
 
+    async def avoid_slow_member(self) -> None:
+        """There is only one."""
+
     async def close(self) -> None:
         pass
 

@@ -528,3 +528,30 @@ async def test_a_blocking_call_moves_on_until_a_member_of_its_cluster_answers() 
         gateway.cluster_id, gateway._attempt_s = "1", 60
         answers = [await asyncio.to_thread(gateway.call_blocking, "kv/range", {}) for _ in range(5)]
     assert list(map(bool, answers)) == [False] * 3 + [True] * 2
+
+
+async def test_a_slow_write_makes_the_server_turn_to_the_leader_of_its_etcd(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def member(cluster: str, own: str) -> Answer:
+        header = {"cluster_id": cluster, "member_id": own}
+        return lambda *_: web.json_response({"header": header, "leader": "b"})
+
+    monkeypatch.setattr(module, "SLOW_WRITE_S", -1)
+    async with members(4, extra=(f"127.0.0.1:{free_port()}",)) as (made, gateway):
+        gateway.cluster_id = "1"
+        made.answer[:] = [member("1", "a"), member("1", "b"), error(7, "no"), member("2", "b")]
+        surveyed = asyncio.Event()
+        avoiding = asyncio.create_task(gateway.avoid_slow_member())
+
+        async def pause(_: float) -> None:
+            surveyed.set()
+            await asyncio.Event().wait()
+
+        monkeypatch.setattr(module, "pause", pause)
+        await gateway.call("kv/txn", {}, 5)
+        await surveyed.wait()
+        await gateway.call("kv/txn", {}, 5)
+        avoiding.cancel()
+        await asyncio.wait([avoiding])
+    assert [number for number, path in made.asked if path == "kv/txn"] == [0, 1]
