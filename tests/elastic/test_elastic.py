@@ -384,11 +384,50 @@ def test_a_worker_that_still_waits_for_its_first_world_runs_no_cleanup(cluster: 
 def test_a_handler_for_sigterm_runs_only_once_there_is_something_to_save(
     cluster: Cluster, place: str
 ) -> None:
-    node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": place, "SAVES": "1"})
+    node = Job(cluster, "1").add(
+        "saves_too_early", environment={"STOPS": place, "SAVES": "SIGTERM"}
+    )
     node.wait_for("stopped")
     node.signal(signal.SIGTERM)
     node.error()
     assert bool(node.events("saved")) is (place == "after its own step")
+
+
+@slow
+@pytest.mark.parametrize("place", ["before the loop", "in load"])
+@pytest.mark.parametrize("name", ["SIGINT", "SIGUSR1"])
+def test_no_other_handler_runs_before_the_checkpoint_is_loaded(
+    cluster: Cluster, name: str, place: str
+) -> None:
+    node = Job(cluster, "1").add("saves_too_early", environment={"STOPS": place, "SAVES": name})
+    node.wait_for("stopped")
+    os.kill(node.last("stopped")["pid"], signal.Signals[name])
+    if name == "SIGUSR1":  # It is ignored. Python runs handlers in the order of their numbers.
+        node.signal(signal.SIGTERM)
+    node.error()
+    assert not node.events("saved")
+
+
+@slow
+@pytest.mark.parametrize(("fault", "nodes"), [("its peer fails", 2), ("bad state", 1)])
+def test_an_error_before_the_first_world_runs_no_cleanup(
+    cluster: Cluster, fault: str, nodes: int
+) -> None:
+    job = Job(cluster, str(nodes), restarts=0)
+    for _ in range(nodes):
+        job.add("saves_too_early", environment={"STOPS": "", "GROUP": fault})
+    for node in job.nodes:
+        node.error()
+        assert not node.events("saved")
+
+
+@slow
+@pytest.mark.parametrize("place", ["before", "after"])
+def test_a_rebuilt_model_is_saved_only_once_it_is_restored(cluster: Cluster, place: str) -> None:
+    node = Job(cluster, "1").add("fails_while_building", environment={"STOPS": place})
+    node.error()
+    assert "FileNotFoundError: no data" in node.log
+    assert bool(node.events("saved")) is (place == "after")
 
 
 @slow

@@ -549,16 +549,37 @@ def saves_too_early(**_: object) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     if "SAVES" in os.environ:
-        signal.signal(signal.SIGTERM, save)
+        signal.signal(signal.Signals[os.environ["SAVES"]], save)
+    if "GROUP" in os.environ:
+        dist.init_process_group("gloo")
     stop("before the loop")
+    if os.environ.get("GROUP") == "its peer fails" and dist.get_rank() == 1:
+        raise FileNotFoundError("no data")
     meet, dist.rendezvous = dist.rendezvous, rendezvous
     if os.environ["STOPS"] == "after its own step":
         optimizer.step()
         stop("after its own step")
     try:
-        for world in elastic(model, optimizer, load=load):
+        state = (model, optimizer, *[object()] * (os.environ.get("GROUP") == "bad state"))
+        for world in elastic(*state, load=load):
             with world:
                 pass
+    finally:
+        report("saved")
+
+
+def fails_while_building(**_: object) -> None:
+    """Fail in the second world, before or after its new model has got the state."""
+    try:
+        for number, world in enumerate(elastic()):
+            with world:
+                model = torch.nn.Linear(1, 1)
+                optimizer = torch.optim.SGD(model.parameters())
+                if number and os.environ["STOPS"] == "before":
+                    raise FileNotFoundError("no data")
+                world.restore(model, optimizer, load=lambda: None)
+                optimizer.step()
+                raise FileNotFoundError("no data") if number else dist.DistNetworkError("a cut")
     finally:
         report("saved")
 

@@ -2,6 +2,8 @@
 
 import gc
 import logging
+import sys
+from collections.abc import Callable, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -11,6 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DistributedSampler
 
+from rdzv.torch.inprocess.laps import leaves
 from rdzv.torch.inprocess.packing import pack
 from rdzv.torch.inprocess.parts import Parts, instances
 
@@ -114,3 +117,18 @@ class StrayOptimizers:
 
     def _loaded(self, optimizer: Optimizer) -> None:
         self._worlds[optimizer] = None
+
+
+def load_in_place(load: Callable[[], object], dicts: Sequence[object]) -> None:
+    """Call `load`, and warn if the script lets go of a dict there instead of filling it."""
+
+    def look() -> list[tuple[int, list[int]]]:
+        return [(sys.getrefcount(one), [id(leaf) for _, leaf in leaves([one])]) for one in dicts]
+
+    before = look()
+    load()
+    if any(new[0] < old[0] and new[1] == old[1] for old, new in zip(before, look(), strict=True)):
+        log.warning(
+            "rdzv: `load` has replaced a dict of the state, but the old one is still what "
+            "newcomers get, so they would begin at its step. Fill the dict with its update()"
+        )

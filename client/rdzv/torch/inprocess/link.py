@@ -35,7 +35,7 @@ from rdzv.torch.inprocess.channel import (
 from rdzv.torch.inprocess.laps import Laps
 from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
-from rdzv.torch.inprocess.warm_up import WITHOUT_CLEANUP, stop_wrapping, unguarded
+from rdzv.torch.inprocess.warm_up import WITHOUT_CLEANUP, is_from_script, stop_wrapping, unguarded
 
 TERMINATED = 128 + signal.SIGTERM
 
@@ -317,9 +317,11 @@ class Link:
                 if how is signal.SIG_DFL or not _handled_in_c(one)
             }
 
-    def mute_handler(self) -> None:
-        """Hold back the script's own SIGTERM handler, which would save untrained weights."""
-        if signal.getsignal(signal.SIGTERM) not in (_ignore, signal.SIG_DFL):
+    def mute_handlers(self) -> None:
+        """Hold back the script's own signal handlers, which would save untrained weights."""
+        others = (signal.getsignal(one) for one in WITHOUT_CLEANUP if one != signal.SIGTERM)
+        handles = signal.getsignal(signal.SIGTERM) not in (_ignore, signal.SIG_DFL)
+        if handles or any(map(is_from_script, others)):
             self._mute()
 
     def unmute(self) -> None:

@@ -9,7 +9,6 @@ import math
 import multiprocessing.util
 import os
 import sys
-import traceback
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
@@ -51,6 +50,7 @@ from rdzv.torch.inprocess.resuming import (
     check_together,
 )
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
+from rdzv.torch.inprocess.stateless import exit_stateless, without_cleanup
 from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
 from rdzv.torch.inprocess.wrapping import watch_models
 
@@ -167,6 +167,13 @@ def elastic(
     if worker.RUN in os.environ:  # Most scripts configure no logging, and would see no warning.
         logs.set_up()
         logs.keep_warnings()
+    with without_cleanup(is_elastic=bool(os.environ.get(channel.VARIABLE))):
+        return _checked_worlds(state, load, backend, timeout)
+
+
+def _checked_worlds(
+    state: tuple[Any, ...], load: Load | None, backend: str | None, timeout: timedelta | None
+) -> Iterator[World]:
     parts = Parts(state)
     parts.check_portable()
     if dist.group.WORLD in _inherited:
@@ -212,19 +219,23 @@ def _default_timeout(backend: str, device: torch.device) -> timedelta:
 def _worlds(
     parts: Parts | None, load: Load | None, backend: str, device: torch.device, timeout: timedelta
 ) -> Iterator[World]:
-    link = connect(backend)
-    if link is not None:
-        trainer = _Trainer(link, Groups(link, backend, device, timeout), device, parts, load)
+    is_elastic, trainer = bool(os.environ.get(channel.VARIABLE)), None
+    with without_cleanup(is_elastic=is_elastic):
+        if (link := connect(backend)) is not None:
+            trainer = _Trainer(link, Groups(link, backend, device, timeout), device, parts, load)
+            trainer.attach()
+    if trainer is not None:
         yield from trainer.worlds()
         if not trainer.mixed:
             return
-    elif not dist.is_initialized():
-        alone = {"store": dist.HashStore(), "rank": 0, "world_size": 1}
-        dist.init_process_group(backend, timeout=timeout, **({} if "RANK" in os.environ else alone))
-    ordinary = _Ordinary()
-    world = World(ordinary, "the job started")
-    if parts is not None:
-        world.restored_from = ordinary.restore(parts, load, rebuilt=False)
+    with without_cleanup(is_elastic=is_elastic):
+        if trainer is None and not dist.is_initialized():
+            alone = {"store": dist.HashStore(), "rank": 0, "world_size": 1}
+            options = {} if "RANK" in os.environ else alone
+            dist.init_process_group(backend, timeout=timeout, **options)
+        world = World(ordinary := _Ordinary(), "the job started")
+        if parts is not None:
+            world.restored_from = ordinary.restore(parts, load, rebuilt=False)
     lift_guard()
     yield world
     atexit.register(_destroy)
@@ -314,6 +325,8 @@ class _Trainer(_Ordinary):
         self._courier = courier = Courier(device, self._gate.check)
         self._state, self._caches = TrainingState(courier), Caches(courier)
         self.mixed = self._resumed = self._began = self._stepped = False
+        self._rebuilds = self._is_blank = False
+        """The script uses `World.restore`, and it may have new objects that are not filled yet."""
         self._connected_in = math.inf
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
@@ -322,7 +335,8 @@ class _Trainer(_Ordinary):
         link.counts_steps = parts is not None and bool(parts.optimizers)
         link.is_whole = self._is_whole
 
-    def worlds(self) -> Iterator[World]:
+    def attach(self) -> None:
+        """This waits for the slowest rank to reach the loop, if the script has its own group."""
         link = self._link
         self._groups.take_over(self._rehearse)
         release_old_world(self._parts or Parts(()))
@@ -330,8 +344,10 @@ class _Trainer(_Ordinary):
         link.attach()
         protect_loaders(lambda: link.signalled or bool(link.stay.last and link.stay.last.leaves))
         if self._load is not None:
-            link.mute_handler()
-        with_gradients = torch.is_grad_enabled()
+            link.mute_handlers()
+
+    def worlds(self) -> Iterator[World]:
+        link, with_gradients = self._link, torch.is_grad_enabled()
         try:
             while not link.closed:
                 self._await_world()
@@ -340,7 +356,7 @@ class _Trainer(_Ordinary):
                 if (world := self._begin_world()) is not None:
                     link.unmute()
                     lift_guard()
-                    self._began, self._world = True, world
+                    self._began, self._world, self._is_blank = True, world, self._rebuilds
                     yield world
                     self._check_entered()
         except GeneratorExit:
@@ -372,7 +388,7 @@ class _Trainer(_Ordinary):
         self._link.counts_steps = bool(parts.optimizers)
         has_trained = self._state.version != BUILT
         if load is not None and self._state.version <= BUILT:
-            self._link.mute_handler()
+            self._link.mute_handlers()
         source = self._state.restore(parts, load, rebuilt=rebuilt)
         jump, broke = self._link.laps.begin(parts.given_dicts), self._link.stay.retries > 0
         check_together(self._courier, jump if source == "memory" else None, broke=broke)
@@ -390,7 +406,7 @@ class _Trainer(_Ordinary):
         if not self._stepped and dist.get_rank() == 0:
             checks.append(Schedule(parts))
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
-        self._restored_in = self._link.stay
+        self._restored_in, self._rebuilds, self._is_blank = self._link.stay, rebuilt, False
         self._link.tell(Did.RESTORE)
         return source
 
@@ -460,18 +476,9 @@ class _Trainer(_Ordinary):
             check.note_step(number)
 
     def _exit_if_stateless(self, error: BaseException) -> None:
-        """A `finally` block would save untrained or half-loaded weights over the checkpoint."""
         restores = self._parts is not None or self._link.counts_steps
-        if self._began and not (restores and self._state.version <= BUILT):
-            return
-        code = 0 if is_success(error) else 1
-        if isinstance(error, SystemExit) and isinstance(error.code, int):
-            code = error.code
-        with contextlib.suppress(OSError, ValueError):  # The streams may be closed.
-            if code and not (isinstance(error, SystemExit) and error.code == code):
-                traceback.print_exception(error)
-            sys.stdout.flush()
-        exit_without_cleanup("it does not have the job's state", code)
+        if not self._began or self._is_blank or (restores and self._state.version <= BUILT):
+            exit_stateless(error)
 
     def _warn_at_the_end(self) -> None:
         stay = self._link.stay

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
+from rdzv.torch.inprocess.forgotten import load_in_place
 from rdzv.torch.inprocess.origin import Origin, check_origin, own_origin
 from rdzv.torch.inprocess.packing import Courier, Packed, pack, unpack
 from rdzv.torch.inprocess.parts import Capture, Parts
@@ -136,7 +137,7 @@ class TrainingState:
             # Without a checkpoint, `load` does nothing. It then cannot mend torn objects.
             after = TORN if self.version == TORN and not rebuilt else BUILT
             self.version, self._capture = TORN, None
-            load()
+            load_in_place(load, parts.given_dicts)
             parts.note_load()
             self._origin, self._as_built = self._own, True
             self._capture, self.version, rebuilt = parts.capture(), after, False

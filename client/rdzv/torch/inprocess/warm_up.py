@@ -1,7 +1,7 @@
 """Keeps a script's signal handlers from running while its worker has nothing to save.
 
 The agent kills workers that warm up before it passes a signal on, but a scheduler may signal them
-directly. A worker that starts with a rank has yet to call `load`, so its SIGTERM is guarded too.
+directly. A worker that starts with a rank has yet to call `load`, so it is guarded too.
 
 Between the import of `elastic` and its call, no code of ours runs. So `signal.signal` is wrapped
 for that time. Blocking the signals instead would also block them in every child process, for good.
@@ -36,7 +36,6 @@ _guarded_pid = 0
 """A forked child has its own handlers, which run as usual."""
 _wraps = True
 """A script may keep its own reference to the wrapped function."""
-_guarded = set(WITHOUT_CLEANUP)
 _untrained = False
 """This worker has started with a rank, and has had neither a world nor a step."""
 _hooks = contextlib.ExitStack()
@@ -87,13 +86,11 @@ def guard_handlers() -> None:
     if is_worker and threading.current_thread() is threading.main_thread():
         _guarded_pid, _wraps = os.getpid(), True  # Its parent may have had a loop of its own.
         _untrained = bool(os.environ[worker.FENCE])
-        _guarded.update(WITHOUT_CLEANUP)  # A fork server may have been here with another fence.
         _drop_agents_handlers()
         if _untrained:
-            _guarded.intersection_update({signal.SIGTERM})
             _hooks.enter_context(register_optimizer_step_post_hook(_note_training))
         signal.signal = _install_guarded
-        for number in _guarded:
+        for number in WITHOUT_CLEANUP:
             if callable(handler := signal.getsignal(number)):
                 _install_guarded(number, handler)
 
@@ -105,14 +102,14 @@ def _note_training(*_: object) -> None:
 
 
 def lift_guard() -> None:
-    """Give a worker that has started with a rank its own handler back."""
+    """Give a worker that has started with a rank its own handlers back."""
     _note_training()
     _hooks.close()
     stop_wrapping()
-    handler = signal.getsignal(signal.SIGTERM)
-    is_main = threading.current_thread() is threading.main_thread()
-    if is_main and isinstance(handler, _GuardedHandler):
-        _install(signal.SIGTERM, handler.handler)
+    if threading.current_thread() is threading.main_thread():
+        for number in WITHOUT_CLEANUP:
+            if isinstance(handler := signal.getsignal(number), _GuardedHandler):
+                _install(number, handler.handler)
 
 
 def stop_wrapping() -> None:
@@ -127,7 +124,14 @@ def unguarded(handler: Any) -> Any:
     return handler.handler if isinstance(handler, _GuardedHandler) else handler
 
 
+def is_from_script(handler: Any) -> bool:
+    return callable(handler) and unguarded(handler) not in (signal.default_int_handler, _interrupt)
+
+
 def _install_guarded(signalnum: int, handler: Any) -> Any:
-    if _wraps and signalnum in _guarded and callable(handler):
-        handler = _GuardedHandler(unguarded(handler))
+    handler = unguarded(handler)
+    # With a rank, Ctrl-C stays an exception like any other that may come before the loop.
+    is_guarded = is_from_script(handler) if os.environ.get(worker.FENCE) else callable(handler)
+    if _wraps and signalnum in WITHOUT_CLEANUP and is_guarded:
+        handler = _GuardedHandler(handler)
     return unguarded(_install(signalnum, handler))

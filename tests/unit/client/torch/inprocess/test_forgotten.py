@@ -95,3 +95,20 @@ def test_a_sampler_from_before_the_loop_gets_a_warning(monkeypatch: pytest.Monke
     elastic({})
     del sampler
     assert "a DistributedSampler from before the loop" in "".join(said)
+
+
+@pytest.mark.parametrize("how", ["rebinds", "fills", "finds nothing"])
+def test_a_load_that_replaces_a_dict_gets_a_warning(
+    caplog: pytest.LogCaptureFixture, how: str
+) -> None:
+    progress = {"step": 0}
+
+    def load() -> None:
+        nonlocal progress
+        if how == "rebinds":
+            progress = {"step": 500}
+        elif how == "fills":
+            progress.update(step=500)
+
+    forgotten.load_in_place(load, [progress])
+    assert ("has replaced a dict" in caplog.text) is (how == "rebinds")
