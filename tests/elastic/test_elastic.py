@@ -431,6 +431,13 @@ def test_a_rebuilt_model_is_saved_only_once_it_is_restored(cluster: Cluster, pla
 
 
 @slow
+def test_a_handler_waits_until_a_rebuilt_model_is_restored(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("signalled_while_building")
+    assert node.wait(TIMEOUT_S) == 0, node.log
+    assert [one["bias"] for one in node.events("saved")] == [7, 7]
+
+
+@slow
 def test_a_late_handler_gets_the_signal_and_its_script_is_not_left_waiting(
     cluster: Cluster,
 ) -> None:

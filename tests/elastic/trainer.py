@@ -584,6 +584,23 @@ def fails_while_building(**_: object) -> None:
         report("saved")
 
 
+def signalled_while_building(**_: object) -> None:
+    """Get a signal in the second world, before its new model has got the state."""
+    signal.signal(signal.SIGUSR1, lambda *_: report("saved", bias=model.bias.item()))
+    for number, world in enumerate(elastic()):
+        with world:
+            model = torch.nn.Linear(1, 1)
+            optimizer = torch.optim.SGD(model.parameters())
+            torch.nn.init.constant_(model.bias, 0 if number else 7)
+            if number:
+                signal.raise_signal(signal.SIGUSR1)
+            world.restore(model, optimizer, load=lambda: None)
+            optimizer.step()
+            if not number:
+                raise dist.DistNetworkError("a cut")
+    signal.raise_signal(signal.SIGUSR1)
+
+
 def raises_and_saves(**_: object) -> None:
     """Get SIGTERM during the cleanup, as torchrun sends it once another worker has exited."""
     try:

@@ -35,7 +35,13 @@ from rdzv.torch.inprocess.channel import (
 from rdzv.torch.inprocess.laps import Laps
 from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
-from rdzv.torch.inprocess.warm_up import WITHOUT_CLEANUP, is_from_script, stop_wrapping, unguarded
+from rdzv.torch.inprocess.warm_up import (
+    WITHOUT_CLEANUP,
+    defer_handlers,
+    is_from_script,
+    stop_wrapping,
+    unguarded,
+)
 
 TERMINATED = 128 + signal.SIGTERM
 
@@ -324,12 +330,14 @@ class Link:
         if handles or any(map(is_from_script, others)):
             self._mute()
 
-    def unmute(self) -> None:
+    def unmute(self, *, defer: bool = False) -> None:
         """Give the script its signal handlers back, now that this worker is in the job."""
         while self._muted:
             number, handler = self._muted.popitem()
             if signal.getsignal(number) is WITHOUT_CLEANUP[signal.Signals(number)]:
                 signal.signal(number, handler or signal.SIG_DFL)
+        if defer:
+            defer_handlers(but=_ignore)
 
     def _listen_for_signals(self) -> None:
         """Python runs handlers only in the main thread, but writes to this socket at once."""

@@ -51,7 +51,7 @@ from rdzv.torch.inprocess.resuming import (
 )
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.stateless import exit_stateless, without_cleanup
-from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard
+from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard, run_deferred_handlers
 from rdzv.torch.inprocess.wrapping import watch_models
 
 log = logging.getLogger("rdzv")
@@ -354,8 +354,8 @@ class _Trainer(_Ordinary):
                 torch.set_grad_enabled(with_gradients)  # An evaluation may have been interrupted.
                 self._leave_old_world()
                 if (world := self._begin_world()) is not None:
-                    link.unmute()
                     lift_guard()
+                    link.unmute(defer=self._rebuilds)
                     self._began, self._world, self._is_blank = True, world, self._rebuilds
                     yield world
                     self._check_entered()
@@ -378,6 +378,7 @@ class _Trainer(_Ordinary):
 
     def _release(self) -> None:
         """Let the script free its model after the loop. Exit handlers keep this object alive."""
+        run_deferred_handlers()
         self._parts = self._load = None
         self._link.laps.end(0)
         self._gate.release()
@@ -408,6 +409,7 @@ class _Trainer(_Ordinary):
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
         self._restored_in, self._rebuilds, self._is_blank = self._link.stay, rebuilt, False
         self._link.tell(Did.RESTORE)
+        run_deferred_handlers()
         return source
 
     def check(self) -> None:

@@ -8,6 +8,7 @@ for that time. Blocking the signals instead would also block them in every child
 """
 
 import contextlib
+import functools
 import os
 import signal
 import sys
@@ -39,6 +40,8 @@ _wraps = True
 _untrained = False
 """This worker has started with a rank, and has had neither a world nor a step."""
 _hooks = contextlib.ExitStack()
+_deferring = False
+_deferred: dict[int, Callable[[], object]] = {}
 
 
 class _GuardedHandler:
@@ -48,7 +51,9 @@ class _GuardedHandler:
         self.handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if _guarded_pid != os.getpid() or (os.environ[worker.FENCE] and not _untrained):
+        if _deferring and _guarded_pid == os.getpid():
+            _deferred[number] = functools.partial(self.handler, number, frame)
+        elif _guarded_pid != os.getpid() or (os.environ[worker.FENCE] and not _untrained):
             self.handler(number, frame)
         elif WITHOUT_CLEANUP.get(signal.Signals(number)) is signal.SIG_DFL:
             _install(number, signal.SIG_DFL)
@@ -110,6 +115,25 @@ def lift_guard() -> None:
         for number in WITHOUT_CLEANUP:
             if isinstance(handler := signal.getsignal(number), _GuardedHandler):
                 _install(number, handler.handler)
+
+
+def defer_handlers(*, but: object) -> None:
+    """Delay the handlers while the script builds a model that gets the state a moment later."""
+    global _deferring
+    if threading.current_thread() is threading.main_thread():
+        _deferring = True
+        for number in WITHOUT_CLEANUP:
+            if is_from_script(handler := signal.getsignal(number)) and handler is not but:
+                _install(number, _GuardedHandler(unguarded(handler)))
+
+
+def run_deferred_handlers() -> None:
+    global _deferring
+    if _deferring:
+        _deferring = False
+        lift_guard()
+        while _deferred:
+            _deferred.popitem()[1]()
 
 
 def stop_wrapping() -> None:
