@@ -673,13 +673,14 @@ def early_orphan(**_: object) -> None:
 
 def outlives_restart(**_: object) -> None:
     """Fail once, and leave a child behind that reaches the loop after the restart."""
+    restarted = Path(os.environ[EVENTS]).with_name("restarted")
     if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
-        Path("restarted").touch()
+        restarted.touch()
         signal.pause()
     if os.fork():
         sys.exit(1)
     os.setsid()
-    until(Path("restarted").exists, TIMEOUT_S, "the restart")
+    until(restarted.exists, TIMEOUT_S, "the restart")
     for world in elastic():
         with world:
             report("saved")

@@ -129,7 +129,8 @@ class Stream(Abortable):
         self._full = False
         self._write_pieces()
         if self._closing and not self._pieces and self._transport is not None:
-            self._pace.later(0, self._transport.close)  # In here, asyncio would close it twice.
+            # If it were closed in here, asyncio would report the end twice.
+            asyncio.get_running_loop().call_soon(self._transport.close)
         if not self._full:
             self._pace.slow_peers.drained(self)
             self._pile(-self._piled_bytes)
