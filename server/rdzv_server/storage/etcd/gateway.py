@@ -264,8 +264,11 @@ class Gateway:
             ):
                 url = self._urls[member]
                 answer = await self._post(url, "maintenance/status", {}, self._attempt_s)
-                leads = answer.get("leader", "") == _header(answer).get("member_id")
-                if leads and _cluster_of(answer) == self.cluster_id:
+                header = _header(answer)
+                leads = answer.get("leader", "") == header.get("member_id")
+                # A leader whose disk hangs does not learn that it was replaced.
+                is_current = int(header.get("raft_term", 0)) >= self._raft_term
+                if leads and is_current and _cluster_of(answer) == self.cluster_id:
                     self._member = member
 
         while len(self._urls) > 1 and await self._slow.wait():

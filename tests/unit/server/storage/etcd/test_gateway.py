@@ -533,14 +533,15 @@ async def test_a_blocking_call_moves_on_until_a_member_of_its_cluster_answers() 
 async def test_a_slow_write_makes_the_server_turn_to_the_leader_of_its_etcd(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def member(cluster: str, own: str) -> Answer:
-        header = {"cluster_id": cluster, "member_id": own}
+    def member(cluster: str, own: str, term: int = 3) -> Answer:
+        header = {"cluster_id": cluster, "member_id": own, "raft_term": term}
         return lambda *_: web.json_response({"header": header, "leader": "b"})
 
     monkeypatch.setattr(module, "SLOW_WRITE_S", -1)
-    async with members(4, extra=(f"127.0.0.1:{free_port()}",)) as (made, gateway):
+    async with members(5, extra=(f"127.0.0.1:{free_port()}",)) as (made, gateway):
         gateway.cluster_id = "1"
-        made.answer[:] = [member("1", "a"), member("1", "b"), error(7, "no"), member("2", "b")]
+        made.answer[:3] = [member("1", "a"), member("1", "b"), error(7, "no")]
+        made.answer[3:] = [member("2", "b"), member("1", "b", term=2)]
         surveyed = asyncio.Event()
         avoiding = asyncio.create_task(gateway.avoid_slow_member())
 
