@@ -423,18 +423,40 @@ def test_an_error_before_the_first_world_runs_no_cleanup(
 
 @slow
 @pytest.mark.parametrize("place", ["before", "after"])
-def test_a_rebuilt_model_is_saved_only_once_it_is_restored(cluster: Cluster, place: str) -> None:
-    node = Job(cluster, "1").add("fails_while_building", environment={"STOPS": place})
+@pytest.mark.parametrize("style", ["restores", "loads"])
+def test_a_rebuilt_model_is_saved_only_once_it_is_restored(
+    cluster: Cluster, place: str, style: str
+) -> None:
+    node = Job(cluster, "1").add(
+        "fails_while_building", environment={"STOPS": place, "STYLE": style}
+    )
     node.error()
     assert "FileNotFoundError: no data" in node.log
     assert bool(node.events("saved")) is (place == "after")
 
 
 @slow
-def test_a_handler_waits_until_a_rebuilt_model_is_restored(cluster: Cluster) -> None:
-    node = Job(cluster, "1").add("signalled_while_building")
+@pytest.mark.parametrize("style", ["restores", "loads"])
+def test_a_handler_waits_until_a_rebuilt_model_is_restored(cluster: Cluster, style: str) -> None:
+    node = Job(cluster, "1").add("signalled_while_building", environment={"STYLE": style})
     assert node.wait(TIMEOUT_S) == 0, node.log
-    assert [one["bias"] for one in node.events("saved")] == [7, 7]
+    assert node.last("saved")["biases"] == [7, 7]
+
+
+@slow
+def test_a_loader_from_before_the_loop_runs_no_handler_of_the_script(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("signals_its_loader")
+    assert node.wait(TIMEOUT_S) == 0, node.log
+    assert not node.events("saved")
+
+
+@slow
+def test_a_worker_of_a_mixed_job_gets_its_handlers_back(cluster: Cluster) -> None:
+    job = Job(cluster, "2")
+    for elastic in ("auto", "no"):
+        job.add("handles_a_signal", conf={"elastic": elastic})
+    succeed(job.nodes)
+    assert all(node.events("saved") for node in job.nodes)
 
 
 @slow

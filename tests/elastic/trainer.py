@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
@@ -577,7 +577,8 @@ def fails_while_building(**_: object) -> None:
                 optimizer = torch.optim.SGD(model.parameters())
                 if number and os.environ["STOPS"] == "before":
                     raise FileNotFoundError("no data")
-                world.restore(model, optimizer, load=lambda: None)
+                if os.environ["STYLE"] == "restores":
+                    world.restore(model, optimizer, load=lambda: None)
                 optimizer.step()
                 raise FileNotFoundError("no data") if number else dist.DistNetworkError("a cut")
     finally:
@@ -586,7 +587,8 @@ def fails_while_building(**_: object) -> None:
 
 def signalled_while_building(**_: object) -> None:
     """Get a signal in the second world, before its new model has got the state."""
-    signal.signal(signal.SIGUSR1, lambda *_: report("saved", bias=model.bias.item()))
+    saves: list[float] = []
+    signal.signal(signal.SIGUSR1, lambda *_: saves.append(model.bias.item()))
     for number, world in enumerate(elastic()):
         with world:
             model = torch.nn.Linear(1, 1)
@@ -594,11 +596,39 @@ def signalled_while_building(**_: object) -> None:
             torch.nn.init.constant_(model.bias, 0 if number else 7)
             if number:
                 signal.raise_signal(signal.SIGUSR1)
-            world.restore(model, optimizer, load=lambda: None)
+            if os.environ["STYLE"] == "restores":
+                world.restore(model, optimizer, load=lambda: None)
+            else:
+                torch.nn.init.constant_(model.bias, 7)
             optimizer.step()
+            assert len(saves) == number
             if not number:
                 raise dist.DistNetworkError("a cut")
     signal.raise_signal(signal.SIGUSR1)
+    report("saved", biases=saves)
+
+
+def signals_its_loader(**_: object) -> None:
+    """Signal a loader's process that was forked before the loop, as Ctrl-C does."""
+    signal.signal(signal.SIGINT, lambda *_: report("saved"))
+    loader = torch.utils.data.DataLoader(_Signalling(), num_workers=1, persistent_workers=True)
+    next(iter(loader))
+
+
+class _Signalling(torch.utils.data.IterableDataset[int]):
+    def __iter__(self) -> Iterator[int]:
+        signal.raise_signal(signal.SIGINT)
+        yield 0
+
+
+def handles_a_signal(**_: object) -> None:
+    """Report whether the script's handler runs inside the loop."""
+    signal.signal(signal.SIGUSR1, lambda *_: report("saved"))
+    for world in elastic({"step": 0}, load=lambda: None):
+        with world:
+            signal.raise_signal(signal.SIGUSR1)
+            assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+            dist.barrier()
 
 
 def raises_and_saves(**_: object) -> None:

@@ -3,7 +3,7 @@
 import gc
 import logging
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -119,16 +119,21 @@ class StrayOptimizers:
         self._worlds[optimizer] = None
 
 
-def load_in_place(load: Callable[[], object], dicts: Sequence[object]) -> None:
-    """Call `load`, and warn if the script lets go of a dict there instead of filling it."""
+def load_in_place(load: Callable[[], object], parts: Parts) -> None:
+    """Call `load`, and warn if the script lets go of a dict or an optimizer without filling it."""
 
-    def look() -> list[tuple[int, list[int]]]:
-        return [(sys.getrefcount(one), [id(leaf) for _, leaf in leaves([one])]) for one in dicts]
+    def look(one: object) -> tuple[int, list[int]]:
+        content = one.state if isinstance(one, Optimizer) else one
+        return sys.getrefcount(one), [id(leaf) for _, leaf in leaves([content])]
 
-    before = look()
+    watched = [*parts.given_dicts, *parts.optimizers]
+    before = list(map(look, watched))
     load()
-    if any(new[0] < old[0] and new[1] == old[1] for old, new in zip(before, look(), strict=True)):
-        log.warning(
-            "rdzv: `load` has replaced a dict of the state, but the old one is still what "
-            "newcomers get, so they would begin at its step. Fill the dict with its update()"
-        )
+    after = list(map(look, watched))
+    for one, old, new in zip(watched, before, after, strict=True):
+        if new[0] < old[0] and new[1] == old[1]:
+            log.warning(
+                "rdzv: `load` has replaced this %s with a new one, but newcomers still get the old "
+                "one. Fill the objects in place, with update() or load_state_dict()",
+                type(one).__name__,
+            )

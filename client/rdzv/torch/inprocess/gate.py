@@ -29,6 +29,7 @@ from rdzv.torch.inprocess.link import Link, WorldEnded, exit_without_cleanup
 from rdzv.torch.inprocess.outer import Habits, OuterSteps, autograd_nodes, callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts, instances
 from rdzv.torch.inprocess.undo import Buffers, Modes
+from rdzv.torch.inprocess.warm_up import run_deferred_handlers
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, ON_ERROR, watching
 from rdzv.torch.logs import NameWarning
 
@@ -277,6 +278,8 @@ class StepGate:
             self.check()
             self._link.stay.own_steps += self._iterations.begins(optimizer)
             self._strays.note_step(optimizer, self._link.stay.number)
+            if not self._link.counts_steps:  # Only a step shows that the body has loaded its state.
+                run_deferred_handlers()
         elif not (self._depth or optimizer in parts.optimizers or name in self._reported):
             trained = {one for group in optimizer.param_groups for one in group["params"]}
             inner = getattr(optimizer, "optimizer", None)

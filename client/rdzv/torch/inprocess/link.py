@@ -6,7 +6,6 @@ the agent have no deadline here. The agent has one for each, and its death ends 
 
 import contextlib
 import faulthandler
-import fcntl
 import multiprocessing
 import os
 import select
@@ -125,27 +124,6 @@ def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
         if child.daemon:
             child.kill()
     os._exit(code)
-
-
-def is_agent_gone() -> bool:
-    """An agent locks its token file. A worker in a container of its own may not see that file."""
-    path = os.environ.get(worker.TOKEN_FILE, "")
-    try:
-        with worker.open_token(path, os.environ.get(worker.TOKEN_LINK, "")) as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except FileNotFoundError:  # The next agent removes the files of dead ones.
-        return os.path.isdir(os.path.dirname(path))
-    except OSError:
-        return False
-    return True
-
-
-def has_agent_moved_on() -> bool:
-    """A restart misses a worker that a wrapper such as `timeout` has put into its own group."""
-    path, link = (os.environ.get(name, "") for name in (worker.TOKEN_FILE, worker.TOKEN_LINK))
-    with contextlib.suppress(OSError), worker.open_token(path, link) as file:
-        return file.read().partition(" ")[0] != os.environ[worker.FENCE]
-    return False
 
 
 _before_fork = threading.local()
@@ -335,7 +313,8 @@ class Link:
         while self._muted:
             number, handler = self._muted.popitem()
             if signal.getsignal(number) is WITHOUT_CLEANUP[signal.Signals(number)]:
-                signal.signal(number, handler or signal.SIG_DFL)
+                is_stale = self.closed and handler is _ignore
+                signal.signal(number, signal.SIG_DFL if is_stale else handler or signal.SIG_DFL)
         if defer:
             defer_handlers(but=_ignore)
 

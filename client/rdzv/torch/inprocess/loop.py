@@ -26,6 +26,7 @@ from rdzv.torch.inprocess.caches import Caches
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import forget_terminated_helper, is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
+from rdzv.torch.inprocess.connect import connect
 from rdzv.torch.inprocess.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
@@ -34,9 +35,6 @@ from rdzv.torch.inprocess.link import (
     Link,
     Stay,
     WorldEnded,
-    exit_without_cleanup,
-    has_agent_moved_on,
-    is_agent_gone,
 )
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.origin import check_worker_count
@@ -51,7 +49,12 @@ from rdzv.torch.inprocess.resuming import (
 )
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.stateless import exit_stateless, without_cleanup
-from rdzv.torch.inprocess.warm_up import guard_handlers, lift_guard, run_deferred_handlers
+from rdzv.torch.inprocess.warm_up import (
+    guard_handlers,
+    is_rebuilding,
+    lift_guard,
+    run_deferred_handlers,
+)
 from rdzv.torch.inprocess.wrapping import watch_models
 
 log = logging.getLogger("rdzv")
@@ -67,7 +70,6 @@ away. A newcomer gives up after half as many, in case it is the cause.
 TIMEOUT_MIN = timedelta(milliseconds=1)
 """torch counts in milliseconds. With 0, some of its waits fail at once and others never end."""
 
-_called = False
 _inherited: list[dist.ProcessGroup] = []
 """A fork has copied these groups without their threads. To destroy one would hang."""
 
@@ -237,52 +239,10 @@ def _worlds(
         if parts is not None:
             world.restored_from = ordinary.restore(parts, load, rebuilt=False)
     lift_guard()
+    if link is not None:
+        link.unmute()
     yield world
     atexit.register(_destroy)
-
-
-def connect(backend: str) -> Link | None:
-    """Connect to the agent, or return None if this worker must be restarted like any other."""
-    global _called
-    if _called:
-        raise RuntimeError(
-            "a process can have only one elastic loop, because a newcomer could not tell which "
-            "one the others are in. Keep the phase of the training in a dict"
-        )
-    if not (address := os.environ.get(channel.VARIABLE)):
-        return None
-    _called, os.environ[channel.VARIABLE] = True, ""  # A job that it starts is not the agent's.
-    logs.set_up()
-    if foreign := worker.foreign_agent(os.environ):
-        log.warning("rdzv: every change will restart the workers: %s", foreign)
-        return None
-    obstacle = _obstacle(backend)
-    if not obstacle:
-        try:
-            return Link(address)
-        except OSError as error:
-            obstacle = f"this worker cannot reach its torchrun agent ({error})"
-    if is_agent_gone():  # It would train on beside the job, and save.
-        exit_without_cleanup("its torchrun agent is gone")
-    if not os.environ[worker.FENCE]:  # It has no place in the job, and would train alone.
-        exit_without_cleanup(f"{obstacle}. If it is meant to restart, use --rdzv-conf=elastic=no")
-    if has_agent_moved_on():
-        exit_without_cleanup("its torchrun agent has replaced it")
-    log.warning(
-        "rdzv[%s] every change will restart the workers: %s", os.environ[worker.RUN], obstacle
-    )
-    return None
-
-
-def _obstacle(backend: str) -> str:
-    names = {one.rpartition(":")[2] for one in backend.split(",")}
-    if "nccl" in names and os.environ.get("TORCH_DIST_USE_NCCL2") == "1":
-        names.add("nccl2")
-    if unknown := names - {"gloo", "nccl"}:
-        return f"elastic() cannot safely abort the backend {unknown.pop()}"
-    if "nccl" in names and not hasattr(dist.ProcessGroupNCCL, "get_error"):
-        return f"torch {torch.__version__} does not report NCCL errors"
-    return ""
 
 
 def _destroy() -> None:
@@ -325,8 +285,8 @@ class _Trainer(_Ordinary):
         self._courier = courier = Courier(device, self._gate.check)
         self._state, self._caches = TrainingState(courier), Caches(courier)
         self.mixed = self._resumed = self._began = self._stepped = False
-        self._rebuilds = self._is_blank = False
-        """The script uses `World.restore`, and it may have new objects that are not filled yet."""
+        self._rebuilds = False
+        """The script builds its model in each world, and restores or loads its state there."""
         self._connected_in = math.inf
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
@@ -356,7 +316,7 @@ class _Trainer(_Ordinary):
                 if (world := self._begin_world()) is not None:
                     lift_guard()
                     link.unmute(defer=self._rebuilds)
-                    self._began, self._world, self._is_blank = True, world, self._rebuilds
+                    self._began, self._world = True, world
                     yield world
                     self._check_entered()
         except GeneratorExit:
@@ -369,6 +329,8 @@ class _Trainer(_Ordinary):
         self._release()
 
     def _await_world(self) -> None:
+        if is_rebuilding():  # A deferred Ctrl-C would wait for a world that may never come.
+            self._link.mute_handlers()
         try:
             self._link.pause()
         except BaseException:  # None has come, and a `finally` block may save what is there.
@@ -407,7 +369,7 @@ class _Trainer(_Ordinary):
         if not self._stepped and dist.get_rank() == 0:
             checks.append(Schedule(parts))
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
-        self._restored_in, self._rebuilds, self._is_blank = self._link.stay, rebuilt, False
+        self._restored_in, self._rebuilds = self._link.stay, rebuilt
         self._link.tell(Did.RESTORE)
         run_deferred_handlers()
         return source
@@ -479,7 +441,7 @@ class _Trainer(_Ordinary):
 
     def _exit_if_stateless(self, error: BaseException) -> None:
         restores = self._parts is not None or self._link.counts_steps
-        if not self._began or self._is_blank or (restores and self._state.version <= BUILT):
+        if not self._began or is_rebuilding() or (restores and self._state.version <= BUILT):
             exit_stateless(error)
 
     def _warn_at_the_end(self) -> None:
@@ -526,6 +488,7 @@ class _Trainer(_Ordinary):
 
     def _leave_old_world(self) -> None:
         self._groups.close()
+        self._rebuilds |= self._parts is None and self._link.stay.own_steps > 0
         self._link.laps.end(self._link.stay.all_steps)
         steps = self._gate.roll_back()
         try:

@@ -23,9 +23,10 @@ from torch.distributed import distributed_c10d as c10d
 
 from rdzv import arguments, worker
 from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.connect import connect
 from rdzv.torch.inprocess.groups import Groups, cut_connections, open_store
 from rdzv.torch.inprocess.link import Link
-from rdzv.torch.inprocess.loop import RETRIES_MAX, connect
+from rdzv.torch.inprocess.loop import RETRIES_MAX
 
 
 class _CurrentStore(dist.Store):

@@ -137,7 +137,7 @@ class TrainingState:
             # Without a checkpoint, `load` does nothing. It then cannot mend torn objects.
             after = TORN if self.version == TORN and not rebuilt else BUILT
             self.version, self._capture = TORN, None
-            load_in_place(load, parts.given_dicts)
+            load_in_place(load, parts)
             parts.note_load()
             self._origin, self._as_built = self._own, True
             self._capture, self.version, rebuilt = parts.capture(), after, False

@@ -21,11 +21,13 @@ def exit_stateless(error: BaseException) -> NoReturn:
     code = 0 if is_success(error) else 1
     if isinstance(error, SystemExit) and isinstance(error.code, int):
         code = error.code
-    with contextlib.suppress(OSError, ValueError):  # The streams may be closed.
+    try:
         if code and not (isinstance(error, SystemExit) and error.code == code):
             traceback.print_exception(error)
+        sys.stderr.flush()
         sys.stdout.flush()
-    exit_without_cleanup("it does not have the job's state", code)
+    finally:  # The script may have closed the streams, or put anything in their place.
+        exit_without_cleanup("it does not have the job's state", code)
 
 
 @contextlib.contextmanager

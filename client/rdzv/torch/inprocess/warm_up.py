@@ -20,6 +20,7 @@ from typing import Any
 
 from torch.distributed.elastic.multiprocessing.api import _terminate_process_handler
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.data import get_worker_info
 
 from rdzv import worker
 from rdzv.torch.inprocess import channel
@@ -48,9 +49,12 @@ class _GuardedHandler:
     """Stands in for a handler of the script."""
 
     def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
-        self.handler = handler
+        self.handler, self._pid = handler, os.getpid()
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
+        inherited = self._pid == _guarded_pid != os.getpid() and is_from_script(self.handler)
+        if inherited and get_worker_info() is not None:
+            return  # A loader's process keeps the untrained weights of its fork.
         if _deferring and _guarded_pid == os.getpid():
             _deferred[number] = functools.partial(self.handler, number, frame)
         elif _guarded_pid != os.getpid() or (os.environ[worker.FENCE] and not _untrained):
@@ -120,11 +124,16 @@ def lift_guard() -> None:
 def defer_handlers(*, but: object) -> None:
     """Delay the handlers while the script builds a model that gets the state a moment later."""
     global _deferring
+    _deferring = True
     if threading.current_thread() is threading.main_thread():
-        _deferring = True
         for number in WITHOUT_CLEANUP:
             if is_from_script(handler := signal.getsignal(number)) and handler is not but:
                 _install(number, _GuardedHandler(unguarded(handler)))
+
+
+def is_rebuilding() -> bool:
+    """True from `defer_handlers` until the new model has the state."""
+    return _deferring
 
 
 def run_deferred_handlers() -> None:

@@ -10,6 +10,7 @@ from torch.optim import lr_scheduler
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess import forgotten
+from rdzv.torch.inprocess.parts import Parts
 
 pytestmark = pytest.mark.torch
 
@@ -98,17 +99,17 @@ def test_a_sampler_from_before_the_loop_gets_a_warning(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("how", ["rebinds", "fills", "finds nothing"])
-def test_a_load_that_replaces_a_dict_gets_a_warning(
-    caplog: pytest.LogCaptureFixture, how: str
-) -> None:
-    progress = {"step": 0}
+def test_a_load_that_replaces_its_objects_gets_a_warning(warnings: list[str], how: str) -> None:
+    progress, model = {"step": 0}, torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
 
     def load() -> None:
-        nonlocal progress
+        nonlocal progress, optimizer
         if how == "rebinds":
-            progress = {"step": 500}
+            progress, optimizer = {"step": 500}, torch.optim.SGD(model.parameters())
         elif how == "fills":
             progress.update(step=500)
+            optimizer.load_state_dict(optimizer.state_dict())
 
-    forgotten.load_in_place(load, [progress])
-    assert ("has replaced a dict" in caplog.text) is (how == "rebinds")
+    forgotten.load_in_place(load, Parts((model, optimizer, progress)))
+    assert warnings == (["dict", "SGD"] if how == "rebinds" else [])
