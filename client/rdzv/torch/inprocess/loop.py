@@ -31,11 +31,7 @@ from rdzv.torch.inprocess.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
-from rdzv.torch.inprocess.link import (
-    Link,
-    Stay,
-    WorldEnded,
-)
+from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.origin import check_worker_count
 from rdzv.torch.inprocess.packing import Courier

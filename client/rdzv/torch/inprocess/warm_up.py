@@ -43,6 +43,7 @@ _untrained = False
 _hooks = contextlib.ExitStack()
 _deferring = False
 _deferred: dict[int, Callable[[], object]] = {}
+"""The calls of handlers that wait while the script rebuilds its model."""
 
 
 class _GuardedHandler:
