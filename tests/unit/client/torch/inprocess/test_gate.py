@@ -38,7 +38,7 @@ class Guarded:
         self.model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
         self.optimizers = [torch.optim.AdamW(one.parameters(), fused=fused) for one in self.model]
         self.scaler = torch.amp.GradScaler("cpu")
-        self.link = cast("Any", SimpleNamespace(begin_step=lambda: ""))
+        self.link = cast("Any", SimpleNamespace(begin_step=lambda: "", counts_steps=False))
         self.gate = StepGate(self.link, torch.device("cpu"))
         self.gate._flag = Flag()  # type: ignore[assignment]
         self.begin()
