@@ -64,9 +64,9 @@ def _obstacle(backend: str) -> str:
 
 def is_agent_gone() -> bool:
     """An agent locks its token file. A worker in a container of its own may not see that file."""
-    path = os.environ.get(worker.TOKEN_FILE, "")
+    path, link = _token_paths()
     try:
-        with worker.open_token(path, os.environ.get(worker.TOKEN_LINK, "")) as file:
+        with worker.open_token(path, link) as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except FileNotFoundError:  # The next agent removes the files of dead ones.
         return os.path.isdir(os.path.dirname(path))
@@ -77,7 +77,10 @@ def is_agent_gone() -> bool:
 
 def has_agent_moved_on() -> bool:
     """A restart misses a worker that a wrapper such as `timeout` has put into its own group."""
-    path, link = (os.environ.get(name, "") for name in (worker.TOKEN_FILE, worker.TOKEN_LINK))
-    with contextlib.suppress(OSError), worker.open_token(path, link) as file:
+    with contextlib.suppress(OSError), worker.open_token(*_token_paths()) as file:
         return file.read().partition(" ")[0] != os.environ[worker.FENCE]
     return False
+
+
+def _token_paths() -> tuple[str, str]:
+    return os.environ.get(worker.TOKEN_FILE, ""), os.environ.get(worker.TOKEN_LINK, "")

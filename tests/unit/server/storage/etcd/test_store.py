@@ -244,8 +244,9 @@ async def test_a_record_of_any_size_is_stored_and_leaves_nothing_behind(same_lea
 
 @pytest.mark.parametrize("same_leader", [True, False])
 @pytest.mark.parametrize("sizes", [(2_300_000, 1_600_000), (5, 1_600_000)], ids=str)
+@pytest.mark.parametrize("later_bytes", [5, 100_000])
 async def test_a_large_record_is_old_or_new_wherever_its_commit_is_interrupted(
-    sizes: tuple[int, int], same_leader: bool
+    sizes: tuple[int, int], same_leader: bool, later_bytes: int
 ) -> None:
     old, new = ({b"k": os.urandom(size)} for size in sizes)
     for at in itertools.count():
@@ -262,9 +263,9 @@ async def test_a_large_record_is_old_or_new_wherever_its_commit_is_interrupted(
         if not same_leader:
             store, found = await cluster.loaded()
             assert found in (old, new), at
-        for later in ({b"k": os.urandom(size)} for size in (100_000, 5)):
-            await off(store.commit, later)
-            assert cluster.etcd.records() == later, at
+        later = {b"k": os.urandom(later_bytes)}
+        await off(store.commit, later)
+        assert cluster.etcd.records() == later, at
 
 
 @pytest.mark.parametrize("earlier", [5, 5_000, 1 << 20])
