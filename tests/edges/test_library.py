@@ -34,6 +34,7 @@ async def async_client(endpoint: str) -> AsyncIterator[AsyncClient]:
     [
         "handler_uses_the_client",
         "handler_raises",
+        "signal_that_interrupts_no_wait",
         "finalizer_on_the_clients_thread",
         "blocked_log",
         "dropped_clients",

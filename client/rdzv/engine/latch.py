@@ -5,18 +5,30 @@ holds that lock, and a forked child can inherit it locked. Here every change is 
 on a list or a dict.
 """
 
+import math
 import threading
+import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
+SIGNAL_LOOK_S = 0.25
+"""The main thread wakes this often, so that Python can run signal handlers. A signal interrupts a
+wait only if it reaches this very thread after the wait has begun.
+"""
+
 
 def acquire(lock: threading.Lock, timeout_s: float | None) -> bool:
     """Acquire a lock within a timeout of any size. None waits without a limit."""
-    if timeout_s is None:
-        return lock.acquire()
-    return lock.acquire(True, min(max(0.0, timeout_s), threading.TIMEOUT_MAX))
+    is_main = threading.current_thread() is threading.main_thread()
+    longest_s = SIGNAL_LOOK_S if is_main else threading.TIMEOUT_MAX
+    left_s = math.inf if timeout_s is None else max(0.0, timeout_s)
+    deadline = time.monotonic() + left_s
+    while not lock.acquire(True, min(left_s, longest_s)):
+        if (left_s := deadline - time.monotonic()) <= 0:
+            return False
+    return True
 
 
 class Latch(Generic[T]):

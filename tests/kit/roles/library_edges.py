@@ -20,6 +20,7 @@ from types import FrameType
 from typing import Any
 
 from rdzv import AsyncClient, Client
+from rdzv.engine.latch import acquire
 from rdzv.errors import ConnectionLost
 from tests.kit.roles import report
 from tests.kit.wait import until
@@ -78,6 +79,29 @@ def handler_raises(server: str) -> None:
         if not more:
             break
     until(lambda: threading.active_count() == 1, PATIENCE_S, "all threads end")
+
+
+def signal_that_interrupts_no_wait(server: str) -> None:
+    """A signal to another thread stands for one that comes just before the wait begins."""
+
+    def is_waiting() -> bool:
+        top = sys._current_frames()[threading.main_thread().ident or 0]
+        return top.f_code is acquire.__code__
+
+    def send() -> None:
+        until(is_waiting, PATIENCE_S, "the main thread waits")
+        signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+
+    signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    with Client(server, run="r") as client:
+        g = client.join()
+        for wait in (partial(g.kv.wait, ["never"], 10 * PATIENCE_S), g.ended.wait):
+            sender = threading.Thread(target=send)
+            with contextlib.suppress(KeyboardInterrupt):
+                sender.start()
+                wait()
+                raise AssertionError("the wait has ended without the signal")
+            sender.join()
 
 
 def finalizer_on_the_clients_thread(server: str) -> None:

@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 
 from rdzv import children, worker
 from rdzv.engine import forks
+from rdzv.engine.latch import SIGNAL_LOOK_S
 from rdzv.operations import printable
 from rdzv.torch.inprocess.channel import (
     Attachment,
@@ -285,7 +286,9 @@ class Link:
                     self._exiting = True
                     self.changed.notify_all()
                     raise SystemExit(TERMINATED)
-                if not self.changed.wait(SIGNALLED_S if self.signalled else None):
+                if not self.signalled:
+                    self.changed.wait(SIGNAL_LOOK_S)
+                elif not self.changed.wait(SIGNALLED_S):
                     self._on_sigterm()
 
     def _report_handler(self) -> None:
