@@ -41,6 +41,10 @@ def signal_host(node: Agent, number: int) -> None:
         kill(pid, number)
 
 
+def last_step(node: Agent, fence: str) -> int:
+    return max(step["step"] for step in node.events("step") if step["fence"] == fence)
+
+
 class Job:
     """One run. `options` go to each agent."""
 
@@ -57,9 +61,11 @@ class Job:
         _write(cluster.folder / "steps", str(10**9))
 
     def add(self, role: str = "main", conf: Mapping[str, str] | None = None, **more: Any) -> Agent:
+        """`role` is a function of `trainer`, or MODULE:FUNCTION for another module beside it."""
         name = f"node-{len(self.nodes)}"
+        path = f"tests.elastic.{role}" if ":" in role else f"{TRAINER}:{role}"
         environment = {**ONE_GPU, "NCCL_HOSTID": name, **more.pop("environment", {})}
-        usual = roles.command(f"{TRAINER}:{role}", style=self._style, **self._model)[1:]
+        usual = roles.command(path, style=self._style, **self._model)[1:]
         node = self.cluster.agent(
             self.server, RUN, self._nnodes, name=name, environment=environment,
             command=more.pop("command", usual),

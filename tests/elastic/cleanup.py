@@ -1,0 +1,394 @@
+"""Scripts that save on their way out: in a signal handler, or in a `finally` block."""
+
+import contextlib
+import io
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from rdzv.torch import elastic
+from tests.elastic import trainer
+from tests.elastic.trainer import PACE_S, start_children
+from tests.kit import roles
+from tests.kit.processes import alive
+from tests.kit.roles import EVENTS, report
+from tests.kit.wait import TIMEOUT_S, until
+
+
+def saves_on_signal(**_: object) -> None:
+    """Prepare forever, with handlers that would write a checkpoint."""
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: report("saved"))
+    report("start")
+    threading.Event().wait()
+
+
+def prepares(**_: object) -> None:
+    """Have a handler before the loop and in it. SIGUSR1 arrives at both times."""
+
+    def save(*_: object) -> None:
+        report("saved", placed=bool(os.environ["RDZV_FENCE"]))
+
+    signal.signal(signal.SIGUSR1, save)
+    signal.raise_signal(signal.SIGUSR1)
+    for world in elastic():
+        with world:
+            assert signal.getsignal(signal.SIGUSR1) is save
+            signal.raise_signal(signal.SIGUSR1)
+
+
+def catches_interrupt(**_: object) -> None:
+    for world in elastic():
+        with world, contextlib.suppress(KeyboardInterrupt):
+            dist.barrier()
+            report("world")
+            threading.Event().wait()
+    report("end")
+
+
+def busy(**_: object) -> None:
+    """Stay for good at the place that BUSY names."""
+    place = os.environ["BUSY"]
+
+    def stay(here: str) -> None:
+        if here in place:
+            report("busy")
+            threading.Event().wait()
+
+    class Slow(torch.optim.SGD):
+        def step(self) -> None:
+            stay("step")
+
+    model = torch.nn.Linear(1, 1)
+    optimizer = Slow(model.parameters())
+    if "handler" in place:
+        signal.signal(signal.SIGTERM, lambda *_: None)
+    try:
+        for world in elastic(model, optimizer, load=lambda: stay("load")):
+            with world:
+                optimizer.step()
+                if "handler" in place:
+                    world.leave()
+                stay("evaluation")
+    finally:
+        report("saved")
+
+
+def saves_slowly(**_: object) -> None:
+    """Be in a periodic save from before SIGTERM until the link has looked at it several times."""
+    from rdzv.torch.inprocess import link
+
+    looks, shut = threading.Semaphore(0), link.Link._shut
+
+    def counted(self: link.Link, stay: link.Stay, reason: str) -> None:
+        shut(self, stay, reason)
+        if "worker got SIGTERM" in reason:
+            looks.release()
+
+    def save_checkpoint() -> None:
+        report("busy")
+        for _look in range(3):
+            looks.acquire()
+
+    link.Link._shut = counted  # type: ignore[method-assign]
+    model = torch.nn.Linear(1, 1)
+    if "LEAVES" in os.environ:  # torchrun's signal kills a loader from before the loop.
+        loader = iter(torch.utils.data.DataLoader(cast("Any", [0]), num_workers=1))
+        next(loader)
+    try:
+        for world in elastic(model, torch.optim.SGD(model.parameters())):
+            with world:
+                if "LEAVES" in os.environ:
+                    world.leave()
+                save_checkpoint()
+                report("renamed")
+                threading.Event().wait()
+    finally:
+        report("end")
+
+
+def saves_at_the_end(**_: object) -> None:
+    """Train beside two data loaders. The save lasts until the test lets it end."""
+
+    def save(*_: object) -> None:
+        report("saving", pid=os.getpid())
+        while not Path(f"{os.environ[EVENTS]}.released").exists():
+            time.sleep(PACE_S)
+        while any(alive(one.pid) for loader in loaders for one in loader._workers):
+            time.sleep(PACE_S)
+        report("saved")
+        sys.exit(1)
+
+    model, samples = torch.nn.Linear(1, 1), cast("Any", range(9))
+    optimizer, loaders = torch.optim.SGD(model.parameters()), []
+    if os.environ.get("SAVES") == "in a handler":
+        signal.signal(signal.SIGTERM, save)
+    else:
+        loaders = [iter(torch.utils.data.DataLoader(samples, num_workers=1)) for _one in range(2)]
+    report("start", first=[int(next(one)) for one in loaders])
+    try:
+        for world in elastic(model, optimizer, load=lambda: None):
+            with world:
+                report("world", parent=os.getppid())
+                if "LEAVES" in os.environ:
+                    world.leave()
+                while True:
+                    optimizer.step()
+                    time.sleep(PACE_S)
+    finally:
+        if loaders:
+            save()
+
+
+def saves_too_early(**_: object) -> None:
+    """Stop at the place in STOPS, before the checkpoint is loaded. SAVES may name a handler."""
+
+    def stop(place: str) -> None:
+        if place == os.environ["STOPS"]:
+            report("stopped", pid=os.getpid())
+            threading.Event().wait()
+
+    def load() -> None:
+        stop("in load")
+        optimizer.step()  # So does torch's `get_state_dict`.
+        stop("after a step in load")
+        if "CHILD" in os.environ:
+            child = multiprocessing.Process(target=time.sleep, args=(600,), daemon=True)
+            child.start()
+            report("child", pid=child.pid)
+        raise OSError("a stale file handle")
+
+    def save(*_: object) -> None:
+        report("saved")
+        sys.exit(1)
+
+    def rendezvous(*given: Any, **options: Any) -> Any:
+        report("connecting")
+        return meet(*given, **options)
+
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    if "SAVES" in os.environ:
+        signal.signal(signal.Signals[os.environ["SAVES"]], save)
+    if "GROUP" in os.environ:
+        dist.init_process_group("gloo")
+    stop("before the loop")
+    if os.environ.get("GROUP") == "its peer fails" and dist.get_rank() == 1:
+        raise FileNotFoundError("no data")
+    meet, dist.rendezvous = dist.rendezvous, rendezvous
+    if os.environ["STOPS"] == "after its own step":
+        optimizer.step()
+        stop("after its own step")
+    try:
+        state = (model, optimizer, *[object()] * (os.environ.get("GROUP") == "bad state"))
+        for world in elastic(*state, load=load):
+            with world:
+                pass
+    finally:
+        report("saved")
+
+
+def fails_while_building(**_: object) -> None:
+    """Fail in the second world, before or after its new model has got the state."""
+    sys.stderr = io.TextIOWrapper(sys.stderr.buffer)  # It has a buffer, like a script's own log.
+    try:
+        for number, world in enumerate(elastic()):
+            with world:
+                model = torch.nn.Linear(1, 1)
+                optimizer = torch.optim.SGD(model.parameters())
+                if number and os.environ["STOPS"] == "before":
+                    raise FileNotFoundError("no data")
+                if os.environ["STYLE"] == "restores":
+                    world.restore(model, optimizer, load=lambda: None)
+                optimizer.step()
+                raise FileNotFoundError("no data") if number else dist.DistNetworkError("a cut")
+    finally:
+        report("saved")
+
+
+def signalled_while_building(**_: object) -> None:
+    """Get a signal in the second world, before its new model has got the state."""
+    saves: list[float] = []
+    signal.signal(signal.SIGUSR1, lambda *_: saves.append(model.bias.item()))
+    for number, world in enumerate(elastic()):
+        with world:
+            model = torch.nn.Linear(1, 1)
+            optimizer = torch.optim.SGD(model.parameters())
+            torch.nn.init.constant_(model.bias, 0 if number else 7)
+            if number:
+                signal.raise_signal(signal.SIGUSR1)
+            if os.environ["STYLE"] == "restores":
+                world.restore(model, optimizer, load=lambda: None)
+            else:
+                torch.nn.init.constant_(model.bias, 7)
+            optimizer.step()
+            assert len(saves) == number
+            if not number:
+                raise dist.DistNetworkError("a cut")
+    signal.raise_signal(signal.SIGUSR1)
+    report("saved", biases=saves)
+
+
+def pauses_while_building(**_: object) -> None:
+    """Stay before `restore` in the second world, until that world ends too."""
+    signal.signal(signal.SIGINT, lambda *_: report("saved"))
+
+    for number, world in enumerate(elastic()):
+        with world:
+            model = torch.nn.Linear(1, 1)
+            optimizer = torch.optim.SGD(model.parameters())
+            if number:
+                report("building")
+                while True:
+                    world.check()
+                    time.sleep(PACE_S)
+            world.restore(model, optimizer, load=lambda: None)
+            optimizer.step()
+            dist.barrier()
+            raise dist.DistNetworkError("a cut")
+
+
+def signals_its_loader(**_: object) -> None:
+    """Signal a loader's process that was forked before the loop, as Ctrl-C does."""
+    signal.signal(signal.SIGINT, lambda *_: report("saved"))
+    loader = torch.utils.data.DataLoader(_Signalling(), num_workers=1, persistent_workers=True)
+    next(iter(loader))
+
+
+class _Signalling(torch.utils.data.IterableDataset[int]):
+    def __iter__(self) -> Iterator[int]:
+        signal.raise_signal(signal.SIGINT)
+        yield 0
+
+
+def handles_a_signal(**_: object) -> None:
+    """Report whether the script's handler runs inside the loop."""
+    signal.signal(signal.SIGUSR1, lambda *_: report("saved"))
+    for world in elastic({"step": 0}, load=lambda: None):
+        with world:
+            signal.raise_signal(signal.SIGUSR1)
+            assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+            dist.barrier()
+
+
+def raises_and_saves(**_: object) -> None:
+    """Get SIGTERM during the cleanup, as torchrun sends it once another worker has exited."""
+    try:
+        for world in elastic():
+            with world:
+                raise ValueError("a bad shard")
+    finally:
+        signal.raise_signal(signal.SIGTERM)
+        start_children()
+        report("saved")
+
+
+def fails_while_unwinding(**_: object) -> None:
+    for number, world in enumerate(elastic()):
+        with world:
+            if number == 0:
+                try:
+                    raise dist.DistNetworkError("a link went down")
+                finally:
+                    Path("/dev/full").write_text("a checkpoint")
+
+
+def first_of_two_programs(**_: object) -> None:
+    subprocess.run(roles.command(f"{__name__}:fails_while_unwinding"), check=True)
+
+
+def behind_a_shell(**_: object) -> None:
+    """Run the script as a child. SIGTERM ends this process at once, as it ends a shell."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    subprocess.run(roles.command(f"{__name__}:saves_at_the_end"), check=True)
+
+
+def two_scripts(**_: object) -> None:
+    """Run two elastic scripts in turn, as a shell script might."""
+    script = "from rdzv.torch import elastic\nfor world in elastic():\n with world: pass"
+    for _stage in range(2):
+        subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def orphan(**_: object) -> None:
+    """Reach the loop as a node that warms up, after its agent has died."""
+    os.environ.update(RDZV_AGENT_SOCKET="gone", RDZV_FENCE="")
+    try:
+        next(elastic())
+    finally:
+        report("saved")
+
+
+def early_orphan(**_: object) -> None:
+    """Kill the agent before the loop, in a world that this worker could run alone."""
+    agent = os.getppid()
+    os.kill(agent, signal.SIGKILL)
+    until(lambda: os.getppid() != agent, TIMEOUT_S, "the agent's death")
+    report("orphaned", worker=os.getpid())
+    for world in elastic():
+        with world:
+            report("saved")
+
+
+def outlives_restart(**_: object) -> None:
+    """Fail once, and leave a child behind that reaches the loop after the restart."""
+    restarted = Path(os.environ[EVENTS]).with_name("restarted")
+    if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
+        restarted.touch()
+        signal.pause()
+    if os.fork():
+        sys.exit(1)
+    os.setsid()
+    until(restarted.exists, TIMEOUT_S, "the restart")
+    for world in elastic():
+        with world:
+            report("saved")
+
+
+def uploads_at_the_end(**options: Any) -> None:
+    """The upload lasts until a file appears, which it may do only after torchrun's signal."""
+    if os.environ["BEFORE"] == "asyncio":  # It does this when a loop with a signal handler closes.
+        register_optimizer_step_post_hook(lambda *_: signal.set_wakeup_fd(-1))
+    try:
+        trainer.main(**options)
+    finally:
+        folder = Path(os.environ[EVENTS]).parent
+        script = "until test -e go; do sleep 0.05; done"
+        with subprocess.Popen(["sh", "-c", script], cwd=folder) as upload:
+            report("uploading")
+        report("uploaded", code=upload.returncode)
+
+
+def lingers_in_its_last_step(**_: object) -> None:
+    """The test ends that step, and then the save."""
+    model, folder = torch.nn.Linear(1, 1), Path(os.environ[EVENTS]).parent
+    optimizer = torch.optim.SGD(model.parameters())
+
+    def hold(event: str) -> None:
+        report(event)
+        while not (folder / event).exists():
+            time.sleep(PACE_S)
+
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                stay = vars(world._trainer)["_link"].stay
+                while True:
+                    optimizer.step()
+                    report("step", fence=os.environ["RDZV_FENCE"], size=world.size)
+                    while stay.last is None:
+                        time.sleep(PACE_S)
+                    hold("last")
+    finally:
+        hold("saving")
