@@ -111,10 +111,15 @@ def open_token(path: str, link: str) -> TextIO:
         raise
 
 
+def read_fence_and_token(path: str, link: str) -> tuple[str, str]:
+    with open_token(path, link) as file:
+        fence, _, token = file.read().strip().partition(" ")
+    return fence, token
+
+
 def _read_token(path: str, link: str, fence: str) -> bytes:
     try:
-        with open_token(path, link) as file:
-            there, _, token = file.read().strip().partition(" ")
+        there, token = read_fence_and_token(path, link)
     except OSError as error:
         raise ValueError(
             f"cannot read the worker token in {path} ({error.strerror}): is the agent that started "

@@ -77,8 +77,8 @@ def is_agent_gone() -> bool:
 
 def has_agent_moved_on() -> bool:
     """A restart misses a worker that a wrapper such as `timeout` has put into its own group."""
-    with contextlib.suppress(OSError), worker.open_token(*_token_paths()) as file:
-        return file.read().partition(" ")[0] != os.environ[worker.FENCE]
+    with contextlib.suppress(OSError):
+        return worker.read_fence_and_token(*_token_paths())[0] != os.environ[worker.FENCE]
     return False
 
 

@@ -530,8 +530,9 @@ async def test_a_blocking_call_moves_on_until_a_member_of_its_cluster_answers() 
     assert list(map(bool, answers)) == [False] * 3 + [True] * 2
 
 
-async def test_a_slow_write_makes_the_server_turn_to_the_leader_of_its_etcd(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(("second", "chosen"), [("b", 1), ("c", 0)], ids=["leader", "follower"])
+async def test_a_slow_write_makes_the_server_turn_only_to_the_leader_of_its_etcd(
+    monkeypatch: pytest.MonkeyPatch, second: str, chosen: int
 ) -> None:
     def member(cluster: str, own: str, term: int = 3) -> Answer:
         header = {"cluster_id": cluster, "member_id": own, "raft_term": term}
@@ -540,7 +541,7 @@ async def test_a_slow_write_makes_the_server_turn_to_the_leader_of_its_etcd(
     monkeypatch.setattr(module, "SLOW_WRITE_S", -1)
     async with members(5, extra=(f"127.0.0.1:{free_port()}",)) as (made, gateway):
         gateway.cluster_id = "1"
-        made.answer[:3] = [member("1", "a"), member("1", "b"), error(7, "no")]
+        made.answer[:3] = [member("1", "a"), member("1", second), error(7, "no")]
         made.answer[3:] = [member("2", "b"), member("1", "b", term=2)]
         surveyed = asyncio.Event()
         avoiding = asyncio.create_task(gateway.avoid_slow_member())
@@ -555,4 +556,4 @@ async def test_a_slow_write_makes_the_server_turn_to_the_leader_of_its_etcd(
         await gateway.call("kv/txn", {}, 5)
         avoiding.cancel()
         await asyncio.wait([avoiding])
-    assert [number for number, path in made.asked if path == "kv/txn"] == [0, 1]
+    assert [number for number, path in made.asked if path == "kv/txn"] == [0, chosen]
