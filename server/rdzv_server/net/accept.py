@@ -227,6 +227,8 @@ class Acceptor:
         """These are accepted but not yet attached to their protocol, mostly because of TLS."""
         self._untouched: dict[Abortable, socket.socket] = {}
         """These arriving sockets have not been passed to the loop yet."""
+        self._attaching: dict[Abortable, bool] = {}
+        """The loop is taking these sockets over. True means that they are then aborted."""
         self._aside: set[object] = set()
         """These arriving connections wait for their peer, and do not count as handshakes."""
         self._parked: dict[Abortable, tuple[socket.socket, Peek]] = {}
@@ -433,6 +435,8 @@ class Acceptor:
             peek.cancel()
             sock.close()
             self._admission.closed(peer)
+        elif peer in self._attaching:  # After a cancellation, uvloop would never report the end.
+            self._attaching[peer] = True
         elif peer in self._arriving:
             self._arriving[peer].cancel()
         peer.abort()
@@ -453,11 +457,7 @@ class Acceptor:
             await self._first_record(sock)
             self._admission.advanced(peer, Stage.HANDSHAKE)
             tls = TlsTransport(self._tls(), peer, self._pace, peer.payer, self._verifiers)
-            try:
-                await self._connect(peer, tls)
-            except asyncio.CancelledError:
-                tls.given_up = True
-                raise
+            await self._connect(peer, tls)
             failure = await tls.handshake(max(RETRY_S, round(until - self._loop.time(), 1)))
             if failure is None:
                 return
@@ -469,7 +469,14 @@ class Acceptor:
             self._report("handshake_failed", "warning", {"peer": name, "reason": reason})
 
     async def _connect(self, peer: Abortable, protocol: asyncio.Protocol) -> None:
-        await self._loop.connect_accepted_socket(lambda: protocol, self._untouched.pop(peer))
+        sock, self._attaching[peer] = self._untouched.pop(peer), False
+        try:
+            transport, _ = await self._loop.connect_accepted_socket(lambda: protocol, sock)
+        finally:
+            is_aborted = self._attaching.pop(peer)
+        if is_aborted:
+            transport.abort()
+            raise asyncio.CancelledError
 
     async def _first_record(self, sock: socket.socket) -> None:
         """Wait for the start of the handshake. Raises OSError if the peer leaves or is too slow."""

@@ -138,8 +138,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._error: OSError | None = None
         self._paused = self._deferred = self._answered = False
         self._reading = True
-        self.given_up = False
-        """uvloop has closed the socket while it attached it. It then calls nothing to say so."""
         self._ended = False
         """The peer has closed. The socket follows when the protocol has handled all data."""
 
@@ -217,7 +215,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._socket.abort()
 
     def is_closing(self) -> bool:
-        return self.given_up or self._socket.is_closing()
+        return self._socket.is_closing()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self._tls if name == "ssl_object" else self._socket.get_extra_info(name, default)

@@ -11,6 +11,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 import trustme
@@ -19,6 +20,7 @@ from rdzv_server.net import accept
 from rdzv_server.net.accept import PEEK_BYTES, Abortable, Acceptor, Peek
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission
 from rdzv_server.net.listen import listeners
+from rdzv_server.net.tls_transport import TlsTransport
 from tests.unit.server.net.conftest import Contexts
 from tests.unit.server.net.peers import Dialer, Peer
 from tests.unit.server.net.waiting import PATIENCE_S, pause, until
@@ -54,6 +56,13 @@ class Guest(Abortable):
 
 async def greet(client: Peer) -> None:
     await client.exchange(b"hello", b"welcome")
+
+
+def client_hello(context: ssl.SSLContext) -> bytes:
+    hello = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="127.0.0.1").do_handshake()
+    return hello.read()
 
 
 class Counted(socket.socket):
@@ -502,10 +511,7 @@ async def test_abandoned_handshakes_make_way_without_being_evicted(
     server, tls = certificates
     port = listen(Admission(100, 2), tls=lambda: server)
     for _ in range(4):
-        hello = ssl.MemoryBIO()
-        with pytest.raises(ssl.SSLWantReadError):
-            tls.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="127.0.0.1").do_handshake()
-        await port.connect(hello.read())
+        await port.connect(client_hello(tls))
     await greet(await port.connect(ssl=tls, ssl_handshake_timeout=PATIENCE_S))
     assert (port.admission.openings, port.admission.evicted) == (4, 0)
     await port.hang_up()
@@ -667,3 +673,40 @@ async def test_l9_connections_that_were_given_up_in_the_backlog_are_skipped(list
     await greet(first)
     await greet(last)
     assert len(port.guests) == 2
+
+
+@pytest.mark.parametrize("turns", range(10))
+@pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
+async def test_a_protocol_learns_of_its_end_in_whichever_turn_its_arrival_is_aborted(
+    listen: Listen,
+    certificates: Contexts,
+    monkeypatch: pytest.MonkeyPatch,
+    secure: bool,
+    turns: int,
+) -> None:
+    def abort_after(left: int, peer: Abortable) -> None:
+        if left:
+            asyncio.get_running_loop().call_soon(abort_after, left - 1, peer)
+        else:
+            port.acceptor._abort(peer)
+
+    def attach(peer: Abortable, *more: Any) -> None:
+        Acceptor._attach(port.acceptor, peer, *more)
+        abort_after(turns, peer)
+
+    port = listen(Admission(100, 4), tls=(lambda: certificates[0]) if secure else None)
+    monkeypatch.setattr(port.acceptor, "_attach", attach)
+    kind = TlsTransport if secure else Guest
+    with (
+        patch.object(
+            kind, "connection_made", autospec=True, side_effect=kind.connection_made
+        ) as made,
+        patch.object(
+            kind, "connection_lost", autospec=True, side_effect=kind.connection_lost
+        ) as lost,
+        socket.create_connection(port.sock.getsockname()) as client,
+    ):
+        client.sendall(client_hello(certificates[1]))
+        await until(lambda: port.guests and not port.admission.connections)
+        await until(lambda: not port.acceptor._arriving and made.call_count == lost.call_count)
+    assert not port.lines

@@ -306,25 +306,3 @@ async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_
     await until(lambda: len(started) > VERIFIERS)
     # An address that has got in needs none of the strangers' threads.
     assert list(started)[VERIFIERS:] == [f"{VERIFIERS + 1}/0", "0/1"]
-
-
-async def test_a_deferred_handshake_can_tell_that_its_arrival_is_cancelled(
-    rig: Rig, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    attach, ends = TlsTransport.connection_made, list[TlsTransport]()
-
-    def cancel_arrival(end: TlsTransport, transport: asyncio.BaseTransport) -> None:
-        attach(end, transport)
-        ends.append(end)
-        for task in asyncio.all_tasks():
-            if "_arrive" in repr(task.get_coro()):
-                task.cancel()
-
-    monkeypatch.setattr(TlsTransport, "connection_made", cancel_arrival)
-    client = Holder(await rig.connect(), certificates[1])
-    with pytest.raises(ssl.SSLWantReadError):
-        client.tls.do_handshake()
-    client.release()
-    with contextlib.suppress(ConnectionResetError):
-        await asyncio.wait_for(client.peer.reader.read(), PATIENCE_S)
-    assert ends[0].is_closing()
