@@ -10,6 +10,7 @@ import contextlib
 import http.client
 import io
 import json
+import socket
 import ssl
 from collections import Counter
 from collections.abc import Mapping
@@ -118,6 +119,17 @@ class RefusedError(Exception):
         self.code = code
 
 
+class _LentSocket(socket.socket):
+    """A socket for the event loop. The garbage collector leaves its descriptor alone.
+
+    If a peer resets at once, uvloop closes the descriptor without telling this object. Its number
+    may then belong to a client's connection, or to the loop itself.
+    """
+
+    def __del__(self) -> None:
+        self.detach()
+
+
 class _Deadline:
     """If the event loop was stalled at the deadline, etcd is not to blame. It gets one more try."""
 
@@ -157,7 +169,9 @@ class Gateway:
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
         self._waits_s: dict[tuple[str, str], float] = {}
         """The wait for each member and path. It starts short, in case the member is silent."""
-        connector = aiohttp.TCPConnector(resolver=MemberResolver())
+        connector = aiohttp.TCPConnector(
+            resolver=MemberResolver(), socket_factory=lambda address: _LentSocket(*address[:3])
+        )
         self._session = aiohttp.ClientSession(connector=connector, trust_env=False)
 
     async def close(self) -> None:

@@ -1,14 +1,19 @@
 """Calls to etcd's JSON gateway: several members, sign-in, and what its refusals mean."""
 
 import asyncio
+import gc
+import socket
+import struct
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import aiohappyeyeballs
 import aiohttp
 import pytest
+import trustme
 from aiohttp import web
 
 from rdzv_server.storage.base import StorageError
@@ -557,3 +562,24 @@ async def test_a_slow_write_makes_the_server_turn_only_to_the_leader_of_its_etcd
         avoiding.cancel()
         await asyncio.wait([avoiding])
     assert [number for number, path in made.asked if path == "kv/txn"] == [0, chosen]
+
+
+async def test_a_reset_before_the_handshake_leaves_no_descriptor_to_be_closed_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A socket that the garbage collector closes raises a ResourceWarning."""
+    connect = aiohappyeyeballs.start_connection
+
+    async def connect_and_reset(**options: Any) -> socket.socket:
+        sock = await connect(**options)
+        with proxy.accept()[0] as far:
+            far.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        return sock
+
+    monkeypatch.setattr(aiohappyeyeballs, "start_connection", connect_and_reset)
+    trustme.CA().cert_pem.write_to_path(ca := tmp_path / "ca.pem")
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        extra = (f"127.0.0.1:{proxy.getsockname()[1]}",)
+        async with members(0, EtcdCredentials(ca=ca), extra) as (_, gateway):
+            assert list(await gateway.unreachable()) == list(extra)
+    gc.collect()
