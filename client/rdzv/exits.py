@@ -48,6 +48,19 @@ def raised_by_signal(error: BaseException) -> bool:
     return in_signal_handler(frame for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
+def is_unrelated_to_its_context(error: BaseException) -> bool:
+    """A handler waits while C code runs. If that code raises, the handler's error replaces it."""
+    trace = error.__context__ and error.__context__.__traceback__
+    if not trace or not raised_by_signal(error):
+        return False
+    return not is_within_handler(trace.tb_frame)
+
+
+def is_within_handler(frame: FrameType) -> bool:
+    """Return True if this frame, or one of its callers, is a signal handler."""
+    return in_signal_handler([one for one, _ in traceback.walk_stack(frame)][::-1])
+
+
 def is_success(error: BaseException | None) -> bool:
     """Return True for an exit with code 0 that did not come from a signal handler."""
     return isinstance(error, SystemExit) and error.code in (None, 0) and not raised_by_signal(error)

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from rdzv.torch import elastic
+from rdzv.torch.inprocess.link import UNWIND_S
 from tests.elastic import trainer
 from tests.elastic.trainer import PACE_S, start_children
 from tests.kit import roles
@@ -392,3 +393,104 @@ def lingers_in_its_last_step(**_: object) -> None:
                     hold("last")
     finally:
         hold("saving")
+
+
+class _PreemptedError(Exception):
+    pass
+
+
+def raises_in_a_handler(**_: object) -> None:
+    """The handler gets its turn only after a collective has failed, as one that waits there."""
+
+    def preempt(*_: object) -> None:
+        raise _PreemptedError
+
+    signal.signal(signal.SIGUSR1, preempt)
+    try:
+        for number, world in enumerate(elastic()):
+            with world:
+                try:
+                    raise dist.DistNetworkError("a peer has left")
+                finally:
+                    if number == 0:
+                        signal.raise_signal(signal.SIGUSR1)
+    except _PreemptedError:
+        report("saved")
+
+
+def _write_checkpoints() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: report("saved"))
+    signal.raise_signal(signal.SIGTERM)
+
+
+def spawns_a_writer(**_: object) -> None:
+    writer = multiprocessing.get_context("spawn").Process(target=_write_checkpoints)
+    writer.start()
+    writer.join()
+
+
+def uploads_in_a_handler(**_: object) -> None:
+    """The upload outlasts the link's patience. SIGTERM comes while the worker has no world."""
+
+    def upload(*_: object) -> None:
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        report("uploading")
+        time.sleep(3 * UNWIND_S)
+        report("uploaded")
+        sys.exit(143)
+
+    signal.signal(signal.SIGTERM, upload)
+    for world in elastic():
+        with world:
+            report("world")
+            while True:
+                world.check()
+                time.sleep(PACE_S)
+
+
+def loses_its_agent_in_a_save(**_: object) -> None:
+    def save_checkpoint() -> None:
+        os.kill(os.getppid(), signal.SIGKILL)
+        until(lambda: stay.over, TIMEOUT_S, "the link notices")
+        report("saved")
+
+    for world in elastic():
+        with world:
+            stay = vars(world._trainer)["_link"].stay
+            save_checkpoint()
+            threading.Event().wait()
+
+
+def handles_sigterm_in_the_loop(**_: object) -> None:
+    """Train without passing state. The save needs one more step after the signal."""
+    signals: list[int] = []
+    for world in elastic():
+        with world:
+            signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+            optimizer = torch.optim.SGD([torch.ones(1)])
+            while not signals:
+                optimizer.step()
+                report("step")
+                time.sleep(PACE_S)
+            optimizer.step()
+            report("saved")
+            sys.exit(143)
+
+
+def saves_on_a_timer(**_: object) -> None:
+    """Get the rarer signals while loading, and again afterwards."""
+    numbers = (signal.SIGALRM, signal.SIGXCPU, signal.SIGQUIT)
+
+    def send() -> None:
+        for number in numbers:
+            signal.raise_signal(number)
+
+    for number in numbers:
+        signal.signal(number, lambda *_: report("saved", place=place))
+    place = "before"
+    signal.raise_signal(signal.SIGALRM)
+    place = "load"
+    for world in elastic({"step": 0}, load=send):
+        with world:
+            place = "world"
+            send()

@@ -372,3 +372,46 @@ def test_nodes_that_get_sigterm_a_moment_apart_stay_until_they_have_saved(cluste
     for node in nodes:
         node.wait_for("saving")
     assert len(job.server.members(RUN)) == 2
+
+
+@slow
+@pytest.mark.parametrize("role", ["raises_in_a_handler", "spawns_a_writer"])
+def test_a_handler_has_its_usual_effect(cluster: Cluster, role: str) -> None:
+    node = Job(cluster, "1").add(f"cleanup:{role}")
+    node.wait(2 * TIMEOUT_S)
+    assert node.events("saved"), node.log
+
+
+@slow
+def test_a_handler_for_sigterm_may_take_its_time_between_two_worlds(cluster: Cluster) -> None:
+    job = Job(cluster, "2")
+    node, lost = (job.add("cleanup:uploads_in_a_handler") for _ in range(2))
+    node.wait_for("world", timeout_s=2 * TIMEOUT_S)
+    lost.kill()
+    until(lambda: job.states().get(node.name) != "participant", TIMEOUT_S, "it joins again")
+    node.signal(signal.SIGTERM)
+    node.error()
+    assert node.events("uploaded"), node.log
+
+
+@slow
+def test_the_death_of_the_agent_does_not_cut_a_save_short(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("cleanup:loses_its_agent_in_a_save")
+    until(lambda: "agent is gone" in node.log, 2 * TIMEOUT_S, "the worker exits")
+    assert node.events("saved")
+
+
+@slow
+def test_a_script_without_state_can_step_after_its_own_handler(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("cleanup:handles_sigterm_in_the_loop")
+    node.wait_for("step", count=50, timeout_s=2 * TIMEOUT_S)
+    node.signal(signal.SIGTERM)
+    node.error()
+    assert node.events("saved"), node.log
+
+
+@slow
+def test_a_timer_saves_no_state_that_is_half_loaded(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("cleanup:saves_on_a_timer")
+    succeed([node])
+    assert [one["place"] for one in node.events("saved")] == ["before", *3 * ["world"]]

@@ -134,7 +134,8 @@ def _locked_file(folder: str) -> tuple[int, str]:
     """Create and lock a private file. Retry if another agent removes it before the lock."""
     while True:
         file, path = tempfile.mkstemp(prefix="worker-token-", dir=folder)
-        fcntl.flock(file, fcntl.LOCK_EX)
+        with contextlib.suppress(OSError):  # Without locks, as on some Lustre mounts, none sweeps.
+            fcntl.flock(file, fcntl.LOCK_EX)
         if os.path.exists(path):
             return file, path
         os.close(file)

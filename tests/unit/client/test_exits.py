@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rdzv.exits import is_success
+from rdzv.exits import is_success, is_unrelated_to_its_context
 
 
 @pytest.mark.parametrize("code", [None, 0, 1, "text"])
@@ -56,5 +56,35 @@ def test_an_exit_from_a_signal_handler_is_not_a_success(handler: Any) -> None:
         with pytest.raises(SystemExit) as caught:
             signal.raise_signal(signal.SIGUSR1)
         assert not is_success(caught.value)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+def raises(*_: object) -> None:
+    raise ValueError
+
+
+def wraps_its_own_error(*_: object) -> None:
+    try:
+        raise KeyError
+    except KeyError:
+        raises()
+
+
+@pytest.mark.parametrize(
+    ("handler", "is_unrelated"), [(raises, True), (wraps_its_own_error, False), (None, False)]
+)
+def test_only_a_handler_replaces_an_error_by_chance(handler: Any, is_unrelated: bool) -> None:
+    def unwind() -> None:
+        try:
+            raise OSError
+        finally:
+            signal.raise_signal(signal.SIGUSR1) if handler else raises()
+
+    before = signal.signal(signal.SIGUSR1, handler or signal.SIG_IGN)
+    try:
+        with pytest.raises(ValueError) as caught:
+            unwind()
+        assert is_unrelated_to_its_context(caught.value) is is_unrelated
     finally:
         signal.signal(signal.SIGUSR1, before)

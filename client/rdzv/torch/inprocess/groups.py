@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
+from rdzv.exits import is_unrelated_to_its_context
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import kill_helper, pin_checkpoints
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
@@ -77,7 +78,11 @@ def is_collective_error(error: BaseException | None, *, wrapped: bool = True) ->
     from_gloo = isinstance(error, RuntimeError) and _GLOO.search(str(error))
     if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
         return True
-    return wrapped and is_collective_error(error.__context__)
+    return (
+        wrapped
+        and is_collective_error(error.__context__)
+        and not is_unrelated_to_its_context(error)
+    )
 
 
 def describe(error: BaseException) -> str:

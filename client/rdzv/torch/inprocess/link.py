@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from typing import Any, NoReturn
 from rdzv import children, worker
 from rdzv.engine import forks
 from rdzv.engine.latch import SIGNAL_LOOK_S
+from rdzv.exits import is_within_handler
 from rdzv.operations import printable
 from rdzv.torch.inprocess.channel import (
     Attachment,
@@ -36,6 +38,7 @@ from rdzv.torch.inprocess.laps import Laps
 from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
 from rdzv.torch.inprocess.warm_up import (
+    ONLY_IF_HANDLED,
     WITHOUT_CLEANUP,
     defer_handlers,
     is_from_script,
@@ -54,6 +57,9 @@ UNWIND_S = 2.0
 """After SIGTERM, the main thread has this long to leave its world, and as long again to react to an
 interruption. One that takes longer is stuck in a collective.
 """
+
+ORPHAN_SAVE_S, ORPHAN_LOOK_S = 30.0, 0.05
+"""If the agent dies, a save may end within the time that torchrun would have given it."""
 
 INTERRUPT = signal.SIGURG
 """Gets the main thread out of long work. SIGTERM may belong to the script, and this one is free."""
@@ -106,10 +112,11 @@ def _handled_in_c(number: int) -> bool:
 
 
 def _is_saving() -> bool:
-    """Recognize `torch.save`, `save_pretrained` and the script's own `save_checkpoint` by name."""
+    """Recognize a signal handler, or names like `torch.save` and `save_checkpoint`."""
     top = sys._current_frames()[threading.main_thread().ident or 0]
     names = (frame.f_code.co_name for frame, _ in traceback.walk_stack(top))
-    return any(name.lstrip("_").partition("_")[0] == "save" for name in names)
+    is_named = any(name.lstrip("_").partition("_")[0] == "save" for name in names)
+    return is_named or is_within_handler(top)
 
 
 def _last_words(reason: str) -> None:
@@ -191,7 +198,7 @@ class Link:
             os.environ["ROLE_NAME"],
         )
         self._channel.send(Update(Did.ATTACH, 0, attachment=place))
-        self._report_handler()
+        self.report_handler()
         if self.newest is self.stay:
             self._mute()
         self._thread.start()
@@ -229,7 +236,7 @@ class Link:
     def begin_step(self) -> str:
         """Count a step. If all ranks have agreed to stop before it, return the reason instead."""
         stay = self.stay
-        self._report_handler()
+        self.report_handler()
         if not stay.steps:
             self.tell(Did.PROGRESS)
         with self.changed:
@@ -291,7 +298,8 @@ class Link:
                 elif not self.changed.wait(SIGNALLED_S):
                     self._on_sigterm()
 
-    def _report_handler(self) -> None:
+    def report_handler(self) -> None:
+        """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
         if not self._handles and signal.getsignal(signal.SIGTERM) not in (_ignore, signal.SIG_DFL):
             self._handles = True
             self.tell(Did.SET_HANDLER)
@@ -302,6 +310,7 @@ class Link:
                 one: unguarded(signal.signal(one, how))
                 for one, how in WITHOUT_CLEANUP.items()
                 if how is signal.SIG_DFL or not _handled_in_c(one)
+                if one not in ONLY_IF_HANDLED or is_from_script(signal.getsignal(one))
             }
 
     def mute_handlers(self) -> None:
@@ -419,7 +428,7 @@ class Link:
     def _follow(self, order: Order | None) -> None:
         stay = self.newest
         if order is None:
-            exit_without_cleanup("its torchrun agent is gone")
+            self._exit_as_orphan()
         match order.what:
             case Do.ENTER:
                 self.outdated |= order.outdated
@@ -452,6 +461,14 @@ class Link:
                 if not self._finished:  # The others will abort without asking this worker.
                     self._shut(stay, "this node's workers are stopping")
                     overlook_loaders()
+
+    def _exit_as_orphan(self) -> NoReturn:
+        """A save that is cut short may leave no checkpoint at all."""
+        self._shut(self.stay, "its torchrun agent is gone")
+        deadline = time.monotonic() + ORPHAN_SAVE_S
+        while _is_saving() and time.monotonic() < deadline:
+            time.sleep(ORPHAN_LOOK_S)  # The lock stays taken, so that no further step begins.
+        exit_without_cleanup("its torchrun agent is gone")
 
     def _shut(self, stay: Stay, reason: str) -> None:
         stay.over = stay.over or reason

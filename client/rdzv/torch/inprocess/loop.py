@@ -19,7 +19,7 @@ from torch.distributed import distributed_c10d as c10d
 from torch.nn.parallel import DistributedDataParallel
 
 from rdzv import arguments, worker
-from rdzv.exits import is_success
+from rdzv.exits import is_success, raised_by_signal
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.caches import Caches
@@ -47,6 +47,7 @@ from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, Tr
 from rdzv.torch.inprocess.stateless import exit_stateless, without_cleanup
 from rdzv.torch.inprocess.warm_up import (
     guard_handlers,
+    is_helper,
     is_rebuilding,
     lift_guard,
     run_deferred_handlers,
@@ -80,9 +81,7 @@ def _prepare() -> None:
 
 def _prepare_child(_: object) -> None:
     """A launcher that forks its workers has imported this module before they had an agent."""
-    parent = multiprocessing.parent_process()
-    in_agent = os.environ.get(worker.TOKEN_LINK, "")  # This path names the agent's process.
-    if parent is not None and in_agent.startswith(f"/proc/{parent.pid}/"):
+    if multiprocessing.parent_process() is not None and not is_helper():
         _inherited.extend(c10d._world.pg_map)
         _prepare()
 
@@ -398,13 +397,18 @@ class _Trainer(_Ordinary):
             if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.
                 log.warning("rdzv: ignored, because the world has ended:", exc_info=error)
             link.break_world(describe(error), link.stay)
-        elif link.stay.over and (self._device.type == "cuda" or is_from_helper(error)):
+        elif link.stay.over and self._may_be_from_abort(error):
             log.warning("rdzv: ignored, as an aborted collective may cause it: %s", describe(error))
         else:
             self._end(Did.FAIL, describe(error))
         if error is not None and link.closed:
             self._exit_if_stateless(error)
         return not link.closed
+
+    def _may_be_from_abort(self, error: BaseException) -> bool:
+        return is_from_helper(error) or (
+            self._device.type == "cuda" and not raised_by_signal(error)
+        )
 
     def _complete(self) -> None:
         self._gate.check()

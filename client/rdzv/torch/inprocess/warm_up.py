@@ -9,6 +9,7 @@ for that time. Blocking the signals instead would also block them in every child
 
 import contextlib
 import functools
+import multiprocessing
 import os
 import signal
 import sys
@@ -25,9 +26,12 @@ from torch.utils.data import get_worker_info
 from rdzv import worker
 from rdzv.torch.inprocess import channel
 
+ONLY_IF_HANDLED = (signal.SIGQUIT, signal.SIGXCPU, signal.SIGALRM)
+"""Few scripts save on these. If the script has no handler, they keep their usual effect."""
+
 WITHOUT_CLEANUP = {
     **dict.fromkeys((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), signal.SIG_DFL),
-    **dict.fromkeys((signal.SIGUSR1, signal.SIGUSR2), signal.SIG_IGN),
+    **dict.fromkeys((signal.SIGUSR1, signal.SIGUSR2, *ONLY_IF_HANDLED), signal.SIG_IGN),
 }
 """The signal handlers of a worker outside the job. It may believe that it is rank 0, and the
 script's own handlers and `finally` blocks would save its useless state over the checkpoint.
@@ -87,6 +91,13 @@ def _exit_if_swallowed(error: KeyboardInterrupt) -> None:
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
         os._exit(128 + signal.SIGINT)
+
+
+def is_helper() -> bool:
+    """True in a process that the script has started with `multiprocessing`."""
+    parent = multiprocessing.parent_process()
+    in_agent = os.environ.get(worker.TOKEN_LINK, "")  # This path names the agent's process.
+    return parent is not None and not in_agent.startswith(f"/proc/{parent.pid}/")
 
 
 def guard_handlers() -> None:
@@ -166,6 +177,8 @@ def _install_guarded(signalnum: int, handler: Any) -> Any:
     handler = unguarded(handler)
     # With a rank, Ctrl-C stays an exception like any other that may come before the loop.
     is_guarded = is_from_script(handler) if os.environ.get(worker.FENCE) else callable(handler)
-    if _wraps and signalnum in WITHOUT_CLEANUP and is_guarded:
+    # Before the loop, an alarm is most likely the timeout of a download or a prompt.
+    is_guarded &= signalnum in WITHOUT_CLEANUP and signalnum != signal.SIGALRM
+    if _wraps and is_guarded and not is_helper():
         handler = _GuardedHandler(handler)
     return unguarded(_install(signalnum, handler))

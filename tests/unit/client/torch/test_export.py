@@ -1,5 +1,6 @@
 """The environment and the token file that workers inherit from their agent."""
 
+import errno
 import multiprocessing
 import os
 import pickle
@@ -10,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -305,3 +307,15 @@ def test_the_last_agent_gives_the_process_its_own_settings_back(
     second.remove()
     assert "RDZV_ENDPOINT" not in os.environ
     assert os.environ["RDZV_TOKEN_FILE"] == "the user's"
+
+
+def test_a_folder_without_locks_serves_two_agents(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fcntl.flock", Mock(side_effect=OSError(errno.ENOSYS, "no locks")))
+    first, path = WorkerExport(client), token_file()
+    second = WorkerExport(client)
+    assert path.exists()
+    assert not is_agent_gone()
+    first.remove()
+    second.remove()
