@@ -494,3 +494,18 @@ def saves_on_a_timer(**_: object) -> None:
         with world:
             place = "world"
             send()
+
+
+def leaves_on_ctrl_c(**_: object) -> None:
+    signal.signal(signal.SIGINT, lambda *_: world.leave() if "LEAVES" in os.environ else None)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                while True:
+                    optimizer.step()
+                    report("step")
+                    time.sleep(PACE_S)
+    finally:
+        report("saved")

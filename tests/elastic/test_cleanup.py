@@ -415,3 +415,20 @@ def test_a_timer_saves_no_state_that_is_half_loaded(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("cleanup:saves_on_a_timer")
     succeed([node])
     assert [one["place"] for one in node.events("saved")] == ["before", *3 * ["world"]]
+
+
+@slow
+@pytest.mark.parametrize("waits", [False, True], ids=["it leaves", "it has no world"])
+def test_a_script_that_handles_ctrl_c_runs_its_cleanup(cluster: Cluster, waits: bool) -> None:
+    job = Job(cluster, str(1 + waits))
+    environment = {} if waits else {"LEAVES": "1"}
+    node, *others = (
+        job.add("cleanup:leaves_on_ctrl_c", environment=environment) for _ in range(1 + waits)
+    )
+    node.wait_for("step", timeout_s=2 * TIMEOUT_S)
+    for lost in others:
+        lost.kill()
+        until(lambda: job.states().get(node.name) != "participant", TIMEOUT_S, "it joins again")
+    node.signal(signal.SIGINT)
+    node.wait(2 * TIMEOUT_S)
+    assert node.events("saved"), node.log

@@ -6,6 +6,7 @@ the agent have no deadline here. The agent has one for each, and its death ends 
 
 import contextlib
 import faulthandler
+import math
 import multiprocessing
 import os
 import select
@@ -58,8 +59,14 @@ UNWIND_S = 2.0
 interruption. One that takes longer is stuck in a collective.
 """
 
-ORPHAN_SAVE_S, ORPHAN_LOOK_S = 30.0, 0.05
-"""If the agent dies, a save may end within the time that torchrun would have given it."""
+SHUTDOWN_S = 30.0
+"""By default, torchrun gives its workers this long after a signal."""
+
+PASSED_ON = {signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
+"""torchrun may stop its workers with one of these in place of SIGTERM."""
+
+ORPHAN_LOOK_S = 0.05
+"""A worker without an agent exits this soon after its save."""
 
 INTERRUPT = signal.SIGURG
 """Gets the main thread out of long work. SIGTERM may belong to the script, and this one is free."""
@@ -183,6 +190,8 @@ class Link:
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = False
         self._sigterms = 0
+        self._stopping_until = -math.inf
+        """torchrun may have passed another signal on, and then sends no SIGTERM before it kills."""
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
         self._thread = threading.Thread(target=self._main, name="rdzv-link", daemon=True)
@@ -287,16 +296,19 @@ class Link:
             while not condition():
                 if self._stands_by:
                     self._mute()
-                if self._released and self.signalled:
+                if self._released and (self.signalled or self._may_be_stopping()):
                     if self._stands_by:
                         os._exit(TERMINATED)
                     self._exiting = True
                     self.changed.notify_all()
                     raise SystemExit(TERMINATED)
-                if not self.signalled:
+                if not (self.signalled or (self.interrupted and self._may_be_stopping())):
                     self.changed.wait(SIGNAL_LOOK_S)
                 elif not self.changed.wait(SIGNALLED_S):
                     self._on_sigterm()
+
+    def _may_be_stopping(self) -> bool:
+        return time.monotonic() < self._stopping_until
 
     def report_handler(self) -> None:
         """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
@@ -415,6 +427,8 @@ class Link:
 
     def _on_signals(self, numbers: bytes) -> None:
         self.interrupted |= signal.SIGINT in numbers
+        if not PASSED_ON.isdisjoint(numbers):
+            self._stopping_until = time.monotonic() + SHUTDOWN_S
         self._sigterms += numbers.count(signal.SIGTERM)
         if signal.SIGTERM in numbers:
             self._on_sigterm()
@@ -465,7 +479,7 @@ class Link:
     def _exit_as_orphan(self) -> NoReturn:
         """A save that is cut short may leave no checkpoint at all."""
         self._shut(self.stay, "its torchrun agent is gone")
-        deadline = time.monotonic() + ORPHAN_SAVE_S
+        deadline = time.monotonic() + SHUTDOWN_S
         while _is_saving() and time.monotonic() < deadline:
             time.sleep(ORPHAN_LOOK_S)  # The lock stays taken, so that no further step begins.
         exit_without_cleanup("its torchrun agent is gone")
