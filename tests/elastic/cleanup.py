@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -221,7 +222,9 @@ def fails_while_building(**_: object) -> None:
 def signalled_while_building(**_: object) -> None:
     """Get a signal in the second world, before its new model has got the state."""
     saves: list[float] = []
+    alarms: list[int] = []
     signal.signal(signal.SIGUSR1, lambda *_: saves.append(model.bias.item()))
+    signal.signal(signal.SIGALRM, lambda number, _: alarms.append(number))
     for number, world in enumerate(elastic()):
         with world:
             model = torch.nn.Linear(1, 1)
@@ -229,6 +232,8 @@ def signalled_while_building(**_: object) -> None:
             torch.nn.init.constant_(model.bias, 0 if number else 7)
             if number:
                 signal.raise_signal(signal.SIGUSR1)
+                signal.raise_signal(signal.SIGALRM)
+                assert alarms, "a timeout must not wait"
             if os.environ["STYLE"] == "restores":
                 world.restore(model, optimizer, load=lambda: None)
             else:
@@ -429,6 +434,33 @@ def spawns_a_writer(**_: object) -> None:
     writer.join()
 
 
+def trains_in_a_child(**_: object) -> None:
+    torch.multiprocessing.spawn(_prepare_to_train)
+
+
+def _prepare_to_train(_: int) -> None:
+    signal.signal(signal.SIGUSR1, lambda *_: report("saved"))
+    signal.raise_signal(signal.SIGUSR1)
+    report("prepared")
+
+
+def uploads_after_a_step(**_: object) -> None:
+    """SIGTERM sets a flag. Rank 1 then exits at once, so that torchrun stops rank 0."""
+    signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    for world in elastic():
+        with world:
+            signal.raise_signal(signal.SIGTERM)
+            link = vars(world._trainer)["_link"]
+            until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
+            dist.barrier()
+            if world.rank == 0:
+                until(lambda: len(signals) > 1, TIMEOUT_S, "torchrun's signal")
+                time.sleep(2 * UNWIND_S)
+                report("saved")
+            sys.exit(143)
+
+
 def uploads_in_a_handler(**_: object) -> None:
     """The upload outlasts the link's patience. SIGTERM comes while the worker has no world."""
 
@@ -450,8 +482,9 @@ def uploads_in_a_handler(**_: object) -> None:
 
 def loses_its_agent_in_a_save(**_: object) -> None:
     def save_checkpoint() -> None:
-        os.kill(os.getppid(), signal.SIGKILL)
+        report("saving")
         until(lambda: stay.over, TIMEOUT_S, "the link notices")
+        time.sleep(UNWIND_S)
         report("saved")
 
     for world in elastic():

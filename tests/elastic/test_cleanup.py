@@ -395,10 +395,32 @@ def test_a_handler_for_sigterm_may_take_its_time_between_two_worlds(cluster: Clu
 
 
 @slow
-def test_the_death_of_the_agent_does_not_cut_a_save_short(cluster: Cluster) -> None:
-    node = Job(cluster, "1").add("cleanup:loses_its_agent_in_a_save")
-    until(lambda: "agent is gone" in node.log, 2 * TIMEOUT_S, "the worker exits")
-    assert node.events("saved")
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_save_outlasts_its_agent_only_if_no_other_node_goes_on(
+    cluster: Cluster, size: int
+) -> None:
+    job = Job(cluster, str(size))
+    node, *_ = [job.add("cleanup:loses_its_agent_in_a_save") for _ in range(size)]
+    worker = node.wait_for("saving", timeout_s=2 * TIMEOUT_S)["pid"]
+    node.signal(signal.SIGKILL)
+    until(lambda: not alive(worker), TIMEOUT_S, "the worker exits")
+    assert bool(node.events("saved")) is (size == 1)
+
+
+@slow
+def test_a_script_that_acts_on_sigterm_is_not_interrupted_by_the_exit_of_a_worker(
+    cluster: Cluster,
+) -> None:
+    node = Job(cluster, "1", nproc=2).add("cleanup:uploads_after_a_step")
+    node.wait(3 * TIMEOUT_S)
+    assert node.events("saved"), node.log
+
+
+@slow
+def test_a_child_that_torch_has_spawned_is_guarded_like_a_worker(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("cleanup:trains_in_a_child")
+    node.wait_for("prepared", timeout_s=2 * TIMEOUT_S)
+    assert not node.events("saved")
 
 
 @slow

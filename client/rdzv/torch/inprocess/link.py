@@ -190,6 +190,8 @@ class Link:
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = False
         self._sigterms = 0
+        self._handling_until = -math.inf
+        """The script has handled a SIGTERM in its world, and may be acting on it."""
         self._stopping_until = -math.inf
         """torchrun may have passed another signal on, and then sends no SIGTERM before it kills."""
         self._muted: dict[int, Any] = {}
@@ -407,7 +409,8 @@ class Link:
             faulthandler.dump_traceback(2)
         elif self._stands_by:
             _last_words("the job may have gone on without it")
-        elif was_saving or _is_saving():  # torchrun's shutdown timeout ends this wait.
+        elif was_saving or _is_saving() or time.monotonic() < self._handling_until:
+            # torchrun's shutdown timeout ends this wait.
             self._signals_in.send(b"\0")  # Look again, but first notice if the agent is gone.
             return
         else:
@@ -438,6 +441,8 @@ class Link:
         if self.paused or self._released or signal.getsignal(signal.SIGTERM) is _ignore:
             self._terminated = True
             self.tell(Did.SIGTERM)
+        else:
+            self._handling_until = time.monotonic() + SHUTDOWN_S
 
     def _follow(self, order: Order | None) -> None:
         stay = self.newest
@@ -477,10 +482,12 @@ class Link:
                     overlook_loaders()
 
     def _exit_as_orphan(self) -> NoReturn:
-        """A save that is cut short may leave no checkpoint at all."""
+        """Let the only node save its state. If others go on, a late save could undo theirs."""
         self._shut(self.stay, "its torchrun agent is gone")
+        is_alone = self.stay is self.newest and not self._stands_by
+        is_alone &= os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE")
         deadline = time.monotonic() + SHUTDOWN_S
-        while _is_saving() and time.monotonic() < deadline:
+        while is_alone and _is_saving() and time.monotonic() < deadline:
             time.sleep(ORPHAN_LOOK_S)  # The lock stays taken, so that no further step begins.
         exit_without_cleanup("its torchrun agent is gone")
 

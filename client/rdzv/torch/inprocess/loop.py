@@ -47,7 +47,6 @@ from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, Tr
 from rdzv.torch.inprocess.stateless import exit_stateless, without_cleanup
 from rdzv.torch.inprocess.warm_up import (
     guard_handlers,
-    is_helper,
     is_rebuilding,
     lift_guard,
     run_deferred_handlers,
@@ -81,7 +80,9 @@ def _prepare() -> None:
 
 def _prepare_child(_: object) -> None:
     """A launcher that forks its workers has imported this module before they had an agent."""
-    if multiprocessing.parent_process() is not None and not is_helper():
+    parent = multiprocessing.parent_process()
+    in_agent = os.environ.get(worker.TOKEN_LINK, "")  # This path names the agent's process.
+    if parent is not None and in_agent.startswith(f"/proc/{parent.pid}/"):
         _inherited.extend(c10d._world.pg_map)
         _prepare()
 

@@ -93,11 +93,11 @@ def _exit_if_swallowed(error: KeyboardInterrupt) -> None:
         os._exit(128 + signal.SIGINT)
 
 
-def is_helper() -> bool:
-    """True in a process that the script has started with `multiprocessing`."""
-    parent = multiprocessing.parent_process()
-    in_agent = os.environ.get(worker.TOKEN_LINK, "")  # This path names the agent's process.
-    return parent is not None and not in_agent.startswith(f"/proc/{parent.pid}/")
+def _is_helper() -> bool:
+    """True in a child of `multiprocessing`, unless torch has started it in order to train."""
+    target = getattr(multiprocessing.current_process(), "_target", None)
+    by_torch = getattr(target, "__module__", "") == "torch.multiprocessing.spawn"
+    return multiprocessing.parent_process() is not None and not by_torch
 
 
 def guard_handlers() -> None:
@@ -138,7 +138,7 @@ def defer_handlers(*, but: object) -> None:
     global _deferring
     _deferring = True
     if threading.current_thread() is threading.main_thread():
-        for number in WITHOUT_CLEANUP:
+        for number in WITHOUT_CLEANUP.keys() - {signal.SIGALRM}:  # A late timeout would be false.
             if is_from_script(handler := signal.getsignal(number)) and handler is not but:
                 _install(number, _GuardedHandler(unguarded(handler)))
 
@@ -179,6 +179,6 @@ def _install_guarded(signalnum: int, handler: Any) -> Any:
     is_guarded = is_from_script(handler) if os.environ.get(worker.FENCE) else callable(handler)
     # Before the loop, an alarm is most likely the timeout of a download or a prompt.
     is_guarded &= signalnum in WITHOUT_CLEANUP and signalnum != signal.SIGALRM
-    if _wraps and is_guarded and not is_helper():
+    if _wraps and is_guarded and not _is_helper():
         handler = _GuardedHandler(handler)
     return unguarded(_install(signalnum, handler))
