@@ -310,7 +310,8 @@ class Link:
                     self._on_sigterm()
 
     def _may_be_stopping(self) -> bool:
-        return time.monotonic() < self._stopping_until
+        """A muted worker must not run the script's cleanup, so it waits for its signal."""
+        return time.monotonic() < self._stopping_until and not self._muted
 
     def report_handler(self) -> None:
         """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
