@@ -46,6 +46,7 @@ from rdzv.torch.inprocess.warm_up import (
     stop_wrapping,
     unguarded,
 )
+from rdzv.torch.launch import SHUTDOWN_S
 
 TERMINATED = 128 + signal.SIGTERM
 
@@ -58,9 +59,6 @@ UNWIND_S = 2.0
 """After SIGTERM, the main thread has this long to leave its world, and as long again to react to an
 interruption. One that takes longer is stuck in a collective.
 """
-
-SHUTDOWN_S = 30.0
-"""By default, torchrun gives its workers this long after a signal."""
 
 PASSED_ON = {signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
 """torchrun may stop its workers with one of these in place of SIGTERM."""
