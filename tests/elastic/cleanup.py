@@ -446,6 +446,8 @@ def _prepare_to_train(_: int) -> None:
 
 def uploads_after_a_step(**_: object) -> None:
     """SIGTERM sets a flag. Rank 1 then exits at once, so that torchrun stops rank 0."""
+    # Only the timeout that the agent names may count, because the user can raise that.
+    vars(sys.modules["rdzv.torch.inprocess.link"])["SHUTDOWN_S"] = 0
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     for world in elastic():

@@ -43,6 +43,7 @@ from rdzv.torch.allocation import find_allocation
 from rdzv.torch.export import WorkerExport
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.joins import BackgroundJoin
+from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.supervisor import Supervisor
 from rdzv.torch.launch import find_command, given_run_id, identify, shutdown_timeout_s
 from rdzv.torch.node import LEAVE_S, LOOPBACK, Node
@@ -350,10 +351,11 @@ class RdzvHandler(RendezvousHandler):
         else:
             master = self._publish(generation, None)
         if self._elastic != "no":
+            pool, timeout_s = Pool(self._shutdown_s), self._settings.pause_timeout_s
             self._supervisor = Supervisor(
-                self._node, self._join, generation, self._follow, self._settings.pause_timeout_s
+                self._node, pool, self._join, generation, self._follow, timeout_s
             )
-            self._export.set({channel.VARIABLE: self._supervisor.address})
+            self._export.set({channel.VARIABLE: pool.address})
         return RendezvousInfo(
             store=store,
             rank=store.rank,
@@ -411,7 +413,7 @@ class RdzvHandler(RendezvousHandler):
 
     def _stop_supervising(self) -> None:
         if self._supervisor is not None:
-            self._supervisor.close(self._shutdown_s)
+            self._supervisor.close(outlast=self._shutdown_s > 0)
             self._failure = self._supervisor.open_failure(self._failure)
         if self._warm_up_port is not None:
             self._warm_up_port.release()

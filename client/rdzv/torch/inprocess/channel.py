@@ -90,6 +90,8 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of worlds in a row that a failed collective has ended, with no node to blame."""
     leaves: bool = False
     """The worker ends after its last step, and does not go on in another world."""
+    shutdown_s: float = 0.0
+    """With RELEASE. torchrun kills its workers this long after it has signalled them."""
 
 
 class Attachment(msgspec.Struct, frozen=True):

@@ -188,9 +188,11 @@ class Link:
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = False
         self._sigterms = 0
-        self._handling_until = -math.inf
+        self._shutdown_s = SHUTDOWN_S
+        """torchrun's timeout. The agent names the real one when it releases this worker."""
+        self._handled_at = -math.inf
         """The script has handled a SIGTERM in its world, and may be acting on it."""
-        self._stopping_until = -math.inf
+        self._passed_on_at = -math.inf
         """torchrun may have passed another signal on, and then sends no SIGTERM before it kills."""
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
@@ -309,7 +311,10 @@ class Link:
 
     def _may_be_stopping(self) -> bool:
         """A muted worker must not run the script's cleanup, so it waits for its signal."""
-        return time.monotonic() < self._stopping_until and not self._muted
+        return self._is_recent(self._passed_on_at) and not self._muted
+
+    def _is_recent(self, signal_at: float) -> bool:
+        return time.monotonic() < signal_at + self._shutdown_s
 
     def report_handler(self) -> None:
         """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
@@ -408,7 +413,7 @@ class Link:
             faulthandler.dump_traceback(2)
         elif self._stands_by:
             _last_words("the job may have gone on without it")
-        elif was_saving or _is_saving() or time.monotonic() < self._handling_until:
+        elif was_saving or _is_saving() or self._is_recent(self._handled_at):
             # torchrun's shutdown timeout ends this wait.
             self._signals_in.send(b"\0")  # Look again, but first notice if the agent is gone.
             return
@@ -430,7 +435,7 @@ class Link:
     def _on_signals(self, numbers: bytes) -> None:
         self.interrupted |= signal.SIGINT in numbers
         if not PASSED_ON.isdisjoint(numbers):
-            self._stopping_until = time.monotonic() + SHUTDOWN_S
+            self._passed_on_at = time.monotonic()
         self._sigterms += numbers.count(signal.SIGTERM)
         if signal.SIGTERM in numbers:
             self._on_sigterm()
@@ -441,7 +446,7 @@ class Link:
             self._terminated = True
             self.tell(Did.SIGTERM)
         else:
-            self._handling_until = time.monotonic() + SHUTDOWN_S
+            self._handled_at = time.monotonic()
 
     def _follow(self, order: Order | None) -> None:
         stay = self.newest
@@ -475,7 +480,7 @@ class Link:
                     "script its own torchrun command, or use --rdzv-conf=elastic=no"
                 )
             case Do.RELEASE:
-                self._released = True
+                self._released, self._shutdown_s = True, order.shutdown_s
                 if not self._finished:  # The others will abort without asking this worker.
                     self._shut(stay, "this node's workers are stopping")
                     overlook_loaders()

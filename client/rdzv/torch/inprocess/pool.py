@@ -21,6 +21,7 @@ from rdzv.torch.inprocess.channel import (
     own_peer,
 )
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
+from rdzv.torch.launch import SHUTDOWN_S
 
 LASTING = {
     Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP,
@@ -53,11 +54,13 @@ class LocalWorker:
 class Pool:
     """Listens for one group of workers. Other threads may call `wake`, `kill` and `outlast`."""
 
-    def __init__(self) -> None:
+    def __init__(self, shutdown_s: float = SHUTDOWN_S) -> None:
+        self._shutdown_s = shutdown_s
         self.address = f"rdzv-{secrets.token_hex(16)}"
         self.workers: list[LocalWorker] = []
         self.world = 0
-        self._released = self._closed = False
+        self._release: Order | None = None
+        self._closed = False
         self._listener = new_socket()
         self._listener.bind(f"\0{self.address}")
         self._listener.listen()
@@ -82,9 +85,14 @@ class Pool:
         return next((w for w in self.workers if w.said.keys().isdisjoint(kinds)), None)
 
     def order(self, what: Do, text: str = "", steps: int = 0, *, leaves: bool = False) -> None:
-        self._released |= what is Do.RELEASE
         for worker in self.workers:
             worker.channel.send(Order(what, self.world, text, steps, leaves=leaves))
+
+    def release(self) -> None:
+        """Tell the workers that no further world will come, also those that attach later."""
+        self._release = Order(Do.RELEASE, self.world, shutdown_s=self._shutdown_s)
+        for worker in self.workers:
+            worker.channel.send(self._release)
 
     def next_world(self) -> None:
         self.world += 1
@@ -119,7 +127,7 @@ class Pool:
                 return
             self.poll(left_s)
 
-    def outlast(self, timeout_s: float) -> None:
+    def outlast(self) -> None:
         """Wait for the workers that torchrun has stopped, and kill those that take too long.
 
         torchrun waits only for its own children. A shell dies at once, while its script saves.
@@ -129,7 +137,7 @@ class Pool:
                 is_there = not (self._closed or worker.gone)
                 if is_there and os.getpgid(worker.pid) != os.getsid(worker.pid):
                     os.kill(worker.pid, signal.SIGTERM)
-        deadline = time.monotonic() + timeout_s
+        deadline = time.monotonic() + self._shutdown_s
         while not (self._closed or all(worker.gone for worker in self.workers)):
             if time.monotonic() >= deadline:
                 self.kill()
@@ -179,8 +187,8 @@ class Pool:
         self._selector.modify(channel.sock, selectors.EVENT_READ, self.workers[-1])
         for local_rank, worker in enumerate(sorted(self.workers, key=lambda w: w.place.first_rank)):
             worker.local_rank = local_rank
-        if self._released:
-            channel.send(Order(Do.RELEASE, self.world))
+        if self._release is not None:
+            channel.send(self._release)
 
     def _read(self, worker: LocalWorker) -> None:
         update = worker.channel.receive()

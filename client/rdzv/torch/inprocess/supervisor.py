@@ -56,15 +56,14 @@ class Supervisor:
     def __init__(
         self,
         node: Node,
+        pool: Pool,
         join: BackgroundJoin,
         generation: Generation | None,
         publish: Callable[[Generation, Workers], dict[str, str]],
         timeout_s: float,
     ) -> None:
-        self._node, self._join, self._publish = node, join, publish
+        self._node, self._pool, self._join, self._publish = node, pool, join, publish
         self._generation, self._timeout_s = generation, timeout_s
-        self._pool = Pool()
-        self.address = self._pool.address
         self.left = ""
         """The reason why the node has left the job. The agent must then exit."""
         self._in_charge: Latch[bool] = Latch()
@@ -151,9 +150,9 @@ class Supervisor:
             return self._failure
         return "" if self._outdated else earlier
 
-    def close(self, shutdown_s: float = 0.0) -> None:
-        if shutdown_s:
-            self._pool.outlast(shutdown_s)
+    def close(self, *, outlast: bool = False) -> None:
+        if outlast:
+            self._pool.outlast()
         self._closed = True
         self._pool.wake()
         self._thread.start()  # It closes the pool.
@@ -167,7 +166,7 @@ class Supervisor:
             self._over = True
             if (self.left or self._restart) and not self._signalled:
                 self._pool.await_second_signal()
-            self._pool.order(Do.RELEASE)
+            self._pool.release()
             if self._completed and self._leave_asked:
                 self._let_workers_finish()
             stop_at = min(kill_at, time.monotonic() + self._timeout_s) if self._failure else kill_at

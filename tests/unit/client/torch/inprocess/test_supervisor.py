@@ -36,15 +36,15 @@ class Host:
         client.connect()
         self.node = Node(client, "")
         cluster.callback(self.node.close, "drained", "", None, 1.0)
-        join = BackgroundJoin(self.node)
-        self.supervisor = Supervisor(self.node, join, None, lambda *_: {}, timeout_s)
+        join, self.pool = BackgroundJoin(self.node), Pool()
+        self.supervisor = Supervisor(self.node, self.pool, join, None, lambda *_: {}, timeout_s)
         cluster.callback(self.supervisor.close)
         self.attach(cluster, 0, workers)
 
     def attach(self, cluster: Cluster, rank: int, workers: int) -> None:
         self.sock = cluster.enter_context(new_socket())
         self.sock.settimeout(TIMEOUT_S)
-        self.sock.connect(f"\0{self.supervisor.address}")
+        self.sock.connect(f"\0{self.pool.address}")
         self._channel, self.world = Channel(self.sock, Order), 0
         self._channel.send(Update(Did.ATTACH, 0, attachment=Attachment(rank, workers, "default")))
 
@@ -238,7 +238,7 @@ def test_the_rest_of_a_node_is_stopped_if_torchrun_misses_a_death(
 def test_a_stranger_on_the_socket_changes_nothing(cluster: Cluster) -> None:
     hosts = pair(cluster)
     with new_socket() as sock:
-        sock.connect(f"\0{hosts[0].supervisor.address}")
+        sock.connect(f"\0{hosts[0].pool.address}")
         sock.send(b"\xc1 nonsense")
         assert sock.recv(1) == b""
     for host in hosts:
@@ -265,7 +265,7 @@ def test_a_node_that_was_about_to_leave_lets_a_completed_job_finish(cluster: Clu
     b.gets(Do.FINISH)
     b.gets(Do.RELEASE)
     with new_socket() as sock:  # Its answer shows that the thread has moved on.
-        sock.connect(f"\0{b.supervisor.address}")
+        sock.connect(f"\0{b.pool.address}")
         sock.send(b"\xc1")
         assert sock.recv(1) == b""
     assert not b.supervisor.left
