@@ -1,6 +1,7 @@
 """The server's view of its own health: readiness, latencies and CPU starvation."""
 
 import time
+from collections import defaultdict
 
 from msgspec import Struct, field
 
@@ -84,15 +85,20 @@ class CommitStats(Struct):
 
 
 class Starvation:
-    """Sets `warning` while the server gets too little CPU time.
+    """Sets `warning` while the server gets too little CPU time, or long requests take it.
 
     Stalls do not count against leases, so a server that stalls repeatedly notices dead nodes late.
     The log line for a single stall does not show that.
+
+    Args:
+        stalled_by: The time of each account's long requests. This class clears it.
     """
 
-    def __init__(self, clock: RunClock, now: float) -> None:
+    def __init__(self, clock: RunClock, stalled_by: dict[str, float], now: float) -> None:
         self.warning = ""
-        self._clock = clock
+        self._clock, self._stalled_by = clock, stalled_by
+        self._logged: str | None = None
+        """Who the log has blamed for the present starvation."""
         self._start = now, clock.stalls, clock.stalled_s
 
     def check(self, now: float) -> None:
@@ -103,14 +109,38 @@ class Starvation:
         if window_s < WINDOW_S:
             return
         self._start = now, clock.stalls, clock.stalled_s
-        before, self.warning = self.warning, ""
-        if clock.stalls - stalls >= STALLS_MIN and lost_s >= SHARE_MIN * window_s:
-            self.warning = (
-                f"the server did not run for {lost_s:.1f} of the last {window_s:.1f} s, so it "
-                f"takes {window_s / (window_s - lost_s):.1f} times as long to notice a dead node. "
-                "Raise its CPU limit, or move it to a less busy machine"
-            )
-        if self.warning and not before:
-            log.event("server_starved", "warning", text=self.warning)
-        elif before and not self.warning:
-            log.event("server_starved_no_more")
+        who = self._culprit(lost_s)
+        if clock.stalls - stalls < STALLS_MIN or lost_s < SHARE_MIN * window_s:
+            if self.warning:
+                log.event("server_starved_no_more")
+            self.warning, self._logged = "", None
+            return
+        cause = "long requests held the server up" if who else "the server did not run"
+        advice = (  # Every client sees the warning, so only the log may name a run.
+            "Its log names their sender. Stop that, or give it its own server"
+            if who
+            else "Raise its CPU limit, or move it to a less busy machine"
+        )
+        self.warning = (
+            f"{cause} for {lost_s:.1f} of the last {window_s:.1f} s, so it takes "
+            f"{window_s / (window_s - lost_s):.1f} times as long to notice a dead node. {advice}"
+        )
+        if self._logged is None or (who and who != self._logged):
+            self._logged, named = who, {"sender": who} if who else {}
+            log.event("server_starved", "warning", **named, text=self.warning)
+
+    def _culprit(self, lost_s: float) -> str:
+        """Name the largest sender of long requests, if those explain half of the lost time."""
+        senders: defaultdict[str, float] = defaultdict(float)
+        for account, spent_s in self._stalled_by.items():
+            senders[_sender(account)] += spent_s
+        self._stalled_by.clear()
+        if sum(senders.values()) <= lost_s / 2:
+            return ""
+        return max(senders, key=senders.__getitem__)
+
+
+def _sender(account: str) -> str:
+    """An account is `RUN`, `PART<tab>RUN`, or has an empty field where it belongs to no run."""
+    *parts, last = account.split("\t")
+    return " ".join([*filter(None, parts), last]) if "" in parts else f"run {last}"

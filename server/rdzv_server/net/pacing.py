@@ -15,6 +15,8 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from rdzv_server.core.state.clock import TICK_S
+
 PER_CONNECTION_S = 0.001
 """One connection may use this much of a turn."""
 
@@ -136,20 +138,20 @@ class Share:
 
     __slots__ = (
         "__weakref__",
+        "account",
         "excess_s",
         "excess_until",
         "exhausted_in",
         "left_s",
-        "liable",
         "rests_until",
         "turn",
         "waiting",
         "waiting_since",
     )
 
-    def __init__(self, *, liable: bool = False) -> None:
-        self.liable = liable
-        """It pays later for long requests. A share that all runs use must not."""
+    def __init__(self, account: str = NO_RUN) -> None:
+        self.account = account
+        """Who pays later for long requests. A share that all runs use has nobody."""
         self.left_s = self.waiting_since = self.excess_s = self.excess_until = 0.0
         self.turn = self.exhausted_in = -1
         self.rests_until = -math.inf
@@ -190,6 +192,8 @@ class Pace:
         """At this time, output is written even if the turn is not over."""
         self.urgent_since = math.inf
         """From this time on, the server's own work needs short turns."""
+        self.stalled_by: defaultdict[str, float] = defaultdict(float)
+        """The CPU time of each account's requests that were long enough to stall the clock."""
         self._time_set_at = self._cpu_at = 0.0
         self._turn = 0
         self._shares: weakref.WeakValueDictionary[str, Share] = weakref.WeakValueDictionary()
@@ -221,7 +225,7 @@ class Pace:
         """Return a run's share. It lives as long as it has a connection or a debt."""
         share = self._shares.get(run)
         if share is None:
-            share = self._shares[run] = Share(liable=run != NO_RUN)
+            share = self._shares[run] = Share(run)
         return share
 
     def presence(self, run: str) -> Share:
@@ -257,9 +261,13 @@ class Pace:
     def charge(self, share: Share, spent_s: float) -> None:
         """Take time from a run's share. A pause of the whole process does not put it into debt."""
         share.left_s -= spent_s
-        if share.left_s >= 0 or not share.liable or len(self._shares) == 1:
+        if share.left_s >= 0 or share.account == NO_RUN:
             return
         now, spent_s = self.now(), min(spent_s, self.cpu() - self._cpu_at)
+        if spent_s > TICK_S:
+            self.stalled_by[share.account] += spent_s
+        if len(self._shares) == 1:
+            return
         if not share.excess_s:
             share.excess_until = now + EXCESS_LASTS_S
         share.excess_s = min(share.excess_s + spent_s, -share.left_s)

@@ -140,7 +140,7 @@ class Server:
         self._group_commit = GroupCommit(
             store, self._execute, self._trouble, took, self.backlogs.hold_bulk, self.pace.flush
         )
-        self._starvation = Starvation(self.tables.clock, time.monotonic())
+        self._starvation = Starvation(self.tables.clock, self.pace.stalled_by, time.monotonic())
         self._memory, self._crowds = Memory(), log.Crowds()
 
         self._accepted = 0

@@ -1,6 +1,7 @@
 """Readiness, histograms and the starvation warning."""
 
 import itertools
+from collections import defaultdict
 
 import pytest
 
@@ -95,9 +96,35 @@ def test_only_lasting_starvation_is_logged_and_only_once(
     events: list[str] = []
     monkeypatch.setattr(log, "event", lambda name, *level, **fields: events.append(name))
     clock = RunClock()
-    starvation = Starvation(clock, 0.0)
+    starvation = Starvation(clock, {}, 0.0)
     for now in itertools.accumulate(gaps, initial=0.0):
         clock.advance(now)
         starvation.check(now)
     assert events == expected
     assert ("2.3 times as long" in starvation.warning) == (expected == ["server_starved"])
+
+
+@pytest.mark.parametrize(
+    ("spent_s", "sender"),
+    [
+        ({"a": 0.08, "tools\tb": 0.05, "stores\tb": 0.05}, "run b"),
+        ({"tools\t\tread": 0.2}, "tools read"),
+        ({"a": 0.01}, None),
+    ],
+    ids=["a run", "a dashboard", "too little to explain it"],
+)
+def test_only_the_log_names_who_stalls_the_server(
+    monkeypatch: pytest.MonkeyPatch, spent_s: dict[str, float], sender: str | None
+) -> None:
+    events: list[dict[str, str]] = []
+    monkeypatch.setattr(log, "event", lambda *_, **fields: events.append(fields))
+    clock, stalled_by = RunClock(), defaultdict[str, float](float)
+    starvation = Starvation(clock, stalled_by, 0.0)
+    for step in range(60):
+        for account, one_s in spent_s.items():
+            stalled_by[account] += one_s
+        clock.advance(0.3 * step)
+        starvation.check(0.3 * step)
+    assert [one.get("sender") for one in events] == [sender]
+    assert ("CPU limit" in starvation.warning) is (sender is None)
+    assert str(sender) not in starvation.warning

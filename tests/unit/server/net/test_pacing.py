@@ -338,6 +338,16 @@ def test_l10_a_run_with_endless_long_requests_rests_unless_the_process_was_pause
     assert count in served
 
 
+def test_requests_that_stall_the_clock_are_noted_with_their_account() -> None:
+    loop = Loop()
+    for account, spent_s in (("long", 0.5), ("short", 0.06), ("", 0.5)):
+        loop.pace.begin()
+        loop.time += spent_s
+        loop.pace.charge(loop.pace.share(account), spent_s)
+        loop.turn()
+    assert loop.pace.stalled_by == {"long": pytest.approx(0.5)}
+
+
 def test_a_debt_outlives_the_connections_of_its_run_until_it_is_paid() -> None:
     loop = Loop()
     pace, _other = loop.pace, loop.pace.share("other")
