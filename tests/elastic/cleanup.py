@@ -166,7 +166,7 @@ def saves_too_early(**_: object) -> None:
         optimizer.step()  # So does torch's `get_state_dict`.
         stop("after a step in load")
         if "CHILD" in os.environ:
-            child = multiprocessing.Process(target=time.sleep, args=(600,), daemon=True)
+            child = multiprocessing.Process(target=time.sleep, args=(600,))
             child.start()
             report("child", pid=child.pid)
         raise OSError("a stale file handle")
@@ -244,6 +244,32 @@ def signalled_while_building(**_: object) -> None:
                 raise dist.DistNetworkError("a cut")
     signal.raise_signal(signal.SIGUSR1)
     report("saved", biases=saves)
+
+
+def preempted_while_building(**_: object) -> None:
+    """Have a handler that exits with 0, and that must wait for the second world's state."""
+    signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
+    for number, world in enumerate(elastic()):
+        with world:
+            model = torch.nn.Linear(1, 1)
+            optimizer = torch.optim.SGD(model.parameters())
+            if number:
+                signal.raise_signal(signal.SIGUSR1)
+            world.restore(model, optimizer, load=lambda: None)
+            optimizer.step()
+            raise dist.DistNetworkError("a cut")
+
+
+def calls_the_earlier_handler(**_: object) -> None:
+    def handle(*arguments: Any) -> None:
+        if callable(earlier):
+            earlier(*arguments)
+
+    for world in elastic():
+        with world:
+            earlier = signal.signal(signal.SIGTERM, handle)
+            signal.raise_signal(signal.SIGTERM)
+            report("saved")
 
 
 def pauses_while_building(**_: object) -> None:

@@ -111,7 +111,7 @@ def test_a_load_that_fails_runs_no_cleanup(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("cleanup:saves_too_early", environment={"STOPS": "", "CHILD": "1"})
     child = node.wait_for("child")["pid"]
     node.error()
-    until(lambda: not alive(child), TIMEOUT_S, "its daemon has ended")
+    until(lambda: not alive(child), TIMEOUT_S, "its child has ended")
     assert not node.events("saved")
     assert 'raise OSError("a stale file handle")' in node.log
 
@@ -195,6 +195,13 @@ def test_a_handler_waits_until_a_rebuilt_model_is_restored(cluster: Cluster, sty
     node = Job(cluster, "1").add("cleanup:signalled_while_building", environment={"STYLE": style})
     assert node.wait(TIMEOUT_S) == 0, node.log
     assert node.last("saved")["biases"] == [7, 7]
+
+
+@slow
+def test_an_exit_in_a_handler_that_had_to_wait_does_not_finish_the_job(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=0).add("cleanup:preempted_while_building")
+    node.error()
+    assert "failed: SystemExit: 0" in node.log
 
 
 @slow
@@ -375,7 +382,9 @@ def test_nodes_that_get_sigterm_a_moment_apart_stay_until_they_have_saved(cluste
 
 
 @slow
-@pytest.mark.parametrize("role", ["raises_in_a_handler", "spawns_a_writer"])
+@pytest.mark.parametrize(
+    "role", ["raises_in_a_handler", "spawns_a_writer", "calls_the_earlier_handler"]
+)
 def test_a_handler_has_its_usual_effect(cluster: Cluster, role: str) -> None:
     node = Job(cluster, "1").add(f"cleanup:{role}")
     node.wait(2 * TIMEOUT_S)

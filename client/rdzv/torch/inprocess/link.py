@@ -103,9 +103,10 @@ class Stay:
 
 
 def _ignore(number: int, frame: object) -> None:
-    """Keep SIGTERM from killing the process. The link's thread learns of it through a socket."""
-    if signal.getsignal(number) is not _ignore:  # A later handler asks for the default action.
-        raise SystemExit(TERMINATED)
+    """Keep SIGTERM from killing the process. The link's thread learns of it through a socket.
+
+    A later handler may call this as its predecessor, and still expect to save after the next step.
+    """
 
 
 def _handled_in_c(number: int) -> bool:
@@ -134,8 +135,7 @@ def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
     """A `finally` block might save a useless state, and an orderly exit would abort NCCL."""
     _last_words(reason)
     for child in multiprocessing.active_children():  # One may hold a pipe that a shell waits for.
-        if child.daemon:
-            child.kill()
+        child.kill()
     os._exit(code)
 
 

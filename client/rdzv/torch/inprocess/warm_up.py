@@ -8,7 +8,6 @@ for that time. Blocking the signals instead would also block them in every child
 """
 
 import contextlib
-import functools
 import multiprocessing
 import os
 import signal
@@ -25,6 +24,8 @@ from torch.utils.data import get_worker_info
 
 from rdzv import worker
 from rdzv.torch.inprocess import channel
+
+Handler = Callable[[int, FrameType | None], object]
 
 ONLY_IF_HANDLED = (signal.SIGQUIT, signal.SIGXCPU, signal.SIGALRM)
 """Few scripts save on these. If the script has no handler, they keep their usual effect."""
@@ -46,14 +47,14 @@ _untrained = False
 """This worker has started with a rank, and has had neither a world nor a step."""
 _hooks = contextlib.ExitStack()
 _deferring = False
-_deferred: dict[int, Callable[[], object]] = {}
-"""The calls of handlers that wait while the script rebuilds its model."""
+_deferred: dict[int, Handler] = {}
+"""The handlers that wait while the script rebuilds its model."""
 
 
 class _GuardedHandler:
     """Stands in for a handler of the script."""
 
-    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+    def __init__(self, handler: Handler) -> None:
         self.handler, self._pid = handler, os.getpid()
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
@@ -61,7 +62,7 @@ class _GuardedHandler:
         if inherited and get_worker_info() is not None:
             return  # A loader's process keeps the untrained weights of its fork.
         if _deferring and _guarded_pid == os.getpid():
-            _deferred[number] = functools.partial(self.handler, number, frame)
+            _deferred[number] = self.handler
         elif _guarded_pid != os.getpid() or (os.environ[worker.FENCE] and not _untrained):
             self.handler(number, frame)
         elif WITHOUT_CLEANUP.get(signal.Signals(number)) is signal.SIG_DFL:
@@ -154,7 +155,8 @@ def run_deferred_handlers() -> None:
         _deferring = False
         lift_guard()
         while _deferred:
-            _deferred.popitem()[1]()
+            number, handler = _deferred.popitem()
+            handler(number, sys._getframe())  # This shows that an exit in it is no success.
 
 
 def stop_wrapping() -> None:
