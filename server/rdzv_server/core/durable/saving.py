@@ -5,6 +5,7 @@ record is built from the current state, or removed if its subject is gone. A nee
 therefore harmless. The tests catch a missing one by comparing the storage with `image`.
 """
 
+import math
 from collections.abc import Iterator
 from itertools import islice
 
@@ -29,6 +30,11 @@ DEFERRED_PER_STEP = 64
 and one node's write does not pay for the heartbeats of ten thousand others.
 """
 
+SWEEP_S = 0.1
+"""The leftovers of departed runs get that bonus only this often. Otherwise the start of a large job
+would do and pay for 64 deletions of a stranger with each write.
+"""
+
 BYTES_PER_DEFERRED = 1024
 """It takes along one more for this many of its bytes. The deletion of a large reply may wait behind
 300,000 small ones, and a run can store only 300 MB more until those are gone.
@@ -42,6 +48,7 @@ class Saves:
         self._written: dict[Key, int] = {}
         """Hashes of small records, so that unchanged ones are not written again."""
         self._contents = contents.Contents()
+        self._swept_at = -math.inf
 
     def changes(self, tables: Tables, marks: Marks) -> dict[bytes, bytes | None]:
         """Consume the marks and return the records to write. None deletes a record."""
@@ -52,7 +59,10 @@ class Saves:
             writers = dict.fromkeys(_run_of(tables, key) for key in marks.pending)
             size = sum(map(len, filter(None, changes.values())))
             left = len(changes) + DEFERRED_PER_STEP + size // BYTES_PER_DEFERRED
+            writers.pop(ANY_RUN, None)
             for run_id in (*writers, ANY_RUN):
+                if run_id == ANY_RUN and not self._sweeps(tables.t):
+                    left = max(0, left - DEFERRED_PER_STEP)
                 deferred = marks.deferred.pop(run_id, {})
                 for key in list(islice(deferred, left)):
                     del deferred[key]
@@ -62,6 +72,11 @@ class Saves:
                     marks.deferred[run_id] = deferred
         marks.pending.clear()
         return changes
+
+    def _sweeps(self, t: float) -> bool:
+        if is_due := t >= self._swept_at + SWEEP_S:
+            self._swept_at = t
+        return is_due
 
     def remember(self, key: Key, record: bytes) -> None:
         """Take note of a record that was loaded from the storage."""

@@ -499,6 +499,24 @@ def test_a_write_takes_along_no_record_of_another_run(lab: RecordingLab) -> None
     assert "other" not in saving.by_run(lab.core.tables, changes)
 
 
+def test_the_leftovers_of_a_departed_run_at_most_double_a_burst_of_writes(
+    lab: RecordingLab,
+) -> None:
+    (a,), (other,) = lab.world("a"), lab.world("b", run="other")
+    for _ in range(500):
+        other.add("n")
+    other.ask(msg.Heartbeat(acknowledged=next(other.ids)))
+    other.lose()
+    lab.advance(5)
+    a.add("n")
+    lab.since()
+    for _ in range(5):
+        a.add("n")
+    records = [one for changes in lab.since() for one in changes.values()]
+    assert 0 < records.count(None) <= len(records) / 2
+    assert marks_of(lab).deferred[""]
+
+
 def test_a_session_that_ends_deletes_no_reply_that_was_never_stored(lab: RecordingLab) -> None:
     (node,) = lab.world("a")
     node.ask(msg.Barrier(fence=node.live_fence(), name="b", timeout_ms=1_000))
