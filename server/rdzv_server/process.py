@@ -131,6 +131,8 @@ class Process(Struct):
     etcd_id: str = ""
     owed_leases: set[str] = field(default_factory=set)
     stepped_down_at: list[float] = field(default_factory=list)
+    """When it stepped down because no node reached it."""
+    holds_back_until: float = 0.0
     commits: CommitStats = field(default_factory=CommitStats)
     """A commit that hangs ends the term, usually before anybody has read the metrics."""
     terms_lost: int = 0
@@ -199,8 +201,7 @@ class Term:
         if not self._process.announced:
             await cluster.check()  # later terms wait for etcd instead of failing
             cluster.check_members()
-        if self._process.stepped_down_at:
-            left_s = self._process.stepped_down_at[-1] + HOLD_BACK_S - time.monotonic()
+        if (left_s := self._process.holds_back_until - time.monotonic()) > 0:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), left_s)
         resources = self._resources
@@ -264,6 +265,8 @@ class Term:
             log.event("deposed", "error", reason=lead.why, text=text)
             await acceptor.close()
             await server.abandon()
+            if lead.stepped_down:
+                self._process.holds_back_until = time.monotonic() + HOLD_BACK_S
 
     def _step_down(self, lead: Lead, suspect: str) -> None:
         """Give up leadership, because no node reaches this server. They may reach another."""
@@ -271,7 +274,7 @@ class Term:
         recent = [at for at in process.stepped_down_at if at > now - 3600]
         if len(recent) < STEP_DOWNS_PER_HOUR and not lead.over.is_set():
             process.stepped_down_at = [*recent, now]
-            lead.end(f"no node reaches it; check {suspect}")
+            lead.end(f"no node reaches it; check {suspect}", step_down=True)
 
     async def _watch(self, server: Server, lead: Lead) -> None:
         """Step down if all nodes are disconnected because a proxy in front of this server died."""

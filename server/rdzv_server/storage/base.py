@@ -70,14 +70,16 @@ class Lead:
     renew_at: float = math.inf
     """From this time on, a renewal of the lease is under way."""
     why: str = ""
+    stepped_down: bool = False
+    """It has ended so that another server can try."""
     over: asyncio.Event = field(default_factory=asyncio.Event)
     _changing: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
-    def end(self, why: str) -> None:
+    def end(self, why: str, *, step_down: bool = False) -> None:
         """End the leadership. Only the first reason is kept."""
         with self._changing:
             if not self.over.is_set():
-                self.until, self.why = -math.inf, why
+                self.until, self.why, self.stepped_down = -math.inf, why, step_down
                 self.over.set()
 
     def extend(self, until: float) -> None:

@@ -127,10 +127,13 @@ class EtcdStore:
         try:
             self._commit(changes)
         except StorageError as error:
+            if error.cause == "access":  # If all are refused, only this leader keeps jobs alive.
+                text = f"{error}; or stop this server, if etcd accepts a standby"
+                raise StorageError(text, error.cause) from error
             if error.cause == "io":  # A full etcd would refuse the next leader too.
                 self._failing_since = began
                 if time.monotonic() - began >= FAILING_S_MAX:
-                    self._deposed(f"no write has succeeded for {FAILING_S_MAX:g} s")
+                    self._deposed(f"no write has succeeded for {FAILING_S_MAX:g} s", step_down=True)
             raise
 
     def _commit(self, changes: Changes) -> None:
@@ -296,9 +299,11 @@ class EtcdStore:
             self._unsure.add(name)
             raise
 
-    def _deposed(self, why: str = "another server is now the leader") -> NoReturn:
+    def _deposed(
+        self, why: str = "another server is now the leader", *, step_down: bool = False
+    ) -> NoReturn:
         text = f"{self._place.name}: {why}"
-        self._loop.call_soon_threadsafe(self._lead.end, text)
+        self._loop.call_soon_threadsafe(lambda: self._lead.end(text, step_down=step_down))
         raise StorageError(text, "deposed")
 
     # --- reading ------------------------------------------------------------------------------

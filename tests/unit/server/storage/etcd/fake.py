@@ -33,7 +33,7 @@ class FakeGateway:
     Attributes:
         rows: The stored keys.
         faults: The outcomes of the next transactions. "" succeeds, "lost" is applied but loses its
-            reply, "refused" is not applied, and "late" is delayed until `arrive`.
+            reply, "refused" and "denied" are not applied, and "late" is delayed until `arrive`.
         renewals: The number of lease renewals.
         written: The keys that each transaction put or deleted.
     """
@@ -138,6 +138,8 @@ class FakeGateway:
         ):
             raise StorageError("etcd refuses: etcdserver: request is too large", "io")
         fault = self.faults.popleft() if self.faults else ""
+        if fault == "denied":
+            raise StorageError("permission denied", "access")
         if fault == "late":
             self.late.append(body)
         if fault in ("late", "refused"):

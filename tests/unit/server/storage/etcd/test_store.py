@@ -431,6 +431,18 @@ async def test_no_order_of_small_and_large_records_makes_a_huge_page(
     assert max(sizes) <= 32 << 20
 
 
+async def test_a_leader_without_rights_stays_and_says_how_to_replace_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("rdzv_server.storage.etcd.store.FAILING_S_MAX", 0)
+    cluster = Cluster()
+    store, _ = await cluster.loaded()
+    cluster.etcd.faults.append("denied")
+    with pytest.raises(StorageError, match="permission denied; or stop this server"):
+        await off(store.commit, {b"a": b"1"})
+    assert not some(cluster.lead).over.is_set()
+
+
 async def test_a_leader_steps_down_if_its_writes_keep_failing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -447,3 +459,4 @@ async def test_a_leader_steps_down_if_its_writes_keep_failing(
     with pytest.raises(StorageError, match="no write has succeeded"):
         await off(store.commit, {b"a": b"1"})
     assert lead.over.is_set()
+    assert lead.stepped_down, "it must not win the next election again"
