@@ -2,10 +2,13 @@
 
 import contextlib
 import fcntl
+import fnmatch
 import os
+import socket
 import stat
 import tempfile
 import threading
+import zlib
 
 from rdzv import children, endpoint, worker
 from rdzv.blocking import Client, Generation
@@ -89,7 +92,8 @@ class WorkerExport:
     def withdraw(self) -> None:
         """Tell a worker that has outlived its restart that its generation is over."""
         if not self._removed:  # The file keeps its block, because the disk may be full by now.
-            os.pwrite(self._file, b" " * os.fstat(self._file).st_size, 0)
+            with contextlib.suppress(OSError):  # On NFS, a removed file's descriptor is useless.
+                os.pwrite(self._file, b" " * os.fstat(self._file).st_size, 0)
 
     def _create_file(self, folder: str) -> None:
         self._file, self._path = _locked_file(folder)
@@ -130,10 +134,15 @@ def _folder() -> str:
     return path if private and found.st_uid == os.getuid() else tempfile.mkdtemp(prefix="rdzv-")
 
 
+def _prefix() -> str:
+    """Hosts may share the folder without seeing each other's locks, so each sweeps only its own."""
+    return f"worker-token-{zlib.crc32(os.fsencode(socket.gethostname())):08x}-"
+
+
 def _locked_file(folder: str) -> tuple[int, str]:
     """Create and lock a private file. Retry if another agent removes it before the lock."""
     while True:
-        file, path = tempfile.mkstemp(prefix="worker-token-", dir=folder)
+        file, path = tempfile.mkstemp(prefix=_prefix(), dir=folder)
         with contextlib.suppress(OSError):  # Without locks, as on some Lustre mounts, none sweeps.
             fcntl.flock(file, fcntl.LOCK_EX)
         if os.path.exists(path):
@@ -143,7 +152,7 @@ def _locked_file(folder: str) -> tuple[int, str]:
 
 def _sweep(folder: str) -> None:
     """Remove the files of agents that were killed. Those files are no longer locked."""
-    for name in os.listdir(folder):
+    for name in fnmatch.filter(os.listdir(folder), f"{_prefix()}*"):
         path = os.path.join(folder, name)
         with contextlib.suppress(OSError):
             file = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)

@@ -219,6 +219,26 @@ def test_the_next_agent_removes_the_files_of_a_killed_one(client: Client) -> Non
         export.remove()
 
 
+def test_the_file_of_another_host_is_left_alone(
+    client: Client, export: WorkerExport, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = token_file()
+    monkeypatch.setattr("socket.gethostname", lambda: "another")
+    monkeypatch.setattr("fcntl.flock", lambda *_: None)
+    WorkerExport(client).remove()
+    assert first.exists()
+
+
+def test_a_stale_descriptor_does_not_stop_a_restart(
+    export: WorkerExport, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def stale(*_: object) -> None:
+        raise OSError(errno.ESTALE, "Stale file handle")
+
+    monkeypatch.setattr(os, "pwrite", stale)
+    export.withdraw()
+
+
 @pytest.mark.parametrize("taken_by", ["file", "link", "open folder"])
 def test_a_folder_that_others_could_read_is_not_used(client: Client, taken_by: str) -> None:
     """Any user can guess the folder's name and create it first."""
