@@ -1,6 +1,7 @@
 """A script's handlers and `finally` blocks run if it has the job's state, and only then."""
 
 import os
+import re
 import signal
 
 import pytest
@@ -114,6 +115,7 @@ def test_a_load_that_fails_runs_no_cleanup(cluster: Cluster) -> None:
     until(lambda: not alive(child), TIMEOUT_S, "its child has ended")
     assert not node.events("saved")
     assert 'raise OSError("a stale file handle")' in node.log
+    assert re.search(r"error_file: .*error\.json", node.log), node.log
 
 
 @slow

@@ -22,6 +22,9 @@ def exit_stateless(error: BaseException) -> NoReturn:
     if isinstance(error, SystemExit) and isinstance(error.code, int):
         code = error.code
     try:
+        if isinstance(error, Exception):  # torchrun shows this as the root cause.
+            with contextlib.suppress(OSError):
+                ErrorHandler().record_exception(error)
         if code and not (isinstance(error, SystemExit) and error.code == code):
             traceback.print_exception(error)
         sys.stderr.flush()
@@ -38,7 +41,4 @@ def without_cleanup(*, is_elastic: bool) -> Iterator[None]:
     except BaseException as error:
         if not is_elastic:
             raise
-        if isinstance(error, Exception):
-            with contextlib.suppress(OSError):
-                ErrorHandler().record_exception(error)
         exit_stateless(error)
