@@ -156,6 +156,10 @@ class _QuietHandler(web.RequestHandler):
             super().data_received(bytes(head[start:]))
         except (LookupError, ValueError):  # aiohttp does not catch all errors of its URL parser.
             self.force_close()
+        for message, _ in self._messages:
+            # A parser's error and its frames form a cycle with all of `data`, which would stay.
+            if error := getattr(message, "exc", None):
+                error.__traceback__ = error.__context__ = error.__cause__ = None
         if len(head) == self._head_bytes_max and self.transport is not None:
             self.transport.pause_reading()
             if not self._request_count:  # The parser waits for bytes that it will never get.

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import gc
 import os
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from types import FrameType
 
 import pytest
 from aiohttp import web
@@ -178,6 +180,41 @@ async def test_a_malformed_request_is_logged_and_not_echoed(
     assert (found.status, found.body) == (400, b"bad request\n")
     assert found.headers["Content-Security-Policy"] == "default-src 'none'"
     assert running.events == ["http_refused"]
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        get("/healthz"),
+        get("/\0"),
+        get("/" + "a" * LINE_BYTES_MAX),
+        get("http://[]@/"),
+        get("/healthz", "POST", "Content-Length: 9"),
+        get("/healthz", "POST", "Transfer-Encoding: chunked"),
+        get("/healthz", "GET", "Connection: upgrade", "Upgrade: websocket"),
+        get("a:1", "CONNECT"),
+        b"GET /" + b"a" * 20_000,
+        b"\r\n\r\n",
+    ],
+    ids=range(10),
+)
+async def test_no_request_leaves_garbage_for_the_collector(
+    running: Running, request_bytes: bytes
+) -> None:
+    """The server almost never collects old cycles, so each would be a leak."""
+
+    gc.freeze()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        await read_all(running.connect(request_bytes))
+        await until(lambda: not running.server.connections)
+        gc.collect()
+        kinds = (BaseException, FrameType, web.RequestHandler, web.BaseRequest)
+        assert not [one for one in gc.garbage if isinstance(one, kinds)]
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+        gc.unfreeze()
 
 
 async def test_a_body_is_not_waited_for(running: Running) -> None:
