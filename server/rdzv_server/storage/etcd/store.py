@@ -324,8 +324,9 @@ class EtcdStore:
     def _pages(
         self, low: bytes, end: str, revision: str, rows_max: int
     ) -> Iterator[tuple[bytes, bytes]]:
-        limit, growth_max = rows_max // GROWTH_MAX, GROWTH_MAX
+        limit, growth_max, grows_at = rows_max // GROWTH_MAX, GROWTH_MAX, 0.0
         while True:
+            asked_at = time.monotonic()
             request = {
                 "key": encoded(low), "range_end": end, "limit": str(limit), "revision": revision,
             }  # fmt: skip
@@ -335,6 +336,8 @@ class EtcdStore:
                 if limit == 1 or not (error.cause == "io" or "larger than max" in str(error)):
                     raise
                 limit, growth_max = max(1, limit // 8), 2
+                # If only small pages get through, timeouts must not take most of the time.
+                grows_at = 2 * time.monotonic() - asked_at
                 continue
             found = answer.get("kvs") or []
             for row in found:
@@ -343,7 +346,8 @@ class EtcdStore:
                 return
             low = decoded(found[-1]["key"]) + b"\0"
             size = sum(len(row["key"]) + len(row.get("value", "")) for row in found)
-            limit = max(1, min(rows_max, limit * growth_max, limit * PAGE_BYTES // size))
+            growth = growth_max if asked_at >= grows_at else 1
+            limit = max(1, min(rows_max, limit * growth, limit * PAGE_BYTES // size))
 
     def _read(self, request: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         return self._await(self._gateway.call("kv/range", request, timeout_s))

@@ -6,7 +6,8 @@ import hashlib
 import itertools
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 from unittest.mock import Mock
 
@@ -17,7 +18,7 @@ from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.place import Place
-from rdzv_server.storage.etcd.store import OPERATIONS_MAX, EtcdStore
+from rdzv_server.storage.etcd.store import OPERATIONS_MAX, PAGE_S, EtcdStore
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 from tests.lab import some
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
@@ -314,6 +315,28 @@ async def test_records_that_are_too_large_to_arrive_together_are_read_in_smaller
     await off(store.commit, many)
     cluster.etcd.answer_bytes_max = 5000
     assert (await cluster.loaded())[1] == many
+
+
+async def test_a_load_does_not_run_into_the_same_timeout_every_few_rows(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster, many, lost_s = Cluster(), changes(200, 1000), [0.0]
+    await off((await cluster.loaded())[0].commit, many)
+    cluster.etcd.answer_bytes_max = 2500
+    read = cluster.etcd._range
+
+    def slow_to_fail(body: Mapping[str, Any]) -> dict[str, Any]:
+        try:
+            return read(body)
+        except StorageError:
+            lost_s[0] += PAGE_S
+            raise
+
+    clock = SimpleNamespace(monotonic=lambda: lost_s[0])
+    monkeypatch.setattr("rdzv_server.storage.etcd.store.time", clock)
+    monkeypatch.setattr(cluster.etcd, "_range", slow_to_fail)
+    assert (await cluster.loaded())[1] == many
+    assert lost_s[0] <= 4 * PAGE_S
 
 
 # --- ownership of the prefix --------------------------------------------------------------------
