@@ -557,6 +557,19 @@ def saves_on_a_timer(**_: object) -> None:
             send()
 
 
+def ends_its_steps_on_a_signal(**_: object) -> None:
+    signals: list[int] = []
+    signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
+    for world in elastic():
+        with world:
+            dist.barrier()
+            if os.environ["RDZV_WORKER_NODE"] == "node-0":
+                signal.raise_signal(signal.SIGUSR1)
+            while not signals:
+                dist.barrier()
+    report("saved")
+
+
 def leaves_on_ctrl_c(**_: object) -> None:
     signal.signal(signal.SIGINT, lambda *_: world.leave() if "LEAVES" in os.environ else None)
     model = torch.nn.Linear(1, 1)

@@ -304,6 +304,15 @@ def test_a_script_that_catches_ctrl_c_does_not_wait_for_the_other_nodes(cluster:
 
 
 @slow
+def test_a_script_that_ends_its_steps_on_sigusr1_does_not_wait_for_the_other_nodes(
+    cluster: Cluster,
+) -> None:
+    job = Job(cluster, "2")
+    node, _ = [job.add("cleanup:ends_its_steps_on_a_signal") for _ in range(2)]
+    node.wait_for("saved", timeout_s=2 * TIMEOUT_S)
+
+
+@slow
 def test_a_second_elastic_script_of_one_worker_is_told_why_it_cannot_run(cluster: Cluster) -> None:
     node = Job(cluster, "1", restarts=0).add("cleanup:two_scripts")
     node.error()

@@ -184,7 +184,7 @@ class Link:
         self._finished = self._released = self._terminated = self._hears_signals = False
         self.signalled = False
         """SIGTERM has arrived, whoever handles it."""
-        self.interrupted = False
+        self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = False
         self._sigterms = 0
@@ -213,6 +213,11 @@ class Link:
         if self.newest is self.stay:
             self._mute()
         self._thread.start()
+
+    @property
+    def asked_to_stop(self) -> bool:
+        """True if a signal other than SIGTERM may have made the script end its steps."""
+        return self._interrupted or self._is_recent(self._passed_on_at)
 
     def tell(self, what: Did, text: str = "", stay: Stay | None = None) -> None:
         self._channel.send(Update(what, (stay or self.stay).number, printable(text)))
@@ -260,7 +265,7 @@ class Link:
     def complete(self) -> bool:
         """Wait for all workers to complete the loop. Return False if the world ends first."""
         self.tell(Did.COMPLETE)
-        self._idle(lambda: self._finished or self.stay.over or self.interrupted)
+        self._idle(lambda: self._finished or self.stay.over or self.asked_to_stop)
         return self._finished
 
     def close(self, *, failed: bool = False) -> None:
@@ -304,7 +309,7 @@ class Link:
                     self._exiting = True
                     self.changed.notify_all()
                     raise SystemExit(TERMINATED)
-                if not (self.signalled or (self.interrupted and self._may_be_stopping())):
+                if not (self.signalled or (self._interrupted and self._may_be_stopping())):
                     self.changed.wait(SIGNAL_LOOK_S)
                 elif not self.changed.wait(SIGNALLED_S):
                     self._on_sigterm()
@@ -433,7 +438,7 @@ class Link:
                 raise SystemExit(TERMINATED)
 
     def _on_signals(self, numbers: bytes) -> None:
-        self.interrupted |= signal.SIGINT in numbers
+        self._interrupted |= signal.SIGINT in numbers
         if not PASSED_ON.isdisjoint(numbers):
             self._passed_on_at = time.monotonic()
         self._sigterms += numbers.count(signal.SIGTERM)

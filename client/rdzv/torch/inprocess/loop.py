@@ -382,7 +382,7 @@ class _Trainer(_Ordinary):
         """Return True if the error only ends this world, and not the program."""
         link = self._link
         self._generators.note_error(error, in_step=link.stay.owes_step)
-        if is_success(error) or (error is None and (link.signalled or link.interrupted)):
+        if is_success(error) or (error is None and (link.signalled or link.asked_to_stop)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:
             self._gate.exit_if_swallowed()
@@ -422,7 +422,7 @@ class _Trainer(_Ordinary):
             self._warn_at_the_end()
             self._end(Did.DETACH)
             atexit.register(_destroy)
-        elif self._link.interrupted:  # The link's thread may see the signal after this one.
+        elif self._link.asked_to_stop:  # The link's thread may see the signal after this one.
             self._end(Did.EXIT)
 
     def _check_entered(self) -> None:

@@ -1,6 +1,7 @@
 """The agent's connections to its elastic workers, and what each has said in the current world."""
 
 import contextlib
+import math
 import os
 import secrets
 import selectors
@@ -59,6 +60,8 @@ class Pool:
         self.address = f"rdzv-{secrets.token_hex(16)}"
         self.workers: list[LocalWorker] = []
         self.world = 0
+        self.completed_at = math.inf
+        """When the first worker completed the loop in this world."""
         self._release: Order | None = None
         self._closed = False
         self._listener = new_socket()
@@ -96,6 +99,7 @@ class Pool:
 
     def next_world(self) -> None:
         self.world += 1
+        self.completed_at = math.inf
         for worker in self.workers:
             worker.said = {kind: one for kind, one in worker.said.items() if kind in LASTING}
 
@@ -197,6 +201,8 @@ class Pool:
             self._drop(worker.channel.sock)
         elif update.world == self.world or update.what in LASTING:
             worker.said.setdefault(update.what, update)
+            if update.what is Did.COMPLETE:
+                self.completed_at = min(self.completed_at, time.monotonic())
 
     def _drop(self, sock: socket.socket) -> None:
         self._selector.unregister(sock)

@@ -1,13 +1,22 @@
-"""What the nodes of a new generation tell each other, and what all of them conclude from it."""
+"""What the nodes of a generation tell each other, and what all of them conclude from it."""
 
 from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.patience import PROGRESS_STEPS
+from rdzv.torch.inprocess.pool import Pool
 from rdzv_proto import bounds
 from rdzv_proto.messages import Released
 
 T = TypeVar("T")
+
+PAUSE_KEY = "rdzv/elastic/pause"
+"""A node that wants to leave sets this key of the generation. All nodes wait for it."""
+
+STATE_KEY = "rdzv/elastic/state"
+"""A node sets this key of the generation once its workers have entered it with the state."""
 
 NAMED_MAX = 4
 """A reason is one sentence, however many nodes it is about."""
@@ -33,6 +42,16 @@ class NodeShape(NamedTuple):
 
 
 bounds.decoder(NodeShape)
+
+
+def shape_of(pool: Pool, new_name: str, *, survivor: bool, late: bool) -> NodeShape:
+    """Describe this node by what its workers have said in the last world."""
+    place, broken = pool.workers[0].place, pool.first(Did.BREAK)
+    trained = broken is not None and (broken[1].steps or 0) >= PROGRESS_STEPS
+    busy = survivor and pool.silent(Did.ENTER) is not None
+    return NodeShape(
+        place.role, place.local_size, survivor, broken is not None, trained, busy, late, new_name
+    )
 
 
 def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:

@@ -25,23 +25,25 @@ from rdzv.torch.inprocess.patience import (
     COMPLETE_S,
     FOLLOW_S,
     LEAVING_S,
-    PROGRESS_STEPS,
     STARTUP_S,
     UNREACHABLE,
 )
 from rdzv.torch.inprocess.pool import Pool
-from rdzv.torch.inprocess.shapes import NodeShape, newcomers, payloads, ranks_of, retries_of
+from rdzv.torch.inprocess.shapes import (
+    PAUSE_KEY,
+    STATE_KEY,
+    NodeShape,
+    newcomers,
+    payloads,
+    ranks_of,
+    retries_of,
+    shape_of,
+)
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.workers import Workers
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-
-PAUSE_KEY = "rdzv/elastic/pause"
-"""A node that wants to leave sets this key of the generation. All nodes wait for it."""
-
-STATE_KEY = "rdzv/elastic/state"
-"""A node sets this key of the generation once its workers have entered it with the state."""
 
 
 class Supervisor:
@@ -395,6 +397,8 @@ class Supervisor:
     def _complete(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
         """End the loop on all nodes or on none. A node that finished cannot help the others."""
         if self._pool.silent(Did.COMPLETE, Did.EXIT):
+            if time.monotonic() > self._pool.completed_at + COMPLETE_S and not generation.over:
+                self._finish(together=False, late=True)
             return
         if not meeting:
             meeting.append(self._meet(generation, "complete", None, COMPLETE_S))
@@ -407,14 +411,17 @@ class Supervisor:
         finish_by = self._finish_by + (0 if futile else COMPLETE_S)
         late |= time.monotonic() > finish_by and not generation.over
         if isinstance(reply, msg.Released) or late or not self._pool.silent(Did.EXIT):
-            self._completed, self._went_ahead = True, not isinstance(reply, msg.Released)
-            if late:
-                text = "the workers leave the loop, though not all nodes have completed it in time"
-                self._log(logging.WARNING, text)
-            if isinstance(reply, msg.Released):
-                self._spared_until = time.monotonic() + COMPLETE_S
-            self._pool.order(Do.FINISH)
-            raise DetachedError
+            self._finish(together=isinstance(reply, msg.Released), late=late)
+
+    def _finish(self, *, together: bool, late: bool) -> None:
+        self._completed, self._went_ahead = True, not together
+        if late:
+            text = "the workers leave the loop, though not all ranks have completed it in time"
+            self._log(logging.WARNING, text)
+        if together:
+            self._spared_until = time.monotonic() + COMPLETE_S
+        self._pool.order(Do.FINISH)
+        raise DetachedError
 
     def _shut(self, generation: Generation, reason: str) -> None:
         if self._up is self._generation:
@@ -448,7 +455,11 @@ class Supervisor:
             self._outdated |= self._went_on_without_us(joined)
             last = self._generation
             generation = self._generation = self._join.take()
-            meeting = self._meet(generation, "ranks", self._shape(survivor=last is not None))
+            self._new |= self._outdated
+            survivor = last is not None and not self._outdated
+            name = self._node.client.options.node_id if self._new else ""
+            shape = shape_of(self._pool, name, survivor=survivor, late=self._late)
+            meeting = self._meet(generation, "ranks", shape)
             self._wait(meeting.is_set)
             if isinstance(meeting.value, msg.Released):
                 shapes = payloads(meeting.value, NodeShape)
@@ -461,17 +472,6 @@ class Supervisor:
                 return generation
             reason = "the nodes did not exchange their ranks"
         raise RestartError(self._leaving())
-
-    def _shape(self, *, survivor: bool) -> NodeShape:
-        place, broken = self._pool.workers[0].place, self._pool.first(Did.BREAK)
-        trained = broken is not None and (broken[1].steps or 0) >= PROGRESS_STEPS
-        survivor &= not self._outdated
-        busy = survivor and self._pool.silent(Did.ENTER) is not None
-        self._new |= self._outdated
-        return NodeShape(
-            place.role, place.local_size, survivor, broken is not None, trained, busy, self._late,
-            self._node.client.options.node_id if self._new else "",
-        )  # fmt: skip
 
     def _went_on_without_us(self, joined: msg.Joined) -> bool:
         if (own := self._generation) is not None:

@@ -16,8 +16,8 @@ from rdzv.torch.handler import RdzvHandler
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.pool import Pool
-from rdzv.torch.inprocess.shapes import NodeShape, ranks_of
-from rdzv.torch.inprocess.supervisor import PAUSE_KEY, Supervisor
+from rdzv.torch.inprocess.shapes import PAUSE_KEY, NodeShape, ranks_of
+from rdzv.torch.inprocess.supervisor import Supervisor
 from rdzv.torch.node import Node
 from rdzv_proto.messages import Fence
 from tests.kit.cluster import Cluster
@@ -233,6 +233,19 @@ def test_the_rest_of_a_node_is_stopped_if_torchrun_misses_a_death(
     dead.close()
     until(lambda: signals, TIMEOUT_S, "the other worker gets a signal")
     assert signals[0] == signal.SIGTERM
+
+
+def test_a_worker_that_has_completed_does_not_wait_for_ever_for_one_of_its_own_node(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.torch.inprocess.supervisor.COMPLETE_S", 0)
+    cluster.server()
+    host, other = Host(cluster, "a", workers=2), Host(cluster, "b")
+    host.attach(cluster, 1, 2)
+    other.enters()
+    host.enters()
+    host.say(Did.COMPLETE)
+    host.gets(Do.FINISH)
 
 
 def test_a_stranger_on_the_socket_changes_nothing(cluster: Cluster) -> None:
