@@ -260,6 +260,39 @@ def preempted_while_building(**_: object) -> None:
             raise dist.DistNetworkError("a cut")
 
 
+def exits_without_a_step(**_: object) -> None:
+    """Load no state through rdzv, and find nothing left to do in the second world."""
+    try:
+        for number, world in enumerate(elastic()):
+            with world:
+                if number:
+                    sys.exit(0)
+                torch.optim.SGD([torch.ones(1)]).step()
+                raise dist.DistNetworkError("a cut")
+    finally:
+        report("saved")
+
+
+def replays_sigterm(**_: object) -> None:
+    """Put a signal off, and pass it to the earlier handler later."""
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                earlier: Any = signal.signal(signal.SIGTERM, lambda *_: None)
+                signal.raise_signal(signal.SIGTERM)
+                link = vars(world._trainer)["_link"]
+                until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
+                signal.signal(signal.SIGTERM, earlier)
+                earlier(signal.SIGTERM, None)
+                while True:
+                    optimizer.step()
+                    time.sleep(PACE_S)
+    finally:
+        report("saved")
+
+
 def calls_the_earlier_handler(**_: object) -> None:
     def handle(*arguments: Any) -> None:
         if callable(earlier):

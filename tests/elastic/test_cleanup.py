@@ -200,6 +200,18 @@ def test_a_handler_waits_until_a_rebuilt_model_is_restored(cluster: Cluster, sty
 
 
 @slow
+def test_a_script_that_has_no_step_left_exits_as_usual(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("cleanup:exits_without_a_step")
+    succeed([node])
+    assert node.events("saved")
+
+
+@slow
+def test_a_sigterm_that_the_script_has_put_off_ends_it_later(cluster: Cluster) -> None:
+    Job(cluster, "1").add("cleanup:replays_sigterm").wait_for("saved", timeout_s=2 * TIMEOUT_S)
+
+
+@slow
 def test_an_exit_in_a_handler_that_had_to_wait_does_not_finish_the_job(cluster: Cluster) -> None:
     node = Job(cluster, "1", restarts=0).add("cleanup:preempted_while_building")
     node.error()

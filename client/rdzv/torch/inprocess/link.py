@@ -66,6 +66,9 @@ PASSED_ON = {signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signa
 ORPHAN_LOOK_S = 0.05
 """A worker without an agent exits this soon after its save."""
 
+UNHANDLED = b"\xff"
+"""Tells the link's thread that the script leaves a SIGTERM to it. No signal has this number."""
+
 INTERRUPT = signal.SIGURG
 """Gets the main thread out of long work. SIGTERM may belong to the script, and this one is free."""
 
@@ -100,13 +103,6 @@ class Stay:
     @property
     def all_steps(self) -> int:
         return self.steps + self.own_steps
-
-
-def _ignore(number: int, frame: object) -> None:
-    """Keep SIGTERM from killing the process. The link's thread learns of it through a socket.
-
-    A later handler may call this as its predecessor, and still expect to save after the next step.
-    """
 
 
 def _handled_in_c(number: int) -> bool:
@@ -194,6 +190,8 @@ class Link:
         """The script has handled a SIGTERM in its world, and may be acting on it."""
         self._passed_on_at = -math.inf
         """torchrun may have passed another signal on, and then sends no SIGTERM before it kills."""
+        self._default = self._on_default
+        """Stands in for SIGTERM's default action. A bound method is a new object each time."""
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
         self._thread = threading.Thread(target=self._main, name="rdzv-link", daemon=True)
@@ -285,7 +283,7 @@ class Link:
     def await_second_signal(self) -> None:
         """Like the pool's, for a worker that a scheduler's SIGTERM has made fail by its loader."""
         with self.changed:
-            if not self._released and signal.getsignal(signal.SIGTERM) is _ignore:
+            if not self._released and signal.getsignal(signal.SIGTERM) is self._default:
                 self.changed.wait_for(lambda: self._sigterms != 1, SECOND_SIGNAL_S)
 
     def forked(self) -> None:
@@ -323,7 +321,10 @@ class Link:
 
     def report_handler(self) -> None:
         """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
-        if not self._handles and signal.getsignal(signal.SIGTERM) not in (_ignore, signal.SIG_DFL):
+        if not self._handles and signal.getsignal(signal.SIGTERM) not in (
+            self._default,
+            signal.SIG_DFL,
+        ):
             self._handles = True
             self.tell(Did.SET_HANDLER)
 
@@ -339,7 +340,7 @@ class Link:
     def mute_handlers(self) -> None:
         """Hold back the script's own signal handlers, which would save untrained weights."""
         others = (signal.getsignal(one) for one in WITHOUT_CLEANUP if one != signal.SIGTERM)
-        handles = signal.getsignal(signal.SIGTERM) not in (_ignore, signal.SIG_DFL)
+        handles = signal.getsignal(signal.SIGTERM) not in (self._default, signal.SIG_DFL)
         if handles or any(map(is_from_script, others)):
             self._mute()
 
@@ -348,10 +349,10 @@ class Link:
         while self._muted:
             number, handler = self._muted.popitem()
             if signal.getsignal(number) is WITHOUT_CLEANUP[signal.Signals(number)]:
-                is_stale = self.closed and handler is _ignore
+                is_stale = self.closed and handler is self._default
                 signal.signal(number, signal.SIG_DFL if is_stale else handler or signal.SIG_DFL)
         if defer:
-            defer_handlers(but=_ignore)
+            defer_handlers(but=self._default)
 
     def _listen_for_signals(self) -> None:
         """Python runs handlers only in the main thread, but writes to this socket at once."""
@@ -365,7 +366,7 @@ class Link:
             before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm
         )
         if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, _ignore)
+            signal.signal(signal.SIGTERM, self._default)
         if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
 
@@ -383,7 +384,7 @@ class Link:
             signal.set_wakeup_fd(-1)
             if signal.getsignal(INTERRUPT) == self._on_interrupt:
                 signal.signal(INTERRUPT, signal.SIG_DFL)
-        if not keep_handler and signal.getsignal(signal.SIGTERM) is _ignore:
+        if not keep_handler and signal.getsignal(signal.SIGTERM) is self._default:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._signals_in.close()
         self._signals_out.close()
@@ -431,6 +432,14 @@ class Link:
             _last_words("SIGTERM found it in a collective, in a step, or without its state")
         os._exit(TERMINATED)
 
+    def _on_default(self, number: int, frame: object) -> None:
+        """A script may call this to replay a signal that it has put off. A handler that only calls
+        its predecessor still expects to save after the next step.
+        """
+        if signal.getsignal(signal.SIGTERM) is self._default:
+            with contextlib.suppress(OSError):
+                self._signals_in.send(UNHANDLED)
+
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():
             self._exiting = True
@@ -442,12 +451,12 @@ class Link:
         if not PASSED_ON.isdisjoint(numbers):
             self._passed_on_at = time.monotonic()
         self._sigterms += numbers.count(signal.SIGTERM)
-        if signal.SIGTERM in numbers:
+        if signal.SIGTERM in numbers or (UNHANDLED in numbers and not self._terminated):
             self._on_sigterm()
 
     def _on_sigterm(self) -> None:
         self.signalled = True
-        if self.paused or self._released or signal.getsignal(signal.SIGTERM) is _ignore:
+        if self.paused or self._released or signal.getsignal(signal.SIGTERM) is self._default:
             self._terminated = True
             self.tell(Did.SIGTERM)
         else:

@@ -442,7 +442,9 @@ class _Trainer(_Ordinary):
 
     def _exit_if_stateless(self, error: BaseException) -> None:
         restores = self._parts is not None or self._link.counts_steps
-        if not self._began or is_rebuilding() or (restores and self._state.version <= BUILT):
+        # A script that loads its own state may have found that no step is left.
+        half_built = is_rebuilding() and (restores or not is_success(error))
+        if not self._began or half_built or (restores and self._state.version <= BUILT):
             exit_stateless(error)
 
     def _warn_at_the_end(self) -> None:
