@@ -417,6 +417,6 @@ class Standby:
         if bool(text) == bool(before) and (FOREIGN_MEMBER in before or FOREIGN_MEMBER not in text):
             return
         if text:
-            log.event("etcd_unreachable", "error", reason=text, text="no server can lead meanwhile")
+            log.event("etcd_unreachable", "error", reason=text, text="this server cannot lead now")
         else:
             log.event("etcd_reachable", "warning")
