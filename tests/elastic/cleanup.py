@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -156,6 +157,8 @@ def saves_at_the_end(**_: object) -> None:
 def saves_too_early(**_: object) -> None:
     """Stop at the place in STOPS, before the checkpoint is loaded. SAVES may name a handler."""
 
+    helpers: list[object] = []
+
     def stop(place: str) -> None:
         if place == os.environ["STOPS"]:
             report("stopped", pid=os.getpid())
@@ -166,9 +169,13 @@ def saves_too_early(**_: object) -> None:
         optimizer.step()  # So does torch's `get_state_dict`.
         stop("after a step in load")
         if "CHILD" in os.environ:
-            child = multiprocessing.Process(target=time.sleep, args=(600,))
-            child.start()
-            report("child", pid=child.pid)
+            helpers.extend([multiprocessing.Manager(), executor := ProcessPoolExecutor(1)])
+            executor.submit(abs, 1).result()
+            until(lambda: not vars(executor)["_pending_work_items"], TIMEOUT_S, "it is idle")
+            multiprocessing.Process(target=time.sleep, args=(600,), daemon=True).start()
+            pids = [one.pid for one in multiprocessing.active_children()]
+            (writer := multiprocessing.Process(target=time.sleep, args=(600,))).start()
+            report("children", helpers=pids, writer=writer.pid)
         raise OSError("a stale file handle")
 
     def save(*_: object) -> None:
@@ -244,65 +251,6 @@ def signalled_while_building(**_: object) -> None:
                 raise dist.DistNetworkError("a cut")
     signal.raise_signal(signal.SIGUSR1)
     report("saved", biases=saves)
-
-
-def preempted_while_building(**_: object) -> None:
-    """Have a handler that exits with 0, and that must wait for the second world's state."""
-    signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
-    for number, world in enumerate(elastic()):
-        with world:
-            model = torch.nn.Linear(1, 1)
-            optimizer = torch.optim.SGD(model.parameters())
-            if number:
-                signal.raise_signal(signal.SIGUSR1)
-            world.restore(model, optimizer, load=lambda: None)
-            optimizer.step()
-            raise dist.DistNetworkError("a cut")
-
-
-def exits_without_a_step(**_: object) -> None:
-    """Load no state through rdzv, and find nothing left to do in the second world."""
-    try:
-        for number, world in enumerate(elastic()):
-            with world:
-                if number:
-                    sys.exit(0)
-                torch.optim.SGD([torch.ones(1)]).step()
-                raise dist.DistNetworkError("a cut")
-    finally:
-        report("saved")
-
-
-def replays_sigterm(**_: object) -> None:
-    """Put a signal off, and pass it to the earlier handler later."""
-    model = torch.nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters())
-    try:
-        for world in elastic(model, optimizer):
-            with world:
-                earlier: Any = signal.signal(signal.SIGTERM, lambda *_: None)
-                signal.raise_signal(signal.SIGTERM)
-                link = vars(world._trainer)["_link"]
-                until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
-                signal.signal(signal.SIGTERM, earlier)
-                earlier(signal.SIGTERM, None)
-                while True:
-                    optimizer.step()
-                    time.sleep(PACE_S)
-    finally:
-        report("saved")
-
-
-def calls_the_earlier_handler(**_: object) -> None:
-    def handle(*arguments: Any) -> None:
-        if callable(earlier):
-            earlier(*arguments)
-
-    for world in elastic():
-        with world:
-            earlier = signal.signal(signal.SIGTERM, handle)
-            signal.raise_signal(signal.SIGTERM)
-            report("saved")
 
 
 def pauses_while_building(**_: object) -> None:
@@ -588,19 +536,6 @@ def saves_on_a_timer(**_: object) -> None:
         with world:
             place = "world"
             send()
-
-
-def ends_its_steps_on_a_signal(**_: object) -> None:
-    signals: list[int] = []
-    signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
-    for world in elastic():
-        with world:
-            dist.barrier()
-            if os.environ["RDZV_WORKER_NODE"] == "node-0":
-                signal.raise_signal(signal.SIGUSR1)
-            while not signals:
-                dist.barrier()
-    report("saved")
 
 
 def leaves_on_ctrl_c(**_: object) -> None:

@@ -110,9 +110,12 @@ def test_a_script_says_that_its_shell_has_an_outdated_rank(cluster: Cluster) -> 
 @slow
 def test_a_load_that_fails_runs_no_cleanup(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("cleanup:saves_too_early", environment={"STOPS": "", "CHILD": "1"})
-    child = node.wait_for("child")["pid"]
+    children = node.wait_for("children")
     node.error()
-    until(lambda: not alive(child), TIMEOUT_S, "its child has ended")
+    assert len(children["helpers"]) == 3
+    until(lambda: not any(map(alive, children["helpers"])), TIMEOUT_S, "its helpers have ended")
+    assert alive(children["writer"])
+    kill(children["writer"])
     assert not node.events("saved")
     assert 'raise OSError("a stale file handle")' in node.log
     assert re.search(r"error_file: .*error\.json", node.log), node.log
@@ -197,25 +200,6 @@ def test_a_handler_waits_until_a_rebuilt_model_is_restored(cluster: Cluster, sty
     node = Job(cluster, "1").add("cleanup:signalled_while_building", environment={"STYLE": style})
     assert node.wait(TIMEOUT_S) == 0, node.log
     assert node.last("saved")["biases"] == [7, 7]
-
-
-@slow
-def test_a_script_that_has_no_step_left_exits_as_usual(cluster: Cluster) -> None:
-    node = Job(cluster, "1").add("cleanup:exits_without_a_step")
-    succeed([node])
-    assert node.events("saved")
-
-
-@slow
-def test_a_sigterm_that_the_script_has_put_off_ends_it_later(cluster: Cluster) -> None:
-    Job(cluster, "1").add("cleanup:replays_sigterm").wait_for("saved", timeout_s=2 * TIMEOUT_S)
-
-
-@slow
-def test_an_exit_in_a_handler_that_had_to_wait_does_not_finish_the_job(cluster: Cluster) -> None:
-    node = Job(cluster, "1", restarts=0).add("cleanup:preempted_while_building")
-    node.error()
-    assert "failed: SystemExit: 0" in node.log
 
 
 @slow
@@ -316,15 +300,6 @@ def test_a_script_that_catches_ctrl_c_does_not_wait_for_the_other_nodes(cluster:
 
 
 @slow
-def test_a_script_that_ends_its_steps_on_sigusr1_does_not_wait_for_the_other_nodes(
-    cluster: Cluster,
-) -> None:
-    job = Job(cluster, "2")
-    node, _ = [job.add("cleanup:ends_its_steps_on_a_signal") for _ in range(2)]
-    node.wait_for("saved", timeout_s=2 * TIMEOUT_S)
-
-
-@slow
 def test_a_second_elastic_script_of_one_worker_is_told_why_it_cannot_run(cluster: Cluster) -> None:
     node = Job(cluster, "1", restarts=0).add("cleanup:two_scripts")
     node.error()
@@ -405,9 +380,7 @@ def test_nodes_that_get_sigterm_a_moment_apart_stay_until_they_have_saved(cluste
 
 
 @slow
-@pytest.mark.parametrize(
-    "role", ["raises_in_a_handler", "spawns_a_writer", "calls_the_earlier_handler"]
-)
+@pytest.mark.parametrize("role", ["raises_in_a_handler", "spawns_a_writer"])
 def test_a_handler_has_its_usual_effect(cluster: Cluster, role: str) -> None:
     node = Job(cluster, "1").add(f"cleanup:{role}")
     node.wait(2 * TIMEOUT_S)

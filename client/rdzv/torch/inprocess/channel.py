@@ -36,6 +36,8 @@ class Do(enum.Enum):
     """The job goes on without this node."""
     FINISH = "finish"
     """All workers have completed the loop."""
+    STOP = "stop"
+    """torchrun passes a signal on now, and will kill the workers that outlast its timeout."""
     RELEASE = "release"
     """No further world will come, so exit on SIGTERM."""
     REFUSE = "refuse"

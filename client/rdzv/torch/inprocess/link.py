@@ -18,6 +18,7 @@ import time
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from multiprocessing.process import BaseProcess
 from typing import Any, NoReturn
 
 from rdzv import children, worker
@@ -51,8 +52,8 @@ from rdzv.torch.launch import SHUTDOWN_S
 TERMINATED = 128 + signal.SIGTERM
 
 SIGNALLED_S = 10.0
-"""A script that has handled SIGTERM waits this long for a world in which it can act on it. That
-leaves it 20 s for its cleanup before torchrun kills it.
+"""A script that has handled SIGTERM waits this long for a world in which it can act on it, and has
+as long to act if it has called our handler too. That leaves 20 s until torchrun kills it.
 """
 
 UNWIND_S = 2.0
@@ -130,9 +131,20 @@ def _last_words(reason: str) -> None:
 def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
     """A `finally` block might save a useless state, and an orderly exit would abort NCCL."""
     _last_words(reason)
-    for child in multiprocessing.active_children():  # One may hold a pipe that a shell waits for.
+    for child in _helpers():  # One may hold a pipe that a shell waits for.
         child.kill()
     os._exit(code)
+
+
+def _helpers() -> list[BaseProcess]:
+    """Return the children that only an orderly exit ends. Others may be writing a checkpoint."""
+    found = [
+        one for one in multiprocessing.active_children() if one.daemon or "Manager" in one.name
+    ]
+    for thread in map(vars, threading.enumerate()):  # Each ProcessPoolExecutor has one.
+        if thread.get("pending_work_items") == {}:
+            found += thread.get("processes", {}).values()
+    return found
 
 
 _before_fork = threading.local()
@@ -182,14 +194,16 @@ class Link:
         """SIGTERM has arrived, whoever handles it."""
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
-        self._stands_by = self._handles = False
+        self._stands_by = self._handles = self._is_child = False
         self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
         self._handled_at = -math.inf
         """The script has handled a SIGTERM in its world, and may be acting on it."""
-        self._passed_on_at = -math.inf
-        """torchrun may have passed another signal on, and then sends no SIGTERM before it kills."""
+        self._chained_at = math.inf
+        """The script's handler for SIGTERM has called ours, as its predecessor."""
+        self._agent_stops = self._passed_on = False
+        """torchrun has passed another signal on, and sends no SIGTERM before it kills."""
         self._default = self._on_default
         """Stands in for SIGTERM's default action. A bound method is a new object each time."""
         self._muted: dict[int, Any] = {}
@@ -207,7 +221,7 @@ class Link:
             os.environ["ROLE_NAME"],
         )
         self._channel.send(Update(Did.ATTACH, 0, attachment=place))
-        self.report_handler()
+        self.check_handler()
         if self.newest is self.stay:
             self._mute()
         self._thread.start()
@@ -215,7 +229,7 @@ class Link:
     @property
     def asked_to_stop(self) -> bool:
         """True if a signal other than SIGTERM may have made the script end its steps."""
-        return self._interrupted or self._is_recent(self._passed_on_at)
+        return self._interrupted or self._passed_on
 
     def tell(self, what: Did, text: str = "", stay: Stay | None = None) -> None:
         self._channel.send(Update(what, (stay or self.stay).number, printable(text)))
@@ -233,7 +247,16 @@ class Link:
         self.tell(Did.PAUSE)
         if for_good:
             self._mute()
-        self._idle(lambda: self.newest is not self.stay and not (for_good or self._released))
+
+        def has_world() -> bool:
+            return self.newest is not self.stay and not (for_good or self._released)
+
+        self._idle(lambda: has_world() or (self._finished and not for_good))
+        if self._finished:
+            raise RuntimeError(
+                "the other workers have completed the loop and left it. Check that all ranks make "
+                f"the same number of steps. Here, {self.stay.over}"
+            )
 
     def enter(self) -> Stay:
         """Move the main thread into the newest world."""
@@ -250,7 +273,7 @@ class Link:
     def begin_step(self) -> str:
         """Count a step. If all ranks have agreed to stop before it, return the reason instead."""
         stay = self.stay
-        self.report_handler()
+        self.check_handler()
         if not stay.steps:
             self.tell(Did.PROGRESS)
         with self.changed:
@@ -288,7 +311,7 @@ class Link:
 
     def forked(self) -> None:
         """A child, such as a data loader's, must not hide this process's death or act for it."""
-        self.closed = True
+        self.closed = self._is_child = True
         self._stop_listening(keep_handler=False)
         self._channel.sock.close()
 
@@ -310,23 +333,23 @@ class Link:
                 if not (self.signalled or (self._interrupted and self._may_be_stopping())):
                     self.changed.wait(SIGNAL_LOOK_S)
                 elif not self.changed.wait(SIGNALLED_S):
-                    self._on_sigterm()
+                    self._on_sigterm(unhandled=True)
 
     def _may_be_stopping(self) -> bool:
         """A muted worker must not run the script's cleanup, so it waits for its signal."""
-        return self._is_recent(self._passed_on_at) and not self._muted
+        return self._passed_on and not self._muted
 
-    def _is_recent(self, signal_at: float) -> bool:
-        return time.monotonic() < signal_at + self._shutdown_s
-
-    def report_handler(self) -> None:
-        """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
-        if not self._handles and signal.getsignal(signal.SIGTERM) not in (
-            self._default,
-            signal.SIG_DFL,
-        ):
+    def check_handler(self) -> None:
+        """Call this at each step. The agent must leave SIGTERM to a script that has a handler."""
+        if not self._handles and self._has_handler():
             self._handles = True
             self.tell(Did.SET_HANDLER)
+        if time.monotonic() > self._chained_at + SIGNALLED_S:  # The script wants the default.
+            self._chained_at = math.inf
+            self._leave_unhandled()
+
+    def _has_handler(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) not in (self._default, signal.SIG_DFL)
 
     def _mute(self) -> None:
         if not self._muted and threading.current_thread() is threading.main_thread():
@@ -340,8 +363,7 @@ class Link:
     def mute_handlers(self) -> None:
         """Hold back the script's own signal handlers, which would save untrained weights."""
         others = (signal.getsignal(one) for one in WITHOUT_CLEANUP if one != signal.SIGTERM)
-        handles = signal.getsignal(signal.SIGTERM) not in (self._default, signal.SIG_DFL)
-        if handles or any(map(is_from_script, others)):
+        if self._has_handler() or any(map(is_from_script, others)):
             self._mute()
 
     def unmute(self, *, defer: bool = False) -> None:
@@ -419,7 +441,7 @@ class Link:
             faulthandler.dump_traceback(2)
         elif self._stands_by:
             _last_words("the job may have gone on without it")
-        elif was_saving or _is_saving() or self._is_recent(self._handled_at):
+        elif was_saving or _is_saving() or time.monotonic() < self._handled_at + self._shutdown_s:
             # torchrun's shutdown timeout ends this wait.
             self._signals_in.send(b"\0")  # Look again, but first notice if the agent is gone.
             return
@@ -433,12 +455,17 @@ class Link:
         os._exit(TERMINATED)
 
     def _on_default(self, number: int, frame: object) -> None:
-        """A script may call this to replay a signal that it has put off. A handler that only calls
-        its predecessor still expects to save after the next step.
-        """
+        """A script may call this too, to replay a signal, or as the predecessor of its handler."""
+        if self._is_child:
+            raise SystemExit(TERMINATED)
         if signal.getsignal(signal.SIGTERM) is self._default:
-            with contextlib.suppress(OSError):
-                self._signals_in.send(UNHANDLED)
+            self._leave_unhandled()
+        else:  # That handler may have set a flag, on which the script saves after a step.
+            self._chained_at = min(self._chained_at, time.monotonic())
+
+    def _leave_unhandled(self) -> None:
+        with contextlib.suppress(OSError):
+            self._signals_in.send(UNHANDLED)
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():
@@ -448,15 +475,16 @@ class Link:
 
     def _on_signals(self, numbers: bytes) -> None:
         self._interrupted |= signal.SIGINT in numbers
-        if not PASSED_ON.isdisjoint(numbers):
-            self._passed_on_at = time.monotonic()
+        self._passed_on |= self._agent_stops and not PASSED_ON.isdisjoint(numbers)
         self._sigterms += numbers.count(signal.SIGTERM)
-        if signal.SIGTERM in numbers or (UNHANDLED in numbers and not self._terminated):
-            self._on_sigterm()
+        if signal.SIGTERM in numbers:
+            self._on_sigterm(unhandled=signal.getsignal(signal.SIGTERM) is self._default)
+        if UNHANDLED in numbers and not self._terminated:
+            self._on_sigterm(unhandled=True)
 
-    def _on_sigterm(self) -> None:
+    def _on_sigterm(self, *, unhandled: bool) -> None:
         self.signalled = True
-        if self.paused or self._released or signal.getsignal(signal.SIGTERM) is self._default:
+        if unhandled or self.paused or self._released:
             self._terminated = True
             self.tell(Did.SIGTERM)
         else:
@@ -488,6 +516,8 @@ class Link:
             case Do.FINISH:
                 self._finished = True
                 stay.held, stay.last = False, None
+            case Do.STOP:
+                self._agent_stops = True
             case Do.REFUSE:
                 exit_without_cleanup(
                     "another process of this worker has already had an elastic loop. Give each "

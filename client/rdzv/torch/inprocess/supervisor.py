@@ -145,6 +145,7 @@ class Supervisor:
         self._signalled = True
         if self.in_charge and self._left_behind:
             self._pool.kill()
+        self._pool.order(Do.STOP)
 
     def open_failure(self, earlier: str) -> str:
         """Return this node's last failure, unless the job is known to have got past it."""

@@ -1,0 +1,61 @@
+"""A script may leave the loop early. It then neither hangs nor takes the job for finished."""
+
+import signal
+
+import pytest
+
+from tests.elastic.job import Job
+from tests.kit.cluster import Cluster
+from tests.kit.processes import kill, succeed
+from tests.kit.wait import TIMEOUT_S
+
+pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+def test_a_script_that_has_no_step_left_exits_as_usual(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("exits:exits_without_a_step")
+    succeed([node])
+    assert node.events("saved")
+
+
+def test_a_sigterm_that_the_script_has_put_off_ends_it_later(cluster: Cluster) -> None:
+    Job(cluster, "1").add("exits:replays_sigterm").wait_for("saved", timeout_s=2 * TIMEOUT_S)
+
+
+def test_an_exit_in_a_handler_that_had_to_wait_does_not_finish_the_job(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=0).add("exits:preempted_while_building")
+    node.error()
+    assert "failed: SystemExit: 0" in node.log
+
+
+def test_a_handler_that_calls_its_predecessor_leaves_time_to_save(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("exits:calls_the_earlier_handler")
+    node.wait_for("saved", timeout_s=2 * TIMEOUT_S)
+    assert node.events("could_save")
+
+
+def test_a_script_that_ends_its_steps_on_torchruns_signal_waits_for_nobody(
+    cluster: Cluster,
+) -> None:
+    job = Job(cluster, "2")
+    node, _ = [job.add("exits:ends_its_steps_on_a_signal") for _ in range(2)]
+    node.wait_for("world", timeout_s=2 * TIMEOUT_S)
+    node.signal(signal.SIGHUP)
+    node.wait_for("saved")
+
+
+def test_a_signal_to_the_worker_alone_does_not_take_it_out_of_the_job(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2")
+    conf = {"expected_nodes": "node-0+node-1"}
+    node, other = [job.add("exits:ends_its_steps_on_a_signal", conf=conf) for _ in range(2)]
+    kill(node.wait_for("world", timeout_s=2 * TIMEOUT_S)["pid"], signal.SIGUSR1)
+    node.wait_for("completed")
+    other.kill()
+    succeed([node])
+    assert len(node.events("world")) == 2
+
+
+def test_a_worker_fails_if_no_world_will_follow_its_broken_one(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=0).add("exits:steps_unevenly")
+    node.error()
+    assert "all ranks make the same number of steps" in node.log
