@@ -58,11 +58,12 @@ class Saves:
         if changes and marks.deferred:
             writers = dict.fromkeys(_run_of(tables, key) for key in marks.pending)
             size = sum(map(len, filter(None, changes.values())))
-            left = len(changes) + DEFERRED_PER_STEP + size // BYTES_PER_DEFERRED
+            earned = len(changes) + size // BYTES_PER_DEFERRED
+            left = earned + DEFERRED_PER_STEP
             writers.pop(ANY_RUN, None)
             for run_id in (*writers, ANY_RUN):
                 if run_id == ANY_RUN and not self._sweeps(tables.t):
-                    left = max(0, left - DEFERRED_PER_STEP)
+                    left = min(left, earned)
                 deferred = marks.deferred.pop(run_id, {})
                 for key in list(islice(deferred, left)):
                     del deferred[key]

@@ -16,8 +16,8 @@ from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from rdzv_server.storage.etcd.store import EtcdStore
 
 UNLOADABLE_S = 1.0
-"""A shard that this server cannot read is tried again after this long. The server must not exit,
-because the other shards need it.
+"""State that this server could not load is tried again after this long, so that another can win.
+With shards, even damaged state must not make it exit, because the other shards need it.
 """
 
 
@@ -107,7 +107,7 @@ class Cluster:
                     raise
                 self._election.leaderless = True
                 on_trouble(str(error))
-                await pause(UNLOADABLE_S if unloadable else POLL_S)
+                await pause(UNLOADABLE_S)
             else:
                 self._election.leaderless = False
                 on_trouble("")

@@ -48,6 +48,11 @@ PAGE_BYTES, GROWTH_MAX = 4 << 20, 16
 PAGE_S = 2.0
 """A page that takes longer is retried with fewer rows. Older servers wrote larger ones."""
 
+SMALL_PAGE, LOST_S_MAX = 64, 20.0
+"""If even pages of this many rows lose this much time in timeouts, the way to etcd probably drops
+large packets. The load would outlast the jobs, so another server must try.
+"""
+
 FAILING_S_MAX = 60.0
 """A leader that renews its lease but cannot write for this long steps down. Only its own way to
 etcd may be broken, as when that drops large packets.
@@ -325,6 +330,7 @@ class EtcdStore:
         self, low: bytes, end: str, revision: str, rows_max: int
     ) -> Iterator[tuple[bytes, bytes]]:
         limit, growth_max, grows_at = rows_max // GROWTH_MAX, GROWTH_MAX, 0.0
+        lost_s = 0.0
         while True:
             asked_at = time.monotonic()
             request = {
@@ -335,9 +341,14 @@ class EtcdStore:
             except StorageError as error:
                 if limit == 1 or not (error.cause == "io" or "larger than max" in str(error)):
                     raise
+                now = time.monotonic()
+                lost_s += now - asked_at if limit <= SMALL_PAGE else 0
+                if lost_s > LOST_S_MAX:
+                    text = f"{error}, but smaller answers arrive; check the MTU on the way to etcd"
+                    raise StorageError(text, "io") from error
                 limit, growth_max = max(1, limit // 8), 2
                 # If only small pages get through, timeouts must not take most of the time.
-                grows_at = 2 * time.monotonic() - asked_at
+                grows_at = now + (now - asked_at)
                 continue
             found = answer.get("kvs") or []
             for row in found:

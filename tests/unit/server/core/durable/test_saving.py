@@ -514,7 +514,10 @@ def test_the_leftovers_of_a_departed_run_at_most_double_a_burst_of_writes(
         a.add("n")
     records = [one for changes in lab.since() for one in changes.values()]
     assert 0 < records.count(None) <= len(records) / 2
-    assert marks_of(lab).deferred[""]
+    left = len(marks_of(lab).deferred[""])
+    a.ask(msg.Heartbeat(acknowledged=next(a.ids)))
+    a.add("n")
+    assert len(marks_of(lab).deferred[""]) < left, "a run's own deletions must not starve them"
 
 
 def test_a_session_that_ends_deletes_no_reply_that_was_never_stored(lab: RecordingLab) -> None:

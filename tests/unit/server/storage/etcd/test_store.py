@@ -317,26 +317,27 @@ async def test_records_that_are_too_large_to_arrive_together_are_read_in_smaller
     assert (await cluster.loaded())[1] == many
 
 
-async def test_a_load_does_not_run_into_the_same_timeout_every_few_rows(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(("page_s", "gives_up"), [(0.0, False), (0.5, True)])
+async def test_a_load_that_keeps_timing_out_ends_soon_either_way(
+    monkeypatch: pytest.MonkeyPatch, page_s: float, gives_up: bool
 ) -> None:
-    cluster, many, lost_s = Cluster(), changes(200, 1000), [0.0]
+    cluster, many, now = Cluster(), changes(200, 1000), [0.0]
     await off((await cluster.loaded())[0].commit, many)
     cluster.etcd.answer_bytes_max = 2500
     read = cluster.etcd._range
 
-    def slow_to_fail(body: Mapping[str, Any]) -> dict[str, Any]:
-        try:
-            return read(body)
-        except StorageError:
-            lost_s[0] += PAGE_S
-            raise
+    def timed(body: Mapping[str, Any]) -> dict[str, Any]:
+        now[0] += PAGE_S
+        answer = read(body)
+        now[0] -= PAGE_S - page_s
+        return answer
 
-    clock = SimpleNamespace(monotonic=lambda: lost_s[0])
+    clock = SimpleNamespace(monotonic=lambda: now[0])
     monkeypatch.setattr("rdzv_server.storage.etcd.store.time", clock)
-    monkeypatch.setattr(cluster.etcd, "_range", slow_to_fail)
-    assert (await cluster.loaded())[1] == many
-    assert lost_s[0] <= 4 * PAGE_S
+    monkeypatch.setattr(cluster.etcd, "_range", timed)
+    with pytest.raises(StorageError, match="MTU") if gives_up else contextlib.nullcontext():
+        assert (await cluster.loaded())[1] == many
+    assert now[0] <= (60 if gives_up else 4 * PAGE_S)
 
 
 # --- ownership of the prefix --------------------------------------------------------------------
