@@ -1,10 +1,10 @@
 """Scripts that leave the loop early, or before their peers."""
 
-import multiprocessing
+import asyncio
+import copy
 import os
 import signal
 import sys
-import threading
 import time
 from functools import partial
 from typing import Any
@@ -18,19 +18,31 @@ from tests.kit.roles import report
 from tests.kit.wait import TIMEOUT_S, until
 
 
-def replays_sigterm(**_: object) -> None:
-    """Put a signal off, and pass it to the earlier handler later."""
+def passes_sigterm_on(**_: object) -> None:
+    """Handle SIGTERM, and then ask for the earlier action in the way that STYLE names."""
+
+    def handle(*arguments: Any) -> None:
+        if callable(earlier):
+            earlier(*arguments)
+
+    async def handle_for_a_while() -> None:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: None)
+
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     try:
         for world in elastic(model, optimizer):
             with world:
-                earlier: Any = signal.signal(signal.SIGTERM, lambda *_: None)
+                earlier = copy.deepcopy(signal.signal(signal.SIGTERM, handle))
                 signal.raise_signal(signal.SIGTERM)
+                report("could_save")
                 link = vars(world._trainer)["_link"]
                 until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
-                signal.signal(signal.SIGTERM, earlier)
-                earlier(signal.SIGTERM, None)
+                if os.environ["STYLE"] == "asyncio":
+                    asyncio.run(handle_for_a_while())
+                else:
+                    signal.signal(signal.SIGTERM, earlier)
+                signal.raise_signal(signal.SIGTERM)
                 while True:
                     optimizer.step()
                     time.sleep(PACE_S)
@@ -65,34 +77,6 @@ def exits_without_a_step(**_: object) -> None:
         report("saved")
 
 
-def calls_the_earlier_handler(**_: object) -> None:
-    """Let a child and then the worker itself get SIGTERM, and never act on it."""
-
-    def handle(*arguments: Any) -> None:
-        earlier(*arguments)
-
-    def terminate() -> None:
-        signal.raise_signal(signal.SIGTERM)
-        threading.Event().wait()
-
-    vars(sys.modules["rdzv.torch.inprocess.link"])["SIGNALLED_S"] = 0
-    model = torch.nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters())
-    try:
-        for world in elastic(model, optimizer):
-            with world:
-                earlier: Any = signal.signal(signal.SIGTERM, handle)
-                (child := multiprocessing.get_context("fork").Process(target=terminate)).start()
-                child.join()
-                signal.raise_signal(signal.SIGTERM)
-                report("could_save")
-                while True:
-                    optimizer.step()
-                    time.sleep(PACE_S)
-    finally:
-        report("saved")
-
-
 def ends_its_steps_on_a_signal(**_: object) -> None:
     """The peer never completes the block."""
     signals: list[int] = []
@@ -106,12 +90,3 @@ def ends_its_steps_on_a_signal(**_: object) -> None:
                 time.sleep(PACE_S)
             report("completed")
     report("saved")
-
-
-def steps_unevenly(**_: object) -> None:
-    """Fail in a collective after the agent has let the others leave the loop."""
-    for world in elastic():
-        with world:
-            link = vars(world._trainer)["_link"]
-            link._finished = True
-            raise dist.DistNetworkError("connection closed by peer")

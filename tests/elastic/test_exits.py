@@ -18,18 +18,15 @@ def test_a_script_that_has_no_step_left_exits_as_usual(cluster: Cluster) -> None
     assert node.events("saved")
 
 
-def test_a_sigterm_that_the_script_has_put_off_ends_it_later(cluster: Cluster) -> None:
-    Job(cluster, "1").add("exits:replays_sigterm").wait_for("saved", timeout_s=2 * TIMEOUT_S)
-
-
 def test_an_exit_in_a_handler_that_had_to_wait_does_not_finish_the_job(cluster: Cluster) -> None:
     node = Job(cluster, "1", restarts=0).add("exits:preempted_while_building")
     node.error()
     assert "failed: SystemExit: 0" in node.log
 
 
-def test_a_handler_that_calls_its_predecessor_leaves_time_to_save(cluster: Cluster) -> None:
-    node = Job(cluster, "1").add("exits:calls_the_earlier_handler")
+@pytest.mark.parametrize("style", ["restores", "asyncio"])
+def test_a_script_sees_sigterms_default_and_can_return_to_it(cluster: Cluster, style: str) -> None:
+    node = Job(cluster, "1").add("exits:passes_sigterm_on", environment={"STYLE": style})
     node.wait_for("saved", timeout_s=2 * TIMEOUT_S)
     assert node.events("could_save")
 
@@ -53,9 +50,3 @@ def test_a_signal_to_the_worker_alone_does_not_take_it_out_of_the_job(cluster: C
     other.kill()
     succeed([node])
     assert len(node.events("world")) == 2
-
-
-def test_a_worker_fails_if_no_world_will_follow_its_broken_one(cluster: Cluster) -> None:
-    node = Job(cluster, "1", restarts=0).add("exits:steps_unevenly")
-    node.error()
-    assert "all ranks make the same number of steps" in node.log

@@ -26,6 +26,7 @@ from rdzv.engine import forks
 from rdzv.engine.latch import SIGNAL_LOOK_S
 from rdzv.exits import is_within_handler
 from rdzv.operations import printable
+from rdzv.torch.inprocess import sigterm
 from rdzv.torch.inprocess.channel import (
     Attachment,
     Channel,
@@ -39,6 +40,7 @@ from rdzv.torch.inprocess.channel import (
 from rdzv.torch.inprocess.laps import Laps
 from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
+from rdzv.torch.inprocess.sigterm import TERMINATED
 from rdzv.torch.inprocess.warm_up import (
     ONLY_IF_HANDLED,
     WITHOUT_CLEANUP,
@@ -49,11 +51,9 @@ from rdzv.torch.inprocess.warm_up import (
 )
 from rdzv.torch.launch import SHUTDOWN_S
 
-TERMINATED = 128 + signal.SIGTERM
-
 SIGNALLED_S = 10.0
-"""A script that has handled SIGTERM waits this long for a world in which it can act on it, and has
-as long to act if it has called our handler too. That leaves 20 s until torchrun kills it.
+"""A script that has handled SIGTERM waits this long for a world in which it can act on it. That
+leaves it 20 s for its cleanup before torchrun kills it.
 """
 
 UNWIND_S = 2.0
@@ -66,9 +66,6 @@ PASSED_ON = {signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signa
 
 ORPHAN_LOOK_S = 0.05
 """A worker without an agent exits this soon after its save."""
-
-UNHANDLED = b"\xff"
-"""Tells the link's thread that the script leaves a SIGTERM to it. No signal has this number."""
 
 INTERRUPT = signal.SIGURG
 """Gets the main thread out of long work. SIGTERM may belong to the script, and this one is free."""
@@ -136,11 +133,13 @@ def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
     os._exit(code)
 
 
+def _is_manager(child: BaseProcess) -> bool:
+    return type(child).__module__.startswith("multiprocessing.") and "Manager-" in child.name
+
+
 def _helpers() -> list[BaseProcess]:
     """Return the children that only an orderly exit ends. Others may be writing a checkpoint."""
-    found = [
-        one for one in multiprocessing.active_children() if one.daemon or "Manager" in one.name
-    ]
+    found = [one for one in multiprocessing.active_children() if one.daemon or _is_manager(one)]
     for thread in map(vars, threading.enumerate()):  # Each ProcessPoolExecutor has one.
         if thread.get("pending_work_items") == {}:
             found += thread.get("processes", {}).values()
@@ -194,18 +193,14 @@ class Link:
         """SIGTERM has arrived, whoever handles it."""
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
-        self._stands_by = self._handles = self._is_child = False
+        self._stands_by = self._handles = False
         self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
         self._handled_at = -math.inf
         """The script has handled a SIGTERM in its world, and may be acting on it."""
-        self._chained_at = math.inf
-        """The script's handler for SIGTERM has called ours, as its predecessor."""
         self._agent_stops = self._passed_on = False
         """torchrun has passed another signal on, and sends no SIGTERM before it kills."""
-        self._default = self._on_default
-        """Stands in for SIGTERM's default action. A bound method is a new object each time."""
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
         self._thread = threading.Thread(target=self._main, name="rdzv-link", daemon=True)
@@ -221,7 +216,7 @@ class Link:
             os.environ["ROLE_NAME"],
         )
         self._channel.send(Update(Did.ATTACH, 0, attachment=place))
-        self.check_handler()
+        self.report_handler()
         if self.newest is self.stay:
             self._mute()
         self._thread.start()
@@ -247,16 +242,7 @@ class Link:
         self.tell(Did.PAUSE)
         if for_good:
             self._mute()
-
-        def has_world() -> bool:
-            return self.newest is not self.stay and not (for_good or self._released)
-
-        self._idle(lambda: has_world() or (self._finished and not for_good))
-        if self._finished:
-            raise RuntimeError(
-                "the other workers have completed the loop and left it. Check that all ranks make "
-                f"the same number of steps. Here, {self.stay.over}"
-            )
+        self._idle(lambda: self.newest is not self.stay and not (for_good or self._released))
 
     def enter(self) -> Stay:
         """Move the main thread into the newest world."""
@@ -273,7 +259,7 @@ class Link:
     def begin_step(self) -> str:
         """Count a step. If all ranks have agreed to stop before it, return the reason instead."""
         stay = self.stay
-        self.check_handler()
+        self.report_handler()
         if not stay.steps:
             self.tell(Did.PROGRESS)
         with self.changed:
@@ -306,12 +292,12 @@ class Link:
     def await_second_signal(self) -> None:
         """Like the pool's, for a worker that a scheduler's SIGTERM has made fail by its loader."""
         with self.changed:
-            if not self._released and signal.getsignal(signal.SIGTERM) is self._default:
+            if not self._released and sigterm.is_unhandled():
                 self.changed.wait_for(lambda: self._sigterms != 1, SECOND_SIGNAL_S)
 
     def forked(self) -> None:
         """A child, such as a data loader's, must not hide this process's death or act for it."""
-        self.closed = self._is_child = True
+        self.closed = True
         self._stop_listening(keep_handler=False)
         self._channel.sock.close()
 
@@ -333,28 +319,25 @@ class Link:
                 if not (self.signalled or (self._interrupted and self._may_be_stopping())):
                     self.changed.wait(SIGNAL_LOOK_S)
                 elif not self.changed.wait(SIGNALLED_S):
-                    self._on_sigterm(unhandled=True)
+                    self._on_sigterm()
 
     def _may_be_stopping(self) -> bool:
         """A muted worker must not run the script's cleanup, so it waits for its signal."""
         return self._passed_on and not self._muted
 
-    def check_handler(self) -> None:
-        """Call this at each step. The agent must leave SIGTERM to a script that has a handler."""
+    def report_handler(self) -> None:
+        """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
         if not self._handles and self._has_handler():
             self._handles = True
             self.tell(Did.SET_HANDLER)
-        if time.monotonic() > self._chained_at + SIGNALLED_S:  # The script wants the default.
-            self._chained_at = math.inf
-            self._leave_unhandled()
 
     def _has_handler(self) -> bool:
-        return signal.getsignal(signal.SIGTERM) not in (self._default, signal.SIG_DFL)
+        return sigterm.installed(signal.SIGTERM) not in (sigterm.stand_in, signal.SIG_DFL)
 
     def _mute(self) -> None:
         if not self._muted and threading.current_thread() is threading.main_thread():
             self._muted = {
-                one: unguarded(signal.signal(one, how))
+                one: unguarded(sigterm.install(one, how))
                 for one, how in WITHOUT_CLEANUP.items()
                 if how is signal.SIG_DFL or not _handled_in_c(one)
                 if one not in ONLY_IF_HANDLED or is_from_script(signal.getsignal(one))
@@ -371,10 +354,10 @@ class Link:
         while self._muted:
             number, handler = self._muted.popitem()
             if signal.getsignal(number) is WITHOUT_CLEANUP[signal.Signals(number)]:
-                is_stale = self.closed and handler is self._default
-                signal.signal(number, signal.SIG_DFL if is_stale else handler or signal.SIG_DFL)
+                is_stale = self.closed and handler is sigterm.stand_in
+                sigterm.install(number, signal.SIG_DFL if is_stale else handler or signal.SIG_DFL)
         if defer:
-            defer_handlers(but=self._default)
+            defer_handlers()
 
     def _listen_for_signals(self) -> None:
         """Python runs handlers only in the main thread, but writes to this socket at once."""
@@ -387,8 +370,7 @@ class Link:
         os.register_at_fork(
             before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm
         )
-        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, self._default)
+        sigterm.begin(self._repeat_lost_sigterm)
         if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
 
@@ -406,8 +388,7 @@ class Link:
             signal.set_wakeup_fd(-1)
             if signal.getsignal(INTERRUPT) == self._on_interrupt:
                 signal.signal(INTERRUPT, signal.SIG_DFL)
-        if not keep_handler and signal.getsignal(signal.SIGTERM) is self._default:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        sigterm.end(keep_handler=keep_handler)
         self._signals_in.close()
         self._signals_out.close()
 
@@ -454,18 +435,13 @@ class Link:
             _last_words("SIGTERM found it in a collective, in a step, or without its state")
         os._exit(TERMINATED)
 
-    def _on_default(self, number: int, frame: object) -> None:
-        """A script may call this too, to replay a signal, or as the predecessor of its handler."""
-        if self._is_child:
-            raise SystemExit(TERMINATED)
-        if signal.getsignal(signal.SIGTERM) is self._default:
-            self._leave_unhandled()
-        else:  # That handler may have set a flag, on which the script saves after a step.
-            self._chained_at = min(self._chained_at, time.monotonic())
-
-    def _leave_unhandled(self) -> None:
-        with contextlib.suppress(OSError):
-            self._signals_in.send(UNHANDLED)
+    def _repeat_lost_sigterm(self) -> None:
+        """An asyncio loop that has removed its handlers has also ended our wakeups."""
+        own = self._signals_in.fileno()
+        if (taken := signal.set_wakeup_fd(own, warn_on_full_buffer=False)) == -1:
+            signal.raise_signal(signal.SIGTERM)
+        elif taken != own:
+            signal.set_wakeup_fd(taken)
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():
@@ -478,13 +454,11 @@ class Link:
         self._passed_on |= self._agent_stops and not PASSED_ON.isdisjoint(numbers)
         self._sigterms += numbers.count(signal.SIGTERM)
         if signal.SIGTERM in numbers:
-            self._on_sigterm(unhandled=signal.getsignal(signal.SIGTERM) is self._default)
-        if UNHANDLED in numbers and not self._terminated:
-            self._on_sigterm(unhandled=True)
+            self._on_sigterm()
 
-    def _on_sigterm(self, *, unhandled: bool) -> None:
+    def _on_sigterm(self) -> None:
         self.signalled = True
-        if unhandled or self.paused or self._released:
+        if self.paused or self._released or sigterm.is_unhandled():
             self._terminated = True
             self.tell(Did.SIGTERM)
         else:

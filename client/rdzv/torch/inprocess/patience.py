@@ -28,6 +28,12 @@ STARTUP_S = 0.5
 SECOND_SIGNAL_S = 1.0
 """torchrun's SIGTERM follows a scheduler's within 0.1 s by default. A save needs the other time."""
 
+UNEVEN = (
+    "is still in the loop, which another worker of this node completed minutes ago. If it is not "
+    "working, it waits in a collective: check that all ranks make the same number of steps"
+)
+"""Nothing shows which of the two it is, so the others keep waiting."""
+
 UNREACHABLE = (
     "this node is new, and the ranks did not connect in time since it joined. Look for a firewall "
     "or a wrong interface between it and the others. If they are only slow, raise pause_timeout"

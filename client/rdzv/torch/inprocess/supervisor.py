@@ -26,6 +26,7 @@ from rdzv.torch.inprocess.patience import (
     FOLLOW_S,
     LEAVING_S,
     STARTUP_S,
+    UNEVEN,
     UNREACHABLE,
 )
 from rdzv.torch.inprocess.pool import Pool
@@ -397,9 +398,10 @@ class Supervisor:
 
     def _complete(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
         """End the loop on all nodes or on none. A node that finished cannot help the others."""
-        if self._pool.silent(Did.COMPLETE, Did.EXIT):
-            if time.monotonic() > self._pool.completed_at + COMPLETE_S and not generation.over:
-                self._finish(together=False, late=True)
+        if worker := self._pool.silent(Did.COMPLETE, Did.EXIT):
+            if time.monotonic() > self._pool.completed_at + COMPLETE_S:  # It may only be saving.
+                self._pool.completed_at = math.inf
+                self._log(logging.WARNING, f"{worker} {UNEVEN}")
             return
         if not meeting:
             meeting.append(self._meet(generation, "complete", None, COMPLETE_S))
@@ -412,17 +414,14 @@ class Supervisor:
         finish_by = self._finish_by + (0 if futile else COMPLETE_S)
         late |= time.monotonic() > finish_by and not generation.over
         if isinstance(reply, msg.Released) or late or not self._pool.silent(Did.EXIT):
-            self._finish(together=isinstance(reply, msg.Released), late=late)
-
-    def _finish(self, *, together: bool, late: bool) -> None:
-        self._completed, self._went_ahead = True, not together
-        if late:
-            text = "the workers leave the loop, though not all ranks have completed it in time"
-            self._log(logging.WARNING, text)
-        if together:
-            self._spared_until = time.monotonic() + COMPLETE_S
-        self._pool.order(Do.FINISH)
-        raise DetachedError
+            self._completed, self._went_ahead = True, not isinstance(reply, msg.Released)
+            if late:
+                text = "the workers leave the loop, though not all nodes have completed it in time"
+                self._log(logging.WARNING, text)
+            if isinstance(reply, msg.Released):
+                self._spared_until = time.monotonic() + COMPLETE_S
+            self._pool.order(Do.FINISH)
+            raise DetachedError
 
     def _shut(self, generation: Generation, reason: str) -> None:
         if self._up is self._generation:

@@ -24,6 +24,7 @@ from torch.utils.data import get_worker_info
 
 from rdzv import worker
 from rdzv.torch.inprocess import channel
+from rdzv.torch.inprocess.sigterm import install
 
 Handler = Callable[[int, FrameType | None], object]
 
@@ -38,7 +39,6 @@ WITHOUT_CLEANUP = {
 script's own handlers and `finally` blocks would save its useless state over the checkpoint.
 """
 
-_install = signal.signal
 _guarded_pid = 0
 """A forked child has its own handlers, which run as usual."""
 _wraps = True
@@ -66,7 +66,7 @@ class _GuardedHandler:
         elif _guarded_pid != os.getpid() or (os.environ[worker.FENCE] and not _untrained):
             self.handler(number, frame)
         elif WITHOUT_CLEANUP.get(signal.Signals(number)) is signal.SIG_DFL:
-            _install(number, signal.SIG_DFL)
+            install(number, signal.SIG_DFL)
             os.kill(_guarded_pid, number)
 
 
@@ -74,7 +74,7 @@ def _drop_agents_handlers() -> None:
     """A forked worker inherits them. Their exception would look like the end of a world."""
     for number in signal.valid_signals():
         if unguarded(signal.getsignal(number)) is _terminate_process_handler:
-            _install(number, _interrupt if number == signal.SIGINT else signal.SIG_DFL)
+            install(number, _interrupt if number == signal.SIGINT else signal.SIG_DFL)
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
@@ -131,17 +131,17 @@ def lift_guard() -> None:
     if threading.current_thread() is threading.main_thread():
         for number in WITHOUT_CLEANUP:
             if isinstance(handler := signal.getsignal(number), _GuardedHandler):
-                _install(number, handler.handler)
+                install(number, handler.handler)
 
 
-def defer_handlers(*, but: object) -> None:
+def defer_handlers() -> None:
     """Delay the handlers while the script builds a model that gets the state a moment later."""
     global _deferring
     _deferring = True
     if threading.current_thread() is threading.main_thread():
         for number in WITHOUT_CLEANUP.keys() - {signal.SIGALRM}:  # A late timeout would be false.
-            if is_from_script(handler := signal.getsignal(number)) and handler is not but:
-                _install(number, _GuardedHandler(unguarded(handler)))
+            if is_from_script(handler := signal.getsignal(number)):
+                install(number, _GuardedHandler(unguarded(handler)))
 
 
 def is_rebuilding() -> bool:
@@ -164,7 +164,7 @@ def stop_wrapping() -> None:
     global _wraps
     _wraps = False
     if signal.signal is _install_guarded:
-        signal.signal = _install
+        signal.signal = install
 
 
 def unguarded(handler: Any) -> Any:
@@ -183,4 +183,4 @@ def _install_guarded(signalnum: int, handler: Any) -> Any:
     is_guarded &= signalnum in WITHOUT_CLEANUP and signalnum != signal.SIGALRM
     if _wraps and is_guarded and not _is_helper():
         handler = _GuardedHandler(handler)
-    return unguarded(_install(signalnum, handler))
+    return unguarded(install(signalnum, handler))

@@ -39,7 +39,7 @@ class Guarded:
         self.optimizers = [torch.optim.AdamW(one.parameters(), fused=fused) for one in self.model]
         self.scaler = torch.amp.GradScaler("cpu")
         self.link = cast("Any", SimpleNamespace(begin_step=lambda: "", counts_steps=False))
-        self.link.check_handler = lambda: None
+        self.link.report_handler = lambda: None
         self.gate = StepGate(self.link, torch.device("cpu"))
         self.gate._flag = Flag()  # type: ignore[assignment]
         self.begin()

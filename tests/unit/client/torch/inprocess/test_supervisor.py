@@ -235,7 +235,7 @@ def test_the_rest_of_a_node_is_stopped_if_torchrun_misses_a_death(
     assert signals[0] == signal.SIGTERM
 
 
-def test_a_worker_that_has_completed_does_not_wait_for_ever_for_one_of_its_own_node(
+def test_a_worker_that_keeps_its_siblings_waiting_at_the_end_is_named(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rdzv.torch.inprocess.supervisor.COMPLETE_S", 0)
@@ -244,8 +244,11 @@ def test_a_worker_that_has_completed_does_not_wait_for_ever_for_one_of_its_own_n
     host.attach(cluster, 1, 2)
     other.enters()
     host.enters()
+    lines: list[str] = []
+    monkeypatch.setattr(host.supervisor, "_log", lambda _, text: lines.append(text))
     host.say(Did.COMPLETE)
-    host.gets(Do.FINISH)
+    until(lambda: any("same number of steps" in one for one in lines), TIMEOUT_S, "a warning")
+    assert not host.has_order
 
 
 def test_a_stranger_on_the_socket_changes_nothing(cluster: Cluster) -> None:
