@@ -128,9 +128,11 @@ def _last_words(reason: str) -> None:
 def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
     """A `finally` block might save a useless state, and an orderly exit would abort NCCL."""
     _last_words(reason)
-    for child in _helpers():  # One may hold a pipe that a shell waits for.
-        child.kill()
-    os._exit(code)
+    try:
+        for child in _helpers():  # One may hold a pipe that a shell waits for.
+            child.kill()
+    finally:  # Other threads may start or close children meanwhile.
+        os._exit(code)
 
 
 def _is_manager(child: BaseProcess) -> bool:
