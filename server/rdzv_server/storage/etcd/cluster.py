@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import math
+import time
 from collections.abc import Callable
 
 from rdzv_server import log
@@ -13,7 +14,7 @@ from rdzv_server.storage.etcd.gateway import Gateway, pause
 from rdzv_server.storage.etcd.owner import register
 from rdzv_server.storage.etcd.padding import Padding
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
-from rdzv_server.storage.etcd.store import EtcdStore
+from rdzv_server.storage.etcd.store import LOST_S_MAX, EtcdStore
 
 UNLOADABLE_S = 1.0
 """State that this server could not load is tried again after this long, so that another can win.
@@ -97,6 +98,7 @@ class Cluster:
             store = EtcdStore(
                 self._gateway, self._place, claim, lead, self._name, written=padding.written
             )
+            began = time.monotonic()
             try:
                 await self.check()  # etcd may have been emptied since the start
                 records = await asyncio.to_thread(store.load)
@@ -107,7 +109,8 @@ class Cluster:
                     raise
                 self._election.leaderless = True
                 on_trouble(str(error))
-                await pause(UNLOADABLE_S)
+                crawled = time.monotonic() - began > LOST_S_MAX
+                await pause(UNLOADABLE_S if unloadable or crawled else POLL_S)
             else:
                 self._election.leaderless = False
                 on_trouble("")
