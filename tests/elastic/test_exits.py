@@ -50,3 +50,12 @@ def test_a_signal_to_the_worker_alone_does_not_take_it_out_of_the_job(cluster: C
     other.kill()
     succeed([node])
     assert len(node.events("world")) == 2
+
+
+def test_ctrl_c_before_torchruns_first_look_at_its_workers_lets_them_save(cluster: Cluster) -> None:
+    job = Job(cluster, "1", flags=["--monitor-interval=600"])
+    node = job.add("cleanup:leaves_on_ctrl_c", environment={"LEAVES": "1"})
+    node.wait_for("step", timeout_s=2 * TIMEOUT_S)
+    node.signal(signal.SIGINT)
+    node.wait(2 * TIMEOUT_S)
+    assert node.events("saved"), node.log

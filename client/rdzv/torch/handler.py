@@ -111,6 +111,8 @@ def _leave_after_signals() -> None:
         if not (is_own and isinstance(error, SignalException) and isinstance(handler, RdzvHandler)):
             stop_workers(agent, *args, **kwargs)
             return
+        if signal.getsignal(error.sigval) is _terminate_process_handler:
+            handler._prepare_to_stop()  # Our own handler is installed only by torch's next poll.
         # After a second signal torch waits once more, and the workers may still be saving.
         is_last, handler._stopping = handler._stopping, True
         try:
@@ -395,10 +397,14 @@ class RdzvHandler(RendezvousHandler):
         if number == signal.SIGTERM and supervisor is not None and supervisor.takes_sigterm:
             supervisor.leave("it got SIGTERM")
         else:
-            if supervisor is not None:
-                supervisor.note_signal()
-            self._kill_unplaced_workers()
+            self._prepare_to_stop()
             _terminate_process_handler(number, frame)
+
+    def _prepare_to_stop(self) -> None:
+        """Call this before torch passes a signal on to the workers."""
+        if self._supervisor is not None:
+            self._supervisor.note_signal()
+            self._kill_unplaced_workers()
 
     def _kill_unplaced_workers(self) -> None:
         """On a signal, a provisional rank 0 might save untrained weights over the checkpoint."""
