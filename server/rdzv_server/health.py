@@ -7,6 +7,7 @@ from msgspec import Struct, field
 
 from rdzv_proto.text import visible
 from rdzv_server import log
+from rdzv_server.core.state import payers
 from rdzv_server.core.state.clock import RunClock
 from rdzv_server.core.state.histogram import Histogram
 
@@ -133,14 +134,8 @@ class Starvation:
         """Name the largest sender of long requests, if those explain half of the lost time."""
         senders: defaultdict[str, float] = defaultdict(float)
         for account, spent_s in self._stalled_by.items():
-            senders[_sender(account)] += spent_s
+            senders[payers.describe(account)] += spent_s
         self._stalled_by.clear()
         if sum(senders.values()) <= lost_s / 2:
             return ""
         return max(senders, key=senders.__getitem__)
-
-
-def _sender(account: str) -> str:
-    """An account is `RUN`, `PART<tab>RUN`, or has an empty field where it belongs to no run."""
-    *parts, last = account.split("\t")
-    return " ".join([*filter(None, parts), last]) if "" in parts else f"run {last}"

@@ -29,6 +29,7 @@ from rdzv_server.core.rules import (
     waits,
 )
 from rdzv_server.core.settings import Identity, Settings
+from rdzv_server.core.state import payers
 from rdzv_server.core.state.quotas import LARGE_REPLIES
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.sessions import ConnectionState, Role
@@ -256,7 +257,7 @@ class Coordinator:
         if connection is None or connection.role is None:
             return None
         # Tools have their own account, so that a dashboard cannot delay a run's heartbeats.
-        return self.run_of(conn) or f"tools\t{connection.tool_account}"
+        return self.run_of(conn) or payers.beside(connection.tool_account, "tools")
 
     def store_greeted(self, conn: int) -> bool:
         """Return True if this TCPStore client has sent its hello."""

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from rdzv_server.core.state import payers
 from rdzv_server.core.state.clock import TICK_S
 
 PER_CONNECTION_S = 0.001
@@ -232,7 +233,7 @@ class Pace:
         """Return the share for a run's hellos and disconnects. They must not wait behind its
         requests, and each can make the core look at the whole run.
         """
-        return self.share(f"presence\t{run}")
+        return self.share(payers.beside(run, "presence"))
 
     def has_time(self, share: Share) -> bool:
         return not share.waiting and self.left_s(share) > 0

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from rdzv_proto import limits
 from rdzv_server.core import events
+from rdzv_server.core.state import payers
 from rdzv_server.net.accept import Abortable, Acceptor, Reporter
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.backlog import Room
@@ -69,7 +70,7 @@ class StoreConnection(Stream):
         host.handle(events.StoreOpened(self.conn, self.listener, self.peer_host))
         self._pace.flush()
         if (client := host.core.tables.store_clients.get(self.conn)) is not None:
-            self.share = self._pace.share(f"stores\t{client.store.run_id}")
+            self.share = self._pace.share(payers.beside(client.store.run_id, "stores"))
             self.backlog = host.backlogs.of(client.store.run_id, self.share, stores=True)
 
     def data_received(self, data: bytes) -> None:

@@ -16,12 +16,13 @@ from functools import partial
 from typing import Any, cast
 
 from rdzv_server.background import in_thread
+from rdzv_server.core.state import payers
 from rdzv_server.net.listen import host_of
 from rdzv_server.net.pacing import PER_CONNECTION_S, Pace, Share
 from rdzv_server.tls import RECORD_BYTES_MAX
 
-HANDSHAKES = "\thandshakes"
-"""The name of their share. A run id cannot contain a tab."""
+HANDSHAKES = payers.outside_runs("handshakes")
+"""The name of their share."""
 
 INCOMING_BYTES_MAX = RECORD_BYTES_MAX + 512
 """OpenSSL's buffers never shrink, so they get about one record at a time, with its overhead. An

@@ -8,6 +8,7 @@ import pytest
 from rdzv_server import log
 from rdzv_server.core.state.clock import RunClock
 from rdzv_server.core.state.histogram import Histogram
+from rdzv_server.core.state.payers import beside, outside_runs
 from rdzv_server.health import (
     COMMIT_S,
     LAG_S,
@@ -107,8 +108,8 @@ def test_only_lasting_starvation_is_logged_and_only_once(
 @pytest.mark.parametrize(
     ("spent_s", "sender"),
     [
-        ({"a": 0.08, "tools\tb": 0.05, "stores\tb": 0.05}, "run b"),
-        ({"tools\t\tread": 0.2}, "tools read"),
+        ({"a": 0.08, beside("b", "tools"): 0.05, beside("b", "stores"): 0.05}, "run b"),
+        ({beside(outside_runs("read"), "tools"): 0.2}, "tools read"),
         ({"a": 0.01}, None),
     ],
     ids=["a run", "a dashboard", "too little to explain it"],

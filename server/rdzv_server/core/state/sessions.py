@@ -14,10 +14,11 @@ from msgspec import Struct
 from rdzv_proto import PROTOCOL_VERSION
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope
+from rdzv_server.core.state import payers
 from rdzv_server.core.state.quotas import Account, LargeReply, has_content, shrunk
 
-SCOPE_ACCOUNTS = {scope: f"\t{scope.value}" for scope in Scope}
-"""The accounts of tools whose tokens are for all runs. A run id cannot contain a tab."""
+SCOPE_ACCOUNTS = {scope: payers.outside_runs(scope.value) for scope in Scope}
+"""The accounts of tools whose tokens are for all runs."""
 
 
 class Role(enum.Enum):
