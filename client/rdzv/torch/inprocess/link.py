@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from multiprocessing.process import BaseProcess
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 
 from rdzv import children, worker
 from rdzv.engine import forks
@@ -366,7 +366,7 @@ class Link:
         if threading.current_thread() is not threading.main_thread():
             return
         self._signals_in.setblocking(False)
-        self._hears_signals = self._take_wakeups()
+        self._hears_signals = self._take_wakeups() != "other"
         if not self._hears_signals:
             return
         os.register_at_fork(
@@ -376,13 +376,13 @@ class Link:
         if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
 
-    def _take_wakeups(self) -> bool:
-        """Return False if other code has the process's only descriptor for signals."""
+    def _take_wakeups(self) -> Literal["nobody", "link", "other"]:
+        """Return who had the process's only descriptor for signals. Other code keeps it."""
         own = self._signals_in.fileno()
         if (taken := signal.set_wakeup_fd(own, warn_on_full_buffer=False)) in (-1, own):
-            return True
+            return "link" if taken == own else "nobody"
         signal.set_wakeup_fd(taken)
-        return False
+        return "other"
 
     def _stop_listening(self, *, keep_handler: bool) -> None:
         if self._hears_signals:
@@ -439,11 +439,8 @@ class Link:
 
     def _repeat_lost_sigterm(self) -> None:
         """An asyncio loop that has removed its handlers has also ended our wakeups."""
-        own = self._signals_in.fileno()
-        if (taken := signal.set_wakeup_fd(own, warn_on_full_buffer=False)) == -1:
+        if self._take_wakeups() == "nobody":
             signal.raise_signal(signal.SIGTERM)
-        elif taken != own:
-            signal.set_wakeup_fd(taken)
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():

@@ -88,14 +88,12 @@ class Pool:
         return next((w for w in self.workers if w.said.keys().isdisjoint(kinds)), None)
 
     def order(self, what: Do, text: str = "", steps: int = 0, *, leaves: bool = False) -> None:
-        for worker in self.workers:
-            worker.channel.send(Order(what, self.world, text, steps, leaves=leaves))
+        self._tell_all(Order(what, self.world, text, steps, leaves=leaves))
 
     def release(self) -> None:
         """Tell the workers that no further world will come, also those that attach later."""
         self._release = Order(Do.RELEASE, self.world, shutdown_s=self._shutdown_s)
-        for worker in self.workers:
-            worker.channel.send(self._release)
+        self._tell_all(self._release)
 
     def next_world(self) -> None:
         self.world += 1
@@ -170,6 +168,10 @@ class Pool:
             assert isinstance(key.fileobj, socket.socket), "only sockets are registered"
             self._drop(key.fileobj)
         self._wake_in.close()
+
+    def _tell_all(self, order: Order) -> None:
+        for worker in self.workers:
+            worker.channel.send(order)
 
     def _accept(self) -> None:
         sock, _ = self._listener.accept()
