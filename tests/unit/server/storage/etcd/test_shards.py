@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Mapping
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from rdzv_server.storage.etcd.gateway import Gateway
 from rdzv_server.storage.etcd.owner import register
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
 from rdzv_server.storage.etcd.store import SCHEMA, EtcdStore
+from tests.kit.wait import TIMEOUT_S
 from tests.unit.server.net.waiting import until
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
 from tests.unit.server.storage.etcd.test_election import win
@@ -144,3 +146,27 @@ async def test_a_server_that_cannot_read_one_shard_leads_another(
     await server.resign()
     assert server.shard != claim.shard
     assert "99" in "".join(troubles)
+
+
+@pytest.mark.parametrize("crawled", [True, False], ids=["it crawled", "it failed at once"])
+async def test_a_server_lets_another_win_only_if_its_failed_load_took_long(
+    monkeypatch: pytest.MonkeyPatch, crawled: bool
+) -> None:
+    etcd, troubles = FakeGateway(), list[str]()
+    load = Mock(side_effect=[StorageError("no answer", "io"), {}])
+    monkeypatch.setattr(EtcdStore, "load", load)
+    monkeypatch.setattr(cluster, "Gateway", lambda *_: etcd)
+    monkeypatch.setattr(cluster, "UNLOADABLE_S", 3600)
+    monkeypatch.setattr(cluster, "POLL_S", 0)
+    monkeypatch.setattr(cluster, "LOST_S_MAX", -1 if crawled else 3600)
+    server = cluster.Cluster(
+        place(1), EtcdCredentials(), address="a:1", lease_s=3600, name="rdzv", owed=set()
+    )
+    election = asyncio.create_task(server.win(lambda _: None, troubles.append))
+    await until(lambda: "no answer" in troubles)
+    if crawled:
+        await win(candidate(etcd, 1, "b:1"))
+        election.cancel()
+    await asyncio.wait([election], timeout=TIMEOUT_S)
+    assert etcd.rows[place(1).leader_keys[0]].value == (b"b:1" if crawled else b"a:1")
+    await server.resign()
