@@ -62,8 +62,8 @@ class Saves:
             left = earned + DEFERRED_PER_STEP
             writers.pop(ANY_RUN, None)
             for run_id in (*writers, ANY_RUN):
-                if run_id == ANY_RUN and not self._sweeps(tables.t):
-                    left = min(left, earned)
+                if run_id == ANY_RUN:  # Heartbeats make marks for free, which must not use this up.
+                    left = max(left, earned) if self._sweeps(tables.t) else earned
                 deferred = marks.deferred.pop(run_id, {})
                 for key in list(islice(deferred, left)):
                     del deferred[key]

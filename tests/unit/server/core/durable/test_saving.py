@@ -11,7 +11,7 @@ from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
 from rdzv_server.core.state.records import Key, StoredRun, StoredSession, key_bytes, key_of, unpack
 from rdzv_server.core.state.runs import keys_of_run
-from rdzv_server.core.state.tables import Marks
+from rdzv_server.core.state.tables import ANY_RUN, Marks
 from tests.lab import RUN, Lab, beat_all, expect, policy
 
 
@@ -463,6 +463,20 @@ def test_large_replies_do_not_pile_up_behind_the_deletions_of_small_ones(
         node.ask(msg.KvCas(key="k", expected=old, value=new))
     stored = {name: record for changes in lab.since() for name, record in changes.items()}
     assert sum(key_of(name)[0] == "content" for name in stored if stored[name]) == 1
+
+
+def test_a_run_cannot_keep_its_leftovers_stored_by_means_of_heartbeats(
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(saving, "DEFERRED_PER_STEP", 0)
+    writer, *others = lab.world(*"abcdefghij")
+    leftovers = marks_of(lab).deferred.setdefault(ANY_RUN, {})
+    leftovers.update(dict.fromkeys(("reply", 10**6, number) for number in range(20)))
+    for _ in range(10):
+        for node in others:
+            node.ask(msg.Heartbeat(acknowledged=next(node.ids)))
+        writer.ask(msg.KvAdd(key="n", delta=1))
+    assert ANY_RUN not in marks_of(lab).deferred
 
 
 @pytest.mark.parametrize("writes", range(4))
