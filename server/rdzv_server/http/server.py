@@ -58,8 +58,12 @@ class HttpServer(web.Server):
         self._metrics, self._limit = metrics, limit
         self._runner = web.ServerRunner(self, shutdown_timeout=CLOSE_S)
         self._open: dict[web.RequestHandler, tuple[asyncio.Transport, asyncio.TimerHandle]] = {}
-        self._idle: dict[web.RequestHandler, str] = {}
-        """The connections without a complete request and their hosts, oldest first."""
+        self._hosts: dict[web.RequestHandler, str] = {}
+        """The peers of all connections, oldest first."""
+        self._idle: set[web.RequestHandler] = set()
+        """The connections without a complete request."""
+        self._rendering: set[web.RequestHandler] = set()
+        """These wait for the metrics. All others wait for their peers, which may never read."""
 
     async def start(self, sockets: Sequence[socket.socket]) -> None:
         self._metrics.start()
@@ -80,14 +84,15 @@ class HttpServer(web.Server):
         return _QuietHandler(self)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
-        """At the limit, cut the oldest idle connection of the host that has the most of them."""
+        """At the limit, cut an old connection of the host that has the most of them."""
         super().connection_made(handler, transport)
         timer = asyncio.get_running_loop().call_later(LIFETIME_S, self._cut, handler)
         self._open[handler] = transport, timer
-        self._idle[handler] = (transport.get_extra_info("peername") or ("",))[0]
+        self._hosts[handler] = (transport.get_extra_info("peername") or ("",))[0]
+        self._idle.add(handler)
         if len(self._open) > self._limit:
-            counts = Counter(self._idle.values())
-            self._cut(max(self._idle, key=lambda idle: counts[self._idle[idle]]))
+            hosts, counts = self._hosts, Counter(self._hosts.values())
+            self._cut(max(hosts, key=lambda one: (counts[hosts[one]], one not in self._rendering)))
             self.report("http_full", "warning", {"closed": 1, "connections": self._limit})
 
     def connection_lost(
@@ -101,7 +106,8 @@ class HttpServer(web.Server):
         self._forget(handler)
 
     def _forget(self, handler: web.RequestHandler) -> None:
-        self._idle.pop(handler, None)
+        self._idle.discard(handler)
+        self._hosts.pop(handler, None)
         if handler in self._open:
             self._open.pop(handler)[1].cancel()
 
@@ -112,7 +118,7 @@ class HttpServer(web.Server):
         return super()._make_request(message, *args, **kw)
 
     async def _handle(self, request: web.BaseRequest) -> web.Response:
-        self._idle.pop(request.protocol, None)
+        self._idle.discard(request.protocol)
         if request.method not in ("GET", "HEAD"):
             return _response(405, "only GET and HEAD are allowed")
         match request.path:
@@ -122,7 +128,11 @@ class HttpServer(web.Server):
                 reason = self._metrics.health.reason
                 return _response(503, reason) if reason else _response(200, "ok")
             case "/metrics":
-                return _response(200, await self._metrics.page(), CONTENT_TYPE_PLAIN_0_0_4)
+                self._rendering.add(request.protocol)
+                try:
+                    return _response(200, await self._metrics.page(), CONTENT_TYPE_PLAIN_0_0_4)
+                finally:
+                    self._rendering.discard(request.protocol)
             case _:
                 return _response(404, "try /healthz, /readyz or /metrics")
 

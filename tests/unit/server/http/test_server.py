@@ -310,6 +310,24 @@ async def test_requests_in_progress_keep_their_places(
     assert (await running.get("/healthz")).status == 200
 
 
+@pytest.mark.parametrize(
+    ("waits_for", "source"),
+    [("its reader", "127.0.0.1"), ("its reader", "127.0.0.2"), ("the page", "127.0.0.2")],
+)
+async def test_answers_that_never_end_keep_no_probe_out(
+    running: Running, monkeypatch: pytest.MonkeyPatch, waits_for: str, source: str
+) -> None:
+    pages: asyncio.Queue[bytes] = asyncio.Queue()
+    monkeypatch.setattr(running.metrics, "page", pages.get)
+    monkeypatch.setattr(running.server, "_limit", 2)
+    for _ in range(2):
+        running.connect(get("/metrics"), source)
+        if waits_for == "its reader":
+            pages.put_nowait(bytes(32 << 20))
+    await until(lambda: len(running.server.connections) == 2 and not running.server._idle)
+    assert (await running.get("/healthz")).status == 200
+
+
 @pytest.mark.parametrize("data", [b"", b"GET /", get("/metrics")])
 @pytest.mark.parametrize("closing", [False, True])
 async def test_the_timeout_and_a_shutdown_cut_any_connection(
