@@ -48,9 +48,9 @@ PAGE_BYTES, GROWTH_MAX = 4 << 20, 16
 PAGE_S = 2.0
 """A page that takes longer is retried with fewer rows. Older servers wrote larger ones."""
 
-SMALL_PAGE, LOST_S_MAX = 64, 20.0
-"""If even pages of this many rows lose this much time in timeouts, the way to etcd probably drops
-large packets. The load would outlast the jobs, so another server must try.
+SMALL_PAGE_BYTES, LOST_S_MAX = 16 << 10, 20.0
+"""If timeouts take this long and no larger page arrives between them, the way to etcd probably
+drops large packets. The load would outlast the jobs, so another server must try.
 """
 
 FAILING_S_MAX = 60.0
@@ -342,7 +342,7 @@ class EtcdStore:
                 if limit == 1 or not (error.cause == "io" or "larger than max" in str(error)):
                     raise
                 now = time.monotonic()
-                lost_s += now - asked_at if limit <= SMALL_PAGE else 0
+                lost_s += now - asked_at
                 if lost_s > LOST_S_MAX:
                     text = f"{error}, but smaller answers arrive; check the MTU on the way to etcd"
                     raise StorageError(text, "io") from error
@@ -357,6 +357,7 @@ class EtcdStore:
                 return
             low = decoded(found[-1]["key"]) + b"\0"
             size = sum(len(row["key"]) + len(row.get("value", "")) for row in found)
+            lost_s = 0.0 if size > SMALL_PAGE_BYTES else lost_s
             growth = growth_max if asked_at >= grows_at else 1
             limit = max(1, min(rows_max, limit * growth, limit * PAGE_BYTES // size))
 

@@ -317,14 +317,9 @@ async def test_records_that_are_too_large_to_arrive_together_are_read_in_smaller
     assert (await cluster.loaded())[1] == many
 
 
-@pytest.mark.parametrize(("page_s", "gives_up"), [(0.0, False), (0.5, True)])
-async def test_a_load_that_keeps_timing_out_ends_soon_either_way(
-    monkeypatch: pytest.MonkeyPatch, page_s: float, gives_up: bool
-) -> None:
-    cluster, many, now = Cluster(), changes(200, 1000), [0.0]
-    await off((await cluster.loaded())[0].commit, many)
-    cluster.etcd.answer_bytes_max = 2500
-    read = cluster.etcd._range
+def slow_down(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, page_s: float) -> list[float]:
+    """Let each answer take this long, and each failure a timeout. The list holds the time."""
+    read, now = cluster.etcd._range, [0.0]
 
     def timed(body: Mapping[str, Any]) -> dict[str, Any]:
         now[0] += PAGE_S
@@ -335,6 +330,25 @@ async def test_a_load_that_keeps_timing_out_ends_soon_either_way(
     clock = SimpleNamespace(monotonic=lambda: now[0])
     monkeypatch.setattr("rdzv_server.storage.etcd.store.time", clock)
     monkeypatch.setattr(cluster.etcd, "_range", timed)
+    return now
+
+
+async def test_a_load_over_a_slow_link_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, many = Cluster(), changes(60, 200_000)
+    await off((await cluster.loaded())[0].commit, many)
+    cluster.etcd.answer_bytes_max = 200_000
+    slow_down(cluster, monkeypatch, 1.5)
+    assert (await cluster.loaded())[1] == many
+
+
+@pytest.mark.parametrize(("page_s", "gives_up"), [(0.0, False), (0.5, True)])
+async def test_a_load_that_keeps_timing_out_ends_soon_either_way(
+    monkeypatch: pytest.MonkeyPatch, page_s: float, gives_up: bool
+) -> None:
+    cluster, many = Cluster(), changes(200, 1000)
+    await off((await cluster.loaded())[0].commit, many)
+    cluster.etcd.answer_bytes_max = 2500
+    now = slow_down(cluster, monkeypatch, page_s)
     with pytest.raises(StorageError, match="MTU") if gives_up else contextlib.nullcontext():
         assert (await cluster.loaded())[1] == many
     assert now[0] <= (60 if gives_up else 4 * PAGE_S)
