@@ -74,9 +74,11 @@ def spare(tables: Tables, session: Session) -> None:
 def arrived(tables: Tables, session: Session) -> None:
     """Note that a session has a new connection."""
     if _is_witness(tables, session):
-        tables.silence.reached = True
+        is_first, tables.silence.reached = not tables.silence.reached, True
         if tables.silence.since is not None:
             _end(tables)
+        elif is_first and tables.settings.leader:
+            _await_the_rest(tables)
     session.cut_off = session.was_cut_off = False
 
 
@@ -173,3 +175,11 @@ def _end(tables: Tables) -> None:
             session.recover_until = tables.t + max(session.lease_s, recovery_s)
             leases.arm(tables, session)
         session.cut_off = False
+
+
+def _await_the_rest(tables: Tables) -> None:
+    """A late first arrival may end an outage that was just too short to be noticed."""
+    for session in tables.sessions.values():
+        if not session.seen_since_start and tables.t >= session.opened_at + session.lease_s / 2:
+            session.recover_until = max(session.recover_until, tables.t + session.lease_s)
+            leases.arm(tables, session)

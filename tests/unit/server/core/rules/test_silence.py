@@ -122,6 +122,17 @@ def test_l7_a_job_outlives_a_new_leader_that_no_node_reaches() -> None:
     assert not server_status(lab.core.tables, EVERYTHING).cut_off_ms
 
 
+@pytest.mark.parametrize("share", [tenths / 10 for tenths in range(15)])
+def test_l7_whenever_the_first_node_reaches_a_leader_the_rest_have_time(share: float) -> None:
+    lab, (first, second) = _new_leader()
+    lease_s = next(iter(lab.core.tables.sessions.values())).lease_s
+    lab.advance(share * lease_s)
+    beat_all(lab, [first.resume()], int(lease_s / 2))
+    assert not lab.reported("node_lost")
+    beat_all(lab, [first], int(lease_s))
+    assert [one.node for one in lab.reported("node_lost")] == [second.node_id]
+
+
 def test_a_new_leader_gives_nodes_their_whole_lease_to_find_it() -> None:
     lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
     lab.node("a", rules=policy(1), lease_s=60).join()
