@@ -7,6 +7,8 @@ import secrets
 import selectors
 import signal
 import socket
+import subprocess
+import sys
 import time
 from dataclasses import dataclass, field
 
@@ -35,6 +37,24 @@ OUTLAST_POLL_S = 0.005
 
 POLL_S_MAX = 86_400.0
 """`poll` cannot wait for more than 24 days. Its callers ask again."""
+
+BACKLOG = 128
+"""Python's default. The kernel holds one more."""
+
+
+def _hang_up(strangers: list[socket.socket]) -> None:
+    """A stranger can send a lingering socket along. Whoever closes that last waits for as long as
+    the stranger likes, unless it is exiting. So a child holds the connections, and is killed.
+    """
+    command, held = [sys.executable, "-ISc", "input()"], [one.fileno() for one in strangers]
+    child = None
+    with contextlib.suppress(OSError):
+        child = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=held)
+    for sock in strangers:
+        sock.close()
+    if child is not None:
+        with child:
+            child.kill()
 
 
 @dataclass
@@ -66,7 +86,8 @@ class Pool:
         self._closed = False
         self._listener = new_socket()
         self._listener.bind(f"\0{self.address}")
-        self._listener.listen()
+        self._listener.listen(BACKLOG)
+        self._listener.setblocking(False)
         self._wake_out, self._wake_in = socket.socketpair()
         self._wake_in.setblocking(False)
         self._selector = selectors.PollSelector()
@@ -164,6 +185,9 @@ class Pool:
 
     def close(self) -> None:
         self._closed = True
+        with contextlib.suppress(OSError):  # Strangers may be waiting.
+            self._listener.shutdown(socket.SHUT_RD)
+            self._accept()
         for key in list(self._selector.get_map().values()):
             assert isinstance(key.fileobj, socket.socket), "only sockets are registered"
             self._drop(key.fileobj)
@@ -174,11 +198,17 @@ class Pool:
             worker.channel.send(order)
 
     def _accept(self) -> None:
-        sock, _ = self._listener.accept()
-        if (pid := own_peer(sock)) is not None:
-            self._selector.register(sock, selectors.EVENT_READ, (Channel(sock, Update), pid))
-        else:
-            sock.close()
+        strangers = []
+        with contextlib.suppress(BlockingIOError):
+            for _ in range(BACKLOG + 1):
+                sock, _ = self._listener.accept()
+                if pid := own_peer(sock):  # A process of another container has the pid 0.
+                    peer = Channel(sock, Update), pid
+                    self._selector.register(sock, selectors.EVENT_READ, peer)
+                else:
+                    strangers.append(sock)
+        if strangers:
+            _hang_up(strangers)
 
     def _attach(self, channel: Channel[Update], pid: int) -> None:
         update = channel.receive()

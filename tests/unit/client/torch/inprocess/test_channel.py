@@ -1,7 +1,10 @@
 """The socket between an agent and its workers is only for their own user."""
 
 import os
-from contextlib import closing
+import socket
+import struct
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 
 import pytest
 
@@ -11,20 +14,47 @@ from rdzv.torch.inprocess.pool import Pool
 from tests.kit.wait import TIMEOUT_S
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def as_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
     other = os.geteuid() + 1
     monkeypatch.setattr(os, "geteuid", lambda: other)
 
 
+@pytest.mark.usefixtures("as_another_user")
 def test_a_worker_takes_no_orders_from_another_user() -> None:
     with closing(Pool()) as pool, pytest.raises(PermissionError, match="another user"):
         Link(pool.address)
 
 
+@pytest.mark.usefixtures("as_another_user")
 def test_an_agent_hangs_up_on_another_user() -> None:
     with closing(Pool()) as pool, new_socket() as sock:
         sock.settimeout(TIMEOUT_S)
         sock.connect(f"\0{pool.address}")
         pool.poll(TIMEOUT_S)
         assert sock.recv(1) == b""
+
+
+def test_an_agent_hangs_up_on_another_container(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rdzv.torch.inprocess.pool.own_peer", lambda _: 0)
+    with closing(Pool()) as pool, new_socket() as sock:
+        sock.connect(f"\0{pool.address}")
+        pool.poll(TIMEOUT_S)
+        assert sock.recv(1, socket.MSG_DONTWAIT) == b""
+
+
+@pytest.mark.usefixtures("as_another_user")
+@pytest.mark.parametrize("polls", [True, False], ids=["it polls", "it closes"])
+def test_a_lingering_socket_from_another_user_holds_no_agent_up(polls: bool) -> None:
+    pool = Pool()
+    with ThreadPoolExecutor(1) as thread, socket.create_server(("127.0.0.1", 0)) as deaf:
+        with socket.create_connection(deaf.getsockname()) as stuck, new_socket() as sock:
+            stuck.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 3600))
+            with suppress(BlockingIOError):
+                while True:
+                    stuck.send(bytes(1 << 16), socket.MSG_DONTWAIT)
+            sock.connect(f"\0{pool.address}")
+            socket.send_fds(sock, [b"x"], [stuck.fileno()])
+        if polls:
+            thread.submit(pool.poll, TIMEOUT_S).result(TIMEOUT_S)
+        thread.submit(pool.close).result(TIMEOUT_S)
