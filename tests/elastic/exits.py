@@ -50,6 +50,21 @@ def passes_sigterm_on(**_: object) -> None:
         report("saved")
 
 
+def handles_one_sigterm(**_: object) -> None:
+    """A second signal would kill. The script saves some steps after the first."""
+    signal.signal(signal.SIGTERM, lambda number, _: signal.signal(number, signal.SIG_DFL))
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for world in elastic(model, optimizer):
+        with world:
+            link = vars(world._trainer)["_link"]
+            with link.changed:  # The link's thread comes too late.
+                signal.raise_signal(signal.SIGTERM)
+            until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
+            report("judged", as_unhandled=link._terminated)
+            optimizer.step()
+
+
 def preempted_while_building(**_: object) -> None:
     """Have a handler that exits with 0, and that must wait for the second world's state."""
     signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))

@@ -31,6 +31,12 @@ def test_a_script_sees_sigterms_default_and_can_return_to_it(cluster: Cluster, s
     assert node.events("could_save")
 
 
+def test_a_handler_that_restores_the_default_has_still_handled_its_signal(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("exits:handles_one_sigterm")
+    succeed([node])
+    assert not node.last("judged")["as_unhandled"]
+
+
 def test_a_script_that_ends_its_steps_on_torchruns_signal_waits_for_nobody(
     cluster: Cluster,
 ) -> None:

@@ -205,6 +205,7 @@ class Link:
         """torchrun has passed another signal on, and sends no SIGTERM before it kills."""
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
+        self._signals_out.setblocking(False)
         self._thread = threading.Thread(target=self._main, name="rdzv-link", daemon=True)
         forks.register(self)
 
@@ -372,7 +373,7 @@ class Link:
         os.register_at_fork(
             before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm
         )
-        sigterm.begin(self._repeat_lost_sigterm)
+        sigterm.begin(self)
         if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
 
@@ -404,7 +405,7 @@ class Link:
                 if ready != self._signals_out.fileno():
                     self._follow(self._channel.receive())
                 else:
-                    self._on_signals(self._signals_out.recv(4096))
+                    self._take_signals()
                 self.changed.notify_all()
                 if self._released and self._terminated:
                     self._terminate()
@@ -437,10 +438,21 @@ class Link:
             _last_words("SIGTERM found it in a collective, in a step, or without its state")
         os._exit(TERMINATED)
 
-    def _repeat_lost_sigterm(self) -> None:
+    def repeat_lost_sigterm(self) -> None:
         """An asyncio loop that has removed its handlers has also ended our wakeups."""
         if self._take_wakeups() == "nobody":
             signal.raise_signal(signal.SIGTERM)
+
+    def read_signals(self) -> None:
+        """Judge the signals that have come by the handler that is still installed."""
+        with self.changed:
+            self._take_signals()
+        with contextlib.suppress(BlockingIOError):
+            self._signals_in.send(b"\0")  # The thread may have to act on them.
+
+    def _take_signals(self) -> None:
+        with contextlib.suppress(BlockingIOError):  # The other thread may have been faster.
+            self._on_signals(self._signals_out.recv(4096))
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():
