@@ -132,6 +132,23 @@ def test_a_leader_keeps_its_lease_while_it_restores_a_large_state(cluster: Clust
     assert not slow.log_lines("deposed")
 
 
+def test_s26_a_new_leader_takes_a_bundle_over(cluster: Cluster) -> None:
+    store = cluster.etcd()
+    first, second = (server(cluster, store) for _ in range(2))
+    keys = [f"k{number}" for number in range(10_000)]
+    with Client(f"{first.endpoint},{second.endpoint}", run="r", min_nodes=1) as client:
+        world = client.join(timeout=PATIENCE_S)
+        world.kv.multi_set(keys, len(keys) * [b"old"])
+        first.kill()
+        world.kv.set(keys[0], b"new")  # It is moved last.
+        listing = "get", "-w", "json", "--prefix", "--keys-only", "/rdzv/test/records/bundle"
+        until(lambda: "kvs" not in store.ctl(*listing), PATIENCE_S, "the bundle is moved")
+        second.kill()
+        cluster.server("--state", store.state(), port=first.port)
+        assert world.kv.multi_get(keys[:2]) == [b"new", b"old"]
+        assert world.kv.count() == len(keys)
+
+
 def test_a_hanging_etcd_shows_in_the_metrics_after_the_term_has_ended(cluster: Cluster) -> None:
     store = cluster.etcd()
     one = server(cluster, store, "--leader-lease=6s", "--http-port", str(free_port()))

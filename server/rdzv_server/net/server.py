@@ -158,6 +158,8 @@ class Server:
         self._notice_at = math.inf
         """When to tell the nodes that the storage has failed."""
 
+        if stored is not None:
+            self._group_commit.resume(stored.bundled)
         if stored is not None and (stored.unsaved or stored.full):
             # On a full disk, this commit keeps failing until there is room.
             self._group_commit.take([events.Persist(stored.unsaved)])

@@ -391,7 +391,7 @@ class Standby:
         store, records, lead = await self._cluster.win(on_leader, self._on_trouble)
         self._health.standby, self._health.shard = "", self._cluster.shard
         log_migration(store.migrated, len(records))
-        return Stored(store, records, self._cluster.where), lead
+        return Stored(store, records, self._cluster.where, bundled=store.bundled), lead
 
     async def close(self, *, leads: bool) -> None:
         """Stop accepting. Waiting clients are redirected here if this server leads, or dropped."""

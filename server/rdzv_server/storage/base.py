@@ -108,3 +108,5 @@ class Stored:
     """Changes that are in `records` but not in the store yet. They become the first commit."""
     full: bool = False
     """The disk was full at startup."""
+    bundled: dict[bytes, bytes] = field(default_factory=dict, repr=False)
+    """The stored bundles. `records` has their changes, but these are not all in place yet."""

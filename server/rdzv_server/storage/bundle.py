@@ -6,7 +6,8 @@ Each later commit moves a slice of them to their own records, and the last one d
 
 A second record has one bit for each change in the bundle. The bit is set when the change is moved
 or overwritten, so only one bundle counts for a key. A server that finds bundles at its start
-applies the other changes. No bundle is written again, or a run could fill etcd with its copies.
+applies the other changes. On etcd, that would take long, so it goes on moving them instead. No
+bundle is written again, or a run could fill etcd with its copies.
 """
 
 from itertools import count, islice
@@ -58,6 +59,10 @@ class Bundles:
     def __bool__(self) -> bool:
         return bool(self._open)
 
+    def resume(self, stored: dict[bytes, bytes]) -> None:
+        """Take over an earlier server's bundles, before the first commit."""
+        self._open = _restore(stored)
+
     def next_commit(self, changes: Changes) -> Changes:
         """Return what to store for these changes. The results must be stored in their order."""
         small = self._worth_packing(changes)
@@ -86,7 +91,7 @@ class Bundles:
 
     def _room(self, changes: Changes) -> int:
         """Once bundles pile up, a commit moves as much as it writes. A loss deletes all that its
-        node has written, and the next leader must move the whole pile before it serves.
+        node has written, and the next leader must read the whole pile before it serves.
         """
         return max(self._slice_records, len(changes) if len(self._open) > 1 else 0)
 
@@ -99,20 +104,34 @@ class Bundles:
         return small if len(small) >= RECORDS_MIN else {}
 
 
+def stored_in(records: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return the records that belong to bundles."""
+    return {key: record for key, record in records.items() if key.startswith(_PREFIX)}
+
+
 def unpack(records: dict[bytes, bytes]) -> Changes:
     """Return the changes that complete and delete the stored bundles."""
-    own = [key for key in records if key.startswith(_PREFIX)]
+    own = stored_in(records)
     result: dict[bytes, bytes | None] = dict.fromkeys(own)  # A repair may find only the bits.
+    for bundle in _restore(own).values():
+        result |= ((key, value) for key, (_, value) in bundle.left.items())
+    return result
+
+
+def _restore(own: dict[bytes, bytes]) -> dict[int, _Bundle]:
+    found = {}
     try:
-        for key in own:
-            (number,) = msgspec.msgpack.decode(key[len(_PREFIX) :], type=tuple[int])
+        for name, record in own.items():
+            (number,) = msgspec.msgpack.decode(name[len(_PREFIX) :], type=tuple[int])
             if number % 2:
                 continue
-            changes = msgspec.msgpack.decode(records[key], type=dict[bytes, bytes | None])
-            done = records.get(keys(number // 2)[1], b"").ljust(len(changes), b"\0")
-            rows = enumerate(changes.items())
-            result |= (row for at, row in rows if not done[at // 8] >> at % 8 & 1)
+            changes = msgspec.msgpack.decode(record, type=dict[bytes, bytes | None])
+            bundle = found[number // 2] = _Bundle(changes)
+            done = own.get(keys(number // 2)[1], b"").ljust(len(changes), b"\0")
+            for at, key in enumerate(changes):
+                if done[at // 8] >> at % 8 & 1:
+                    bundle.take(key)
     except msgspec.MsgspecError as error:
         text = f"the record of a large commit is damaged ({error}): restore a backup"
         raise StorageError(text, "corrupt") from None
-    return result
+    return found

@@ -105,6 +105,11 @@ class GroupCommit:
         self._idle = asyncio.Event()
         self._idle.set()
 
+    def resume(self, bundled: dict[bytes, bytes]) -> None:
+        """Move an earlier server's bundles with the next commits. This empties `bundled`."""
+        self._bundles.resume(bundled)
+        bundled.clear()
+
     def take(self, effects: list[Effect]) -> None:
         """Execute one step's effects as soon as all changes up to that step are stored."""
         if self._closed:

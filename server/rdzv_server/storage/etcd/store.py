@@ -19,6 +19,7 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
+from rdzv_server.storage import bundle
 from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim
 from rdzv_server.storage.etcd.gateway import Gateway, decoded, encoded, first, range_end, value_of
@@ -46,7 +47,9 @@ PAGE_BYTES, GROWTH_MAX = 4 << 20, 16
 """Each page aims at this size, judging by the last one. The first is small."""
 
 PAGE_S = 2.0
-"""A page that takes longer is retried with fewer rows. Older servers wrote larger ones."""
+"""A page gets this long beyond twice the time of the slowest answer. It is then retried with fewer
+rows, because older servers wrote larger ones.
+"""
 
 SMALL_PAGE_BYTES, LOST_S_MAX = 16 << 10, 20.0
 """If timeouts take this long and no larger page arrives between them, the way to etcd probably
@@ -97,6 +100,8 @@ class EtcdStore:
         self._cluster, self._layout = cluster, layout
         self.migrated: tuple[int, int] | None = None
         """The old and the new schema version, if `load` migrated the records."""
+        self.bundled: dict[bytes, bytes] = {}
+        """The bundles that `load` has applied only to its result. The caller must resume them."""
         self._loop = asyncio.get_running_loop()
         self._head = ""
         """The name of the last write."""
@@ -173,12 +178,13 @@ class EtcdStore:
         now = self._layout.version
         back = "restore a snapshot of etcd from before the upgrade"
         self._layout.check(self._place.name, was, back=back)
+        bundled = bundle.stored_in(records)
         changes = self._layout.forward(was, records)
         if was < now:
             self.commit({**changes, SCHEMA: b"%d" % now})
             self.migrated = was, now
-        elif changes:
-            self.commit(changes)
+        else:
+            self.bundled = bundled
 
     # --- large records ------------------------------------------------------------------------
 
@@ -330,14 +336,14 @@ class EtcdStore:
         self, low: bytes, end: str, revision: str, rows_max: int
     ) -> Iterator[tuple[bytes, bytes]]:
         limit, growth_max, grows_at = rows_max // GROWTH_MAX, GROWTH_MAX, 0.0
-        lost_s = 0.0
+        lost_s, page_s = 0.0, PAGE_S
         while True:
             asked_at = time.monotonic()
             request = {
                 "key": encoded(low), "range_end": end, "limit": str(limit), "revision": revision,
             }  # fmt: skip
             try:
-                answer = self._read(request, TIMEOUT_S if limit == 1 else PAGE_S)
+                answer = self._read(request, TIMEOUT_S if limit == 1 else page_s)
             except StorageError as error:
                 if limit == 1 or not (error.cause == "io" or "larger than max" in str(error)):
                     raise
@@ -350,6 +356,7 @@ class EtcdStore:
                 # If only small pages get through, timeouts must not take most of the time.
                 grows_at = now + (now - asked_at)
                 continue
+            page_s = min(max(page_s, PAGE_S + 2 * (time.monotonic() - asked_at)), TIMEOUT_S)
             found = answer.get("kvs") or []
             for row in found:
                 yield decoded(row["key"]), value_of(row)

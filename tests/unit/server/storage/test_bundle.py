@@ -39,7 +39,13 @@ def test_s26_a_start_after_any_commit_finds_the_latest_values(commits: list[Chan
     play(commits)
 
 
-def play(commits: list[Changes]) -> None:
+@given(st.lists(st.dictionaries(KEYS, VALUES)))
+def test_s26_any_commit_may_come_from_a_new_leader(commits: list[Changes]) -> None:
+    with patch.object(bundle, "FURTHER", 1):
+        play(commits, fails_over=True)
+
+
+def play(commits: list[Changes], *, fails_over: bool = False) -> None:
     stored: dict[bytes, bytes] = {}
     expected: dict[bytes, bytes] = {}
     pending = Bundles(1)
@@ -49,6 +55,9 @@ def play(commits: list[Changes]) -> None:
             expected = applied(expected, changes)
             stored = applied(stored, pending.next_commit(changes))
             assert applied(stored, bundle.unpack(stored)) == expected
+            if fails_over:
+                pending = Bundles(1)
+                pending.resume(bundle.stored_in(stored))
     assert stored == expected
 
 
@@ -66,12 +75,18 @@ def test_sqlite_completes_a_bundle_once(tmp_path: Path, repaired: bool) -> None:
     assert held(tmp_path) == AFTERWARDS | {b"k1": b"later"}
 
 
-async def test_the_next_leader_completes_a_bundle() -> None:
+async def test_the_next_leader_serves_before_it_completes_a_bundle() -> None:
     cluster = Cluster()
     store, _ = await cluster.loaded()
     for commit in interrupted():
         await off(store.commit, commit)
-    assert (await cluster.loaded())[1] == cluster.etcd.records() == AFTERWARDS
+    before, pending = cluster.etcd.records(), Bundles(80)
+    store, records = await cluster.loaded()
+    assert (records, cluster.etcd.records()) == (AFTERWARDS, before)
+    pending.resume(store.bundled)
+    while pending:
+        await off(store.commit, pending.next_commit({}))
+    assert cluster.etcd.records() == AFTERWARDS
 
 
 def test_a_migration_sees_the_records_in_a_bundle() -> None:

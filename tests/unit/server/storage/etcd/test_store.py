@@ -341,6 +341,25 @@ async def test_a_load_over_a_slow_link_is_not_given_up(monkeypatch: pytest.Monke
     assert (await cluster.loaded())[1] == many
 
 
+async def test_pages_stay_large_if_each_read_takes_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, many, now = Cluster(), changes(1500, 100), [0.0]
+    await off((await cluster.loaded())[0].commit, many)
+    call = cluster.etcd.call
+
+    async def slow(path: str, body: Mapping[str, Any], deadline_s: float) -> dict[str, Any]:
+        if path == "kv/range":
+            now[0] += min(deadline_s, 1.25 * PAGE_S)
+            if deadline_s < 1.25 * PAGE_S:
+                raise StorageError("no answer", "io")
+        return await call(path, body, deadline_s)
+
+    clock = SimpleNamespace(monotonic=lambda: now[0])
+    monkeypatch.setattr("rdzv_server.storage.etcd.store.time", clock)
+    monkeypatch.setattr(cluster.etcd, "call", slow)
+    assert (await cluster.loaded())[1] == many
+    assert now[0] < 90
+
+
 @pytest.mark.parametrize(("page_s", "gives_up"), [(0.0, False), (0.5, True)])
 async def test_a_load_that_keeps_timing_out_ends_soon_either_way(
     monkeypatch: pytest.MonkeyPatch, page_s: float, gives_up: bool
