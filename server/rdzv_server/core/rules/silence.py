@@ -61,7 +61,12 @@ def check(tables: Tables) -> list[Session]:
             "all_nodes_silent", level="warning", sessions=len(overdue), wait_s=CUT_OFF_S_MAX,
             text="this server may have lost its network; no node expires until one is heard again",
         )  # fmt: skip
-    return [] if state.since is None else overdue
+    if state.since is None:
+        return []
+    # Those that have yet to return after a restart cannot do so now.
+    recent = (one for one in witnesses if tables.t < one.opened_at + CUT_OFF_S_MAX)
+    unseen = (one for one in recent if _is_absent(tables, one, math.inf))
+    return list({one.id: one for one in (*overdue, *unseen)}.values())
 
 
 def spare(tables: Tables, session: Session) -> None:

@@ -133,6 +133,17 @@ def test_l7_whenever_the_first_node_reaches_a_leader_the_rest_have_time(share: f
     assert [one.node for one in lab.reported("node_lost")] == [second.node_id]
 
 
+def test_l7_a_leader_that_is_cut_off_also_spares_the_nodes_that_had_yet_to_return() -> None:
+    lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
+    *early, _ = lab.world("a", "b", "c", rules=policy(3))
+    lab.restart()
+    for node in early:
+        node.resume()
+    lab.advance(100)
+    assert lab.reported("all_nodes_silent")
+    assert not lab.reported("node_lost")
+
+
 def test_a_new_leader_gives_nodes_their_whole_lease_to_find_it() -> None:
     lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
     lab.node("a", rules=policy(1), lease_s=60).join()
