@@ -353,6 +353,7 @@ class Connection(FrameStream):
                 "; torchrun needs --rdzv-backend=rdzv here, not c10d, or rdzv-server needs "
                 "--tcpstore"
             )
+        self._opening = b""  # The connection lingers, and one read can be large.
         self.warn("foreign_protocol", f"{opening.value} on the rdzv port{hint}")
         if opening is Opening.HTTP:
             self.send(_NO_HTTP)

@@ -153,6 +153,7 @@ def _resolve(
             raise Refused(
                 ErrorCode.MALFORMED,
                 f"group rank {max(ask.members)} is outside the world of {world}",
+                f"Give `members` only group ranks from 0 to {world - 1}. They count nodes.",
             )
         members = tuple(rank for rank, _ in groupby(sorted(ask.members)))
         terms = Terms(ask.of, len(members), members)
