@@ -174,6 +174,7 @@ def saves_too_early(**_: object) -> None:
             until(lambda: not vars(executor)["_pending_work_items"], TIMEOUT_S, "it is idle")
             multiprocessing.Process(target=time.sleep, args=(600,), daemon=True).start()
             pids = [one.pid for one in multiprocessing.active_children()]
+            vars(multiprocessing.active_children()[0])["kill"] = None  # It fails for joblib's.
             (writer := multiprocessing.Process(target=time.sleep, args=(600,))).start()
             report("children", helpers=pids, writer=writer.pid)
         raise OSError("a stale file handle")

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+import uvloop
 
 from rdzv.torch import elastic
 from tests.elastic.trainer import PACE_S
@@ -28,6 +29,9 @@ def passes_sigterm_on(**_: object) -> None:
     async def handle_for_a_while() -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: None)
 
+    async def terminate() -> None:
+        signal.raise_signal(signal.SIGTERM)
+
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     try:
@@ -42,7 +46,10 @@ def passes_sigterm_on(**_: object) -> None:
                     asyncio.run(handle_for_a_while())
                 else:
                     signal.signal(signal.SIGTERM, earlier)
-                signal.raise_signal(signal.SIGTERM)
+                if os.environ["STYLE"] == "uvloop":
+                    uvloop.run(terminate())
+                else:
+                    signal.raise_signal(signal.SIGTERM)
                 while True:
                     optimizer.step()
                     time.sleep(PACE_S)
@@ -51,7 +58,7 @@ def passes_sigterm_on(**_: object) -> None:
 
 
 def handles_one_sigterm(**_: object) -> None:
-    """A second signal would kill. The script saves some steps after the first."""
+    """Have a handler that lets the second signal kill."""
     signal.signal(signal.SIGTERM, lambda number, _: signal.signal(number, signal.SIG_DFL))
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
@@ -62,7 +69,8 @@ def handles_one_sigterm(**_: object) -> None:
                 signal.raise_signal(signal.SIGTERM)
             until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
             report("judged", as_unhandled=link._terminated)
-            optimizer.step()
+            signal.raise_signal(signal.SIGTERM)
+            report("survived")
 
 
 def preempted_while_building(**_: object) -> None:
@@ -97,11 +105,43 @@ def ends_its_steps_on_a_signal(**_: object) -> None:
     signals: list[int] = []
     for number in (signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda number, _: signals.append(number))
+    try:
+        for world in elastic():
+            with world:
+                report("world", pid=os.getpid())
+                while not signals:
+                    world.check()
+                    time.sleep(PACE_S)
+                report("completed")
+            report("left")
+        report("saved")
+    finally:
+        report("cleaned_up")
+
+
+def dies_after_its_save(**_: object) -> None:
+    """End the steps on a flag, and then expect the default action."""
+    signal.signal(signal.SIGTERM, lambda *_: None)
     for world in elastic():
         with world:
-            report("world", pid=os.getpid())
-            while not signals:
-                world.check()
-                time.sleep(PACE_S)
-            report("completed")
-    report("saved")
+            signal.raise_signal(signal.SIGTERM)
+            report("saved")
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+    report("published")
+
+
+def terminates_itself(**_: object) -> None:
+    """Act like a guard that finds a NaN at the first step of each attempt."""
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                optimizer.step()
+                signal.raise_signal(signal.SIGTERM)
+                while True:
+                    optimizer.step()
+                    time.sleep(PACE_S)
+    finally:
+        report("saved")

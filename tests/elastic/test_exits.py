@@ -24,17 +24,43 @@ def test_an_exit_in_a_handler_that_had_to_wait_does_not_finish_the_job(cluster: 
     assert "failed: SystemExit: 0" in node.log
 
 
-@pytest.mark.parametrize("style", ["restores", "asyncio"])
+@pytest.mark.parametrize("style", ["restores", "asyncio", "uvloop"])
 def test_a_script_sees_sigterms_default_and_can_return_to_it(cluster: Cluster, style: str) -> None:
     node = Job(cluster, "1").add("exits:passes_sigterm_on", environment={"STYLE": style})
     node.wait_for("saved", timeout_s=2 * TIMEOUT_S)
     assert node.events("could_save")
 
 
-def test_a_handler_that_restores_the_default_has_still_handled_its_signal(cluster: Cluster) -> None:
+def test_a_handler_that_restores_the_default_handles_exactly_one_signal(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("exits:handles_one_sigterm")
-    succeed([node])
+    node.error()
     assert not node.last("judged")["as_unhandled"]
+    assert not node.events("survived")
+
+
+def test_a_script_that_kills_itself_does_not_finish_the_job(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("exits:dies_after_its_save")
+    node.error()
+    assert node.events("saved")
+    assert not node.events("published")
+
+
+def test_sigterm_for_a_worker_alone_uses_one_of_its_restarts(cluster: Cluster) -> None:
+    node = Job(cluster, "1", restarts=1).add("exits:terminates_itself")
+    node.wait_for("saved", count=2, timeout_s=2 * TIMEOUT_S)
+    node.error()
+    assert len(node.events("saved")) == 2
+
+
+def test_a_flag_from_torchruns_signal_ends_the_wait_for_a_world(cluster: Cluster) -> None:
+    job = Job(cluster, "2")
+    node, lost = [job.add("exits:ends_its_steps_on_a_signal") for _ in range(2)]
+    node.wait_for("world", timeout_s=2 * TIMEOUT_S)
+    lost.kill()
+    node.wait_for("left")
+    node.signal(signal.SIGHUP)
+    node.wait(2 * TIMEOUT_S)
+    assert node.events("cleaned_up")
 
 
 def test_a_script_that_ends_its_steps_on_torchruns_signal_waits_for_nobody(

@@ -35,6 +35,14 @@ class BackgroundJoin:
             self.reply = None
             self._node.engine.submit(request, lambda reply: self._answered(request, reply))
 
+    def time_out(self, limit_s: float) -> None:
+        """Refuse the join on behalf of workers that never became ready."""
+        self.reply = Error(
+            code=ErrorCode.JOIN_TIMEOUT,
+            message=f"the workers did not all call elastic() within {limit_s:g} s",
+            action="Raise join_timeout, or set elastic=no if the script does not use it.",
+        )
+
     def take(self) -> Generation:
         """Enter the generation in the reply, or raise its error."""
         reply, self.reply, self._request = self.reply, None, None

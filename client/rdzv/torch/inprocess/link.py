@@ -130,7 +130,9 @@ def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
     _last_words(reason)
     try:
         for child in _helpers():  # One may hold a pipe that a shell waits for.
-            child.kill()
+            with contextlib.suppress(OSError, ValueError):  # joblib's children have no `kill`.
+                if child.pid and child.exitcode is None:
+                    os.kill(child.pid, signal.SIGKILL)
     finally:  # Other threads may start or close children meanwhile.
         os._exit(code)
 
@@ -205,7 +207,6 @@ class Link:
         """torchrun has passed another signal on, and sends no SIGTERM before it kills."""
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
-        self._signals_out.setblocking(False)
         self._thread = threading.Thread(target=self._main, name="rdzv-link", daemon=True)
         forks.register(self)
 
@@ -313,13 +314,14 @@ class Link:
             while not condition():
                 if self._stands_by:
                     self._mute()
-                if self._released and (self.signalled or self._may_be_stopping()):
+                is_stopping = self.signalled or self._may_be_stopping()
+                if self._released and is_stopping:
                     if self._stands_by:
                         os._exit(TERMINATED)
                     self._exiting = True
                     self.changed.notify_all()
                     raise SystemExit(TERMINATED)
-                if not (self.signalled or (self._interrupted and self._may_be_stopping())):
+                if not is_stopping:
                     self.changed.wait(SIGNAL_LOOK_S)
                 elif not self.changed.wait(SIGNALLED_S):
                     self._on_sigterm()
@@ -373,7 +375,7 @@ class Link:
         os.register_at_fork(
             before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm
         )
-        sigterm.begin(self)
+        sigterm.begin(self._repeat_lost_sigterm)
         if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
 
@@ -405,7 +407,7 @@ class Link:
                 if ready != self._signals_out.fileno():
                     self._follow(self._channel.receive())
                 else:
-                    self._take_signals()
+                    self._on_signals(self._signals_out.recv(4096))
                 self.changed.notify_all()
                 if self._released and self._terminated:
                     self._terminate()
@@ -438,21 +440,11 @@ class Link:
             _last_words("SIGTERM found it in a collective, in a step, or without its state")
         os._exit(TERMINATED)
 
-    def repeat_lost_sigterm(self) -> None:
-        """An asyncio loop that has removed its handlers has also ended our wakeups."""
-        if self._take_wakeups() == "nobody":
-            signal.raise_signal(signal.SIGTERM)
-
-    def read_signals(self) -> None:
-        """Judge the signals that have come by the handler that is still installed."""
-        with self.changed:
-            self._take_signals()
-        with contextlib.suppress(BlockingIOError):
-            self._signals_in.send(b"\0")  # The thread may have to act on them.
-
-    def _take_signals(self) -> None:
-        with contextlib.suppress(BlockingIOError):  # The other thread may have been faster.
-            self._on_signals(self._signals_out.recv(4096))
+    def _repeat_lost_sigterm(self) -> None:
+        """uvloop takes our wakeups, and an asyncio loop that removes its handlers ends them."""
+        if self._take_wakeups() != "link":
+            with contextlib.suppress(BlockingIOError):
+                self._signals_in.send(bytes([signal.SIGTERM]))
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from rdzv import arguments, worker
 from rdzv.exits import is_success, raised_by_signal
 from rdzv.torch import logs
-from rdzv.torch.inprocess import channel
+from rdzv.torch.inprocess import channel, sigterm
 from rdzv.torch.inprocess.caches import Caches
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import forget_terminated_helper, is_from_helper
@@ -382,6 +382,7 @@ class _Trainer(_Ordinary):
         """Return True if the error only ends this world, and not the program."""
         link = self._link
         self._generators.note_error(error, in_step=link.stay.owes_step)
+        self._exit_if_terminated(error)
         if is_success(error) or (error is None and (link.signalled or link.asked_to_stop)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:
@@ -405,6 +406,14 @@ class _Trainer(_Ordinary):
         if error is not None and link.closed:
             self._exit_if_stateless(error)
         return not link.closed
+
+    def _exit_if_terminated(self, error: BaseException | None) -> None:
+        """A script may signal itself in order to die. It must not then go on as if it were done."""
+        if sigterm.has_spared() and (error is None or is_success(error)):
+            terminated = SystemExit(sigterm.TERMINATED)
+            self._end(Did.FAIL, "it got SIGTERM")
+            self._exit_if_stateless(terminated)
+            raise terminated
 
     def _may_be_from_abort(self, error: BaseException) -> bool:
         return is_from_helper(error) or (

@@ -5,51 +5,52 @@ nothing tells us whether they then expect to end or to go on. So `signal` shows 
 """
 
 import signal
-from typing import Any, Protocol
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from rdzv.exits import is_within_handler
 
 TERMINATED = 128 + signal.SIGTERM
 
 install, installed = signal.signal, signal.getsignal
 """The functions that hide nothing."""
 
-
-class Listener(Protocol):
-    """The main thread calls these."""
-
-    def repeat_lost_sigterm(self) -> None:
-        """The stand-in has got a signal."""
-
-    def read_signals(self) -> None:
-        """The stand-in returns now. The signals so far were the script's to handle."""
-
-
-_listener: Listener | None = None
+_notify: Callable[[], None] | None = None
+_spared = False
 
 
 def stand_in(number: int, frame: object) -> None:
     """Keep the process alive. The link's thread learns of the signal through a socket."""
+    global _spared
     if installed(number) is not stand_in:  # A later handler asks for the default action.
         raise SystemExit(TERMINATED)
-    if _listener is not None:
-        _listener.repeat_lost_sigterm()
+    _spared = True
+    if _notify is not None:
+        _notify()
+
+
+def has_spared() -> bool:
+    """True if the process would be dead by now without the stand-in."""
+    return _spared
 
 
 def is_unhandled() -> bool:
     return installed(signal.SIGTERM) is stand_in
 
 
-def begin(listener: Listener) -> None:
-    """Replace the default action."""
-    global _listener
-    _listener = listener
+def begin(notify: Callable[[], None]) -> None:
+    """Replace the default action. The main thread calls `notify` for each such signal."""
+    global _notify
+    _notify = notify
     signal.signal, signal.getsignal = _signal, _getsignal
     if installed(signal.SIGTERM) is signal.SIG_DFL:
         install(signal.SIGTERM, stand_in)
 
 
 def end(*, keep_handler: bool) -> None:
-    global _listener
-    _listener = None
+    global _notify
+    _notify = None
     if signal.signal is _signal:
         signal.signal, signal.getsignal = install, installed
     if not keep_handler and is_unhandled():
@@ -57,8 +58,9 @@ def end(*, keep_handler: bool) -> None:
 
 
 def _signal(signalnum: int, handler: Any) -> Any:
-    if _listener is not None and signalnum == signal.SIGTERM and handler is signal.SIG_DFL:
-        _listener.read_signals()
+    restores = _notify is not None and signalnum == signal.SIGTERM and handler is signal.SIG_DFL
+    # A handler that does this has dealt with its signal, and wants the next one to kill.
+    if restores and not is_within_handler(sys._getframe()):
         handler = stand_in
     return _shown(install(signalnum, handler))
 

@@ -272,11 +272,7 @@ class Supervisor:
         if self._generation is None:
             limit_s = self._node.client.options.join_timeout_s
             if not self._wait(lambda: pool.complete or self._leaving(), limit_s):
-                self._join.reply = msg.Error(
-                    code=ErrorCode.JOIN_TIMEOUT,
-                    message=f"the workers did not all call elastic() within {limit_s:g} s",
-                    action="Raise join_timeout, or set elastic=no if the script does not use it.",
-                )
+                self._join.time_out(limit_s)
                 raise RestartError
             return
         while not (pool.complete or in_charge.is_set() or self._closed or self._leaving()):
@@ -471,7 +467,7 @@ class Supervisor:
                 self._enter(generation, shapes, "this node joined" if self._outdated else why)
                 return generation
             reason = "the nodes did not exchange their ranks"
-        raise RestartError(self._leaving())
+        raise self._ending()
 
     def _went_on_without_us(self, joined: msg.Joined) -> bool:
         if (own := self._generation) is not None:
@@ -557,10 +553,10 @@ class Supervisor:
             raise FailedError(f"{stuck} hangs, and has made a collective fail")
         elif now >= self._enter_by:
             raise RestartError(f"{stuck} did not leave the old world within {limit}")
-        if leaving := self._leaving():
+        if self._leaving():
             self._leave_by = min(self._leave_by, now + LEAVING_S)
             if now >= self._leave_by:
-                raise RestartError(leaving)
+                raise self._ending()
 
     @property
     def _patience_s(self) -> float:
@@ -576,6 +572,11 @@ class Supervisor:
         """Like `_departure`, but SIGTERM to a worker counts too. That only restarts the workers."""
         found = self._pool.first(Did.SIGTERM)
         return self._departure() or (f"{found[0]} got SIGTERM" if found else "")
+
+    def _ending(self) -> Exception:
+        """A SIGTERM for the workers alone is a failure. It may come again after each restart."""
+        is_meant = self._departure() or self._signalled
+        return (RestartError if is_meant else FailedError)(self._leaving())
 
     def _poll(self, deadline: float) -> None:
         self._pool.poll(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
