@@ -106,9 +106,11 @@ class GroupCommit:
         self._idle.set()
 
     def resume(self, bundled: dict[bytes, bytes]) -> None:
-        """Move an earlier server's bundles with the next commits. This empties `bundled`."""
+        """Move an earlier server's bundles into place. This empties `bundled`."""
         self._bundles.resume(bundled)
         bundled.clear()
+        if self._bundles:
+            self._start()
 
     def take(self, effects: list[Effect]) -> None:
         """Execute one step's effects as soon as all changes up to that step are stored."""

@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator, Callable, Mapping
 
 import pytest
 
+from rdzv_server.core.durable import restoring
 from rdzv_server.core.events import Effect, Persist, Report
-from rdzv_server.storage import group_commit
+from rdzv_server.storage import bundle, group_commit
 from rdzv_server.storage.base import StorageError
 from rdzv_server.storage.group_commit import GroupCommit
 from tests.unit.server.net.waiting import PATIENCE_S, pause, until
@@ -150,6 +151,14 @@ async def test_without_anything_to_write_effects_are_done_at_once(bench: Bench, 
     assert bench.done == ["one", "two"]
     await pause(0.02)
     assert disk.begun == []
+
+
+async def test_an_earlier_servers_bundle_is_moved_without_a_write(bench: Bench, disk: Disk) -> None:
+    many = {b"%d" % number: b"v" for number in range(bundle.RECORDS_MIN)}
+    disk.finish_all()
+    bench.commits.resume(restoring.changed({}, dict(bundle.Bundles(1).next_commit(many))))
+    await until(lambda: disk.made)
+    assert disk.made == [many | dict.fromkeys(bundle.keys(0))]
 
 
 async def test_records_alone_are_written_too(bench: Bench, disk: Disk) -> None:
