@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from dataclasses import dataclass, field
 
@@ -53,8 +54,10 @@ def _hang_up(strangers: list[socket.socket]) -> None:
     for sock in strangers:
         sock.close()
     if child is not None:
-        with child:
-            child.kill()
+        child.kill()
+        # Thousands of other sockets can hold up even its exit, and that must not stop the agent.
+        with contextlib.suppress(RuntimeError):
+            threading.Thread(target=child.communicate, name="rdzv-reaper", daemon=True).start()
 
 
 @dataclass

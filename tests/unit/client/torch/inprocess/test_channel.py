@@ -3,6 +3,8 @@
 import os
 import socket
 import struct
+import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
@@ -38,9 +40,10 @@ def test_an_agent_hangs_up_on_another_user() -> None:
 def test_an_agent_hangs_up_on_another_container(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rdzv.torch.inprocess.pool.own_peer", lambda _: 0)
     with closing(Pool()) as pool, new_socket() as sock:
+        sock.settimeout(TIMEOUT_S)
         sock.connect(f"\0{pool.address}")
         pool.poll(TIMEOUT_S)
-        assert sock.recv(1, socket.MSG_DONTWAIT) == b""
+        assert sock.recv(1) == b""
 
 
 @pytest.mark.usefixtures("as_another_user")
@@ -58,3 +61,19 @@ def test_a_lingering_socket_from_another_user_holds_no_agent_up(polls: bool) -> 
         if polls:
             thread.submit(pool.poll, TIMEOUT_S).result(TIMEOUT_S)
         thread.submit(pool.close).result(TIMEOUT_S)
+
+
+@pytest.mark.usefixtures("as_another_user")
+def test_an_agent_does_not_wait_for_the_child_that_drops_a_stranger(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    exits, wait = threading.Event(), subprocess.Popen.wait
+    monkeypatch.setattr(
+        subprocess.Popen, "wait", lambda child, **_: exits.wait() and wait(child, TIMEOUT_S)
+    )
+    with ThreadPoolExecutor(1) as thread, closing(Pool()) as pool, new_socket() as sock:
+        sock.connect(f"\0{pool.address}")
+        try:
+            thread.submit(pool.poll, TIMEOUT_S).result(TIMEOUT_S)
+        finally:
+            exits.set()
