@@ -14,6 +14,7 @@ import torch.distributed as dist
 import uvloop
 
 from rdzv.torch import elastic
+from rdzv.torch.inprocess import sigterm
 from tests.elastic.trainer import PACE_S
 from tests.kit.roles import report
 from tests.kit.wait import TIMEOUT_S, until
@@ -68,9 +69,8 @@ def handles_one_sigterm(**_: object) -> None:
             with link.changed:  # The link's thread comes too late.
                 signal.raise_signal(signal.SIGTERM)
             until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
-            report("judged", as_unhandled=link._terminated)
-            signal.raise_signal(signal.SIGTERM)
-            report("survived")
+            report("judged", as_unhandled=link._terminated, is_guarded=sigterm.is_unhandled())
+            optimizer.step()
 
 
 def preempted_while_building(**_: object) -> None:
@@ -117,6 +117,18 @@ def ends_its_steps_on_a_signal(**_: object) -> None:
         report("saved")
     finally:
         report("cleaned_up")
+
+
+def evaluates_until_sigterm(**_: object) -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for world in elastic(model, optimizer):
+        with world:
+            optimizer.step()
+            report("evaluating", pid=os.getpid())
+            link = vars(world._trainer)["_link"]
+            until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
+    report("published")
 
 
 def dies_after_its_save(**_: object) -> None:

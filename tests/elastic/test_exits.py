@@ -31,11 +31,17 @@ def test_a_script_sees_sigterms_default_and_can_return_to_it(cluster: Cluster, s
     assert node.events("could_save")
 
 
-def test_a_handler_that_restores_the_default_handles_exactly_one_signal(cluster: Cluster) -> None:
+def test_a_handler_that_restores_the_default_has_still_handled_its_signal(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("exits:handles_one_sigterm")
-    node.error()
+    succeed([node])
+    assert node.last("judged")["is_guarded"]
     assert not node.last("judged")["as_unhandled"]
-    assert not node.events("survived")
+
+
+def test_a_schedulers_sigterm_in_the_final_evaluation_lets_the_job_finish(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("exits:evaluates_until_sigterm")
+    kill(node.wait_for("evaluating", timeout_s=2 * TIMEOUT_S)["pid"], signal.SIGTERM)
+    node.wait_for("published")
 
 
 def test_a_script_that_kills_itself_does_not_finish_the_job(cluster: Cluster) -> None:

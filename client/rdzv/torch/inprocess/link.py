@@ -195,6 +195,8 @@ class Link:
         self._finished = self._released = self._terminated = self._hears_signals = False
         self.signalled = False
         """SIGTERM has arrived, whoever handles it."""
+        self.killed_itself = False
+        """The script has sent itself SIGTERM, and believes that it is dead."""
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = False
@@ -207,6 +209,7 @@ class Link:
         """torchrun has passed another signal on, and sends no SIGTERM before it kills."""
         self._muted: dict[int, Any] = {}
         self._signals_out, self._signals_in = socket.socketpair()
+        self._signals_out.setblocking(False)
         self._thread = threading.Thread(target=self._main, name="rdzv-link", daemon=True)
         forks.register(self)
 
@@ -286,7 +289,7 @@ class Link:
         with self.changed:
             self.closed = True
             self.changed.notify_all()
-        self._signals_in.send(b"\0")
+        self._wake()
         self._thread.join(2 * UNWIND_S)
         # A scheduler and torchrun each send SIGTERM. The second must not cut the cleanup short.
         # Nor must the one that torchrun sends when the first of several failed workers has exited.
@@ -375,7 +378,7 @@ class Link:
         os.register_at_fork(
             before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm
         )
-        sigterm.begin(self._repeat_lost_sigterm)
+        sigterm.begin(self)
         if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
 
@@ -407,7 +410,7 @@ class Link:
                 if ready != self._signals_out.fileno():
                     self._follow(self._channel.receive())
                 else:
-                    self._on_signals(self._signals_out.recv(4096))
+                    self._take_signals()
                 self.changed.notify_all()
                 if self._released and self._terminated:
                     self._terminate()
@@ -429,7 +432,7 @@ class Link:
             _last_words("the job may have gone on without it")
         elif was_saving or _is_saving() or time.monotonic() < self._handled_at + self._shutdown_s:
             # torchrun's shutdown timeout ends this wait.
-            self._signals_in.send(b"\0")  # Look again, but first notice if the agent is gone.
+            self._wake()  # Look again, but first notice if the agent is gone.
             return
         else:
             if signal.getsignal(INTERRUPT) == self._on_interrupt:
@@ -440,11 +443,25 @@ class Link:
             _last_words("SIGTERM found it in a collective, in a step, or without its state")
         os._exit(TERMINATED)
 
-    def _repeat_lost_sigterm(self) -> None:
-        """uvloop takes our wakeups, and an asyncio loop that removes its handlers ends them."""
+    def note_sigterm(self, *, is_own: bool) -> None:
+        self.killed_itself |= is_own
+        # uvloop takes our wakeups, and an asyncio loop that removes its handlers ends them.
         if self._take_wakeups() != "link":
-            with contextlib.suppress(BlockingIOError):
-                self._signals_in.send(bytes([signal.SIGTERM]))
+            self._wake(signal.SIGTERM)
+
+    def read_signals(self) -> None:
+        """Judge the signals that have come by the handler that is still installed."""
+        with self.changed:
+            self._take_signals()
+        self._wake()  # The thread may have to act on them.
+
+    def _wake(self, number: int = 0) -> None:
+        with contextlib.suppress(BlockingIOError):
+            self._signals_in.send(bytes([number]))
+
+    def _take_signals(self) -> None:
+        with contextlib.suppress(BlockingIOError):  # The other thread may have been faster.
+            self._on_signals(self._signals_out.recv(4096))
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():

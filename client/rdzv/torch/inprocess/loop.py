@@ -382,7 +382,7 @@ class _Trainer(_Ordinary):
         """Return True if the error only ends this world, and not the program."""
         link = self._link
         self._generators.note_error(error, in_step=link.stay.owes_step)
-        self._exit_if_terminated(error)
+        self._exit_if_killed(error)
         if is_success(error) or (error is None and (link.signalled or link.asked_to_stop)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:
@@ -407,11 +407,13 @@ class _Trainer(_Ordinary):
             self._exit_if_stateless(error)
         return not link.closed
 
-    def _exit_if_terminated(self, error: BaseException | None) -> None:
-        """A script may signal itself in order to die. It must not then go on as if it were done."""
-        if sigterm.has_spared() and (error is None or is_success(error)):
+    def _exit_if_killed(self, error: BaseException | None) -> None:
+        """A script that meant to die must not go on as if it were done. After a scheduler's signal,
+        the end of the block is a real one.
+        """
+        if self._link.killed_itself and (error is None or is_success(error)):
             terminated = SystemExit(sigterm.TERMINATED)
-            self._end(Did.FAIL, "it got SIGTERM")
+            self._end(Did.FAIL, "it sent itself SIGTERM")
             self._exit_if_stateless(terminated)
             raise terminated
 

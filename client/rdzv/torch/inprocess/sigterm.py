@@ -5,52 +5,57 @@ nothing tells us whether they then expect to end or to go on. So `signal` shows 
 """
 
 import signal
-import sys
-from collections.abc import Callable
-from typing import Any
-
-from rdzv.exits import is_within_handler
+from types import FrameType
+from typing import Any, Protocol
 
 TERMINATED = 128 + signal.SIGTERM
+
+SENDERS = frozenset(("kill", "killpg", "pthread_kill", "raise_signal"))
+"""Python does not tell a handler who has sent its signal. But a thread's own signal interrupts the
+function that has called one of these.
+"""
 
 install, installed = signal.signal, signal.getsignal
 """The functions that hide nothing."""
 
-_notify: Callable[[], None] | None = None
-_spared = False
+
+class Listener(Protocol):
+    """Only the main thread calls these."""
+
+    def note_sigterm(self, *, is_own: bool) -> None:
+        """The stand-in has got a signal, perhaps from the script itself."""
+
+    def read_signals(self) -> None:
+        """The stand-in returns now. The signals so far were the script's to handle."""
 
 
-def stand_in(number: int, frame: object) -> None:
+_listener: Listener | None = None
+
+
+def stand_in(number: int, frame: FrameType | None) -> None:
     """Keep the process alive. The link's thread learns of the signal through a socket."""
-    global _spared
     if installed(number) is not stand_in:  # A later handler asks for the default action.
         raise SystemExit(TERMINATED)
-    _spared = True
-    if _notify is not None:
-        _notify()
-
-
-def has_spared() -> bool:
-    """True if the process would be dead by now without the stand-in."""
-    return _spared
+    if _listener is not None:
+        _listener.note_sigterm(is_own=bool(frame and SENDERS.intersection(frame.f_code.co_names)))
 
 
 def is_unhandled() -> bool:
     return installed(signal.SIGTERM) is stand_in
 
 
-def begin(notify: Callable[[], None]) -> None:
-    """Replace the default action. The main thread calls `notify` for each such signal."""
-    global _notify
-    _notify = notify
+def begin(listener: Listener) -> None:
+    """Replace the default action."""
+    global _listener
+    _listener = listener
     signal.signal, signal.getsignal = _signal, _getsignal
     if installed(signal.SIGTERM) is signal.SIG_DFL:
         install(signal.SIGTERM, stand_in)
 
 
 def end(*, keep_handler: bool) -> None:
-    global _notify
-    _notify = None
+    global _listener
+    _listener = None
     if signal.signal is _signal:
         signal.signal, signal.getsignal = install, installed
     if not keep_handler and is_unhandled():
@@ -58,9 +63,8 @@ def end(*, keep_handler: bool) -> None:
 
 
 def _signal(signalnum: int, handler: Any) -> Any:
-    restores = _notify is not None and signalnum == signal.SIGTERM and handler is signal.SIG_DFL
-    # A handler that does this has dealt with its signal, and wants the next one to kill.
-    if restores and not is_within_handler(sys._getframe()):
+    if _listener is not None and signalnum == signal.SIGTERM and handler is signal.SIG_DFL:
+        _listener.read_signals()
         handler = stand_in
     return _shown(install(signalnum, handler))
 

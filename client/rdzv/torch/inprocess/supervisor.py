@@ -168,7 +168,7 @@ class Supervisor:
         try:
             kill_at = self._supervise()
             self._over = True
-            if (self.left or self._restart) and not self._signalled:
+            if (self.left or self._restart or self._failure) and not self._signalled:
                 self._pool.await_second_signal()
             self._pool.release()
             if self._completed and self._leave_asked:
