@@ -142,6 +142,7 @@ class RdzvHandler(RendezvousHandler):
         self._finished = False
         self._finish_confirmed = False
         self._reason_follows = False
+        self._got_sigterm = False
         self._stopping = False
         """A signal has made torch begin to stop the workers."""
         self._pid = os.getpid()
@@ -394,6 +395,7 @@ class RdzvHandler(RendezvousHandler):
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """On SIGTERM, let the step end first. torch would kill the workers' data loaders."""
         supervisor = self._supervisor
+        self._got_sigterm |= number == signal.SIGTERM
         if number == signal.SIGTERM and supervisor is not None and supervisor.takes_sigterm:
             supervisor.leave("it got SIGTERM")
         else:
@@ -505,6 +507,9 @@ class RdzvHandler(RendezvousHandler):
         try:
             self._stop_supervising()
         finally:  # A signal may end the wait for the workers.
+            if self._got_sigterm and exit_code in (-signal.SIGTERM, 128 + signal.SIGTERM):
+                # A scheduler has signalled all processes, and a shell around a worker died first.
+                kind, detail, exit_code = "drained", "it got SIGTERM", None
             self._node.close(kind, detail, exit_code, limit_s)
             self._export.remove()
             atexit.unregister(self._at_exit)

@@ -120,6 +120,25 @@ def test_shutdown_reports_which_worker_failed_and_how(
     assert server.all(Leave) == [Leave(kind="failed", detail="worker rank 3", exit_code=7)]
 
 
+@pytest.mark.parametrize(
+    ("preempted", "exit_code", "kind"),
+    [(True, -15, "drained"), (True, 143, "drained"), (True, 1, "failed"), (False, -15, "failed")],
+)
+def test_a_worker_that_dies_of_its_nodes_preemption_does_not_fail_the_job(
+    server: FakeServer, handler: "RdzvHandler", preempted: bool, exit_code: int, kind: str
+) -> None:
+    from torch.distributed.elastic.multiprocessing.api import SignalException
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+
+    failure = ProcessFailure(local_rank=0, pid=4711, exitcode=exit_code, error_file="/dev/null")
+    handler.next_rendezvous()
+    if preempted:
+        with pytest.raises(SignalException):
+            handler._on_signal(signal.SIGTERM, None)
+    shut_down_in(handler, ChildFailedError("train.sh", {0: failure}))
+    assert [one.kind for one in server.all(Leave)] == [kind]
+
+
 def test_a_signal_in_flight_is_not_a_worker_failure(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:
