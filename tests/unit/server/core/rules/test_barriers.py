@@ -252,7 +252,7 @@ def test_an_invalid_barrier_is_refused(ask: msg.Barrier) -> None:
 
 def test_a_rank_outside_the_world_is_refused(lab: Lab) -> None:
     a, _ = lab.world("a", "b")
-    assert code(a.meet(members=[0, 2])) is ErrorCode.MALFORMED
+    assert "from 0 to 1" in refused(a.meet(members=[0, 2]), ErrorCode.MALFORMED).action
 
 
 def test_agents_and_workers_do_not_meet_each_other(lab: Lab) -> None:
