@@ -6,7 +6,6 @@ import os
 import signal
 import sys
 import time
-from functools import partial
 from typing import Any
 
 import torch
@@ -15,9 +14,21 @@ import uvloop
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess import sigterm
+from rdzv.torch.inprocess.loop import World
 from tests.elastic.trainer import PACE_S
 from tests.kit.roles import report
 from tests.kit.wait import TIMEOUT_S, until
+
+
+def _train_forever(optimizer: torch.optim.Optimizer) -> None:
+    while True:
+        optimizer.step()
+        time.sleep(PACE_S)
+
+
+def _await_the_link(world: World) -> None:
+    link = vars(world._trainer)["_link"]
+    until(lambda: link.signalled, TIMEOUT_S, "the link notices")
 
 
 def passes_sigterm_on(**_: object) -> None:
@@ -41,8 +52,7 @@ def passes_sigterm_on(**_: object) -> None:
                 earlier = copy.deepcopy(signal.signal(signal.SIGTERM, handle))
                 signal.raise_signal(signal.SIGTERM)
                 report("could_save")
-                link = vars(world._trainer)["_link"]
-                until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
+                _await_the_link(world)
                 if os.environ["STYLE"] == "asyncio":
                     asyncio.run(handle_for_a_while())
                 else:
@@ -51,9 +61,7 @@ def passes_sigterm_on(**_: object) -> None:
                     uvloop.run(terminate())
                 else:
                     signal.raise_signal(signal.SIGTERM)
-                while True:
-                    optimizer.step()
-                    time.sleep(PACE_S)
+                _train_forever(optimizer)
     finally:
         report("saved")
 
@@ -68,7 +76,7 @@ def handles_one_sigterm(**_: object) -> None:
             link = vars(world._trainer)["_link"]
             with link.changed:  # The link's thread comes too late.
                 signal.raise_signal(signal.SIGTERM)
-            until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
+            _await_the_link(world)
             report("judged", as_unhandled=link._terminated, is_guarded=sigterm.is_unhandled())
             optimizer.step()
 
@@ -126,8 +134,7 @@ def evaluates_until_sigterm(**_: object) -> None:
         with world:
             optimizer.step()
             report("evaluating", pid=os.getpid())
-            link = vars(world._trainer)["_link"]
-            until(partial(getattr, link, "signalled"), TIMEOUT_S, "the link notices")
+            _await_the_link(world)
     report("published")
 
 
@@ -152,8 +159,6 @@ def terminates_itself(**_: object) -> None:
             with world:
                 optimizer.step()
                 signal.raise_signal(signal.SIGTERM)
-                while True:
-                    optimizer.step()
-                    time.sleep(PACE_S)
+                _train_forever(optimizer)
     finally:
         report("saved")
