@@ -65,7 +65,7 @@ def check(tables: Tables) -> list[Session]:
         return []
     # Those that have yet to return after a restart cannot do so now.
     recent = (one for one in witnesses if tables.t < one.opened_at + CUT_OFF_S_MAX)
-    unseen = (one for one in recent if _is_absent(tables, one, math.inf))
+    unseen = (one for one in recent if _is_missing(tables, one))
     return list({one.id: one for one in (*overdue, *unseen)}.values())
 
 
@@ -136,11 +136,15 @@ def _on_several_hosts(sessions: list[Session]) -> bool:
     return len(names) > 1 or len({one.peer_host for one in sessions}) > 1
 
 
-def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:
-    """Return True if a restored session should have returned, and its job still needs it."""
+def _is_missing(tables: Tables, session: Session) -> bool:
+    """Return True if a restored session has not returned, and its job still needs it."""
     run = tables.runs.get(session.run_id)
-    needed = run is not None and run.phase is not Phase.CLOSED
-    return needed and not session.seen_since_start and silent_s >= min(session.lease_s, RETURN_S)
+    return run is not None and run.phase is not Phase.CLOSED and not session.seen_since_start
+
+
+def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:
+    """Return True if a missing session should have returned by now."""
+    return _is_missing(tables, session) and silent_s >= min(session.lease_s, RETURN_S)
 
 
 def _last_heard_at(tables: Tables) -> float:
