@@ -202,7 +202,7 @@ class Pool:
 
     def _accept(self) -> None:
         strangers = []
-        with contextlib.suppress(BlockingIOError):
+        try:
             for _ in range(BACKLOG + 1):
                 sock, _ = self._listener.accept()
                 if pid := own_peer(sock):  # A process of another container has the pid 0.
@@ -210,8 +210,11 @@ class Pool:
                     self._selector.register(sock, selectors.EVENT_READ, peer)
                 else:
                     strangers.append(sock)
-        if strangers:
-            _hang_up(strangers)
+        except BlockingIOError:
+            pass
+        finally:
+            if strangers:
+                _hang_up(strangers)
 
     def _attach(self, channel: Channel[Update], pid: int) -> None:
         update = channel.receive()

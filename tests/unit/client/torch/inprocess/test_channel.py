@@ -1,5 +1,6 @@
 """The socket between an agent and its workers is only for their own user."""
 
+import errno
 import os
 import socket
 import struct
@@ -7,6 +8,7 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from unittest import mock
 
 import pytest
 
@@ -35,6 +37,19 @@ def test_an_agent_hangs_up_on_another_user() -> None:
         sock.connect(f"\0{pool.address}")
         pool.poll(TIMEOUT_S)
         assert sock.recv(1) == b""
+
+
+@pytest.mark.usefixtures("as_another_user")
+def test_an_agent_hangs_up_even_if_its_next_accept_fails() -> None:
+    near, far = socket.socketpair()
+    results = [(near, ""), OSError(errno.EMFILE, "Too many open files")]
+    with closing(Pool()) as pool, new_socket() as sock, near, far:
+        far.settimeout(TIMEOUT_S)
+        sock.connect(f"\0{pool.address}")
+        failing = mock.patch.object(socket.socket, "accept", side_effect=results)
+        with failing, pytest.raises(OSError, match="Too many"):
+            pool.poll(TIMEOUT_S)
+        assert far.recv(1) == b""
 
 
 def test_an_agent_hangs_up_on_another_container(monkeypatch: pytest.MonkeyPatch) -> None:
