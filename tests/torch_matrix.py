@@ -14,15 +14,9 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / ".matrix"
 SPECS = ("torch==2.6.0", "torch")
-TOOLS = (
-    "pytest",
-    "pytest-asyncio",
-    "pytest-timeout",
-    "hypothesis",
-    "msgpack",
-    "trustme",
-    "torchdata",
-)
+TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "msgpack", "trustme")
+WITH_TORCH = ("numpy<2.3", "accelerate", "transformers", "torchdata")
+"""These come last and without our constraints, which would make pip replace an old torch."""
 
 TESTS = (
     "tests/e2e/test_plugin.py", "tests/e2e/test_failures.py", "tests/e2e/test_endings.py",
@@ -52,13 +46,11 @@ def main(specs: list[str]) -> int:
 def _venv(spec: str) -> str:
     folder = FOLDER / re.sub(r"[^\w.]+", "-", spec)
     python = str(folder / "bin" / "python")
-    if not (folder / "ready").exists():
-        subprocess.run([sys.executable, "-m", "venv", str(folder)], check=True)
-        pip = [python, "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
-        subprocess.run([*pip, "numpy<2.3", spec, "accelerate", "transformers"], check=True)
-        constraints = str(ROOT / "tests" / "constraints.txt")
-        subprocess.run([*pip, "-c", constraints, "-e", f"{ROOT}[server]", *TOOLS], check=True)
-        (folder / "ready").touch()
+    subprocess.run([sys.executable, "-m", "venv", str(folder)], check=True)
+    pip = [python, "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
+    constraints = str(ROOT / "tests" / "constraints.txt")
+    subprocess.run([*pip, "-c", constraints, "-e", f"{ROOT}[server]", *TOOLS], check=True)
+    subprocess.run([*pip, spec, *WITH_TORCH], check=True)
     return python
 
 
