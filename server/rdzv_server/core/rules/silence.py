@@ -50,7 +50,8 @@ def check(tables: Tables) -> list[Session]:
     if silent_s < 2 * CHECK_S:
         return []
     witnesses = [one for one in _witnesses(tables) if not one.cut_off]
-    overdue = [one for one in witnesses if silent_s >= one.lease_s / 2 and _in_doubt(tables, one)]
+    late = [one for one in witnesses if silent_s >= one.lease_s / 2]
+    overdue = [one for one in late if _in_doubt(tables, one)]
     awaited = witnesses if tables.settings.leader and not state.reached else []
     absent = [one for one in awaited if _is_absent(tables, one, silent_s)]
     several_hosts = _on_several_hosts(overdue)
@@ -64,7 +65,7 @@ def check(tables: Tables) -> list[Session]:
     if state.since is None:
         return []
     # Those that have yet to return after a restart cannot do so now.
-    recent = (one for one in witnesses if tables.t < one.opened_at + CUT_OFF_S_MAX)
+    recent = (one for one in late if tables.t < one.opened_at + CUT_OFF_S_MAX)
     unseen = (one for one in recent if _is_missing(tables, one))
     return list({one.id: one for one in (*overdue, *unseen)}.values())
 

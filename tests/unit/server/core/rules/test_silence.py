@@ -144,6 +144,19 @@ def test_l7_a_leader_that_is_cut_off_also_spares_the_nodes_that_had_yet_to_retur
     assert not lab.reported("node_lost")
 
 
+def test_l10_the_pauses_of_one_run_do_not_keep_a_node_that_died_during_a_restart() -> None:
+    lab = Lab(durable=True)
+    alive, _ = (lab.node(name, rules=policy(1, 2), lease_s=15).join() for name in "ab")
+    lab.restart()
+    alive.resume()
+    for visit in range(10):
+        pair = [lab.node(name, run=f"run{visit}", rules=policy(2), lease_s=2) for name in "xy"]
+        beat_all(lab, [alive, *(node.join() for node in pair)], 1)
+        lab.advance(1.8)
+    assert lab.reported("all_nodes_silent")
+    assert "b" in [one.node for one in lab.reported("node_lost")]
+
+
 def test_a_new_leader_gives_nodes_their_whole_lease_to_find_it() -> None:
     lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
     lab.node("a", rules=policy(1), lease_s=60).join()
