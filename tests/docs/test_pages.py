@@ -30,6 +30,7 @@ ETCD_FLAGS = {
     "--snapshot-count",
     "--quota-backend-bytes",
     "--client-cert-auth",
+    "--listen-client-http-urls",
     "--max-request-bytes",
     "--max-txn-ops",
 }

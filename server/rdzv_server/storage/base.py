@@ -18,6 +18,7 @@ Cause = Literal[
     "io",  # the device or the file system failed
     "corrupt",  # the state is damaged
     "lost",  # the state is intact, but lacks acknowledged commits
+    "alarm",  # etcd suspects damage, and takes no writes from anybody
     "owned",  # another server, or another cluster, has it
     "deposed",  # another server of this cluster is now the leader
     "busy",  # another program holds a lock on it

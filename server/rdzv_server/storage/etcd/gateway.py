@@ -9,6 +9,7 @@ import base64
 import contextlib
 import http.client
 import io
+import itertools
 import json
 import socket
 import ssl
@@ -270,23 +271,28 @@ class Gateway:
         """Turn to etcd's leader whenever writes are slow, until this task is cancelled.
 
         A follower answers only after its own disk has the write. The leader need not wait for it.
+        If etcd does not name its leader, try the next member that is up.
         """
 
-        async def look(member: int) -> None:
-            with contextlib.suppress(
-                RefusedError, aiohttp.ClientError, OSError, asyncio.TimeoutError
-            ):
-                url = self._urls[member]
+        async def look(member: int) -> bool:
+            """Return True if this member lets only root see its status, as some releases do."""
+            url = self._urls[member]
+            try:
                 answer = await self._post(url, "maintenance/status", {}, self._attempt_s)
-                header = _header(answer)
-                leads = answer.get("leader", "") == header.get("member_id")
-                # A leader whose disk hangs does not learn that it was replaced.
-                is_current = int(header.get("raft_term", 0)) >= self._raft_term
-                if leads and is_current and _cluster_of(answer) == self.cluster_id:
-                    self._member = member
+            except (RefusedError, aiohttp.ClientError, OSError, asyncio.TimeoutError) as error:
+                return isinstance(error, RefusedError) and "permission denied" in str(error)
+            header = _header(answer)
+            leads = answer.get("leader", "") == header.get("member_id")
+            # A leader whose disk hangs does not learn that it was replaced.
+            is_current = int(header.get("raft_term", 0)) >= self._raft_term
+            if leads and is_current and _cluster_of(answer) == self.cluster_id:
+                self._member = member
+            return False
 
-        while len(self._urls) > 1 and await self._slow.wait():
-            await asyncio.gather(*map(look, range(len(self._urls))))
+        while (count := len(self._urls)) > 1 and await self._slow.wait():
+            members = [(self._member + step + 1) % count for step in range(count)]
+            denied = await asyncio.gather(*map(look, members))
+            self._member = next(itertools.compress(members, denied), self._member)
             await pause(SURVEY_PAUSE_S)
             self._slow.clear()
 
@@ -306,6 +312,8 @@ class Gateway:
 
     def _advice(self, failure: str) -> str:
         cert = self._credentials.cert
+        if "Bad status line" in failure:
+            return " (if etcd has --listen-client-http-urls, give that port)"
         if cert and "connection closed" in failure:  # etcdctl may still work.
             return " (with --client-cert-auth, etcd's own certificate needs clientAuth)"
         if cert and _is_hang_up(failure):
@@ -462,6 +470,7 @@ def _translate(place: Place, error: RefusedError) -> StorageError:
     hint = {
         "full": " (compact and defragment it, raise --quota-backend-bytes, then "
         "`etcdctl alarm disarm`; --auto-compaction-retention=5m prevents it)",
+        "alarm": " (replace the member that `etcdctl alarm list` names, then disarm the alarm)",
         "access": " (--etcd-user, --etcd-password-file, --etcd-cert)",
     }.get(cause, "")
     if _NAMED in text:
@@ -473,6 +482,8 @@ def _cause(error: RefusedError) -> Cause:
     text = str(error)
     if "space exceeded" in text:
         return "full"
+    if "corrupt cluster" in text:
+        return "alarm"
     if (
         error.code in (7, _UNAUTHENTICATED)
         or "authentication failed" in text

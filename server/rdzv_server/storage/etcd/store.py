@@ -140,7 +140,7 @@ class EtcdStore:
             if error.cause == "access":  # If all are refused, only this leader keeps jobs alive.
                 text = f"{error}; or stop this server, if etcd accepts a standby"
                 raise StorageError(text, error.cause) from error
-            if error.cause == "io":  # A full etcd would refuse the next leader too.
+            if error.cause == "io":  # An alarm of etcd would stop the next leader too.
                 self._failing_since = began
                 if time.monotonic() - began >= FAILING_S_MAX:
                     self._deposed(f"no write has succeeded for {FAILING_S_MAX:g} s", step_down=True)

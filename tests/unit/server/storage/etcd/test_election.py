@@ -5,7 +5,7 @@ import time
 from typing import Any, cast
 
 from rdzv_server.storage.base import Lead, StorageError
-from rdzv_server.storage.etcd.election import MARGIN, Claim, Election
+from rdzv_server.storage.etcd.election import EXPIRED_S_MAX, MARGIN, Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway, encoded
 from rdzv_server.storage.etcd.place import Place
 from tests.unit.server.net.waiting import until
@@ -48,6 +48,18 @@ async def test_a_leader_key_without_a_lease_is_named_and_left_alone() -> None:
     await until(lambda: len(troubles) > 1)
     assert all(one.endswith("etcdctl del /p/leader") for one in troubles)
     assert standby.cancel()
+
+
+async def test_an_expired_leader_key_that_stays_is_named_until_it_goes() -> None:
+    etcd, troubles = FakeGateway(), list[str]()
+    dead, _ = await win(candidate(etcd, "a:1"))
+    etcd.leases[dead.lease] = -EXPIRED_S_MAX
+    standby = asyncio.create_task(candidate(etcd, "b:1").win(lambda _: None, troubles.append))
+    await until(lambda: bool(troubles))
+    assert "etcdctl alarm list" in troubles[0]
+    etcd.expire(dead.lease)
+    await asyncio.wait_for(standby, PATIENCE_S)
+    assert not troubles[-1]
 
 
 async def test_a_leader_that_resigns_is_replaced_at_once() -> None:

@@ -141,6 +141,7 @@ async def test_a_timeout_reports_its_duration_and_the_last_error() -> None:
     ("fault", "cause", "words"),
     [
         (error(8, "etcdserver: mvcc: database space exceeded"), "full", "--auto-compaction"),
+        (error(15, "etcdserver: corrupt cluster"), "alarm", "etcdctl alarm list"),
         (error(7, "etcdserver: permission denied"), "access", "--etcd-user"),
         (error(3, "etcdserver: request is too large"), "io", "too large"),
     ],
@@ -460,6 +461,7 @@ async def test_a_password_file_that_hangs_does_not_stop_the_loop(
     [
         ("CommonName of client sending a request against gateway will be ignored", "common name"),
         ("connection closed", "clientAuth"),
+        ("Bad status line", "--listen-client-http-urls"),
         ("Server disconnected", "check its issuer"),
     ],
 )
@@ -535,6 +537,25 @@ async def test_a_blocking_call_moves_on_until_a_member_of_its_cluster_answers() 
     assert list(map(bool, answers)) == [False] * 3 + [True] * 2
 
 
+async def writers(made: Members, gateway: Gateway, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return the members that get a slow write, and the write after the survey that it causes."""
+    surveyed = asyncio.Event()
+
+    async def pause(_: float) -> None:
+        surveyed.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(module, "SLOW_WRITE_S", -1)
+    monkeypatch.setattr(module, "pause", pause)
+    avoiding = asyncio.create_task(gateway.avoid_slow_member())
+    await gateway.call("kv/txn", {}, 5)
+    await surveyed.wait()
+    await gateway.call("kv/txn", {}, 5)
+    avoiding.cancel()
+    await asyncio.wait([avoiding])
+    return [number for number, path in made.asked if path == "kv/txn"]
+
+
 @pytest.mark.parametrize(("second", "chosen"), [("b", 1), ("c", 0)], ids=["leader", "follower"])
 async def test_a_slow_write_makes_the_server_turn_only_to_the_leader_of_its_etcd(
     monkeypatch: pytest.MonkeyPatch, second: str, chosen: int
@@ -543,25 +564,24 @@ async def test_a_slow_write_makes_the_server_turn_only_to_the_leader_of_its_etcd
         header = {"cluster_id": cluster, "member_id": own, "raft_term": term}
         return lambda *_: web.json_response({"header": header, "leader": "b"})
 
-    monkeypatch.setattr(module, "SLOW_WRITE_S", -1)
     async with members(5, extra=(f"127.0.0.1:{free_port()}",)) as (made, gateway):
         gateway.cluster_id = "1"
         made.answer[:3] = [member("1", "a"), member("1", second), error(7, "no")]
         made.answer[3:] = [member("2", "b"), member("1", "b", term=2)]
-        surveyed = asyncio.Event()
-        avoiding = asyncio.create_task(gateway.avoid_slow_member())
+        assert await writers(made, gateway, monkeypatch) == [0, chosen]
 
-        async def pause(_: float) -> None:
-            surveyed.set()
-            await asyncio.Event().wait()
 
-        monkeypatch.setattr(module, "pause", pause)
-        await gateway.call("kv/txn", {}, 5)
-        await surveyed.wait()
-        await gateway.call("kv/txn", {}, 5)
-        avoiding.cancel()
-        await asyncio.wait([avoiding])
-    assert [number for number, path in made.asked if path == "kv/txn"] == [0, chosen]
+async def test_a_slow_write_moves_the_server_on_if_only_root_may_ask_for_the_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def denies(request: web.Request, body: dict[str, Any]) -> web.Response:
+        if request.path.endswith("status"):
+            return error(7, "etcdserver: permission denied")(request, body)
+        return web.json_response({})
+
+    async with members(3) as (made, gateway):
+        made.answer[:] = denies, error(14, "it is down"), denies
+        assert await writers(made, gateway, monkeypatch) == [0, 2]
 
 
 async def test_a_reset_before_the_handshake_leaves_no_descriptor_to_be_closed_again(
