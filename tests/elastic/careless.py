@@ -205,3 +205,20 @@ for world in elastic(model, optimizer, progress):
             progress["step"] += 1
 print("real steps:", int(optimizer.state[model[0].weight]["step"]), flush=True)
 """
+
+NO_OPTIMIZER = """
+import time, torch
+from rdzv.torch import elastic
+
+progress = {"alone": 0}
+for world in elastic(progress):
+    with world:
+        while world.size == 1:
+            torch.distributed.all_reduce(torch.ones(1))
+            progress["alone"] += 1
+            if progress["alone"] == 1:
+                print("works alone", flush=True)
+            time.sleep(0.01)
+        torch.distributed.all_reduce(torch.ones(1))
+print("has the state:", progress["alone"] > 0, flush=True)
+"""

@@ -7,6 +7,7 @@ import pytest
 from tests.elastic.careless import (
     FAILS_EACH_EPOCH,
     FORGETFUL,
+    NO_OPTIMIZER,
     OUT_OF_MEMORY_ONCE,
     SKIPS,
     SKIPS_ALONE,
@@ -138,3 +139,13 @@ def test_a_caught_error_in_backward_costs_one_batch_and_not_all_later_ones(
     node = Job(cluster, "1").add(command=[str(script)], restarts=0)
     succeed([node])
     assert "real steps: 49" in node.log
+
+
+def test_a_world_of_one_ends_at_a_collective_if_it_has_no_optimizer(cluster: Cluster) -> None:
+    script, job = cluster.folder / "script.py", Job(cluster, "1:2")
+    script.write_text(NO_OPTIMIZER)
+    first = job.add(command=[str(script)], conf={"expected_nodes": "node-0"}, restarts=0)
+    until(lambda: "works alone" in first.log, 120, "the first node works")
+    second = job.add(command=[str(script)], restarts=0)
+    succeed([first, second])
+    assert "has the state: True" in second.log

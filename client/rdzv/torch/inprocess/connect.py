@@ -53,13 +53,24 @@ def connect(backend: str) -> Link | None:
 
 def _obstacle(backend: str) -> str:
     names = {one.rpartition(":")[2] for one in backend.split(",")}
-    if "nccl" in names and os.environ.get("TORCH_DIST_USE_NCCL2") == "1":
-        names.add("nccl2")
+    if "nccl" in names and _nccl_means_nccl2():
+        return (
+            f"`nccl` means nccl2 in this torch {torch.__version__}, and elastic() cannot safely "
+            "abort that. Use torch 2.7 to 2.14, without TORCH_DIST_USE_NCCL2"
+        )
     if unknown := names - {"gloo", "nccl"}:
         return f"elastic() cannot safely abort the backend {unknown.pop()}"
     if "nccl" in names and not hasattr(dist.ProcessGroupNCCL, "get_error"):
         return f"torch {torch.__version__} does not report NCCL errors"
     return ""
+
+
+def _nccl_means_nccl2() -> bool:
+    """torch 2.14 added a second implementation, and 2.16 has no other."""
+    with contextlib.suppress(AttributeError, KeyError):
+        dist.Backend._ensure_backend_registered("nccl")
+        return "nccl2" in dist.Backend._plugins["NCCL"].creator_fn.__name__
+    return False
 
 
 def is_agent_gone() -> bool:

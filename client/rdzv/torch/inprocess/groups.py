@@ -67,6 +67,7 @@ _GLOO_SOURCE = re.compile(r"/gloo/[\w/.-]+\.(?:cc|cpp|cu|h):\d+\] ?")
 """gloo names a line of its source. A path of the script may have a folder of that name too."""
 
 _GLOO = re.compile(f"{_GLOO_SOURCE.pattern}|pair closure|failed to pass monitoredBarrier")
+_COLLECTIVE = re.compile("_?(all|barrier|broadcast|gather|reduce|scatter)")
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 
@@ -173,6 +174,8 @@ class Groups:
         """This many of the retired groups, at the front, belong to earlier worlds."""
         self._held: list[dist.ProcessGroup] = []
         atexit.register(_keep_forever, self._held)
+        self._refused: dict[str, object] = {}
+        """The collectives of `ProcessGroup` that are replaced until the old world is closed."""
         self._first_store: dist.Store | None = None
         self._hooks = (sys.excepthook, sys.excepthook)
         self._watcher = threading.Thread(target=self._watch, name="rdzv-watch", daemon=True)
@@ -230,6 +233,8 @@ class Groups:
     def close(self) -> None:
         """Give up all groups without waiting for any peer. A newer world must have formed."""
         with self._aborting:
+            while self._refused:
+                setattr(dist.ProcessGroup, *self._refused.popitem())
             self._abort()
             if self._nccl:
                 torch.cuda.synchronize(self._device)
@@ -324,6 +329,17 @@ class Groups:
                     list(threads.map(dist.ProcessGroup.abort, groups))
             c10d._abort_process_group()
 
+    def _refuse_collectives(self, reason: str) -> None:
+        """A world of one has no connection to cut. Without a step, nothing else would end it."""
+
+        def refuse(*_: object, **__: object) -> None:
+            raise dist.DistBackendError(f"the world has ended: {reason}")
+
+        if os.environ["WORLD_SIZE"] == "1":
+            for name in filter(_COLLECTIVE.match, list(vars(dist.ProcessGroup))):
+                self._refused.setdefault(name, vars(dist.ProcessGroup)[name])
+                setattr(dist.ProcessGroup, name, refuse)
+
     def _watch(self) -> None:
         link = self._link
         if self._nccl:
@@ -337,6 +353,8 @@ class Groups:
                     # Cutting the store makes torch print a long trace, so that is the second try.
                     self._abort(int(os.environ["MASTER_PORT"]) if stay is interrupted else 0)
                     interrupted = stay
+                    if not (link.counts_steps or stay.own_steps):
+                        self._refuse_collectives(stay.over)
                     if not self._nccl and sleep.in_collective_s() > STUCK_S:
                         link.tell(Did.GIVE_UP, "gloo does not return from a broken collective")
                 elif busy and self._nccl and not stay.over and (error := self._nccl_error()):

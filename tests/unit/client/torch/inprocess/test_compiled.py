@@ -212,5 +212,6 @@ def export_with_gradients() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(torch.__version__ < (2, 7), reason="this torch cannot export such a model")
 def test_a_worker_can_export_a_model_that_computes_gradients(tmp_path: Path) -> None:
     run_apart(export_with_gradients, tmp_path)
