@@ -4,11 +4,14 @@ Only TLS 1.3 is used, and the server's certificate and name are always verified.
 when they change, so certificates can be rotated while a job runs.
 """
 
+import contextlib
 import errno
 import os
 import socket
 import ssl
+import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from rdzv.credentials import SYSTEM, Credentials
@@ -79,7 +82,8 @@ class ClientTls:
             )
             forks.close_in_child(wrapped)
             try:
-                wrapped.do_handshake()
+                with _strict_timeout(wrapped):
+                    wrapped.do_handshake()
             except BaseException:
                 wrapped.close()
                 raise
@@ -143,6 +147,32 @@ class ClientTls:
         system = (named.tls_ca or SYSTEM) == SYSTEM
         ca = ssl.get_default_verify_paths().cafile if system else named.tls_ca
         return [path for path in (ca, named.tls_cert, named.tls_key) if path]
+
+
+@contextlib.contextmanager
+def _strict_timeout(sock: socket.socket) -> Iterator[None]:
+    """Python looks at a timeout only when no bytes are left. But OpenSSL skips empty HelloRequests
+    without a limit, so an impostor could hold the handshake for as long as it sends them.
+    """
+    late = threading.Event()
+
+    def cut() -> None:
+        late.set()
+        with contextlib.suppress(OSError):
+            socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket's own drops the TLS state.
+
+    timer = threading.Timer(sock.gettimeout() or threading.TIMEOUT_MAX, cut)
+    timer.name, timer.daemon = "rdzv-handshake", True
+    with contextlib.suppress(RuntimeError):  # The process is exiting, or has too many threads.
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        if timer.is_alive():
+            timer.join()
+        if late.is_set():
+            raise TimeoutError
 
 
 def context(credentials: Credentials) -> ssl.SSLContext:

@@ -439,6 +439,7 @@ class ClientSession:
             if round_trip.measured(now - self._hello_at) or round_trip.slow_s:
                 self._beats.due_at = now
         self.state = SessionState.CONNECTED
+        self.wire.welcomed()
         away_s = 0.0 if before is None else now - self.reconnect.away_since
         self.reconnect.welcomed()
         self._events.append(StateChanged(SessionState.CONNECTED, welcome.server, away_s))

@@ -22,6 +22,11 @@ ENVELOPE_BYTES = 12
 FIRST_BYTES = 512
 """This much of each connection is kept to identify other services. It covers an HTTP header."""
 
+UNPROVEN_BYTES_MAX = limits.FRAME_BYTES_MAX_CONTROL
+"""All frames up to the welcome share this. Decoding holds the GIL, so an impostor could otherwise
+stop the whole process for seconds with each large frame.
+"""
+
 
 class Wire:
     """The framing and protocol version of a client's current connection."""
@@ -31,7 +36,8 @@ class Wire:
         self._codec = self._supported.oldest
         self._settled = False
         """The server has chosen a version."""
-        self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_CLIENT)
+        self._frames = FrameBuffer(UNPROVEN_BYTES_MAX)
+        self._proven = False
         self._first = b""
 
     @property
@@ -42,8 +48,13 @@ class Wire:
     def opened(self) -> bytes:
         """Reset for a new connection, and return the preamble."""
         self._codec, self._settled = self._supported.oldest, False
-        self._frames, self._first = FrameBuffer(limits.FRAME_BYTES_MAX_CLIENT), b""
+        self._frames, self._first = FrameBuffer(UNPROVEN_BYTES_MAX), b""
+        self._proven = False
         return preamble(self._codec.version)
+
+    def welcomed(self) -> None:
+        """Take frames of any size from now on."""
+        self._proven, self._frames.frame_bytes_max = True, limits.FRAME_BYTES_MAX_CLIENT
 
     def hello(self, request_id: int, hello: Hello) -> bytes:
         """Encode a hello that announces the supported versions."""
@@ -102,6 +113,8 @@ class Wire:
         MalformedError or FrameTooLargeError.
         """
         while (body := self._frames.pop()) is not None:
+            if not self._proven:
+                self._frames.frame_bytes_max -= LENGTH_BYTES + len(body)
             try:
                 request_id, message = self._codec.decode_answer(body, agreed=self._settled)
             except MalformedError as error:

@@ -127,11 +127,14 @@ def _restore_settings() -> None:
 def _folder() -> str:
     """Return this user's private folder, or a new one if another user has taken its name."""
     path = os.path.join(tempfile.gettempdir(), f"rdzv-{os.getuid()}")
-    with contextlib.suppress(FileExistsError):
+    with contextlib.suppress(OSError):
         os.mkdir(path, 0o700)
-    found = os.lstat(path)
-    private = stat.S_ISDIR(found.st_mode) and not stat.S_IMODE(found.st_mode) & 0o077
-    return path if private and found.st_uid == os.getuid() else tempfile.mkdtemp(prefix="rdzv-")
+    with contextlib.suppress(OSError):  # Nobody else may even look at a user's FUSE mount.
+        found = os.lstat(path)
+        private = stat.S_ISDIR(found.st_mode) and not stat.S_IMODE(found.st_mode) & 0o077
+        if private and found.st_uid == os.getuid():
+            return path
+    return tempfile.mkdtemp(prefix="rdzv-")
 
 
 def _prefix() -> str:

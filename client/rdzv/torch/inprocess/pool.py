@@ -1,6 +1,7 @@
 """The agent's connections to its elastic workers, and what each has said in the current world."""
 
 import contextlib
+import logging
 import math
 import os
 import secrets
@@ -42,6 +43,13 @@ POLL_S_MAX = 86_400.0
 BACKLOG = 128
 """Python's default. The kernel holds one more."""
 
+STUCK_CHILDREN_MAX = 32
+"""A stranger can keep each child of `_hang_up` from exiting, until the user has no process left.
+Otherwise a child is gone within milliseconds, and this many never pile up.
+"""
+
+_REAPER = "rdzv-hang-up"
+
 
 def _hang_up(strangers: list[socket.socket]) -> None:
     """A stranger can send a lingering socket along. Whoever closes that last waits for as long as
@@ -57,7 +65,7 @@ def _hang_up(strangers: list[socket.socket]) -> None:
         child.kill()
         # Thousands of other sockets can hold up even its exit, and that must not stop the agent.
         with contextlib.suppress(RuntimeError):
-            threading.Thread(target=child.communicate, name="rdzv-reaper", daemon=True).start()
+            threading.Thread(target=child.communicate, name=_REAPER, daemon=True).start()
 
 
 @dataclass
@@ -181,6 +189,7 @@ class Pool:
                 self._wake_out.recv(4096)
             elif key.fileobj is self._listener:
                 self._accept()
+                self._close_if_attacked()
             elif isinstance(key.data, LocalWorker):
                 self._read(key.data)
             else:
@@ -188,9 +197,7 @@ class Pool:
 
     def close(self) -> None:
         self._closed = True
-        with contextlib.suppress(OSError):  # Strangers may be waiting.
-            self._listener.shutdown(socket.SHUT_RD)
-            self._accept()
+        self._refuse_connections()
         for key in list(self._selector.get_map().values()):
             assert isinstance(key.fileobj, socket.socket), "only sockets are registered"
             self._drop(key.fileobj)
@@ -199,6 +206,19 @@ class Pool:
     def _tell_all(self, order: Order) -> None:
         for worker in self.workers:
             worker.channel.send(order)
+
+    def _refuse_connections(self) -> None:
+        with contextlib.suppress(OSError):  # Strangers may be waiting.
+            self._listener.shutdown(socket.SHUT_RD)
+            self._accept()
+
+    def _close_if_attacked(self) -> None:
+        """Workers that have connected lose nothing. Later ones say that they cannot reach us."""
+        if sum(one.name == _REAPER for one in threading.enumerate()) >= STUCK_CHILDREN_MAX:
+            self._refuse_connections()
+            self._drop(self._listener)
+            text = "rdzv: another user attacks this agent's socket, so it takes no further workers"
+            logging.getLogger("rdzv").warning(text)
 
     def _accept(self) -> None:
         strangers = []

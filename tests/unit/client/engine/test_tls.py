@@ -1,6 +1,7 @@
 """TLS files, handshakes and error messages."""
 
 import os
+import select
 import socket
 import ssl
 import threading
@@ -187,6 +188,17 @@ def test_a_server_without_tls_is_recognized(ca: Authority) -> None:
         sock.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
     assert "does not speak TLS: leave tls_ca and tls_cert out" in failure(ca, http)
+
+
+def test_an_endless_handshake_times_out(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A real flood might run dry for a moment, and then Python's own timeout would end it."""
+    monkeypatch.setattr(
+        ssl.SSLSocket, "do_handshake", lambda sock: select.select([sock], [], [], PATIENCE_S)
+    )
+    with serving(lambda sock: sock.recv(1)) as sock:
+        sock.settimeout(0.01)
+        with pytest.raises(TimeoutError):
+            ClientTls(Credentials(tls_ca=ca.file)).handshake(sock, "localhost").close()
 
 
 @pytest.mark.parametrize("bytes_read", [10_000, 1])

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from rdzv.session.auth import Prover
 from rdzv.session.events import Answered, SessionState
 from rdzv.session.reconnect import HELLO_S
+from rdzv.session.wire import UNPROVEN_BYTES_MAX
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token, Transcript
 from rdzv_proto.errors import ErrorCode
@@ -328,3 +329,19 @@ def test_a_proved_redirect_is_followed_and_a_proved_refusal_is_final(guarded: Gu
         request_id, msg.Error(code=ErrorCode.FENCED, message="", proof=guarded.proof(answer))
     )
     assert guarded.session.state is SessionState.OVER
+
+
+@pytest.mark.parametrize("frames", [1, 100])
+def test_an_unproven_server_gets_few_bytes_on_each_connection(
+    guarded: Guarded, frames: int
+) -> None:
+    reply = msg.KvValue(value=bytes(UNPROVEN_BYTES_MAX // frames))
+    guarded.authenticate()
+    for _ in range(frames):
+        guarded.receive(999, reply)
+    assert not guarded.wants_disconnect()
+    guarded.session.disconnected(guarded.now, "the server has stopped")
+    guarded.connect()
+    for _ in range(frames):
+        guarded.receive(999, reply)
+    assert guarded.wants_disconnect()

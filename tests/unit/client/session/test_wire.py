@@ -1,12 +1,15 @@
 """Framing and versions without a session. See also test_session_versions.py."""
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv.session.wire import ENVELOPE_BYTES, TLS_ALERT, Wire
 from rdzv_proto import codec, limits
 from rdzv_proto.codec import MalformedError
 from rdzv_proto.framing import PREAMBLE, FrameTooLargeError
-from rdzv_proto.messages import Alive, Heartbeat, KvGet, KvValue, Welcome
+from rdzv_proto.messages import Alive, Error, Goodbye, Heartbeat, KvGet, KvValue, Welcome
+from tests.extremes import CHARACTERS, Extreme
+from tests.lab import some
 from tests.nextversion import BOTH, CODEC_2
 
 WELCOME = Welcome(server="s", instance="i", epoch=1)
@@ -41,8 +44,18 @@ def test_every_connection_begins_in_the_oldest_version_and_without_old_bytes() -
     assert wire.pop() == (len(codec.encode(2, Alive())) - 4, 2, Alive())
 
 
+def test_a_challenge_and_the_longest_answer_to_a_hello_fit_before_the_proof() -> None:
+    extreme, challenge = Extreme(CHARACTERS[-1]), replace(WELCOME, challenge=bytes(32))
+    welcome = replace(extreme.of(Welcome), token=bytes(32), challenge=b"")
+    for answer in (welcome, extreme.of(Error), extreme.of(Goodbye)):
+        wire = Wire()
+        wire.feed(codec.encode(1, challenge) + codec.encode(2, answer))
+        assert [some(wire.pop())[2] for _ in range(2)] == [challenge, answer]
+
+
 def test_a_length_that_no_server_sends_is_refused() -> None:
     wire = Wire()
+    wire.welcomed()
     wire.feed((limits.FRAME_BYTES_MAX_CLIENT + 1).to_bytes(4, "big"))
     with pytest.raises(FrameTooLargeError):
         wire.pop()

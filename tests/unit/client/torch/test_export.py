@@ -239,8 +239,10 @@ def test_a_stale_descriptor_does_not_stop_a_restart(
     export.withdraw()
 
 
-@pytest.mark.parametrize("taken_by", ["file", "link", "open folder"])
-def test_a_folder_that_others_could_read_is_not_used(client: Client, taken_by: str) -> None:
+@pytest.mark.parametrize("taken_by", ["file", "link", "mount", "open folder"])
+def test_a_folder_that_others_could_read_is_not_used(
+    client: Client, taken_by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Any user can guess the folder's name and create it first."""
     expected = Path(tempfile.gettempdir(), f"rdzv-{os.getuid()}")
     match taken_by:
@@ -249,6 +251,8 @@ def test_a_folder_that_others_could_read_is_not_used(client: Client, taken_by: s
         case "link":
             (elsewhere := expected.with_name("elsewhere")).mkdir()
             expected.symlink_to(elsewhere)
+        case "mount":
+            monkeypatch.setattr(os, "lstat", Mock(side_effect=PermissionError))
         case _:
             expected.mkdir()
             expected.chmod(0o777)

@@ -14,7 +14,7 @@ import pytest
 
 from rdzv.torch.inprocess.channel import new_socket
 from rdzv.torch.inprocess.link import Link
-from rdzv.torch.inprocess.pool import Pool
+from rdzv.torch.inprocess.pool import STUCK_CHILDREN_MAX, Pool
 from tests.kit.wait import TIMEOUT_S
 
 
@@ -79,16 +79,22 @@ def test_a_lingering_socket_from_another_user_holds_no_agent_up(polls: bool) -> 
 
 
 @pytest.mark.usefixtures("as_another_user")
-def test_an_agent_does_not_wait_for_the_child_that_drops_a_stranger(
-    monkeypatch: pytest.MonkeyPatch,
+def test_an_agent_waits_for_no_child_that_drops_a_stranger_and_lets_few_pile_up(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     exits, wait = threading.Event(), subprocess.Popen.wait
     monkeypatch.setattr(
         subprocess.Popen, "wait", lambda child, **_: exits.wait() and wait(child, TIMEOUT_S)
     )
-    with ThreadPoolExecutor(1) as thread, closing(Pool()) as pool, new_socket() as sock:
-        sock.connect(f"\0{pool.address}")
+    with ThreadPoolExecutor(1) as thread, closing(Pool()) as pool:
         try:
-            thread.submit(pool.poll, TIMEOUT_S).result(TIMEOUT_S)
+            for _ in range(STUCK_CHILDREN_MAX):
+                with new_socket() as sock:
+                    sock.connect(f"\0{pool.address}")
+                    thread.submit(pool.poll, TIMEOUT_S).result(TIMEOUT_S)
+            with new_socket() as sock, pytest.raises(ConnectionRefusedError):
+                sock.connect(f"\0{pool.address}")
+            pool.poll(0)
         finally:
             exits.set()
+    assert "takes no further workers" in caplog.text
