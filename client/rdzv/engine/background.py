@@ -11,6 +11,9 @@ from rdzv.engine.latch import Latch
 
 log = logging.getLogger("rdzv")
 
+WriteLine = Callable[..., None]
+"""`Logger.log`, or that of a `BackgroundLog`."""
+
 LINES_MAX = 1_000
 """The backlog of a blocked log. At one line every few seconds, this covers an hour."""
 

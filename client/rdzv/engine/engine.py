@@ -178,6 +178,11 @@ class Engine:
         return self.session.connected_now
 
     @property
+    def away_s(self) -> float:
+        """How long the client has been without a connection."""
+        return 0.0 if self.connected else time.monotonic() - self.session.reconnect.away_since
+
+    @property
     def lease_s(self) -> float:
         return self.session.lease_s
 

@@ -201,8 +201,8 @@ class ClientSession:
         if self.state is SessionState.OVER:
             return
         if self.state is SessionState.CONNECTED:
+            self.reconnect.broke(now)  # Other threads read its time once they see the state.
             self.state = SessionState.SUSPENDED
-            self.reconnect.broke(now)
             self._events.append(StateChanged(SessionState.SUSPENDED, reason))
         else:
             self.reconnect.failed(now, unanswered=unanswered)

@@ -34,6 +34,7 @@ from torch.distributed.elastic.rendezvous import (
 
 from rdzv import endpoint, worker
 from rdzv.blocking import Client, Generation
+from rdzv.engine.background import WriteLine
 from rdzv.errors import RdzvError, RunFinished, WarmUpFirst
 from rdzv.operations import LeaveKind
 from rdzv.options import NODE_ID_VARIABLE
@@ -354,7 +355,8 @@ class RdzvHandler(RendezvousHandler):
         else:
             master = self._publish(generation, None)
         if self._elastic != "no":
-            pool, timeout_s = Pool(self._shutdown_s), self._settings.pause_timeout_s
+            pool = Pool(self._shutdown_s, self._node.engine.log.log)
+            timeout_s = self._settings.pause_timeout_s
             self._supervisor = Supervisor(
                 self._node, pool, self._join, generation, self._follow, timeout_s
             )
@@ -369,13 +371,15 @@ class RdzvHandler(RendezvousHandler):
     def _publish(self, generation: Generation, workers: Workers | None) -> endpoint.Endpoint:
         """Make a generation known, and return MASTER_ADDR and MASTER_PORT."""
         self._was_in_world = True
-        log.info(
-            "rdzv[%s] generation %d: group rank %d of %d (%s)",
+        # All nodes wait for the supervisor's thread, so a blocked terminal must not stop it.
+        write = log.log if workers is None else self._node.engine.log.log
+        write(
+            logging.INFO, "rdzv[%s] generation %d: group rank %d of %d (%s)",
             generation.run, generation.number, generation.rank, generation.world_size,
             generation.reason,
         )  # fmt: skip
         store = self._node.store_address(generation, api.RendezvousStateError)
-        self._log_store(generation, store)
+        self._log_store(generation, store, write)
         self._export.publish(generation)
         self._node.watch(generation, store, None if workers is None else lambda: workers)
         return store
@@ -427,15 +431,17 @@ class RdzvHandler(RendezvousHandler):
             self._warm_up_port.release()
             self._warm_up_port = None
 
-    def _log_store(self, generation: Generation, store: endpoint.Endpoint) -> None:
+    def _log_store(
+        self, generation: Generation, store: endpoint.Endpoint, write: WriteLine
+    ) -> None:
         address = f"MASTER_ADDR={store.host} MASTER_PORT={store.port}"
         if self._node.server_store:
             text = f"the server. {address}, for this generation only"
-            log.info("rdzv[%s] workers' store: %s", generation.run, text)
+            write(logging.INFO, "rdzv[%s] workers' store: %s", generation.run, text)
         elif generation.rank == 0:
             text = f"worker 0. {address} chosen because: {generation.master_reason}"
-            log.info("rdzv[%s] workers' store: %s", generation.run, text)
-            self._warn_of_nat()
+            write(logging.INFO, "rdzv[%s] workers' store: %s", generation.run, text)
+            self._warn_of_nat(write)
 
     def _note_finished(self) -> None:
         """The agent's workers succeeded; it is about to enter the exit barrier."""
@@ -456,7 +462,7 @@ class RdzvHandler(RendezvousHandler):
         except RdzvError as error:
             log.info("rdzv[%s] %s", generation.run, error.message)
 
-    def _warn_of_nat(self) -> None:
+    def _warn_of_nat(self, write: WriteLine) -> None:
         """Warn if the server sees this node at a different address. It may be unreachable."""
         engine = self._node.engine
         welcome = engine.welcome
@@ -464,7 +470,8 @@ class RdzvHandler(RendezvousHandler):
             return
         if welcome.observed_host and welcome.observed_host != engine.local_host:
             self._nat_warned = True
-            log.warning(
+            write(
+                logging.WARNING,
                 "rdzv[%s] this node's address towards the server is %s, but the server sees it as "
                 "%s: there is a proxy or NAT between them. If other nodes cannot reach %s, give "
                 "this node's address with --local-addr",

@@ -15,6 +15,7 @@ import time
 from dataclasses import dataclass, field
 
 from rdzv.engine import forks
+from rdzv.engine.background import WriteLine, log
 from rdzv.torch.inprocess.channel import (
     Attachment,
     Channel,
@@ -86,8 +87,8 @@ class LocalWorker:
 class Pool:
     """Listens for one group of workers. Other threads may call `wake`, `kill` and `outlast`."""
 
-    def __init__(self, shutdown_s: float = SHUTDOWN_S) -> None:
-        self._shutdown_s = shutdown_s
+    def __init__(self, shutdown_s: float = SHUTDOWN_S, write: WriteLine = log.log) -> None:
+        self._shutdown_s, self._write = shutdown_s, write
         self.address = f"rdzv-{secrets.token_hex(16)}"
         self.workers: list[LocalWorker] = []
         self.world = 0
@@ -218,7 +219,7 @@ class Pool:
             self._refuse_connections()
             self._drop(self._listener)
             text = "rdzv: another user attacks this agent's socket, so it takes no further workers"
-            logging.getLogger("rdzv").warning(text)
+            self._write(logging.WARNING, text)
 
     def _accept(self) -> None:
         strangers = []

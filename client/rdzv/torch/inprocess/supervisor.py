@@ -17,6 +17,7 @@ from rdzv.blocking import Generation
 from rdzv.engine.background import LazyThread
 from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
+from rdzv.torch.inprocess.completion import Completion
 from rdzv.torch.inprocess.endings import ClosedError, DetachedError, FailedError, RestartError
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.patience import (
@@ -72,7 +73,7 @@ class Supervisor:
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
         self._leave_asked = self._failure = self._rejoins_for = ""
-        self._leave_by = self._enter_by = self._connect_by = self._finish_by = math.inf
+        self._leave_by = self._enter_by = self._connect_by = math.inf
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
         Workers that take longer may be waiting for it in a collective.
@@ -257,10 +258,11 @@ class Supervisor:
         if self._generation is None or self._generation.world_size == 1:
             return False
         # The server cannot tell us, or has not yet. After a lease, the others go on alone.
+        # It takes half of that lease to notice that the server is silent.
         engine = self._node.engine
         paused = self._between_worlds and now - self._paused_at > engine.lease_s
         suspended = self._overslept or now < self._woke_at + 2 * LEAVING_S
-        return suspended or (paused and not engine.connected)
+        return suspended or (paused and engine.away_s > engine.lease_s / 2)
 
     @property
     def _overslept(self) -> bool:
@@ -291,7 +293,7 @@ class Supervisor:
             for key in (PAUSE_KEY, STATE_KEY)
         )
         entry: list[Latch[msg.AnyReply]] = []
-        completion: list[Latch[msg.AnyReply]] = []
+        completion: list[Completion] = []
 
         def until(condition: Callable[[], object], timeout_s: float = math.inf) -> bool:
             """Wait while the world works. Return False if it breaks or the time is up."""
@@ -392,29 +394,24 @@ class Supervisor:
             self._log(logging.INFO, text)
             self._up, self._new = generation, False
 
-    def _complete(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
+    def _complete(self, generation: Generation, waits: list[Completion]) -> None:
         """End the loop on all nodes or on none. A node that finished cannot help the others."""
         if worker := self._pool.silent(Did.COMPLETE, Did.EXIT):
             if time.monotonic() > self._pool.completed_at + COMPLETE_S:  # It may only be saving.
                 self._pool.completed_at = math.inf
                 self._log(logging.WARNING, f"{worker} {UNEVEN}")
             return
-        if not meeting:
-            meeting.append(self._meet(generation, "complete", None, COMPLETE_S))
-            self._finish_by = time.monotonic() + self._timeout_s
-        reply = meeting[0].value
-        late = isinstance(reply, msg.Error) and reply.code == ErrorCode.BARRIER_TIMEOUT
-        # A loss breaks the barrier too. But it also ends the generation, well before this deadline.
-        futile = reply is not None or not self._node.engine.connected
-        # A server that cannot store its state sends no answer at all, not even the timeout.
-        finish_by = self._finish_by + (0 if futile else COMPLETE_S)
-        late |= time.monotonic() > finish_by and not generation.over
-        if isinstance(reply, msg.Released) or late or not self._pool.silent(Did.EXIT):
-            self._completed, self._went_ahead = True, not isinstance(reply, msg.Released)
+        if not waits:
+            meeting = self._meet(generation, "complete", None, COMPLETE_S)
+            waits.append(Completion(meeting, COMPLETE_S, self._timeout_s))
+        futile = waits[0].is_futile(connected=self._node.engine.connected)
+        late, released = waits[0].timed_out or (futile and not generation.over), waits[0].released
+        if released or late or not self._pool.silent(Did.EXIT):
+            self._completed, self._went_ahead = True, not released
             if late:
                 text = "the workers leave the loop, though not all nodes have completed it in time"
                 self._log(logging.WARNING, text)
-            if isinstance(reply, msg.Released):
+            if released:
                 self._spared_until = time.monotonic() + COMPLETE_S
             self._pool.order(Do.FINISH)
             raise DetachedError

@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,10 +13,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from msgspec.structs import replace
 
+from rdzv.torch.workers import Workers
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_proto.errors import ErrorCode
 from tests.kit.wait import until
+from tests.lab import some
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer, joined
 from tests.unit.client.kit import signal_in_join
 from tests.unit.client.torch.agent import create, rank_0_server, with_master
@@ -63,6 +66,17 @@ def test_another_rank_gets_the_address_of_rank_0(
     info = handler.next_rendezvous()
     master = info.bootstrap_store_info
     assert (info.rank, master.master_addr, master.master_port) == (1, "10.0.0.1", 4321)
+
+
+def test_elastic_workers_get_their_next_world_while_the_log_is_blocked(
+    handler: "RdzvHandler", caplog: pytest.LogCaptureFixture
+) -> None:
+    handler.next_rendezvous()
+    caplog.set_level(logging.INFO, "rdzv")
+    generation, workers = some(handler._client.generation), Workers({}, 0, 2)
+    with ThreadPoolExecutor(1) as supervisor, some(caplog.handler.lock):
+        assert supervisor.submit(handler._follow, generation, workers).result(PATIENCE_S)
+    until(lambda: "workers' store" in caplog.text, PATIENCE_S, "the lines are written")
 
 
 def test_the_handler_reports_its_backend_and_run_id(handler: "RdzvHandler") -> None:

@@ -526,3 +526,19 @@ def test_only_the_workers_of_a_node_that_leaves_are_told_so(cluster: Cluster) ->
         host.gets(Do.HOLD)
         host.say(Did.HOLD, steps=7)
     assert [host.gets(Do.STOP_AFTER).leaves for host in hosts] == [True, False]
+
+
+def test_s39_a_waiting_node_loses_its_cleanup_only_after_a_long_time_without_a_server(
+    cluster: Cluster,
+) -> None:
+    a, _ = pair(cluster)
+    engine = a.node.engine
+    a.say(Did.BREAK)
+    a.shuts()
+    cluster.servers[0].kill()
+    until(lambda: not engine.connected, TIMEOUT_S, "the server is gone")
+    a.supervisor._paused_at -= 2 * engine.lease_s
+    engine.session.reconnect.away_since += TIMEOUT_S
+    assert not a.supervisor._left_behind
+    engine.session.reconnect.away_since -= TIMEOUT_S + engine.lease_s
+    assert a.supervisor._left_behind
