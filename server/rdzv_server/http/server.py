@@ -155,6 +155,11 @@ class _QuietHandler(web.RequestHandler):
         self._head = bytearray()
         self._head_bytes_max = HEAD_BYTES_MAX
 
+    async def start(self) -> None:
+        """In a flood, a connection may be cut before this task runs. aiohttp asserts otherwise."""
+        if self._manager is not None:
+            await super().start()
+
     def data_received(self, data: bytes) -> None:
         """Read only up to the first blank line. aiohttp would parse whatever follows, unpaced."""
         head, start = self._head, len(self._head)

@@ -352,3 +352,10 @@ async def test_a_client_that_disconnects_early_is_not_an_error(running: Running)
     assert (await running.get("/metrics")).status == 200
     await until(lambda: not running.server._open)
     assert not running.events
+
+
+async def test_a_connection_that_is_lost_before_its_task_runs_is_no_error(running: Running) -> None:
+    handler = running.server()
+    handler.connection_lost(None)
+    await asyncio.wait_for(handler.start(), PATIENCE_S)
+    assert not running.events
