@@ -153,6 +153,7 @@ class ClientTls:
 def _strict_timeout(sock: socket.socket) -> Iterator[None]:
     """Python looks at a timeout only when no bytes are left. But OpenSSL skips empty HelloRequests
     without a limit, so an impostor could hold the handshake for as long as it sends them.
+    This cuts it after twice the timeout. A healthy one may have been waiting for the GIL.
     """
     late = threading.Event()
 
@@ -161,7 +162,7 @@ def _strict_timeout(sock: socket.socket) -> Iterator[None]:
         with contextlib.suppress(OSError):
             socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket's own drops the TLS state.
 
-    timer = threading.Timer(sock.gettimeout() or threading.TIMEOUT_MAX, cut)
+    timer = threading.Timer(2 * (sock.gettimeout() or 0) or threading.TIMEOUT_MAX, cut)
     timer.name, timer.daemon = "rdzv-handshake", True
     with contextlib.suppress(RuntimeError):  # The process is exiting, or has too many threads.
         timer.start()

@@ -189,8 +189,8 @@ class Pool:
             if key.fileobj is self._wake_out:
                 self._wake_out.recv(4096)
             elif key.fileobj is self._listener:
-                self._accept()
-                self._close_if_attacked()
+                if self._accept():
+                    self._refuse_if_attacked()
             elif isinstance(key.data, LocalWorker):
                 self._read(key.data)
             else:
@@ -202,6 +202,7 @@ class Pool:
         for key in list(self._selector.get_map().values()):
             assert isinstance(key.fileobj, socket.socket), "only sockets are registered"
             self._drop(key.fileobj)
+        self._listener.close()
         self._wake_in.close()
 
     def _tell_all(self, order: Order) -> None:
@@ -213,15 +214,16 @@ class Pool:
             self._listener.shutdown(socket.SHUT_RD)
             self._accept()
 
-    def _close_if_attacked(self) -> None:
+    def _refuse_if_attacked(self) -> None:
         """Workers that have connected lose nothing. Later ones say that they cannot reach us."""
         if sum(one.name == _REAPER for one in threading.enumerate()) >= STUCK_CHILDREN_MAX:
             self._refuse_connections()
-            self._drop(self._listener)
+            self._selector.unregister(self._listener)  # It stays open, to keep its name.
             text = "rdzv: another user attacks this agent's socket, so it takes no further workers"
             self._write(logging.WARNING, text)
 
-    def _accept(self) -> None:
+    def _accept(self) -> bool:
+        """Return True if a stranger has connected."""
         strangers = []
         try:
             for _ in range(BACKLOG + 1):
@@ -236,6 +238,7 @@ class Pool:
         finally:
             if strangers:
                 _hang_up(strangers)
+        return bool(strangers)
 
     def _attach(self, channel: Channel[Update], pid: int) -> None:
         update = channel.receive()

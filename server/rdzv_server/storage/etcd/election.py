@@ -39,9 +39,9 @@ MARGIN = 0.1
 """This share of the lease covers clock drift and the time between a check and a send."""
 
 EXPIRED_S_MAX = 10.0
-"""etcd removes an expired key within a second, unless it takes no writes."""
-
-_EXPIRED = "etcd does not remove the expired leader key, so nobody leads; see `etcdctl alarm list`"
+"""etcd removes an expired key within a second, unless it takes no writes. An older one counts as
+gone, so that a takeover is tried and shows the reason.
+"""
 
 Leaders = list[tuple[str, bool]]
 """For each shard: its leader's address, if any, and whether that is renewing its lease."""
@@ -96,8 +96,10 @@ class Election:
         self._turns = itertools.cycle(self._keys)
         self._silent: dict[bytes, str] = {}
         """The leases that were overdue at their last check, by leader key."""
-        self._stuck: dict[bytes, str] = {}
-        """The reasons why leader keys do not go away."""
+        self._expired: dict[bytes, str] = {}
+        """The same for leases that etcd should have ended long ago."""
+        self._copied = ""
+        """The reason why a leader key will never expire, if there is such a key."""
         self._lease_s = float(lease_s)
         self.leaderless = False
         """There is no leader, and the last attempt to take over failed, as on a full etcd."""
@@ -113,16 +115,16 @@ class Election:
         answer = await self._gateway.call("kv/range", ask, self._lease_s)
         rows = {decoded(row["key"]): row for row in answer.get("kvs") or []}
         leases = {key: str(row.get("lease", "0")) for key, row in rows.items()}
-        self._stuck = {key: why for key, why in self._stuck.items() if why and key in rows}
+        self._copied = next((_copied(key) for key in self._keys if leases.get(key) == "0"), "")
         if (due := next(self._turns)) in rows:
             left = await self._gateway.call("lease/timetolive", {"ID": leases[due]}, self._lease_s)
             alive = float(left.get("TTL", -1)) >= float(left.get("grantedTTL", 0)) / 2
             self._silent[due] = "" if alive else leases[due]
-            self._stuck[due] = _EXPIRED if float(left.get("TTL", 0)) <= -EXPIRED_S_MAX else ""
-        self._stuck |= {key: _copied(key) for key in self._keys if leases.get(key) == "0"}
+            self._expired[due] = leases[due] if float(left.get("TTL", 0)) <= -EXPIRED_S_MAX else ""
         found = {
             key: (value_of(row).decode(errors="replace"), self._silent.get(key) != leases[key])
             for key, row in rows.items()
+            if self._expired.get(key) != leases[key]
         }
         return [found.get(key, ("", False)) for key in self._keys]
 
@@ -145,7 +147,7 @@ class Election:
                 vacant = [shard for shard, (leader, _) in enumerate(leaders) if not leader]
                 self.leaderless &= bool(vacant)
                 if not self.leaderless:
-                    on_trouble(max(self._stuck.values(), default=""))
+                    on_trouble(self._copied)
                 on_leader(leaders)
                 # By chance, so that a shard that cannot be loaded does not use up every candidate.
                 choices = [shard for shard in vacant if shard == self.preferred] or vacant

@@ -9,13 +9,13 @@ import base64
 import contextlib
 import http.client
 import io
-import itertools
 import json
 import socket
 import ssl
 from collections import Counter
 from collections.abc import Mapping
 from http import HTTPStatus
+from itertools import compress
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -166,6 +166,8 @@ class Gateway:
         """
         self.elected = asyncio.Event()
         self._slow = asyncio.Event()
+        self._write_s: dict[str, float] = {}
+        """How long the last write took at each member, whether or not it succeeded."""
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
         self._waits_s: dict[tuple[str, str], float] = {}
@@ -271,7 +273,7 @@ class Gateway:
         """Turn to etcd's leader whenever writes are slow, until this task is cancelled.
 
         A follower answers only after its own disk has the write. The leader need not wait for it.
-        If etcd does not name its leader, try the next member that is up.
+        If etcd does not name its leader, try each member once and keep the fastest.
         """
 
         async def look(member: int) -> bool:
@@ -289,10 +291,10 @@ class Gateway:
                 self._member = member
             return False
 
-        while (count := len(self._urls)) > 1 and await self._slow.wait():
-            members = [(self._member + step + 1) % count for step in range(count)]
-            denied = await asyncio.gather(*map(look, members))
-            self._member = next(itertools.compress(members, denied), self._member)
+        members = range(len(self._urls))
+        while len(members) > 1 and await self._slow.wait():
+            if denied := list(compress(members, await asyncio.gather(*map(look, members)))):
+                self._member = min(denied, key=lambda one: self._write_s.get(self._urls[one], 0))
             await pause(SURVEY_PAUSE_S)
             self._slow.clear()
 
@@ -395,6 +397,9 @@ class Gateway:
             if is_unresolved(host := urlsplit(url).hostname or ""):
                 what = f" from the name server for {host}"
             raise RefusedError(_TIMEOUT, f"no answer{what} within {timeout_s:.1f} s") from None
+        finally:
+            if path == "kv/txn":
+                self._write_s[url] = loop.time() - began
         # Only this member's growth counts. If another one was silent, it may still be.
         self._waits_s = {key: s for key, s in self._waits_s.items() if key[1] != path}
         self._waits_s[url, path] = self._attempt_s + loop.time() - began

@@ -94,6 +94,8 @@ def test_an_agent_waits_for_no_child_that_drops_a_stranger_and_lets_few_pile_up(
                     thread.submit(pool.poll, TIMEOUT_S).result(TIMEOUT_S)
             with new_socket() as sock, pytest.raises(ConnectionRefusedError):
                 sock.connect(f"\0{pool.address}")
+            with new_socket() as sock, pytest.raises(OSError, match="in use"):
+                sock.bind(f"\0{pool.address}")
             pool.poll(0)
         finally:
             exits.set()

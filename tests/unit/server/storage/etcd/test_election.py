@@ -50,16 +50,23 @@ async def test_a_leader_key_without_a_lease_is_named_and_left_alone() -> None:
     assert standby.cancel()
 
 
-async def test_an_expired_leader_key_that_stays_is_named_until_it_goes() -> None:
+async def test_an_expired_leader_key_that_etcd_keeps_means_that_nobody_leads() -> None:
     etcd, troubles = FakeGateway(), list[str]()
     dead, _ = await win(candidate(etcd, "a:1"))
     etcd.leases[dead.lease] = -EXPIRED_S_MAX
-    standby = asyncio.create_task(candidate(etcd, "b:1").win(lambda _: None, troubles.append))
-    await until(lambda: bool(troubles))
-    assert "etcdctl alarm list" in troubles[0]
+    call, election = etcd.call, candidate(etcd, "b:1")
+
+    async def alarmed(path: str, body: Any, deadline_s: float) -> dict[str, Any]:
+        if path == "lease/grant" and dead.lease in etcd.leases:
+            raise StorageError("corrupt cluster", "alarm")
+        return await call(path, body, deadline_s)
+
+    etcd.call = alarmed  # type: ignore[method-assign]
+    standby = asyncio.create_task(election.win(lambda _: None, troubles.append))
+    await until(lambda: election.leaderless)
+    assert troubles[-1] == "corrupt cluster"
     etcd.expire(dead.lease)
     await asyncio.wait_for(standby, PATIENCE_S)
-    assert not troubles[-1]
 
 
 async def test_a_leader_that_resigns_is_replaced_at_once() -> None:

@@ -579,9 +579,10 @@ async def test_a_slow_write_moves_the_server_on_if_only_root_may_ask_for_the_lea
             return error(7, "etcdserver: permission denied")(request, body)
         return web.json_response({})
 
-    async with members(3) as (made, gateway):
-        made.answer[:] = denies, error(14, "it is down"), denies
-        assert await writers(made, gateway, monkeypatch) == [0, 2]
+    async with members(4) as (made, gateway):
+        made.answer[:] = denies, error(14, "it is down"), denies, denies
+        gateway._write_s[gateway._urls[2]] = 60  # It was tried before, and was even slower.
+        assert await writers(made, gateway, monkeypatch) == [0, 3]
 
 
 async def test_a_reset_before_the_handshake_leaves_no_descriptor_to_be_closed_again(
