@@ -222,3 +222,23 @@ for world in elastic(progress):
         torch.distributed.all_reduce(torch.ones(1))
 print("has the state:", progress["alone"] > 0, flush=True)
 """
+
+FAILS_ALONE = """
+import time, torch
+from rdzv.torch import elastic
+
+try:
+    for world in elastic({"item": 0}):
+        with world:
+            print("works alone", flush=True)
+            try:
+                while True:
+                    torch.distributed.barrier()
+                    time.sleep(0.01)
+            except RuntimeError:
+                pass
+            raise ValueError
+finally:
+    torch.distributed.barrier()
+    print("has saved", flush=True)
+"""

@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from tests.elastic.careless import (
+    FAILS_ALONE,
     FAILS_EACH_EPOCH,
     FORGETFUL,
     NO_OPTIMIZER,
@@ -149,3 +150,13 @@ def test_a_world_of_one_ends_at_a_collective_if_it_has_no_optimizer(cluster: Clu
     second = job.add(command=[str(script)], restarts=0)
     succeed([first, second])
     assert "has the state: True" in second.log
+
+
+def test_the_collectives_of_a_world_of_one_work_again_after_the_loop(cluster: Cluster) -> None:
+    script, job = cluster.folder / "script.py", Job(cluster, "1:2")
+    script.write_text(FAILS_ALONE)
+    first = job.add(command=[str(script)], conf={"expected_nodes": "node-0"}, restarts=0)
+    until(lambda: "works alone" in first.log, 120, "the first node works")
+    job.add(command=[str(script)], restarts=0)
+    assert first.wait(120) == 1
+    assert "has saved" in first.log.splitlines()

@@ -67,7 +67,7 @@ _GLOO_SOURCE = re.compile(r"/gloo/[\w/.-]+\.(?:cc|cpp|cu|h):\d+\] ?")
 """gloo names a line of its source. A path of the script may have a folder of that name too."""
 
 _GLOO = re.compile(f"{_GLOO_SOURCE.pattern}|pair closure|failed to pass monitoredBarrier")
-_COLLECTIVE = re.compile("_?(all|barrier|broadcast|gather|reduce|scatter)")
+_COLLECTIVE = re.compile("_?(all|barrier|monitored_barrier|broadcast|gather|reduce|scatter)")
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 
@@ -233,8 +233,7 @@ class Groups:
     def close(self) -> None:
         """Give up all groups without waiting for any peer. A newer world must have formed."""
         with self._aborting:
-            while self._refused:
-                setattr(dist.ProcessGroup, *self._refused.popitem())
+            self._allow_collectives()
             self._abort()
             if self._nccl:
                 torch.cuda.synchronize(self._device)
@@ -274,6 +273,7 @@ class Groups:
     def join(self) -> None:
         """Wait for the watcher, which ends with the link."""
         self._watcher.join(CONNECT_S)
+        self._allow_collectives()  # A `finally` block may need them to save.
 
     def _hold(self) -> None:
         """Keep the current groups until the next world has ended, when their threads are idle."""
@@ -339,6 +339,10 @@ class Groups:
             for name in filter(_COLLECTIVE.match, list(vars(dist.ProcessGroup))):
                 self._refused.setdefault(name, vars(dist.ProcessGroup)[name])
                 setattr(dist.ProcessGroup, name, refuse)
+
+    def _allow_collectives(self) -> None:
+        while self._refused:
+            setattr(dist.ProcessGroup, *self._refused.popitem())
 
     def _watch(self) -> None:
         link = self._link

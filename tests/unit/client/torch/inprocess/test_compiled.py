@@ -207,11 +207,10 @@ class Forces(torch.nn.Module):
 def export_with_gradients() -> None:
     watch_models()
     positions = torch.arange(3.0, requires_grad=True)
-    exported = torch.export.export(Forces(), (positions,))
+    exported = torch.export.export(Forces(), (positions,), strict=False)
     assert exported.module()(positions).tolist() == [0, 2, 4]
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < (2, 7), reason="this torch cannot export such a model")
 def test_a_worker_can_export_a_model_that_computes_gradients(tmp_path: Path) -> None:
     run_apart(export_with_gradients, tmp_path)
