@@ -142,21 +142,21 @@ def test_a_caught_error_in_backward_costs_one_batch_and_not_all_later_ones(
     assert "real steps: 49" in node.log
 
 
-def test_a_world_of_one_ends_at_a_collective_if_it_has_no_optimizer(cluster: Cluster) -> None:
+def alone_until_another_arrives(cluster: Cluster, source: str) -> tuple[Agent, Agent]:
     script, job = cluster.folder / "script.py", Job(cluster, "1:2")
-    script.write_text(NO_OPTIMIZER)
+    script.write_text(source)
     first = job.add(command=[str(script)], conf={"expected_nodes": "node-0"}, restarts=0)
     until(lambda: "works alone" in first.log, 120, "the first node works")
-    second = job.add(command=[str(script)], restarts=0)
+    return first, job.add(command=[str(script)], restarts=0)
+
+
+def test_a_world_of_one_ends_at_a_collective_if_it_has_no_optimizer(cluster: Cluster) -> None:
+    first, second = alone_until_another_arrives(cluster, NO_OPTIMIZER)
     succeed([first, second])
     assert "has the state: True" in second.log
 
 
 def test_the_collectives_of_a_world_of_one_work_again_after_the_loop(cluster: Cluster) -> None:
-    script, job = cluster.folder / "script.py", Job(cluster, "1:2")
-    script.write_text(FAILS_ALONE)
-    first = job.add(command=[str(script)], conf={"expected_nodes": "node-0"}, restarts=0)
-    until(lambda: "works alone" in first.log, 120, "the first node works")
-    job.add(command=[str(script)], restarts=0)
+    first, _ = alone_until_another_arrives(cluster, FAILS_ALONE)
     assert first.wait(120) == 1
     assert "has saved" in first.log.splitlines()
