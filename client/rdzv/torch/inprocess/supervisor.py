@@ -16,6 +16,7 @@ from rdzv import operations
 from rdzv.blocking import Generation
 from rdzv.engine.background import LazyThread
 from rdzv.engine.latch import Latch
+from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.completion import Completion
 from rdzv.torch.inprocess.endings import ClosedError, DetachedError, FailedError, RestartError
@@ -45,7 +46,6 @@ from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.workers import Workers
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
-from rdzv_proto.errors import ErrorCode
 
 
 class Supervisor:
@@ -85,10 +85,8 @@ class Supervisor:
         self._needed = False
         """These workers have the state, and no others have brought it into the new world."""
         self._new, self._late, self._newcomers = True, False, ""
-        self._woke_at = -math.inf
-        """When this process last ran again after a suspension that outlasted its lease."""
-        self._polling_since = self._missed_at = math.inf
-        self._started_at = self._paused_at = time.monotonic()
+        self._absence = Absence(node.engine)
+        self._missed_at, self._paused_at = math.inf, time.monotonic()
         self._outdated = self._restart = self._detached = self._completed = self._went_ahead = False
         self._over = self._closed = self._between_worlds = self._signalled = False
         self._up: Generation | None = None
@@ -147,6 +145,7 @@ class Supervisor:
         self._signalled = True
         if self.in_charge and self._left_behind:
             self._pool.kill()
+            self._log(logging.WARNING, NO_CLEANUP)
         self._pool.order(Do.STOP)
 
     def open_failure(self, earlier: str) -> str:
@@ -231,6 +230,8 @@ class Supervisor:
         """Let the other nodes go on now. It can take torchrun 30 s to stop the workers."""
         if self._left_behind:
             self._pool.order(Do.STAND_BY)
+            if not self._signalled:
+                self._log(logging.WARNING, NO_CLEANUP)
         if departure := self._departure():
             self._log(logging.WARNING, f"this node leaves the job: {departure}")
             # Otherwise it leaves when its workers have exited. A spare must load what they save.
@@ -246,28 +247,8 @@ class Supervisor:
 
     @property
     def _left_behind(self) -> bool:
-        """True if the job may have a newer state than these workers, which must not save theirs."""
-        reply, now = self._join.reply, time.monotonic()
-        if isinstance(reply, msg.Joined):
-            return self._went_on_without_us(reply)
-        if isinstance(reply, msg.Error) and reply.code in (
-            ErrorCode.RUN_FINISHED,
-            ErrorCode.FENCED,
-        ):
-            return True
-        if self._generation is None or self._generation.world_size == 1:
-            return False
-        # The server cannot tell us, or has not yet. After a lease, the others go on alone.
-        # It takes half of that lease to notice that the server is silent.
-        engine = self._node.engine
-        paused = self._between_worlds and now - self._paused_at > engine.lease_s
-        suspended = self._overslept or now < self._woke_at + 2 * LEAVING_S
-        return suspended or (paused and engine.away_s > engine.lease_s / 2)
-
-    @property
-    def _overslept(self) -> bool:
-        """After a suspension, a signal handler may run before this thread has noticed it."""
-        return time.monotonic() - self._polling_since > CHECK_S + self._node.engine.lease_s
+        paused_s = time.monotonic() - self._paused_at if self._between_worlds else 0.0
+        return self._absence.is_left_behind(self._generation, self._join.reply, paused_s)
 
     def _await_workers(self) -> None:
         pool, in_charge = self._pool, self._in_charge
@@ -445,8 +426,8 @@ class Supervisor:
             joined = self._join.reply
             if not isinstance(joined, msg.Joined):
                 continue
-            self._outdated |= self._went_on_without_us(joined)
             last = self._generation
+            self._outdated |= self._absence.has_missed_a_world(last, joined)
             generation = self._generation = self._join.take()
             self._new |= self._outdated
             survivor = last is not None and not self._outdated
@@ -466,16 +447,6 @@ class Supervisor:
             reason = "the nodes did not exchange their ranks"
         raise self._ending()
 
-    def _went_on_without_us(self, joined: msg.Joined) -> bool:
-        if (own := self._generation) is not None:
-            if joined.fence.epoch == own.fence.epoch:
-                return joined.fence.generation > own.number + 1
-            # Epochs count apart. But during a suspension, the job may have been started again.
-            return self._woke_at > -math.inf and joined.fence.generation > 1
-        if joined.idle_ms is None:
-            return False
-        return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S
-
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:
         pool = self._pool
         ranks = {w.pid: ranks_of(shapes, generation.rank, w.local_rank) for w in pool.workers}
@@ -492,7 +463,8 @@ class Supervisor:
                 Order(Do.ENTER, pool.world, why, 0, environment, self._outdated, self._retries)
             )
         self._outdated = self._between_worlds = self._late = False
-        self._woke_at, self._connect_by = -math.inf, math.inf
+        self._connect_by = math.inf
+        self._absence.end()
 
     # --- waiting ------------------------------------------------------------------------------
 
@@ -506,11 +478,8 @@ class Supervisor:
             now = time.monotonic()
             if now >= deadline:
                 return False
-            self._polling_since = now
-            self._poll(min(deadline, self._enter_by, self._leave_by, now + CHECK_S))
-            if self._overslept:
-                self._woke_at = time.monotonic()
-            self._polling_since = math.inf
+            with self._absence.napping():
+                self._poll(min(deadline, self._enter_by, self._leave_by, now + CHECK_S))
 
     def _check(self) -> None:
         pool, now = self._pool, time.monotonic()

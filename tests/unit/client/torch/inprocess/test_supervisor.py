@@ -13,13 +13,13 @@ import pytest
 
 from rdzv.engine.latch import Latch
 from rdzv.torch.handler import RdzvHandler
+from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import PAUSE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import Supervisor
 from rdzv.torch.node import Node
-from rdzv_proto.messages import Fence
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
 
@@ -342,30 +342,6 @@ def test_a_planned_change_waits_for_a_step_beyond_the_join_timeout(cluster: Clus
     a.shuts()
 
 
-@pytest.mark.parametrize("idle_ms", [None, 0])
-@pytest.mark.parametrize(("ahead", "outdated"), [(-1, False), (1, False), (2, True)])
-def test_s39_only_a_missed_generation_makes_the_state_outdated(
-    idle_ms: int | None, ahead: int, outdated: bool
-) -> None:
-    last = SimpleNamespace(number=5, fence=Fence(1, 5))
-    me: Any = SimpleNamespace(_generation=last, _woke_at=-math.inf)
-    joined: Any = SimpleNamespace(fence=Fence(1, 5 + ahead), idle_ms=idle_ms)
-    assert Supervisor._went_on_without_us(me, joined) is outdated
-
-
-@pytest.mark.parametrize(
-    ("woke_at", "number", "outdated"),
-    [(0.0, 2, True), (0.0, 1, False), (-math.inf, 2, False), (-math.inf, 9, False)],
-)
-def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
-    woke_at: float, number: int, outdated: bool
-) -> None:
-    last = SimpleNamespace(number=5, fence=Fence(1, 5))
-    me: Any = SimpleNamespace(_generation=last, _woke_at=woke_at)
-    joined: Any = SimpleNamespace(fence=Fence(2, number))
-    assert Supervisor._went_on_without_us(me, joined) is outdated
-
-
 def test_the_time_to_connect_begins_when_all_have_entered_and_ends_before_the_state(
     cluster: Cluster,
 ) -> None:
@@ -542,3 +518,19 @@ def test_s39_a_waiting_node_loses_its_cleanup_only_after_a_long_time_without_a_s
     assert not a.supervisor._left_behind
     engine.session.reconnect.away_since -= TIMEOUT_S + engine.lease_s
     assert a.supervisor._left_behind
+
+
+@pytest.mark.parametrize("signalled", [False, True])
+def test_the_agent_says_once_why_its_workers_skip_their_cleanup(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, signalled: bool
+) -> None:
+    a, _ = pair(cluster)
+    lines: list[str] = []
+    monkeypatch.setattr(a.supervisor, "_log", lambda _, text: lines.append(text))
+    monkeypatch.setattr(a.pool, "kill", lambda: None)  # The worker is this process.
+    monkeypatch.setattr(Absence, "is_left_behind", lambda *_: True)
+    if signalled:
+        a.supervisor.note_signal()
+    a.say(Did.GIVE_UP)
+    until(lambda: a.supervisor._over, TIMEOUT_S, "the workers are handed back")
+    assert lines.count(NO_CLEANUP) == 1

@@ -1,0 +1,85 @@
+"""Decides whether the job has gone on without this node.
+
+Its workers then have an old state. They must not hand it to others, or save it over a newer one.
+"""
+
+import contextlib
+import math
+import time
+from collections.abc import Iterator
+
+from rdzv.blocking import Generation
+from rdzv.engine.engine import Engine
+from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S, STARTUP_S
+from rdzv_proto import messages as msg
+from rdzv_proto.errors import ErrorCode
+
+NO_CLEANUP = (
+    "the job may have gone on without this node. So its workers skip the script's cleanup, "
+    "because a late save could replace a newer one"
+)
+
+
+class Absence:
+    """Watches one group of workers. A signal handler may ask it at any time."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._started_at = time.monotonic()
+        self._napping_since = math.inf
+        self._woke_at = -math.inf
+        """When this process last ran again after a suspension that outlasted its lease."""
+
+    @contextlib.contextmanager
+    def napping(self) -> Iterator[None]:
+        """Wrap a wait of at most `CHECK_S`. If it takes far longer, the process was suspended."""
+        self._napping_since = time.monotonic()
+        yield
+        if self._overslept:
+            self._woke_at = time.monotonic()
+        self._napping_since = math.inf
+
+    def end(self) -> None:
+        """The workers enter a world, which gives them the job's state."""
+        self._woke_at = -math.inf
+
+    def has_missed_a_world(self, own: Generation | None, joined: msg.Joined) -> bool:
+        """True if another generation may have trained between `own` and the one just joined."""
+        if own is not None:
+            if joined.fence.epoch == own.fence.epoch:
+                return joined.fence.generation > own.number + 1
+            # Epochs count apart. But during a suspension, the job may have been started again.
+            return self._woke_at > -math.inf and joined.fence.generation > 1
+        if joined.idle_ms is None:
+            return False
+        return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S
+
+    def is_left_behind(
+        self, own: Generation | None, reply: msg.AnyReply | None, paused_s: float
+    ) -> bool:
+        """True if the job may have a newer state than these workers.
+
+        Args:
+            own: The last generation of the workers.
+            reply: The answer to the join for the next one, if there is any.
+            paused_s: How long the workers have been between two worlds.
+        """
+        if isinstance(reply, msg.Joined):
+            return self.has_missed_a_world(own, reply)
+        if isinstance(reply, msg.Error) and reply.code in (
+            ErrorCode.RUN_FINISHED,
+            ErrorCode.FENCED,
+        ):
+            return True
+        if own is None or own.world_size == 1:
+            return False
+        # The server cannot tell us, or has not yet. After a lease, the others go on alone.
+        # It takes half of that lease to notice that the server is silent.
+        lease_s = self._engine.lease_s
+        suspended = self._overslept or time.monotonic() < self._woke_at + 2 * LEAVING_S
+        return suspended or (paused_s > lease_s and self._engine.away_s > lease_s / 2)
+
+    @property
+    def _overslept(self) -> bool:
+        """After a suspension, a signal handler may run before the napping thread has noticed it."""
+        return time.monotonic() - self._napping_since > CHECK_S + self._engine.lease_s

@@ -1,0 +1,58 @@
+"""When a node's state counts as outdated."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rdzv.torch.inprocess import absence as module
+from rdzv.torch.inprocess.absence import Absence
+from rdzv_proto.messages import Fence
+
+pytestmark = pytest.mark.torch
+
+LAST: Any = SimpleNamespace(number=5, fence=Fence(1, 5), world_size=2)
+ENGINE: Any = SimpleNamespace(lease_s=10.0, away_s=0.0)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    found = SimpleNamespace(now=0.0)
+    found.monotonic = lambda: found.now
+    monkeypatch.setattr(module, "time", found)
+    return found
+
+
+@pytest.mark.parametrize("idle_ms", [None, 0])
+@pytest.mark.parametrize(("ahead", "outdated"), [(-1, False), (1, False), (2, True)])
+def test_s39_only_a_missed_generation_makes_the_state_outdated(
+    idle_ms: int | None, ahead: int, outdated: bool
+) -> None:
+    joined: Any = SimpleNamespace(fence=Fence(1, 5 + ahead), idle_ms=idle_ms)
+    assert Absence(ENGINE).has_missed_a_world(LAST, joined) is outdated
+
+
+@pytest.mark.parametrize(
+    ("nap_s", "number", "outdated"), [(60, 2, True), (60, 1, False), (1, 2, False), (1, 9, False)]
+)
+def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
+    clock: SimpleNamespace, nap_s: float, number: int, outdated: bool
+) -> None:
+    absence = Absence(ENGINE)
+    with absence.napping():
+        clock.now += nap_s
+    joined: Any = SimpleNamespace(fence=Fence(2, number))
+    assert absence.has_missed_a_world(LAST, joined) is outdated
+
+
+def test_s39_a_suspension_counts_before_the_nap_ends_and_until_the_next_world(
+    clock: SimpleNamespace,
+) -> None:
+    absence = Absence(ENGINE)
+    with absence.napping():
+        assert not absence.is_left_behind(LAST, None, 0.0)
+        clock.now += 60
+        assert absence.is_left_behind(LAST, None, 0.0)
+    assert absence.is_left_behind(LAST, None, 0.0)
+    absence.end()
+    assert not absence.is_left_behind(LAST, None, 0.0)
