@@ -30,3 +30,12 @@ def free_ports(count: int) -> tuple[int, int]:
 
 def free_port() -> int:
     return free_ports(1)[0]
+
+
+def has_ipv6() -> bool:
+    try:
+        with socket.socket(socket.AF_INET6) as sock:
+            sock.bind(("::1", 0))
+    except OSError:
+        return False
+    return True

@@ -170,7 +170,7 @@ class Term:
             stack.callback(self._notifier.stop_watchdog)
             if self._process.announced:  # systemd keeps watching, however long etcd takes.
                 self._notifier.start_watchdog()
-            for sock in self._resources.sockets + self._resources.http:
+            for sock in self._resources.sockets + self._resources.http + self._resources.held:
                 stack.callback(sock.close)
             if self._cluster is not None:
                 await stack.enter_async_context(self._in_cluster(self._cluster))

@@ -22,7 +22,7 @@ from rdzv_server.core.state.records import key_of
 from rdzv_server.log import log_migration
 from rdzv_server.net.admission import Admission, capacity
 from rdzv_server.net.auth import TokenBook
-from rdzv_server.net.listen import ListenError, bind, listeners, with_more_queues
+from rdzv_server.net.listen import ListenError, bind, hold_ipv6_side, listeners, with_more_queues
 from rdzv_server.reload import Reloadable, Reloader
 from rdzv_server.storage.base import StorageError, Stored
 from rdzv_server.storage.etcd.place import EtcdCredentials
@@ -236,12 +236,24 @@ class Resources:
         )
         self.sockets = with_more_queues(listeners(config.host, config.port, again=again))
         self.http = http_sockets(config, again=again)
+        self.held = _hold_ipv6_side(self.sockets)
         descriptors = _raise_nofile()
         _reserve_descriptors(self.sockets[0], min(descriptors, DESCRIPTORS_RESERVED))
         total = capacity(descriptors)
         self.http_limit = http_limit(total) if self.http else 0
         self.admission = Admission(max(1, total - self.http_limit))
         self.port: int = self.sockets[0].getsockname()[1]
+
+
+def _hold_ipv6_side(sockets: list[socket.socket]) -> list[socket.socket]:
+    """Start without it if need be. The other program may be a proxy that belongs there."""
+    try:
+        return hold_ipv6_side(sockets)
+    except OSError as error:
+        port = sockets[0].getsockname()[1]
+        text = "clients that use IPv6 may reach another program on this port; `ss -6tanp` names it"
+        log.event("ipv6_side_taken", "warning", port=port, reason=error.strerror, text=text)
+        return []
 
 
 def http_limit(total: int) -> int:

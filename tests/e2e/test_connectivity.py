@@ -1,7 +1,6 @@
 """B01, B02, B03, B04, B06: names, addresses, ports, and a server that comes late."""
 
 import itertools
-import os
 import re
 import shutil
 import socket
@@ -18,6 +17,9 @@ from tests.kit.peer import Peer
 from tests.kit.processes import SCRIPTS, execute
 from tests.kit.server import refusal
 from tests.kit.wait import stays
+from tests.ports import has_ipv6
+
+needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
 
 
 @pytest.mark.slow
@@ -253,9 +255,8 @@ def test_b06d_the_server_starts_without_ipv6(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@needs_ipv6
 def test_b06e_the_ipv6_wildcard_serves_both_families_in_one_run(cluster: Cluster) -> None:
-    if not _has_ipv6():
-        pytest.skip("this machine has no IPv6")
     server = cluster.server("--insecure-no-auth", host="::")
     nodes = [
         cluster.node(f"{host}:{server.port}", "b06e", min_nodes=2, name=f"n{i}")
@@ -270,13 +271,16 @@ def test_b06f_an_ipv6_address_without_brackets_is_an_error_that_shows_them() -> 
     assert "[::1]:29500" in done.stderr
 
 
-def _has_ipv6() -> bool:
-    try:
-        with socket.socket(socket.AF_INET6) as sock:
-            sock.bind(("::1", 0))
-    except OSError:
-        return False
-    return os.path.exists("/proc/net/if_inet6")
+@needs_ipv6
+def test_a_server_holds_the_ipv6_side_of_its_port_or_warns(cluster: Cluster) -> None:
+    server = cluster.server()
+    other = ("::1", server.port)
+    with pytest.raises(OSError, match="already in use"):
+        socket.create_server(other, family=socket.AF_INET6)
+    assert server.stop() == 0
+    with socket.create_server(other, family=socket.AF_INET6):
+        server.start()
+        assert f"port={server.port}" in server.logged("ipv6_side_taken")
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])

@@ -22,6 +22,9 @@ to change in a container. This many backlogs hold the largest run, even if all n
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The machine lacks the address. In a container without IPv6, `localhost` still includes ::1."""
 
+_IPV6_TWINS = {"0.0.0.0": "::", "127.0.0.1": "::1"}  # nosec B104 (compared with, not listened on)
+"""A name that leads to one of these addresses may well lead to its twin too, and to that first."""
+
 _IP_FREEBIND = 15
 """Linux's option to bind an address that no interface has. Python does not name it."""
 
@@ -93,6 +96,32 @@ def with_more_queues(sockets: list[socket.socket]) -> list[socket.socket]:
             for _ in range(QUEUES - 1):
                 more.append(_listen(first.family, first.getsockname(), shared=True))
     return sockets + more
+
+
+def hold_ipv6_side(sockets: list[socket.socket]) -> list[socket.socket]:
+    """Keep the port's IPv6 side from other programs, which could pose as this server there.
+
+    Nothing listens on the new sockets, so clients are refused and go on to the IPv4 address.
+    Raises OSError if another program has that side already.
+    """
+    host, port = sockets[0].getsockname()[:2]
+    if host not in _IPV6_TWINS or any(one.family == socket.AF_INET6 for one in sockets):
+        return []
+    with contextlib.ExitStack() as stack:
+        try:
+            sock = stack.enter_context(socket.socket(socket.AF_INET6))
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            # The connections of an earlier server must not keep us out. After the bind, this option
+            # would let others in.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind((_IPV6_TWINS[host], port))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        except OSError as error:
+            if error.errno in _NOT_HERE:
+                return []
+            raise
+        stack.pop_all()
+    return [sock]
 
 
 def is_loopback(host: str) -> bool:

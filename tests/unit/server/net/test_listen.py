@@ -9,18 +9,9 @@ import pytest
 from rdzv_proto.limits import MEMBERS_PER_RUN_MAX
 from rdzv_server.net import listen
 from rdzv_server.net.listen import ListenError, bind, host_of, is_loopback, listeners, shown
+from tests.ports import free_port, has_ipv6
 
-
-def _has_ipv6() -> bool:
-    try:
-        with socket.socket(socket.AF_INET6) as sock:
-            sock.bind(("::1", 0))
-    except OSError:
-        return False
-    return True
-
-
-needs_ipv6 = pytest.mark.skipif(not _has_ipv6(), reason="this machine has no IPv6")
+needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
 
 
 def test_b06a_a_port_in_use_is_one_sentence_with_address_and_port() -> None:
@@ -146,3 +137,37 @@ def test_a_machines_name_for_loopback_is_noticed(
 ) -> None:
     monkeypatch.setattr(listen, "_resolve", lambda _: [(socket.AF_INET, (address, 0))])
     assert listen.is_misleading(host) == misleading
+
+
+@needs_ipv6
+@pytest.mark.parametrize("option", [socket.SO_REUSEADDR, socket.SO_REUSEPORT])
+@pytest.mark.parametrize("wanted", ["::", "::1"])
+@pytest.mark.parametrize("host", ["0.0.0.0", "127.0.0.1"])
+def test_nobody_else_can_take_the_ipv6_side_of_an_ipv4_port(
+    host: str, wanted: str, option: int
+) -> None:
+    with ExitStack() as stack:
+        sockets = listen.with_more_queues(listeners(host, free_port()))
+        for sock in sockets + listen.hold_ipv6_side(sockets):
+            stack.enter_context(sock)
+        port = sockets[0].getsockname()[1]
+        impostor = stack.enter_context(socket.socket(socket.AF_INET6))
+        impostor.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        impostor.setsockopt(socket.SOL_SOCKET, option, 1)
+        with pytest.raises(OSError, match="already in use"):  # noqa: PT012 (either may refuse)
+            impostor.bind((wanted, port))
+            impostor.listen()
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("::1", port), timeout=5)
+
+
+@needs_ipv6
+def test_the_closed_connections_of_an_earlier_server_do_not_keep_the_ipv6_side() -> None:
+    port = free_port()
+    with listeners("::", port)[0] as earlier, socket.create_connection(("::1", port), 5) as client:
+        earlier.settimeout(5)
+        earlier.accept()[0].close()
+        assert client.recv(1) == b""
+    with listeners("127.0.0.1", port)[0] as sock:
+        (held,) = listen.hold_ipv6_side([sock])
+        held.close()
