@@ -166,7 +166,7 @@ class Groups:
         self._link, self._backend, self._device, self._timeout = link, backend, device, timeout
         self._nccl = device.type == "cuda"
         self._aborting = threading.Lock()
-        self._opening = False
+        self._opening = self._replaces_groups = False
         self._trainer = threading.get_ident()
         self._retired: list[dist.ProcessGroup] = []
         atexit.register(_keep_forever, self._retired)
@@ -183,6 +183,7 @@ class Groups:
 
     def take_over(self, rehearse: Callable[[], None]) -> None:
         """Replace the script's own group, and pay the costs of a first use while nobody waits."""
+        self._replaces_groups = True  # A reconfigurable group is never closed, so it is never shut.
         if self._nccl:
             os.environ.update(NCCL_SETTINGS)
         os.environ.pop(GLOO_LAZY, None)
@@ -357,7 +358,7 @@ class Groups:
                     # Cutting the store makes torch print a long trace, so that is the second try.
                     self._abort(int(os.environ["MASTER_PORT"]) if stay is interrupted else 0)
                     interrupted = stay
-                    if not (link.counts_steps or stay.own_steps):
+                    if self._replaces_groups and not (link.counts_steps or stay.own_steps):
                         self._refuse_collectives(stay.over)
                     if not self._nccl and sleep.in_collective_s() > STUCK_S:
                         link.tell(Did.GIVE_UP, "gloo does not return from a broken collective")

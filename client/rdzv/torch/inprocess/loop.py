@@ -9,7 +9,7 @@ import math
 import multiprocessing.util
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
@@ -33,6 +33,7 @@ from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
+from rdzv.torch.inprocess.ordinary import Load, Ordinary
 from rdzv.torch.inprocess.origin import check_worker_count
 from rdzv.torch.inprocess.packing import Courier
 from rdzv.torch.inprocess.parts import Parts, release_old_world
@@ -55,7 +56,6 @@ from rdzv.torch.inprocess.wrapping import watch_models
 
 log = logging.getLogger("rdzv")
 
-Load = Callable[[], object]
 StepCheck = Rates | Schedule | Seeds | Splits | StepGenerators | Weights
 
 RETRIES_MAX = 6
@@ -94,7 +94,7 @@ multiprocessing.util.register_after_fork(_prepare, _prepare_child)
 class World:
     """One membership of the job. Use it in a `with` block, which ends when the world does."""
 
-    def __init__(self, trainer: "_Ordinary", reason: str) -> None:
+    def __init__(self, trainer: Ordinary, reason: str) -> None:
         self.rank: int = dist.get_rank()
         self.size: int = dist.get_world_size()
         """The number of workers."""
@@ -231,7 +231,7 @@ def _worlds(
             alone = {"store": dist.HashStore(), "rank": 0, "world_size": 1}
             options = {} if "RANK" in os.environ else alone
             dist.init_process_group(backend, timeout=timeout, **options)
-        world = World(ordinary := _Ordinary(), "the job started")
+        world = World(ordinary := Ordinary(), "the job started")
         if parts is not None:
             world.restored_from = ordinary.restore(parts, load, rebuilt=False)
     lift_guard()
@@ -246,25 +246,7 @@ def _destroy() -> None:
         dist.destroy_process_group()
 
 
-class _Ordinary:
-    """Serves a worker that has only one world."""
-
-    def restore(self, parts: Parts, load: Load | None, *, rebuilt: bool) -> str:
-        if load is not None:
-            load()
-        return "checkpoint"
-
-    def check(self) -> None:
-        pass
-
-    def leave(self, reason: str) -> None:
-        log.warning("rdzv: this node cannot leave a job that is not elastic (%s)", reason)
-
-    def end_world(self, error: BaseException | None) -> bool:
-        return False
-
-
-class _Trainer(_Ordinary):
+class _Trainer(Ordinary):
     """Serves a worker whose agent provides one world after another."""
 
     def __init__(

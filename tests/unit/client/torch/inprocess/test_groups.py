@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -14,8 +15,9 @@ import torch.distributed.checkpoint as dcp
 
 from rdzv import errors
 from rdzv.torch.inprocess.checkpoints import pin_checkpoints
-from rdzv.torch.inprocess.groups import describe, is_collective_error, open_store
+from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error, open_store
 from rdzv.torch.inprocess.link import Stay
+from tests.kit.wait import TIMEOUT_S, until
 
 pytestmark = pytest.mark.torch
 
@@ -78,3 +80,23 @@ def test_an_ended_world_does_not_use_a_store_that_has_got_its_port() -> None:
         stay = Stay(1, "", place | {"RANK": "1"}, over="the server restarted")
         with pytest.raises(dist.DistNetworkError, match="the server restarted"):
             open_store(stay, timedelta(seconds=1))
+
+
+def test_a_group_that_is_reconfigured_keeps_its_collectives_after_a_world_of_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Nothing would give them back, because only `elastic()` closes its groups."""
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    monkeypatch.setenv("MASTER_PORT", "1")
+    link = Mock(closed=False, paused=False, counts_steps=False, changed=threading.Condition())
+    link.stay = Stay(0, "", {})
+    aborts: list[int] = []
+    monkeypatch.setattr(Groups, "_abort", lambda _, port: aborts.append(port))
+    before = dict(vars(dist.ProcessGroup))
+    groups = Groups(link, "gloo", torch.device("cpu"), timedelta(seconds=1))
+    try:
+        until(lambda: len(aborts) > 1, TIMEOUT_S, "the watcher has seen the world's end")
+        assert dict(vars(dist.ProcessGroup)) == before
+    finally:
+        link.closed = True
+        groups.join()
