@@ -46,6 +46,29 @@ def test_the_client_survives(cluster: Cluster, name: str) -> None:
     succeed([cluster.start("library_edges", name, cluster.server().endpoint)])
 
 
+CALLS_AT_THE_END = """
+import os, sys, rdzv
+
+class Trainer:
+    def __del__(self, write=os.write):
+        try:
+            self.client.kv.set("k", "v")
+        except RuntimeError as error:
+            write(1, str(error).encode())
+        self.client.close()
+
+trainer = Trainer()
+trainer.client = rdzv.Client(sys.argv[1], run="r", min_nodes=1)
+trainer.client.join()
+"""
+
+
+def test_a_call_in_del_at_the_programs_end_raises_at_once(cluster: Cluster) -> None:
+    done = execute(sys.executable, "-c", CALLS_AT_THE_END, cluster.server().endpoint)
+    assert "Python is exiting" in done.stdout
+    assert "Traceback" not in done.stderr
+
+
 IMPORTS_IN_THREADS = """
 import sys, threading, rdzv
 

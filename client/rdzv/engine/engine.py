@@ -12,6 +12,7 @@ import os
 import random
 import selectors
 import socket
+import sys
 import threading
 import time
 import traceback
@@ -277,7 +278,12 @@ class Engine:
         self._revocations.listen(key, listener)
 
     def check_may_block(self) -> None:
-        """Raise RuntimeError on the engine's own thread, which would wait for itself."""
+        """Raise RuntimeError if the engine's thread cannot answer while the caller waits."""
+        if sys.is_finalizing():
+            raise RuntimeError(
+                "Python is exiting, and has stopped the thread of the rdzv client. Make this call "
+                "in a `with` or `finally` block or with `atexit`, and not in __del__"
+            )
         if self._on_own_thread():
             raise RuntimeError(
                 "this call would block the thread of the rdzv client itself. The garbage collector "
@@ -296,7 +302,7 @@ class Engine:
     def stop(self, reason: str = "closed by this process") -> None:
         """End the session and the thread. Safe to call twice and from any thread."""
         self._ask_to_stop(reason)
-        if self._on_own_thread():
+        if self._on_own_thread() or sys.is_finalizing():
             return
         if isinstance(thread := self._owner.value, threading.Thread):
             thread.join(STOP_S)

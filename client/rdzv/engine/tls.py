@@ -11,11 +11,11 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 from rdzv.credentials import SYSTEM, Credentials
 from rdzv.engine import forks
+from rdzv.engine.latch import Latch
 from rdzv_proto import certificates
 from rdzv_proto.auth import check_private
 
@@ -54,6 +54,7 @@ HUNG_UP = (
     "the server closed the connection during the TLS handshake: if it runs without --tls-cert, "
     "leave tls_ca and tls_cert out"
 )
+STILL_BUSY = "its last TLS handshake is still being worked on; another program may have this port"
 
 
 class CertificateError(OSError):
@@ -71,6 +72,8 @@ class ClientTls:
         self._stamp: object = None
         self._expires_at: float | None = None
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._left_behind: dict[object, threading.Thread] = {}
+        """An address gets no further handshake while its last one still takes a core."""
         self.reload()
 
     def handshake(self, sock: socket.socket, host: str) -> ssl.SSLSocket:
@@ -81,17 +84,43 @@ class ClientTls:
                 sock, server_hostname=name, do_handshake_on_connect=False
             )
             forks.close_in_child(wrapped)
-            try:
-                with _strict_timeout(wrapped):
-                    wrapped.do_handshake()
-            except BaseException:
-                wrapped.close()
-                raise
+            self._shake_hands(wrapped)
         except ssl.SSLError as error:
             raise self.explain(error, name) from None
         except ConnectionError:
             raise ConnectionAbortedError(errno.ECONNABORTED, HUNG_UP) from None
         return wrapped
+
+    def _shake_hands(self, sock: ssl.SSLSocket) -> None:
+        """Python's timeout only covers waiting. An impostor can keep OpenSSL busy instead, with
+        endless HelloRequests or with keys that take a minute to parse. So a thread does the work,
+        and is left behind after twice the timeout. A healthy one may have been waiting for the GIL.
+        """
+        outcome: Latch[object] = Latch()
+        thread = threading.Thread(
+            target=_complete, args=(sock, outcome), name="rdzv-handshake", daemon=True
+        )
+        timeout_s, cut = sock.gettimeout(), TimeoutError()
+        try:
+            peer = sock.getpeername()
+            if (earlier := self._left_behind.get(peer)) and earlier.is_alive():
+                raise OSError(errno.EPROTO, STILL_BUSY)
+            try:
+                thread.start()
+            except RuntimeError:  # The process is exiting, or has too many threads.
+                _complete(sock, outcome)
+            if not outcome.wait(timeout_s and 2 * timeout_s):
+                self._left_behind[peer] = thread
+                raise cut
+            if isinstance(outcome.value, Exception):
+                raise outcome.value
+        except BaseException:
+            with contextlib.suppress(OSError):
+                socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket's drops the TLS state.
+            outcome.set(cut)
+            if outcome.value is not cut or thread.ident is None:  # No thread uses the socket.
+                sock.close()
+            raise
 
     def explain(self, error: ssl.SSLError, name: str = "") -> OSError:
         """Translate an OpenSSL error into a readable one."""
@@ -149,31 +178,16 @@ class ClientTls:
         return [path for path in (ca, named.tls_cert, named.tls_key) if path]
 
 
-@contextlib.contextmanager
-def _strict_timeout(sock: socket.socket) -> Iterator[None]:
-    """Python looks at a timeout only when no bytes are left. But OpenSSL skips empty HelloRequests
-    without a limit, so an impostor could hold the handshake for as long as it sends them.
-    This cuts it after twice the timeout. A healthy one may have been waiting for the GIL.
-    """
-    late = threading.Event()
-
-    def cut() -> None:
-        late.set()
-        with contextlib.suppress(OSError):
-            socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket's own drops the TLS state.
-
-    timer = threading.Timer(2 * (sock.gettimeout() or 0) or threading.TIMEOUT_MAX, cut)
-    timer.name, timer.daemon = "rdzv-handshake", True
-    with contextlib.suppress(RuntimeError):  # The process is exiting, or has too many threads.
-        timer.start()
+def _complete(sock: ssl.SSLSocket, outcome: Latch[object]) -> None:
+    """Set the outcome to the socket or to an error. If the caller has given up, close it."""
+    result: object = sock
     try:
-        yield
-    finally:
-        timer.cancel()
-        if timer.is_alive():
-            timer.join()
-        if late.is_set():
-            raise TimeoutError
+        sock.do_handshake()
+    except Exception as error:  # noqa: BLE001 (the caller raises it)
+        result = error
+    outcome.set(result)
+    if outcome.value is not result:
+        sock.close()
 
 
 def context(credentials: Credentials) -> ssl.SSLContext:

@@ -201,6 +201,33 @@ def test_an_endless_handshake_times_out(ca: Authority, monkeypatch: pytest.Monke
             ClientTls(Credentials(tls_ca=ca.file)).handshake(sock, "localhost").close()
 
 
+def test_a_handshake_that_computes_is_left_behind_and_blocks_only_its_own_address(
+    ca: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls, parsed, held = ClientTls(Credentials(tls_ca=ca.file)), threading.Event(), []
+
+    def parse(sock: ssl.SSLSocket) -> None:
+        held.append((sock, threading.current_thread()))
+        parsed.wait(PATIENCE_S)
+
+    with socket.create_server(("127.0.0.1", 0)) as impostor:
+        with monkeypatch.context() as patched:
+            patched.setattr(ssl.SSLSocket, "do_handshake", parse)
+            with pytest.raises(TimeoutError):
+                tls.handshake(socket.create_connection(impostor.getsockname(), 0.2), "localhost")
+        with pytest.raises(OSError, match="still being worked on"):
+            tls.handshake(socket.create_connection(impostor.getsockname(), 0.2), "localhost")
+    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue(*NAMES).configure_cert(made)
+    with serving(echo(made)) as sock:
+        tls.handshake(sock, "localhost").close()
+    ((sock, thread),) = held
+    assert sock.fileno() >= 0, "OpenSSL must not find another file under its descriptor"
+    parsed.set()
+    thread.join(PATIENCE_S)
+    assert sock.fileno() == -1
+
+
 @pytest.mark.parametrize("bytes_read", [10_000, 1])
 def test_a_server_that_hangs_up_may_run_without_tls(ca: Authority, bytes_read: int) -> None:
     """Unread bytes turn the close into a reset."""
