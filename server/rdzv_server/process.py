@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gc
 import importlib
+import math
 import secrets
 import signal
 import sys
@@ -27,6 +28,7 @@ from rdzv_server.first_of import first_of
 from rdzv_server.health import CommitStats, Health
 from rdzv_server.log import Throttle
 from rdzv_server.net.accept import Acceptor, first_connection
+from rdzv_server.net.admission import Admission
 from rdzv_server.net.auth import Gate
 from rdzv_server.net.listen import is_misleading
 from rdzv_server.net.own_address import CHECK_S, RETRY_S, OwnAddress
@@ -71,9 +73,6 @@ five minutes in which clients try to reconnect.
 ALERT_S = 180.0
 """A step-down shows in the metrics for this long. A term may be too short for the alert."""
 
-HOLD_BACK_S = 2.0
-"""After stepping down, a server gives the standbys this long to win the election."""
-
 
 class LoopError(Exception):
     """The requested event loop is not available."""
@@ -92,14 +91,15 @@ def serve(config: Config) -> int:
     process = Process(config, access, levels.reloadable())
     run = _loop_runner(config.loop)
 
-    async def run_term(resources: Resources) -> bool:
+    async def run_term() -> bool:
         _note_signals(process.signals)
         return await Term(process, resources).run()
 
     with contextlib.ExitStack() as stack:
+        resources = stack.enter_context(contextlib.closing(Resources(config)))
         for number in STOP_SIGNALS:
             stack.callback(signal.signal, number, signal.getsignal(number))
-        while not (run(run_term(Resources(config, again=process.announced))) or process.signals):
+        while not (run(run_term()) or process.signals):
             gc.unfreeze()
             gc.collect()
     log.event("stopped")
@@ -132,7 +132,8 @@ class Process(Struct):
     owed_leases: set[str] = field(default_factory=set)
     stepped_down_at: list[float] = field(default_factory=list)
     """When it stepped down because no node reached it."""
-    holds_back_until: float = 0.0
+    gave_up_at: float = -math.inf
+    """When it last stepped down, for any reason."""
     commits: CommitStats = field(default_factory=CommitStats)
     """A commit that hangs ends the term, usually before anybody has read the metrics."""
     terms_lost: int = 0
@@ -149,6 +150,7 @@ class Term:
     def __init__(self, process: Process, resources: Resources) -> None:
         self._process, self._config, self._resources = process, process.config, resources
         self._health, self._throttle, self._notifier = Health(), Throttle(), Notifier()
+        self._admission = Admission(resources.connections_max)
         self._instance = secrets.token_hex(8)
         self._stop = asyncio.Event()
         self._status = self._serving = f"serving on {host_port(self._config.host, resources.port)}"
@@ -170,8 +172,6 @@ class Term:
             stack.callback(self._notifier.stop_watchdog)
             if self._process.announced:  # systemd keeps watching, however long etcd takes.
                 self._notifier.start_watchdog()
-            for sock in self._resources.sockets + self._resources.http + self._resources.held:
-                stack.callback(sock.close)
             if self._cluster is not None:
                 await stack.enter_async_context(self._in_cluster(self._cluster))
             if self._resources.http:
@@ -201,14 +201,11 @@ class Term:
         if not self._process.announced:
             await cluster.check()  # later terms wait for etcd instead of failing
             cluster.check_members()
-        if (left_s := self._process.holds_back_until - time.monotonic()) > 0:
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._stop.wait(), left_s)
         resources = self._resources
         standby = Standby(
             cluster,
             resources.sockets,
-            resources.admission,
+            self._admission,
             self._health,
             self._throttle.report,
             self._set_status,
@@ -217,7 +214,7 @@ class Term:
         )
         if cluster.shards > 1:
             self._redirector = standby.redirector
-        cluster.prefer(self._process.last_shard)
+        cluster.recall(self._process.last_shard, self._process.gave_up_at)
         election = asyncio.create_task(standby.wait_to_lead(lambda: self._announce(0)))
         await first_of(election, self._stop.wait())
         won = not self.stopped
@@ -241,9 +238,9 @@ class Term:
         self._connect_metrics()
         tls = self._process.access.tls
         acceptor = Acceptor(
-            resources.sockets, server.protocol, resources.admission, self._throttle.report,
-            tls=None if tls is None else lambda: tls.context, behind=server.behind, busy=_BUSY,
-            pace=server.pace,
+            [sock.dup() for sock in resources.sockets], server.protocol, self._admission,
+            self._throttle.report, tls=None if tls is None else lambda: tls.context,
+            behind=server.behind, busy=_BUSY, pace=server.pace,
         )  # fmt: skip
         acceptor.start()
         self._status = self._serving
@@ -266,7 +263,7 @@ class Term:
             await acceptor.close()
             await server.abandon()
             if lead.stepped_down:
-                self._process.holds_back_until = time.monotonic() + HOLD_BACK_S
+                self._process.gave_up_at = time.monotonic()
 
     def _step_down(self, lead: Lead, suspect: str) -> None:
         """Give up leadership, because no node reaches this server. They may reach another."""
@@ -333,6 +330,7 @@ class Term:
 
     def _stopping(self) -> None:
         log.event("signal", signal=self._process.signals[0].name)
+        self._resources.close_port()
         self._health.stopping = True
         self._notifier.stopping()
 
@@ -360,7 +358,7 @@ class Term:
             return load_core(settings, new_identity(self._instance, salvaged), salvaged), salvaged
 
     def _make_server(self, loaded: Loaded, stored: Stored | None, lead: Lead) -> Server:
-        config, resources = self._config, self._resources
+        config = self._config
         tokens = self._process.access.tokens
         shard = 0 if self._cluster is None else self._cluster.shard
         return Server(
@@ -368,7 +366,7 @@ class Term:
             StorePorts(config.host, *config.store_port_range(), shard, config.shards),
             tcpstore=config.tcpstore,
             gate=None if tokens is None else Gate(tokens),
-            admission=resources.admission,
+            admission=self._admission,
             stored=stored,
             health=self._health,
             lead=lead,
@@ -392,8 +390,7 @@ class Term:
         except Exception as error:  # noqa: BLE001 (jobs do not need this port)
             text = "the HTTP port is closed; install rdzv[server] again and restart the server"
             log.event("http_failed", "error", reason=repr(error), text=text)
-            for sock in self._resources.http:
-                sock.close()
+            self._resources.close_http()
 
     def _connect_metrics(self) -> None:
         metrics, server = self._metrics, self._server
@@ -409,7 +406,7 @@ class Term:
         identity = Identity(f"rdzv {__version__}", self._instance, epoch=0, key=b"")
         empty = Tables(config.settings(resources.state), identity)
         self._metrics = Metrics(
-            config, empty, resources.admission, self._health, self._throttle.counts,
+            config, empty, self._admission, self._health, self._throttle.counts,
             commits=None if resources.state == "memory" else self._process.commits,
             terms_lost=lambda: self._process.terms_lost,
             expiries=self._process.access.expiries,
@@ -418,8 +415,9 @@ class Term:
         )  # fmt: skip
         self._connect_metrics()
         server = HttpServer(self._metrics, self._throttle.report, resources.http_limit)
+        sockets = [stack.enter_context(sock.dup()) for sock in resources.http]
         stack.push_async_callback(server.close)
-        await server.start(resources.http)
+        await server.start(sockets)
 
 
 @contextlib.contextmanager

@@ -20,7 +20,7 @@ from rdzv_server.core.durable import restoring
 from rdzv_server.core.settings import Identity
 from rdzv_server.core.state.records import key_of
 from rdzv_server.log import log_migration
-from rdzv_server.net.admission import Admission, capacity
+from rdzv_server.net.admission import capacity
 from rdzv_server.net.auth import TokenBook
 from rdzv_server.net.listen import ListenError, bind, hold_ipv6_side, listeners, with_more_queues
 from rdzv_server.reload import Reloadable, Reloader
@@ -206,7 +206,7 @@ def _open(path: Path, config: Config) -> Stored:
         raise
 
 
-def http_sockets(config: Config, *, again: bool = False) -> list[socket.socket]:
+def http_sockets(config: Config) -> list[socket.socket]:
     """Return the listening sockets of the HTTP port, or none if it is off."""
     if config.http_port == OFF:
         return []
@@ -216,7 +216,7 @@ def http_sockets(config: Config, *, again: bool = False) -> list[socket.socket]:
         log.event("http_off", text="there is no port above 65535; choose one with --http-port")
         return []
     try:
-        return bind(host, port, again=again)
+        return bind(host, port)
     except OSError as error:
         shown = host_port(host, port)
         raise ListenError(
@@ -226,23 +226,38 @@ def http_sockets(config: Config, *, again: bool = False) -> list[socket.socket]:
 
 
 class Resources:
-    """The files and sockets of one term. Raises `StorageError` or `ListenError`."""
+    """The files and sockets of the process. Raises `StorageError` or `ListenError`.
 
-    def __init__(self, config: Config, *, again: bool = False) -> None:
+    They outlive a term, or another user of the host could take a deposed leader's port.
+    """
+
+    def __init__(self, config: Config) -> None:
         self.stored = open_stored(config)
         named = config.etcd_place()
         self.state = (
             "etcd" if named else "memory" if self.stored is None else self.stored.store.name
         )
-        self.sockets = with_more_queues(listeners(config.host, config.port, again=again))
-        self.http = http_sockets(config, again=again)
-        self.held = _hold_ipv6_side(self.sockets)
+        self.sockets = with_more_queues(listeners(config.host, config.port))
+        self.http = http_sockets(config)
+        self._held = _hold_ipv6_side(self.sockets)
         descriptors = _raise_nofile()
         _reserve_descriptors(self.sockets[0], min(descriptors, DESCRIPTORS_RESERVED))
         total = capacity(descriptors)
         self.http_limit = http_limit(total) if self.http else 0
-        self.admission = Admission(max(1, total - self.http_limit))
+        self.connections_max = max(1, total - self.http_limit)
         self.port: int = self.sockets[0].getsockname()[1]
+
+    def close_port(self) -> None:
+        for sock in self.sockets + self._held:
+            sock.close()
+
+    def close_http(self) -> None:
+        while self.http:
+            self.http.pop().close()
+
+    def close(self) -> None:
+        self.close_port()
+        self.close_http()
 
 
 def _hold_ipv6_side(sockets: list[socket.socket]) -> list[socket.socket]:

@@ -4,6 +4,7 @@ import json
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -180,6 +181,23 @@ def test_a_leader_that_no_node_reaches_steps_down(cluster: Cluster, store: Etcd)
         assert not world.ended
     deaf.logged("standby", count=2)
     assert "rdzv_hears_nobody 1.0" in page(deaf, "/metrics"), "the alert outlasts the term"
+
+
+def test_a_deposed_leader_never_lets_go_of_its_ports(cluster: Cluster, store: Etcd) -> None:
+    leader = server(cluster, store.state(), "--http-port", str(free_port()))
+
+    def listening() -> set[str]:
+        """Return the inodes of its listening sockets."""
+        ends = [f":{int(leader.ready[name]):04X}" for name in ("port", "http_port")]
+        rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
+        return {row[9] for row in rows if row[1].endswith(tuple(ends)) and row[3] == "0A"}
+
+    page(leader, "/healthz")
+    before = listening()
+    store.ctl("del", "/rdzv/test/leader")
+    leader.logged("leading", count=2)
+    assert listening() == before != set()
+    assert "rdzv_" in page(leader, "/metrics")
 
 
 def test_a_leader_whose_proxy_dies_steps_down(cluster: Cluster, store: Etcd) -> None:

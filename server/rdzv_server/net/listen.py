@@ -25,9 +25,6 @@ _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _IPV6_TWINS = {"0.0.0.0": "::", "127.0.0.1": "::1"}  # nosec B104 (compared with, not listened on)
 """A name that leads to one of these addresses may well lead to its twin too, and to that first."""
 
-_IP_FREEBIND = 15
-"""Linux's option to bind an address that no interface has. Python does not name it."""
-
 
 class ListenError(Exception):
     """The server cannot listen on an address. The message is meant for the operator."""
@@ -46,14 +43,13 @@ def shown(address: object) -> str:
     return host_port(host, port)
 
 
-def listeners(host: str, port: int, *, again: bool = False) -> list[socket.socket]:
+def listeners(host: str, port: int) -> list[socket.socket]:
     """Listen on every local address that `host` resolves to, or raise ListenError.
 
-    `::` includes IPv4. Port 0 picks one free port for all addresses. `again` accepts an address
-    that is gone for the moment: that may be the very reason why a leader was deposed.
+    `::` includes IPv4. Port 0 picks one free port for all addresses.
     """
     try:
-        return bind(host, port, again=again)
+        return bind(host, port)
     except OSError as error:
         reason = error.strerror or str(error)
         if error.errno == errno.EADDRINUSE:
@@ -61,7 +57,7 @@ def listeners(host: str, port: int, *, again: bool = False) -> list[socket.socke
         raise ListenError(f"cannot listen on {shown((host, port))}: {reason}") from None
 
 
-def bind(host: str, port: int, *, again: bool = False) -> list[socket.socket]:
+def bind(host: str, port: int) -> list[socket.socket]:
     """Like `listeners`, but raise OSError."""
     sockets: list[socket.socket] = []
     absent: list[OSError] = []
@@ -70,7 +66,7 @@ def bind(host: str, port: int, *, again: bool = False) -> list[socket.socket]:
             if sockets and port == 0:
                 port = sockets[0].getsockname()[1]
             try:
-                sockets.append(_listen(family, (address[0], port, *address[2:]), again=again))
+                sockets.append(_listen(family, (address[0], port, *address[2:])))
             except OSError as error:
                 if error.errno not in _NOT_HERE:
                     raise
@@ -148,11 +144,7 @@ _Address = tuple[str, int] | tuple[str, int, int, int] | tuple[int, bytes]
 
 @functools.cache
 def _resolve(host: str) -> list[tuple[socket.AddressFamily, _Address]]:
-    """Look a name up once per process.
-
-    The event loop opens store ports and must not wait for DNS. A deposed leader listens again,
-    possibly during an outage that includes DNS.
-    """
+    """Look a name up only once. The event loop opens store ports, and must not wait for DNS."""
     try:
         found = socket.getaddrinfo(
             host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
@@ -164,19 +156,13 @@ def _resolve(host: str) -> list[tuple[socket.AddressFamily, _Address]]:
 
 
 def _listen(
-    family: socket.AddressFamily,
-    address: tuple[object, ...],
-    *,
-    shared: bool = False,
-    again: bool = False,
+    family: socket.AddressFamily, address: tuple[object, ...], *, shared: bool = False
 ) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if shared:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        if (again or shared) and sys.platform == "linux":
-            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         if family == socket.AF_INET6:
             both = 0 if address[0] == "::" else 1
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, both)

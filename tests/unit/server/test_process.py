@@ -27,13 +27,15 @@ async def test_a_deposed_leader_pings_the_watchdog_before_etcd_has_answered(
     monkeypatch.setattr("rdzv_server.startup._raise_nofile", lambda: 128)
     config = Config(port=free_port(), http_port="off", state="etcd://127.0.0.1:1/rdzv")
     process = Process(config, ServerAccess(config), [], announced=True)
-    term = asyncio.create_task(Term(process, Resources(config, again=True)).run())
+    resources = Resources(config)
+    term = asyncio.create_task(Term(process, resources).run())
     try:
         await asyncio.wait_for(pinged.wait(), PATIENCE_S)
     finally:
         term.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await term
+        resources.close()
 
 
 @pytest.mark.parametrize("meanwhile", ["a tool", "an expiry", "an eviction", "a node"])

@@ -19,8 +19,14 @@ CHECK_S = 0.5
 RETURN_S = 15.0
 """Nodes with the default lease find a new leader within this time, even if the old one froze."""
 
-OUTAGE_S = 7.5
-"""Half of the default lease. Two nodes with a short lease can fake any shorter silence."""
+USUAL_LEASE_S = 15.0
+"""The default. Two nodes with a shorter one must not make the server doubt all others."""
+
+BEATS_IN_LEASE = 3
+"""A client sends this many heartbeats within its lease."""
+
+OUTAGE_S = USUAL_LEASE_S / 2
+"""Two nodes with a short lease can fake any shorter silence."""
 
 OUT_OF_REACH_S = 15.0
 """A leader that is cut off for this long steps down. A shorter outage is not worth a failover."""
@@ -37,20 +43,32 @@ CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
 
 
-def check(tables: Tables) -> list[Session]:
-    """Return the sessions to `spare`, because their silence is probably not their fault."""
+def check(tables: Tables, lease_s: float = math.inf) -> list[Session]:
+    """Return the sessions to `spare`, because their silence is probably not their fault.
+
+    Args:
+        lease_s: The lease of a session that is about to expire. See `_last_heard_at`.
+    """
     state = tables.silence
-    if state.checked_at == tables.t:  # Thousands may expire in one step.
+    lease_s = max(lease_s, USUAL_LEASE_S) if state.since is None else state.lease_s
+    if state.checked_at == tables.t and lease_s >= state.lease_s:  # Thousands may expire at once.
         return []
-    state.checked_at, heard_at = tables.t, _last_heard_at(tables)
-    if state.since is not None and (heard_at >= state.since or math.isinf(heard_at)):
-        state.reached |= not math.isinf(heard_at)
+    state.checked_at, state.lease_s = tables.t, lease_s
+    proved_at = _last_heard_at(tables, lease_s)
+    if state.since is not None and (proved_at >= state.since or math.isinf(proved_at)):
+        state.reached |= not math.isinf(proved_at)
         _end(tables)
-    silent_s = tables.t - heard_at
-    if silent_s < 2 * CHECK_S:
         return []
+    if tables.t - proved_at < 2 * CHECK_S:
+        return []
+    heard_at = proved_at if math.isinf(lease_s) else _last_heard_at(tables)
+    silent_s = tables.t - heard_at
     witnesses = [one for one in _witnesses(tables) if not one.cut_off]
-    late = [one for one in witnesses if silent_s >= one.lease_s / 2]
+    late = [
+        one
+        for one in witnesses
+        if tables.t - (proved_at if one.lease_s <= lease_s else heard_at) >= one.lease_s / 2
+    ]
     overdue = [one for one in late if _in_doubt(tables, one)]
     awaited = witnesses if tables.settings.leader and not state.reached else []
     absent = [one for one in awaited if _is_absent(tables, one, silent_s)]
@@ -58,6 +76,7 @@ def check(tables: Tables) -> list[Session]:
     overdue += absent
     if state.since is None and (absent or several_hosts):
         state.since, state.heard_at = tables.t, heard_at
+        state.lease_s = max(min(one.lease_s for one in overdue), USUAL_LEASE_S)
         tables.report(
             "all_nodes_silent", level="warning", sessions=len(overdue), wait_s=CUT_OFF_S_MAX,
             text="this server may have lost its network; no node expires until one is heard again",
@@ -107,7 +126,8 @@ def out_of_reach(tables: Tables) -> bool:
     # A node with a long lease needs most of it to notice that its last server is gone.
     silent_s = tables.t - tables.silence.heard_at
     is_late = any(one.seen_since_start or silent_s >= one.lease_s for one in _witnesses(tables))
-    return waited_s >= QUIET_S_MAX or (is_late and none_connected(tables))
+    is_quiet = waited_s >= QUIET_S_MAX and tables.t - _last_heard_at(tables) >= OUTAGE_S
+    return is_quiet or (is_late and none_connected(tables))
 
 
 def none_connected(tables: Tables) -> bool:
@@ -148,11 +168,16 @@ def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:
     return _is_missing(tables, session) and silent_s >= min(session.lease_s, RETURN_S)
 
 
-def _last_heard_at(tables: Tables) -> float:
-    """Return when a witness was last heard. The search ends at the first that spoke just now."""
+def _last_heard_at(tables: Tables, lease_s: float = math.inf) -> float:
+    """Return when a witness was last heard. The search ends at the first that spoke just now.
+
+    If only the server's packets are lost, one more heartbeat of each client still arrives. With a
+    lease above `lease_s` that one comes later, so it counts as that much older.
+    """
     heard_at = -math.inf
     for one in _witnesses(tables):
-        heard_at = max(heard_at, one.heard_at)
+        lag_s = max(0.0, one.lease_s - lease_s) / BEATS_IN_LEASE if one.seen_since_start else 0.0
+        heard_at = max(heard_at, one.heard_at - lag_s)
         if tables.t - heard_at < 2 * CHECK_S:
             break
     return heard_at

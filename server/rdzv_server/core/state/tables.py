@@ -121,6 +121,8 @@ class Silence(Struct):
     ended_at: float = float("-inf")
     """The end of the last silence that was long enough for an outage."""
     checked_at: float = -1.0
+    lease_s: float = float("inf")
+    """The last check doubted the heartbeats of sessions with a longer lease than this."""
     disconnects: ServerBurst = field(default_factory=ServerBurst)
 
 

@@ -62,8 +62,9 @@ class Cluster:
     def etcd_id(self, known: str) -> None:
         self._gateway.cluster_id = known
 
-    def prefer(self, shard: int | None) -> None:
-        self._election.preferred = shard
+    def recall(self, shard: int | None, gave_up_at: float) -> None:
+        """Tell the election what this process did in its earlier terms."""
+        self._election.preferred, self._election.gave_up_at = shard, gave_up_at
 
     async def check(self) -> None:
         """Raise `StorageError` unless etcd answers and the prefix is ours."""

@@ -9,6 +9,7 @@ Each shard has a key of its own. A server takes any vacant one, and never a seco
 import asyncio
 import contextlib
 import itertools
+import math
 import secrets
 import time
 from collections.abc import Callable
@@ -41,6 +42,11 @@ MARGIN = 0.1
 EXPIRED_S_MAX = 10.0
 """etcd removes an expired key within a second, unless it takes no writes. An older one counts as
 gone, so that a takeover is tried and shows the reason.
+"""
+
+HOLD_BACK_S, HOLD_BACK_FADES_S = 2.0, 300.0
+"""A server that has stepped down gives the others a head start, which shrinks until clients would
+have given up. So all get their turn. Otherwise the two nearest to etcd would take turns forever.
 """
 
 Leaders = list[tuple[str, bool]]
@@ -105,6 +111,8 @@ class Election:
         """There is no leader, and the last attempt to take over failed, as on a full etcd."""
         self.preferred: int | None = None
         """The shard that this process has just lost. If servers are too few, its runs continue."""
+        self.gave_up_at = -math.inf
+        """When this process last stepped down."""
 
     async def leaders(self) -> Leaders:
         """Read all leaders. Their leases are checked in turn, so more shards cost no more requests.
@@ -138,6 +146,7 @@ class Election:
             on_trouble: receives the reason why etcd is unusable, or an empty text when it works. A
                 failed takeover is cleared only when another server leads.
         """
+        vacant_since = math.inf
         while True:
             vacant: list[int] = []
             try:
@@ -151,7 +160,9 @@ class Election:
                 on_leader(leaders)
                 # By chance, so that a shard that cannot be loaded does not use up every candidate.
                 choices = [shard for shard in vacant if shard == self.preferred] or vacant
-                if choices and (won := await self._campaign(secrets.choice(choices))) is not None:
+                vacant_since = min(vacant_since, time.monotonic()) if vacant else math.inf
+                is_due = time.monotonic() >= vacant_since + self._hold_back_s
+                if is_due and (won := await self._campaign(secrets.choice(choices))) is not None:
                     self.preferred = None
                     return won
             except StorageError as error:
@@ -159,6 +170,10 @@ class Election:
                 on_trouble(str(error))
                 on_leader(leaders if vacant else [("", False)] * len(self._keys))
             await pause(POLL_S)
+
+    @property
+    def _hold_back_s(self) -> float:
+        return HOLD_BACK_S * max(0.0, 1 - (time.monotonic() - self.gave_up_at) / HOLD_BACK_FADES_S)
 
     async def _campaign(self, shard: int) -> tuple[Claim, Lead] | None:
         """Try to take the vacant leader key."""

@@ -41,6 +41,11 @@ sign-in as slow as bcrypt under load.
 SLOW_WRITE_S, SURVEY_PAUSE_S = 0.1, 2.0
 """After a write that takes ten times as long as usual, look for etcd's leader. Then pause."""
 
+SLOW_WRITE_LASTS = 300
+"""A slow write counts against its member this many times as long as it took. It may have met a
+hiccup of all members, and another try then costs a third of a percent.
+"""
+
 PAUSE_S = 0.1
 """The delay before another round after all members have failed."""
 
@@ -166,8 +171,8 @@ class Gateway:
         """
         self.elected = asyncio.Event()
         self._slow = asyncio.Event()
-        self._write_s: dict[str, float] = {}
-        """How long the last write took at each member, whether or not it succeeded."""
+        self._writes: dict[str, tuple[float, float]] = {}
+        """When the last write to each member began and how long it took, even if it failed."""
         self._raft_term = 0
         self._attempt_s = min(ATTEMPT_S, lease_s / ATTEMPTS_IN_LEASE)
         self._waits_s: dict[tuple[str, str], float] = {}
@@ -294,9 +299,14 @@ class Gateway:
         members = range(len(self._urls))
         while len(members) > 1 and await self._slow.wait():
             if denied := list(compress(members, await asyncio.gather(*map(look, members)))):
-                self._member = min(denied, key=lambda one: self._write_s.get(self._urls[one], 0))
+                self._member = min(denied, key=self._write_s)
             await pause(SURVEY_PAUSE_S)
             self._slow.clear()
+
+    def _write_s(self, member: int) -> float:
+        began, took_s = self._writes.get(self._urls[member], (0.0, 0.0))
+        counts = asyncio.get_running_loop().time() < began + SLOW_WRITE_LASTS * took_s
+        return took_s if counts else 0.0
 
     def _falls_back(self, context: ssl.SSLContext | None, error: Exception) -> bool:
         text = str(error)
@@ -399,7 +409,7 @@ class Gateway:
             raise RefusedError(_TIMEOUT, f"no answer{what} within {timeout_s:.1f} s") from None
         finally:
             if path == "kv/txn":
-                self._write_s[url] = loop.time() - began
+                self._writes[url] = began, loop.time() - began
         # Only this member's growth counts. If another one was silent, it may still be.
         self._waits_s = {key: s for key, s in self._waits_s.items() if key[1] != path}
         self._waits_s[url, path] = self._attempt_s + loop.time() - began

@@ -1,7 +1,6 @@
 """Listening sockets and address formats."""
 
 import socket
-import sys
 from contextlib import ExitStack
 
 import pytest
@@ -113,14 +112,6 @@ def test_more_queues_hold_more_clients_and_keep_a_second_server_out(
             stack.enter_context(socket.create_connection(sockets[0].getsockname(), timeout=10))
         with pytest.raises(ListenError, match="another rdzv-server"):
             listeners(*sockets[0].getsockname())
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="needs IP_FREEBIND")
-def test_a_later_term_listens_on_an_address_that_is_gone() -> None:
-    with pytest.raises(ListenError):
-        listeners("192.0.2.1", 0)
-    with listeners("192.0.2.1", 0, again=True)[0] as sock:
-        assert sock.getsockname()[0] == "192.0.2.1"
 
 
 @pytest.mark.parametrize(

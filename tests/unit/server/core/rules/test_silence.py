@@ -87,6 +87,53 @@ def test_l7_a_quiet_session_with_a_long_lease_proves_nothing(lab: Lab, nodes: li
     assert not lab.reported("node_lost")
 
 
+def _mixed(lab: Lab, lease_s: int) -> tuple[list[Node], list[Node]]:
+    """Two nodes with the default lease, and a job that sends a heartbeat every second."""
+    usual = [lab.node(name, rules=policy(2), lease_s=15).join() for name in "ab"]
+    return usual, [lab.node(f"x{n}", run="other", lease_s=lease_s) for n in range(lease_s // 3)]
+
+
+@pytest.mark.parametrize("lease_s", [45, 60, 600])
+def test_l7_the_last_heartbeats_of_long_leases_do_not_hide_a_one_way_outage(
+    lab: Lab, lease_s: int
+) -> None:
+    _, slow = _mixed(lab, lease_s)
+    for node in slow:
+        lab.advance(1)
+        node.beat()
+    lab.advance(60)
+    assert not lab.reported("node_lost")
+    assert out_of_reach(lab.core.tables)
+
+
+@pytest.mark.parametrize("lease_s", [60, 600])
+def test_l2_further_heartbeats_of_long_leases_show_that_the_network_works(
+    lab: Lab, lease_s: int
+) -> None:
+    usual, slow = _mixed(lab, lease_s)
+    for node in slow + slow[:15]:
+        lab.advance(1)
+        node.beat()
+        assert not out_of_reach(lab.core.tables)
+    beat_all(lab, slow, 15)
+    assert len(lab.reported("node_lost")) == len(usual)
+
+
+def test_l2_silent_neighbours_do_not_keep_the_dead_node_of_a_job_with_a_long_lease(
+    lab: Lab,
+) -> None:
+    alive, _ = (lab.node(name, rules=policy(1, 2), lease_s=60).join() for name in "ab")
+    for second in range(1, 63):
+        if second == 22:
+            for name in "xy":
+                lab.node(name, run="other", rules=policy(2), lease_s=15).join()
+        lab.advance(1)
+        if second % 20 == 0:
+            alive.beat()
+    assert lab.reported("all_nodes_silent")
+    assert "b" in [one.node for one in lab.reported("node_lost")]
+
+
 def test_l2_the_silence_of_one_run_does_not_keep_the_dead_node_of_another(lab: Lab) -> None:
     a, b = (lab.node(n, rules=policy(2), lease_s=15).join() for n in "ab")
     for n in range(2):

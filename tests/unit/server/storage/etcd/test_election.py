@@ -1,10 +1,14 @@
 """One server leads, under a lease that it times on its own clock (S30)."""
 
 import asyncio
+import math
 import time
 from typing import Any, cast
 
+import pytest
+
 from rdzv_server.storage.base import Lead, StorageError
+from rdzv_server.storage.etcd import election as election_module
 from rdzv_server.storage.etcd.election import EXPIRED_S_MAX, MARGIN, Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway, encoded
 from rdzv_server.storage.etcd.place import Place
@@ -233,3 +237,21 @@ async def test_the_lease_is_renewed_while_a_slow_etcd_writes_the_leader_key() ->
     began = time.monotonic()
     _, lead = await win(candidate(etcd, "a:1"))
     assert lead.until > began + 3 * (1 - MARGIN) + 0.5
+
+
+@pytest.mark.parametrize("other_ago_s", [30.0, math.inf])
+async def test_the_server_that_stepped_down_last_lets_a_slower_one_win(
+    other_ago_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(election_module, "HOLD_BACK_S", 1_000.0)
+    monkeypatch.setattr(election_module, "HOLD_BACK_FADES_S", 30.0)
+    etcd, seen = FakeGateway(), list[tuple[str, bool]]()
+    near, far = candidate(etcd, "near:1"), candidate(etcd, "far:1")
+    near.gave_up_at, far.gave_up_at = time.monotonic() - 10, time.monotonic() - other_ago_s
+    waiting = asyncio.create_task(win(near, seen))
+    await until(lambda: len(seen) > 1)
+    claim, _ = await win(far)
+    await until(lambda: ("far:1", True) in seen)
+    monkeypatch.setattr(election_module, "HOLD_BACK_S", 0.2)
+    etcd.expire(claim.lease)
+    assert (await waiting)[0].fence > claim.fence, "alone, it leads in the end"

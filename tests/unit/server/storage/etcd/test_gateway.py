@@ -571,8 +571,9 @@ async def test_a_slow_write_makes_the_server_turn_only_to_the_leader_of_its_etcd
         assert await writers(made, gateway, monkeypatch) == [0, chosen]
 
 
+@pytest.mark.parametrize(("ago_s", "chosen"), [(0, 3), (86_400, 2)])
 async def test_a_slow_write_moves_the_server_on_if_only_root_may_ask_for_the_leader(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, ago_s: float, chosen: int
 ) -> None:
     def denies(request: web.Request, body: dict[str, Any]) -> web.Response:
         if request.path.endswith("status"):
@@ -581,8 +582,9 @@ async def test_a_slow_write_moves_the_server_on_if_only_root_may_ask_for_the_lea
 
     async with members(4) as (made, gateway):
         made.answer[:] = denies, error(14, "it is down"), denies, denies
-        gateway._write_s[gateway._urls[2]] = 60  # It was tried before, and was even slower.
-        assert await writers(made, gateway, monkeypatch) == [0, 3]
+        # It was tried before, and was even slower.
+        gateway._writes[gateway._urls[2]] = asyncio.get_running_loop().time() - ago_s, 60
+        assert await writers(made, gateway, monkeypatch) == [0, chosen]
 
 
 async def test_a_reset_before_the_handshake_leaves_no_descriptor_to_be_closed_again(

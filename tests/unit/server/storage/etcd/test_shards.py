@@ -141,7 +141,7 @@ async def test_a_server_that_cannot_read_one_shard_leads_another(
     server = cluster.Cluster(
         place(2), EtcdCredentials(), address="a:1", lease_s=3600, name="rdzv", owed=set()
     )
-    server.prefer(claim.shard)
+    server.recall(claim.shard, gave_up_at=float("-inf"))
     await server.win(lambda _: None, troubles.append)
     await server.resign()
     assert server.shard != claim.shard
