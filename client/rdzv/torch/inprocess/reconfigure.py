@@ -65,8 +65,13 @@ def reconfigure_store() -> dist.Store:
 
 
 def reconfigure_needed() -> bool:
-    """Return True if this worker has no current world. A rank that is alone gets no other sign."""
-    return bool(_attach().stay.over)
+    """Return True if this worker has no current world. Call it once in each step.
+
+    A rank that is alone gets no other sign, and the calls show that a world has worked.
+    """
+    stay = _attach().stay
+    stay.own_steps += 1
+    return bool(stay.over)
 
 
 def rendezvous_reconfigure(

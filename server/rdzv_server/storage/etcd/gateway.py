@@ -330,7 +330,11 @@ class Gateway:
             return " (with --client-cert-auth, etcd's own certificate needs clientAuth)"
         if cert and _is_hang_up(failure):
             return f" (etcd may refuse {cert}; check its issuer and its dates)"
-        return ""
+        if not self._credentials.tls:
+            return " (if etcd uses TLS, give --etcd-ca)" if _is_hang_up(failure) else ""
+        if failure.endswith("[None]") or "WRONG_VERSION_NUMBER" in failure:  # It hung up at once.
+            return " (if etcd runs without TLS, leave --etcd-ca and --etcd-cert out)"
+        return " (etcd may require --etcd-cert)" if _is_hang_up(failure) else ""
 
     async def _belongs(self, cluster: str, left_s: float) -> bool:
         """A reinstalled member may form a cluster of its own, and would elect a second leader."""

@@ -476,6 +476,20 @@ async def test_a_setup_that_only_the_gateway_refuses_gets_advice(text: str, hint
 
 
 @pytest.mark.parametrize(
+    ("ca", "failure", "hint"),
+    [
+        (None, "Server disconnected", "if etcd uses TLS"),
+        (Path("ca"), "Cannot connect to host e:1 ssl:default [None]", "if etcd runs without TLS"),
+        (Path("ca"), "tlsv13 alert certificate required", "may require --etcd-cert"),
+    ],
+)
+async def test_a_mismatch_of_tls_names_the_flag(ca: Path | None, failure: str, hint: str) -> None:
+    async with members(1, EtcdCredentials(ca=ca)) as (_, gateway):
+        assert hint in gateway._explain(failure, "")
+        assert gateway._explain("Connect call failed", "") == "Connect call failed"
+
+
+@pytest.mark.parametrize(
     "refusal",
     [
         aiohttp.ServerDisconnectedError(),
