@@ -67,9 +67,7 @@ async def test_a_client_can_outlive_its_event_loop(server: FakeServer) -> None:
     joining = other.create_task(client.join())
     await asyncio.to_thread(other.run_until_complete, asyncio.to_thread(server.wait_for, msg.Join))
     joining.cancel()
-    await asyncio.to_thread(
-        other.run_until_complete, asyncio.gather(joining, return_exceptions=True)
-    )
+    await asyncio.to_thread(other.run_until_complete, asyncio.wait([joining]))
     other.close()
     await client.close()
     assert not client._engine.running
