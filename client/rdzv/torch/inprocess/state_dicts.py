@@ -71,7 +71,8 @@ def keeping_groups() -> Iterator[None]:
 
 def load_optimizer(optimizer: torch.optim.Optimizer, sent: Any) -> None:
     """torch loads all state in its parameter's type, which would round a master copy to bf16."""
-    optimizer.load_state_dict(sent)
+    with getattr(torch.optim, "preserve_state_dtype_on_load", contextlib.nullcontext)():
+        optimizer.load_state_dict(sent)  # Without that block, torch 2.16 warns of the rounding.
     if not isinstance(sent, dict):  # A container of several optimizers may have a list.
         return
     numbers = [one for group in sent.get("param_groups", ()) for one in group["params"]]
