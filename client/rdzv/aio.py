@@ -158,7 +158,10 @@ class AsyncClient(BaseClient):
 
     async def close(self) -> None:
         """Close the connection. A node that has not called `leave` counts as lost."""
-        await asyncio.to_thread(self._engine.stop)
+        try:
+            await asyncio.to_thread(self._engine.stop)
+        except RuntimeError:  # Python gives no threads to a loop that outlives the main thread.
+            self._engine.stop()
 
     async def __aenter__(self) -> "AsyncClient":
         return self

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -109,7 +110,7 @@ class BaseClient:
             log.warning("rdzv[%s] left without telling the server: %s", run, lost.message)
 
     def _departure(self, error: BaseException | None) -> Departure | None:
-        if self._engine.welcome is None or self._engine.closed:
+        if self._engine.welcome is None or self._engine.closed or sys.is_finalizing():
             return None
         if error is None:
             return "finished", "", self._finish_timeout_s if self._is_member else SLACK_S

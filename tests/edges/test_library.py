@@ -69,6 +69,30 @@ def test_a_call_in_del_at_the_programs_end_raises_at_once(cluster: Cluster) -> N
     assert "Traceback" not in done.stderr
 
 
+BLOCKS_AT_THE_END = """
+import asyncio, sys, threading, rdzv
+
+def suspended():
+    with rdzv.Client(sys.argv[1], run="r", min_nodes=1) as client:
+        yield client.join()
+
+async def late():
+    threading.main_thread().join()
+    async with rdzv.AsyncClient(sys.argv[1], run="other", min_nodes=1) as client:
+        await client.join()
+    print("closed")
+
+next(generator := suspended())
+threading.Thread(target=asyncio.run, args=(late(),)).start()
+"""
+
+
+@pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="it may start no thread by then")
+def test_with_blocks_that_outlast_the_main_thread_end_quietly(cluster: Cluster) -> None:
+    done = execute(sys.executable, "-c", BLOCKS_AT_THE_END, cluster.server().endpoint)
+    assert (done.stdout, done.stderr) == ("closed\n", "")
+
+
 IMPORTS_IN_THREADS = """
 import sys, threading, rdzv
 

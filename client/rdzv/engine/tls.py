@@ -4,18 +4,16 @@ Only TLS 1.3 is used, and the server's certificate and name are always verified.
 when they change, so certificates can be rotated while a job runs.
 """
 
-import contextlib
 import errno
 import os
 import socket
 import ssl
-import threading
 import time
 from pathlib import Path
 
 from rdzv.credentials import SYSTEM, Credentials
 from rdzv.engine import forks
-from rdzv.engine.latch import Latch
+from rdzv.engine.handshake import Handshake
 from rdzv_proto import certificates
 from rdzv_proto.auth import check_private
 
@@ -72,7 +70,7 @@ class ClientTls:
         self._stamp: object = None
         self._expires_at: float | None = None
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._left_behind: dict[object, threading.Thread] = {}
+        self._left_behind: dict[object, Handshake] = {}
         """An address gets no further handshake while its last one still takes a core."""
         self.reload()
 
@@ -80,47 +78,25 @@ class ClientTls:
         """Wrap a connected socket within its timeout. The socket is taken over or closed."""
         name = self._credentials.tls_server_name or host.partition("%")[0]
         try:
-            wrapped = self._context.wrap_socket(
-                sock, server_hostname=name, do_handshake_on_connect=False
-            )
+            with sock:  # Once it is wrapped, closing it has no effect.
+                peer = sock.getpeername()
+                if (earlier := self._left_behind.get(peer)) and earlier.running:
+                    raise OSError(errno.EPROTO, STILL_BUSY)
+                wrapped = self._context.wrap_socket(
+                    sock, server_hostname=name, do_handshake_on_connect=False
+                )
             forks.close_in_child(wrapped)
-            self._shake_hands(wrapped)
+            attempt = Handshake(wrapped)
+            try:
+                attempt.complete()
+            except TimeoutError:
+                self._left_behind[peer] = attempt
+                raise
         except ssl.SSLError as error:
             raise self.explain(error, name) from None
         except ConnectionError:
             raise ConnectionAbortedError(errno.ECONNABORTED, HUNG_UP) from None
         return wrapped
-
-    def _shake_hands(self, sock: ssl.SSLSocket) -> None:
-        """Python's timeout only covers waiting. An impostor can keep OpenSSL busy instead, with
-        endless HelloRequests or with keys that take a minute to parse. So a thread does the work,
-        and is left behind after twice the timeout. A healthy one may have been waiting for the GIL.
-        """
-        outcome: Latch[object] = Latch()
-        thread = threading.Thread(
-            target=_complete, args=(sock, outcome), name="rdzv-handshake", daemon=True
-        )
-        timeout_s, cut = sock.gettimeout(), TimeoutError()
-        try:
-            peer = sock.getpeername()
-            if (earlier := self._left_behind.get(peer)) and earlier.is_alive():
-                raise OSError(errno.EPROTO, STILL_BUSY)
-            try:
-                thread.start()
-            except RuntimeError:  # The process is exiting, or has too many threads.
-                _complete(sock, outcome)
-            if not outcome.wait(timeout_s and 2 * timeout_s):
-                self._left_behind[peer] = thread
-                raise cut
-            if isinstance(outcome.value, Exception):
-                raise outcome.value
-        except BaseException:
-            with contextlib.suppress(OSError):
-                socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket's drops the TLS state.
-            outcome.set(cut)
-            if outcome.value is not cut or thread.ident is None:  # No thread uses the socket.
-                sock.close()
-            raise
 
     def explain(self, error: ssl.SSLError, name: str = "") -> OSError:
         """Translate an OpenSSL error into a readable one."""
@@ -176,18 +152,6 @@ class ClientTls:
         system = (named.tls_ca or SYSTEM) == SYSTEM
         ca = ssl.get_default_verify_paths().cafile if system else named.tls_ca
         return [path for path in (ca, named.tls_cert, named.tls_key) if path]
-
-
-def _complete(sock: ssl.SSLSocket, outcome: Latch[object]) -> None:
-    """Set the outcome to the socket or to an error. If the caller has given up, close it."""
-    result: object = sock
-    try:
-        sock.do_handshake()
-    except Exception as error:  # noqa: BLE001 (the caller raises it)
-        result = error
-    outcome.set(result)
-    if outcome.value is not result:
-        sock.close()
 
 
 def context(credentials: Credentials) -> ssl.SSLContext:

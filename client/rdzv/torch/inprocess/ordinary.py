@@ -2,11 +2,12 @@
 
 import logging
 import signal
-import threading
+import sys
 from collections.abc import Callable
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from rdzv.exits import is_within_handler
 from rdzv.torch.inprocess.parts import Parts
 from rdzv.torch.inprocess.sigterm import TERMINATED
 
@@ -31,12 +32,12 @@ class Ordinary:
             raise SystemExit(TERMINATED)
 
     def leave(self, reason: str) -> None:
-        """Only a SIGTERM can take this node out. If the script has caught that, obey it now."""
-        is_main = threading.current_thread() is threading.main_thread()
-        if not (is_main and callable(signal.getsignal(signal.SIGTERM))):
+        """Only a SIGTERM can take this node out. Any other exit would count as a failure."""
+        if not (is_within_handler(sys._getframe()) and callable(signal.getsignal(signal.SIGTERM))):
             log.warning("rdzv: this node cannot leave a job that is not elastic (%s)", reason)
         elif not self._leaves:
             self._leaves = True
+            log.warning("rdzv: this worker got a signal, and exits at its next step (%s)", reason)
             register_optimizer_step_pre_hook(lambda *_: self.check())
 
     def end_world(self, error: BaseException | None) -> bool:

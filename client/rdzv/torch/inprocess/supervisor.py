@@ -230,7 +230,7 @@ class Supervisor:
         """Let the other nodes go on now. It can take torchrun 30 s to stop the workers."""
         if self._left_behind:
             self._pool.order(Do.STAND_BY)
-            if not self._signalled:
+            if self._generation is not None and not self._signalled:  # A spare has nothing to save.
                 self._log(logging.WARNING, NO_CLEANUP)
         if departure := self._departure():
             self._log(logging.WARNING, f"this node leaves the job: {departure}")

@@ -1,10 +1,12 @@
 """TLS files, handshakes and error messages."""
 
+import hashlib
 import os
 import select
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -226,6 +228,24 @@ def test_a_handshake_that_computes_is_left_behind_and_blocks_only_its_own_addres
     parsed.set()
     thread.join(PATIENCE_S)
     assert sock.fileno() == -1
+
+
+@pytest.mark.skipif(not hasattr(time, "pthread_getcpuclockid"), reason="needs a thread's clock")
+def test_a_handshake_that_computes_is_given_up_without_any_timeout(
+    ca: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    given_up = threading.Event()
+
+    def parse(sock: ssl.SSLSocket) -> None:
+        while not given_up.is_set() and time.thread_time() < PATIENCE_S:
+            hashlib.sha256(bytes(1 << 20))
+
+    monkeypatch.setattr(ssl.SSLSocket, "do_handshake", parse)
+    monkeypatch.setattr("rdzv.engine.handshake.CPU_S_MAX", 0.05)
+    with serving(lambda sock: sock.recv(1)) as sock, pytest.raises(TimeoutError):  # noqa: PT012
+        sock.settimeout(None)
+        ClientTls(Credentials(tls_ca=ca.file)).handshake(sock, "localhost").close()
+    given_up.set()
 
 
 @pytest.mark.parametrize("bytes_read", [10_000, 1])

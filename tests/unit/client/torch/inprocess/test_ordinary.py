@@ -10,7 +10,7 @@ from tests.kit.processes import execute
 pytestmark = pytest.mark.torch
 
 SCRIPT = """
-import logging, signal, sys, threading, torch
+import logging, signal, sys, torch
 from rdzv.torch import elastic
 
 logging.basicConfig()
@@ -25,8 +25,7 @@ for world in elastic(model, optimizer):
                 if step == 1 and sys.argv[1] == "signal":
                     signal.raise_signal(signal.SIGTERM)
                 elif step == 1:
-                    (thread := threading.Thread(target=world.leave)).start()
-                    thread.join()
+                    world.leave("the disk is full")
         finally:
             signal.raise_signal(signal.SIGTERM if sys.argv[1] == "signal" else signal.SIGCHLD)
             world.check()
@@ -40,6 +39,6 @@ def test_a_sigterm_handler_that_leaves_ends_the_worker_at_its_next_step() -> Non
 
 
 def test_a_notice_alone_ends_nothing_because_torchrun_would_only_restart_the_worker() -> None:
-    done = execute(sys.executable, "-c", SCRIPT, "thread")
+    done = execute(sys.executable, "-c", SCRIPT, "notice")
     assert (done.returncode, done.stdout) == (0, "saved in step 4\n")
     assert "cannot leave" in done.stderr
