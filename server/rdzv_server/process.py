@@ -27,7 +27,7 @@ from rdzv_server.core.state.tables import Tables
 from rdzv_server.first_of import first_of
 from rdzv_server.health import CommitStats, Health
 from rdzv_server.log import Throttle
-from rdzv_server.net.accept import Acceptor, first_connection
+from rdzv_server.net.accept import Acceptor, first_connection, hanging_up
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.auth import Gate
 from rdzv_server.net.listen import is_misleading
@@ -153,6 +153,7 @@ class Term:
         self._admission = Admission(resources.connections_max)
         self._instance = secrets.token_hex(8)
         self._stop = asyncio.Event()
+        self._until_the_end = contextlib.ExitStack()
         self._status = self._serving = f"serving on {host_port(self._config.host, resources.port)}"
         self._server: Server | None = None
         self._redirector: Redirector | None = None
@@ -169,6 +170,7 @@ class Term:
         asyncio.get_running_loop().set_exception_handler(self._throttle.report_unhandled)
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(_on_signals(self._stop, self._process.signals))
+            stack.enter_context(self._until_the_end)
             stack.callback(self._notifier.stop_watchdog)
             if self._process.announced:  # systemd keeps watching, however long etcd takes.
                 self._notifier.start_watchdog()
@@ -261,6 +263,8 @@ class Term:
             text = "its clients go to the next leader; this server stands by"
             log.event("deposed", "error", reason=lead.why, text=text)
             await acceptor.close()
+            # Without etcd, the rest of this term takes seconds.
+            self._until_the_end.enter_context(hanging_up(resources.sockets))
             await server.abandon()
             if lead.stepped_down:
                 self._process.gave_up_at = time.monotonic()

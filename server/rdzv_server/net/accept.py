@@ -13,7 +13,7 @@ import select
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission, Stage
@@ -104,6 +104,22 @@ async def first_connection(sockets: Sequence[socket.socket]) -> None:
     finally:
         for sock in sockets:
             loop.remove_reader(sock)
+
+
+@contextlib.contextmanager
+def hanging_up(sockets: Sequence[socket.socket]) -> Iterator[None]:
+    """Close each new connection at once, so that its client tries another server."""
+
+    def hang_up(sock: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            sock.accept()[0].close()
+
+    loop = asyncio.get_running_loop()
+    with contextlib.ExitStack() as stack:
+        for sock in sockets:
+            loop.add_reader(sock, hang_up, sock)
+            stack.callback(loop.remove_reader, sock)
+        yield
 
 
 def _has_connections(sockets: Sequence[socket.socket]) -> bool:

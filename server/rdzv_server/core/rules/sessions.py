@@ -164,7 +164,7 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
     if session is None or not current or tables.shutting_down:
         return
     session.dropped_at, session.locked_out = tables.t, False
-    if tables.t < tables.thawing_until:
+    if tables.t < tables.thawing_until or silence.gave_up(tables, session):
         session.recover_until = tables.t + session.lease_s
     run = tables.runs.get(session.run_id)
     member = session.member

@@ -28,6 +28,11 @@ BEATS_IN_LEASE = 3
 OUTAGE_S = USUAL_LEASE_S / 2
 """Two nodes with a short lease can fake any shorter silence."""
 
+EXCHANGE_S = 2.0
+"""Without acknowledgements, TCP sends nothing new for this long. So if two messages of a client
+are this far apart, the network worked in both directions at the time of the first.
+"""
+
 OUT_OF_REACH_S = 15.0
 """A leader that is cut off for this long steps down. A shorter outage is not worth a failover."""
 
@@ -54,7 +59,10 @@ def check(tables: Tables, lease_s: float = math.inf) -> list[Session]:
     if state.checked_at == tables.t and lease_s >= state.lease_s:  # Thousands may expire at once.
         return []
     state.checked_at, state.lease_s = tables.t, lease_s
+    _note_exchanges(tables)
     proved_at = _last_heard_at(tables, lease_s)
+    if not math.isinf(proved_at):
+        proved_at = max(proved_at, state.exchanged_at)
     if state.since is not None and (proved_at >= state.since or math.isinf(proved_at)):
         state.reached |= not math.isinf(proved_at)
         _end(tables)
@@ -116,6 +124,15 @@ def cut_off_s(tables: Tables) -> float:
 def is_outage(tables: Tables) -> bool:
     """Return True if the server is cut off, and nodes with the default lease would have spoken."""
     return tables.silence.since is not None and tables.t >= tables.silence.heard_at + OUTAGE_S
+
+
+def gave_up(tables: Tables, session: Session) -> bool:
+    """Return True if a connection has probably closed because of an outage, and not of a death.
+
+    The news comes only when the network is back, and its client is by then pausing between tries.
+    """
+    is_recent = is_outage(tables) or tables.t < tables.silence.ended_at + session.lease_s
+    return is_recent and tables.t > session.heard_at + session.lease_s / BEATS_IN_LEASE + CHECK_S
 
 
 def out_of_reach(tables: Tables) -> bool:
@@ -181,6 +198,17 @@ def _last_heard_at(tables: Tables, lease_s: float = math.inf) -> float:
         if tables.t - heard_at < 2 * CHECK_S:
             break
     return heard_at
+
+
+def _note_exchanges(tables: Tables) -> None:
+    """Sample the same witnesses as `_last_heard_at`. Requests are too many to look at each."""
+    state = tables.silence
+    for one in _witnesses(tables):
+        if one.seen_since_start and one.heard_at >= one.sampled_at + EXCHANGE_S:
+            state.exchanged_at = max(state.exchanged_at, one.sampled_at)
+            one.sampled_at = one.heard_at
+        if tables.t - one.heard_at < 2 * CHECK_S:
+            break
 
 
 def _witnesses(tables: Tables) -> Iterator[Session]:

@@ -74,6 +74,8 @@ class Session:
     connection: ConnectionState | None = None
     attempt: int = 0
     heard_at: float = 0.0
+    sampled_at: float = -math.inf
+    """An earlier value of `heard_at`."""
     peer_host: str = ""
     local_host: str = ""
     grant: Grant = EVERYTHING

@@ -120,6 +120,8 @@ class Silence(Struct):
     """When a node was last heard before that."""
     ended_at: float = float("-inf")
     """The end of the last silence that was long enough for an outage."""
+    exchanged_at: float = float("-inf")
+    """The network is known to have worked in both directions at this time."""
     checked_at: float = -1.0
     lease_s: float = float("inf")
     """The last check doubted the heartbeats of sessions with a longer lease than this."""

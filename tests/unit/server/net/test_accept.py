@@ -710,3 +710,16 @@ async def test_a_protocol_learns_of_its_end_in_whichever_turn_its_arrival_is_abo
         await until(lambda: port.guests and not port.admission.connections)
         await until(lambda: not port.acceptor._arriving and made.call_count == lost.call_count)
     assert not port.lines
+
+
+async def test_a_port_that_is_only_kept_hangs_up_and_can_serve_again() -> None:
+    (sock,) = listeners("127.0.0.1", 0)
+    with sock:
+        with accept.hanging_up([sock]):
+            reader, writer = await asyncio.open_connection(*sock.getsockname())
+            assert await asyncio.wait_for(reader.read(), PATIENCE_S) == b""
+            writer.close()
+            await writer.wait_closed()
+        with socket.create_connection(sock.getsockname(), PATIENCE_S):
+            await asyncio.wait_for(accept.first_connection([sock]), PATIENCE_S)
+            sock.accept()[0].close()

@@ -119,6 +119,28 @@ def test_l2_further_heartbeats_of_long_leases_show_that_the_network_works(
     assert len(lab.reported("node_lost")) == len(usual)
 
 
+def test_l2_a_busy_client_with_a_long_lease_shows_at_once_that_the_network_works(lab: Lab) -> None:
+    usual, _ = _mixed(lab, 0)
+    beat_all(lab, [lab.node("busy", run="other", lease_s=600)], 17)
+    assert not lab.reported("all_nodes_silent")
+    assert len(lab.reported("node_lost")) == len(usual)
+
+
+@pytest.mark.parametrize("was_alive", [False, True])
+def test_l7_a_connection_that_was_given_up_during_an_outage_is_no_death(
+    lab: Lab, was_alive: bool
+) -> None:
+    usual, _ = _mixed(lab, 0)
+    slow, other = (lab.node(n, run="other", rules=policy(2), lease_s=60).join() for n in "xy")
+    lab.advance(25)
+    beat_all(lab, [other, *(node.resume() for node in usual)], 1)
+    if was_alive:
+        slow.beat()
+    slow.lose()
+    lab.advance(5)
+    assert bool(lab.reported("node_lost")) is was_alive
+
+
 def test_l2_silent_neighbours_do_not_keep_the_dead_node_of_a_job_with_a_long_lease(
     lab: Lab,
 ) -> None:
