@@ -176,7 +176,7 @@ def test_a_later_term_keeps_credentials_whose_files_have_gone_bad(
         return len(terms) == 3
 
     monkeypatch.setattr(process.Term, "run", run)
-    monkeypatch.setattr(process, "Resources", Mock())
+    monkeypatch.setattr(process, "Resources", lambda _: Mock(connections_max=1))
     monkeypatch.setattr(log, "set_up", Mock())
     config = Config(
         state="etcd://localhost/rdzv",
@@ -210,7 +210,7 @@ def test_a_signal_that_comes_while_a_lost_term_winds_down_stops_the_server(
         return False
 
     monkeypatch.setattr(process.Term, "run", run)
-    monkeypatch.setattr(process, "Resources", Mock())
+    monkeypatch.setattr(process, "Resources", lambda _: Mock(connections_max=1))
     monkeypatch.setattr(log, "set_up", Mock())
     assert process.serve(Config(state="memory", loop="asyncio")) == 0
 
