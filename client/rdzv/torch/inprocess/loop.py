@@ -237,6 +237,7 @@ def _worlds(
     lift_guard()
     if link is not None:
         link.unmute()
+    ordinary.watch_sigterm()
     yield world
     atexit.register(_destroy)
 

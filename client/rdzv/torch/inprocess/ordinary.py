@@ -1,9 +1,11 @@
 """What `World` does where workers are not elastic, and torchrun restarts them at each change."""
 
+import contextlib
 import logging
 import signal
 import sys
 from collections.abc import Callable
+from types import FrameType
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -19,7 +21,21 @@ Load = Callable[[], object]
 class Ordinary:
     """Serves a worker that has only one world."""
 
-    _leaves = _left = False
+    _leaves = _left = _terminated = False
+    _handler: object = None
+
+    def watch_sigterm(self) -> None:
+        """The script's handler may only set a flag, on which the loop then calls `leave`."""
+        if not callable(own := signal.getsignal(signal.SIGTERM)):
+            return
+
+        def note(number: int, frame: FrameType | None) -> None:
+            self._terminated = True
+            own(number, frame)
+
+        with contextlib.suppress(ValueError):  # This is not the main thread.
+            signal.signal(signal.SIGTERM, note)
+            self._handler = note
 
     def restore(self, parts: Parts, load: Load | None, *, rebuilt: bool) -> str:
         if load is not None:
@@ -33,7 +49,9 @@ class Ordinary:
 
     def leave(self, reason: str) -> None:
         """Only a SIGTERM can take this node out. Any other exit would count as a failure."""
-        if not (is_within_handler(sys._getframe()) and callable(signal.getsignal(signal.SIGTERM))):
+        handler = signal.getsignal(signal.SIGTERM)
+        is_unwatched = callable(handler) and handler is not self._handler
+        if not (self._terminated or (is_unwatched and is_within_handler(sys._getframe()))):
             log.warning("rdzv: this node cannot leave a job that is not elastic (%s)", reason)
         elif not self._leaves:
             self._leaves = True

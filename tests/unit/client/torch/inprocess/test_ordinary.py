@@ -13,32 +13,42 @@ SCRIPT = """
 import logging, signal, sys, torch
 from rdzv.torch import elastic
 
+style, number, flags = sys.argv[1], int(sys.argv[2]), []
+
+def install():
+    for one in (signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(one, lambda *_: flags.append(1) if style == "flag" else world.leave())
+
 logging.basicConfig()
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters())
-signal.signal(signal.SIGTERM, lambda *_: world.leave())
+install()
 for world in elastic(model, optimizer):
     with world:
         try:
+            if style == "late":
+                install()
             for step in range(5):
                 optimizer.step()
-                if step == 1 and sys.argv[1] == "signal":
-                    signal.raise_signal(signal.SIGTERM)
-                elif step == 1:
-                    world.leave("the disk is full")
+                if step == 1:
+                    signal.raise_signal(number)
+                if flags:
+                    world.leave()
         finally:
-            signal.raise_signal(signal.SIGTERM if sys.argv[1] == "signal" else signal.SIGCHLD)
+            signal.raise_signal(number)
             world.check()
             print("saved in step", step)
 """
 
 
-def test_a_sigterm_handler_that_leaves_ends_the_worker_at_its_next_step() -> None:
-    done = execute(sys.executable, "-c", SCRIPT, "signal")
+@pytest.mark.parametrize("style", ["direct", "flag", "late"])
+def test_after_a_sigterm_it_ends_the_worker_at_its_next_step(style: str) -> None:
+    done = execute(sys.executable, "-c", SCRIPT, style, str(signal.SIGTERM.value))
     assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "saved in step 2\n")
 
 
-def test_a_notice_alone_ends_nothing_because_torchrun_would_only_restart_the_worker() -> None:
-    done = execute(sys.executable, "-c", SCRIPT, "notice")
+@pytest.mark.parametrize("style", ["direct", "flag"])
+def test_a_notice_ends_nothing_because_torchrun_would_count_a_failure(style: str) -> None:
+    done = execute(sys.executable, "-c", SCRIPT, style, str(signal.SIGUSR1.value))
     assert (done.returncode, done.stdout) == (0, "saved in step 4\n")
     assert "cannot leave" in done.stderr
