@@ -8,6 +8,7 @@ spared, so one run cannot keep the dead node of another.
 import math
 from collections.abc import Iterator
 
+from rdzv_proto.limits import HEARTBEATS_PER_LEASE
 from rdzv_server.core.rules import leases
 from rdzv_server.core.state.runs import Phase
 from rdzv_server.core.state.sessions import Role, Session
@@ -21,9 +22,6 @@ RETURN_S = 15.0
 
 USUAL_LEASE_S = 15.0
 """The default. Two nodes with a shorter one must not make the server doubt all others."""
-
-BEATS_IN_LEASE = 3
-"""A client sends this many heartbeats within its lease."""
 
 OUTAGE_S = USUAL_LEASE_S / 2
 """Two nodes with a short lease can fake any shorter silence."""
@@ -132,7 +130,8 @@ def gave_up(tables: Tables, session: Session) -> bool:
     The news comes only when the network is back, and its client is by then pausing between tries.
     """
     is_recent = is_outage(tables) or tables.t < tables.silence.ended_at + session.lease_s
-    return is_recent and tables.t > session.heard_at + session.lease_s / BEATS_IN_LEASE + CHECK_S
+    due_at = session.heard_at + session.lease_s / HEARTBEATS_PER_LEASE
+    return is_recent and tables.t > due_at + CHECK_S
 
 
 def out_of_reach(tables: Tables) -> bool:
@@ -193,8 +192,8 @@ def _last_heard_at(tables: Tables, lease_s: float = math.inf) -> float:
     """
     heard_at = -math.inf
     for one in _witnesses(tables):
-        lag_s = max(0.0, one.lease_s - lease_s) / BEATS_IN_LEASE if one.seen_since_start else 0.0
-        heard_at = max(heard_at, one.heard_at - lag_s)
+        longer_s = max(0.0, one.lease_s - lease_s) if one.seen_since_start else 0.0
+        heard_at = max(heard_at, one.heard_at - longer_s / HEARTBEATS_PER_LEASE)
         if tables.t - heard_at < 2 * CHECK_S:
             break
     return heard_at
