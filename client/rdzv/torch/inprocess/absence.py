@@ -48,8 +48,10 @@ class Absence:
         if own is not None:
             if joined.fence.epoch == own.fence.epoch:
                 return joined.fence.generation > own.number + 1
-            # Epochs count apart. But during a suspension, the job may have been started again.
-            return self._woke_at > -math.inf and joined.fence.generation > 1
+            # During a suspension, the job may have been started again. A server that has lost its
+            # state counts from 1, and one that has only forgotten the run counts on.
+            is_next = joined.fence.generation == own.number + 1 and joined.idle_ms is None
+            return self._woke_at > -math.inf and joined.fence.generation > 1 and not is_next
         if joined.idle_ms is None:
             return False
         return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S
@@ -71,13 +73,14 @@ class Absence:
             ErrorCode.FENCED,
         ):
             return True
-        if own is None or own.world_size == 1:
+        if own is None:
             return False
         # The server cannot tell us, or has not yet. After a lease, the others go on alone.
         # It takes half of that lease to notice that the server is silent.
         lease_s = self._engine.lease_s
         suspended = self._overslept or time.monotonic() < self._woke_at + 2 * LEAVING_S
-        return suspended or (paused_s > lease_s and self._engine.away_s > lease_s / 2)
+        is_cut_off = paused_s > lease_s and self._engine.away_s > lease_s / 2
+        return suspended or (is_cut_off and own.world_size > 1)
 
     @property
     def _overslept(self) -> bool:

@@ -128,7 +128,11 @@ class World:
         self._trainer.check()
 
     def leave(self, reason: str = "the script asked for it") -> None:
-        """Take this node out of the job after the current step. Any thread may call it."""
+        """Take this node out of the job between two steps. Any thread may call it.
+
+        The worker then ends with `SystemExit`, perhaps before the loop's next `optimizer.step()`.
+        So save in a `finally` block.
+        """
         self._trainer.leave(arguments.instance(reason, str, "reason") or "no reason was given")
 
     def __enter__(self) -> "World":

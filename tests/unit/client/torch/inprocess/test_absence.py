@@ -41,8 +41,34 @@ def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
     absence = Absence(ENGINE)
     with absence.napping():
         clock.now += nap_s
-    joined: Any = SimpleNamespace(fence=Fence(2, number))
+    joined: Any = SimpleNamespace(fence=Fence(2, number), idle_ms=None)
     assert absence.has_missed_a_world(LAST, joined) is outdated
+
+
+@pytest.mark.parametrize(
+    ("number", "idle_ms", "outdated"), [(6, None, False), (6, 0, True), (7, None, True)]
+)
+def test_a_suspended_job_keeps_its_state_if_a_restarted_server_has_only_forgotten_it(
+    clock: SimpleNamespace, number: int, idle_ms: int | None, outdated: bool
+) -> None:
+    absence = Absence(ENGINE)
+    with absence.napping():
+        clock.now += 60
+    joined: Any = SimpleNamespace(fence=Fence(2, number), idle_ms=idle_ms)
+    assert absence.has_missed_a_world(LAST, joined) is outdated
+
+
+def test_s39_the_only_node_of_a_world_is_left_behind_by_a_suspension_but_not_by_an_outage(
+    clock: SimpleNamespace,
+) -> None:
+    alone: Any = SimpleNamespace(number=5, fence=Fence(1, 5), world_size=1)
+    cut_off: Any = SimpleNamespace(lease_s=10.0, away_s=60.0)
+    absence = Absence(cut_off)
+    assert absence.is_left_behind(LAST, None, 60.0)
+    assert not absence.is_left_behind(alone, None, 60.0)
+    with absence.napping():
+        clock.now += 60
+    assert absence.is_left_behind(alone, None, 0.0)
 
 
 def test_s39_a_suspension_counts_before_the_nap_ends_and_until_the_next_world(
