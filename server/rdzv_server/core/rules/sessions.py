@@ -501,7 +501,7 @@ def _blame_network(tables: Tables, run: Run) -> None:
 
 def listen(tables: Tables) -> None:
     """Notice a silence before it is over. Afterwards, the first to return would hide it."""
-    if tables.t >= tables.silence.checked_at + silence.CHECK_S:
+    if silence.is_check_due(tables):
         _check_silence(tables)
 
 

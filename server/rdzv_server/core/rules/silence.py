@@ -17,6 +17,11 @@ from rdzv_server.core.state.tables import Tables
 CHECK_S = 0.5
 """The check is cheap, and must come well within half a lease."""
 
+CHECK_S_PER_ABSENT = 1e-4
+"""A check may spend 5 µs on each session without a connection, and one run can leave 100,000 of
+those behind. They must not take more than a twentieth of the server's time.
+"""
+
 RETURN_S = 15.0
 """Nodes with the default lease find a new leader within this time, even if the old one froze."""
 
@@ -44,6 +49,12 @@ VISIT_S = 10.0
 
 CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
+
+
+def is_check_due(tables: Tables) -> bool:
+    """Return True if it is time for the regular check. An expiry causes one in any case."""
+    absent = len(tables.sessions) - len(tables.connections)
+    return tables.t >= tables.silence.checked_at + max(CHECK_S, absent * CHECK_S_PER_ABSENT)
 
 
 def check(tables: Tables, lease_s: float = math.inf) -> list[Session]:

@@ -4,6 +4,7 @@ import pytest
 
 from rdzv_proto.auth import EVERYTHING
 from rdzv_proto.messages import CloseRun
+from rdzv_server.core.rules import silence
 from rdzv_server.core.rules.silence import CUT_OFF_S_MAX, OUT_OF_REACH_S, VISIT_S, out_of_reach
 from rdzv_server.core.rules.status import server_status
 from rdzv_server.core.settings import Settings
@@ -336,3 +337,23 @@ def test_the_first_clients_of_a_leader_without_jobs_are_not_cut_off() -> None:
     lab = Lab(Settings(leader="10.0.0.1:29500"))
     beat_all(lab, [lab.node(f"n{n}", peer=f"10.0.1.{n}") for n in range(2)], 2 * VISIT_S)
     assert not lab.reported("all_nodes_silent")
+
+
+def test_the_more_sessions_a_run_leaves_behind_the_rarer_is_the_walk_through_them(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(silence, "CHECK_S_PER_ABSENT", 0.1)
+
+    def checks_in_10_s() -> int:
+        times = set()
+        for _ in range(20):
+            lab.advance(0.5)
+            times.add(lab.core.tables.silence.checked_at)
+        return len(times)
+
+    nodes = lab.world(*(f"n{n}" for n in range(50)), lease_s=600)
+    assert checks_in_10_s() >= 15
+    for node in nodes:
+        node.lose()
+    assert checks_in_10_s() <= 3
+    assert len(lab.core.tables.sessions) == 50
