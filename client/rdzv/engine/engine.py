@@ -108,6 +108,7 @@ class Engine:
         self._inbox: deque[Call | Callable[[], None]] = deque()
         self._starts: dict[LazyThread, float] = {}
         self._connection: Transport | None = None
+        self._abandoned = transport.Abandoned()
         self._servers, self._resolver = ServerList(self.endpoints), Resolver()
         self._epochs_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
         self._names_due = isinstance(hello, HelloWorker)
@@ -354,6 +355,7 @@ class Engine:
         closed = self._closed.value or Error(code=ErrorCode.CONNECTION_LOST, message=INTERNAL)
         self.session.close(closed.message, closed.action)
         self._close_socket()
+        self._abandoned.close()
         self._dispatch(self.session.events())
         self._fail_pending()
         self.log.close()
@@ -507,7 +509,10 @@ class Engine:
         connection, self._connection = self._connection, None
         if connection is not None:
             self._selector.unregister(connection.sock)
-            connection.close()
+            if self.session.keep_open:
+                self._abandoned.add(connection)
+            else:
+                connection.close()
 
     def _wake(self) -> None:
         with contextlib.suppress(OSError):
@@ -537,6 +542,7 @@ class Engine:
         elif isinstance(event, View):
             self._on_view(event)
         elif isinstance(event, StateChanged) and event.state is not SessionState.SUSPENDED:
+            self._abandoned.close()
             if event.state is SessionState.CONNECTED:
                 self._servers.welcomed(self.session.lease_s)
             self._contact.set(True)

@@ -3,7 +3,7 @@
 A driver owns the socket and the clock. When `reconnect.attempt_at` is due, it calls `connecting`
 and then `connected` or `disconnected`. It passes incoming bytes to `received` and calls `tick` at
 `next_deadline()`. After every call it sends `data_to_send()`, handles `events()`, and closes the
-socket if `wants_disconnect` is set.
+socket if `wants_disconnect` is set. With `keep_open`, it puts that off until the next welcome.
 
 A session outlives its connections. After a reconnect, unanswered requests are sent again with the
 same id, and the server applies each of them once. If the server has lost the session, pending joins
@@ -68,6 +68,8 @@ class ClientSession:
         self.failure: msg.Error | None = None
         """The error that ended the session."""
         self.wants_disconnect = False
+        self.keep_open = False
+        """A silent server may still take this connection for ours, and its close for our death."""
         self._local_host = ""
         self._former_hosts: set[str] = set()
         """This machine's addresses on earlier connections."""
@@ -196,7 +198,7 @@ class ClientSession:
         self._hello_failed = unanswered
         self._beats.stop()
         self._put_off = None  # The next connection repeats all requests.
-        self.wants_disconnect = False
+        self.wants_disconnect = self.keep_open = False
         self._out.clear()
         if self.state is SessionState.OVER:
             return
@@ -244,6 +246,7 @@ class ClientSession:
         if self._hello_until is not None and now >= self._hello_until and not self.wants_disconnect:
             self.last_error = f"no answer to the hello within {self._hello_s:g} s"
             self.wants_disconnect = True
+            self.keep_open = self._resume is not None and not self._prover.awaits_challenge
         if self.state is SessionState.CONNECTED:
             self._tick_connected(now)
         elif self.state is SessionState.SUSPENDED:
@@ -271,9 +274,9 @@ class ClientSession:
         beats = self._beats
         if beats.overdue_at is not None and now >= beats.overdue_at:
             self.last_error = f"no answer to a heartbeat for {beats.answer_s:.1f} s"
-            self.reconnect.silent = self.wants_disconnect = True
-            # When the network returns, the server sees this connection close. It must not take
-            # that for a death, because our next attempt may be seconds away.
+            self.reconnect.silent = self.wants_disconnect = self.keep_open = True
+            # A proxy may close the connection all the same. The server must not take that for a
+            # death, because our next attempt may be seconds away.
             slow = replace(self._heartbeat(), round_trip_ms=round(beats.answer_s * 1000))
             self._out.append(self.wire.encode(self._in_flight.next_id(), slow))
         elif beats.due_at is not None and now >= beats.due_at:
@@ -516,7 +519,7 @@ class ClientSession:
 
     def _over(self, why: msg.Error) -> None:
         self.state, self.failure = SessionState.OVER, why
-        self.wants_disconnect = True
+        self.wants_disconnect, self.keep_open = True, False
         self.reconnect.attempt_at = self._hello_until = None
         self._beats.stop()
         self._out.clear()

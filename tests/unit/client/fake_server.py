@@ -9,6 +9,7 @@ By default it answers like a healthy server. A test overrides the replies that i
 
 import contextlib
 import os
+import select
 import socket
 import ssl
 import struct
@@ -47,6 +48,13 @@ class Peer:
 
     def start(self) -> None:
         self._thread.start()
+
+    @property
+    def is_open(self) -> bool:
+        """True unless the kernel knows of a close. The thread sets `gone` only afterward."""
+        poller = select.poll()
+        poller.register(self.sock, select.POLLRDHUP)
+        return not poller.poll(0)
 
     def send(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         with contextlib.suppress(OSError):

@@ -11,6 +11,7 @@ from rdzv.endpoint import Endpoint
 from rdzv.session import reconnect
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Done, Error, Goodbye, Heartbeat, HelloNode, Join
+from tests.kit.wait import until
 from tests.ports import free_port
 from tests.unit.client.certificates import NAMES, Authority, server_context
 from tests.unit.client.driver import JOIN
@@ -49,6 +50,36 @@ def test_a_reset_connection_is_replaced_too(
         server.wait_for(HelloNode, 2)
     line = f"rdzv[llama] connection to {server.address} lost: Connection reset by peer"
     assert line in caplog.messages
+
+
+@pytest.mark.parametrize("ending", ["welcome", "close"])
+def test_a_silent_server_sees_no_close_until_the_client_is_back_or_has_ended(ending: str) -> None:
+    with FakeServer(lease_ms=300) as server:
+        with engine_to(server.address) as engine:
+            assert engine.wait_connected(PATIENCE_S)
+            server.on(HelloNode, None)
+            server.on(Heartbeat, None)
+            known = len(server.all(HelloNode))
+            hello = server.wait_for(HelloNode, known + 1)
+            old, new = server.peers[-2:]
+            assert old.is_open
+            if ending == "welcome":
+                new.send(server.ids(HelloNode)[-1], server.welcome(hello))
+                assert old.gone.wait(PATIENCE_S)
+        assert old.gone.wait(PATIENCE_S)
+
+
+def test_an_unanswered_hello_stays_open_until_a_later_one_replaces_it(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with engine_to(server.address) as engine:
+        assert engine.wait_connected(PATIENCE_S)
+        monkeypatch.setattr(reconnect, "HELLO_S", 0.3)
+        seen: list[list[bool]] = []
+        server.on(HelloNode, lambda _: seen.append([peer.is_open for peer in server.peers[1:]]))
+        server.peers[0].cut()
+        until(lambda: [False, True, True] in (one[-3:] for one in seen), PATIENCE_S, "a hello")
+        assert all(sum(one) <= 2 for one in seen)
 
 
 def test_servers_are_tried_in_turn(server: FakeServer) -> None:
