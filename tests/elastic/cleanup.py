@@ -408,6 +408,21 @@ def lingers_in_its_last_step(**_: object) -> None:
         hold("saving")
 
 
+def leaves_without_state(**_: object) -> None:
+    """All ranks leave together, and their save never ends."""
+    try:
+        for world in elastic():
+            with world:
+                dist.barrier()
+                world.leave()
+                while True:
+                    world.check()
+                    time.sleep(PACE_S)
+    finally:
+        report("saving")
+        threading.Event().wait()
+
+
 class _PreemptedError(Exception):
     pass
 

@@ -380,6 +380,14 @@ def test_nodes_that_get_sigterm_a_moment_apart_stay_until_they_have_saved(cluste
 
 
 @slow
+def test_nodes_that_count_no_steps_also_stay_until_they_have_saved(cluster: Cluster) -> None:
+    job = Job(cluster, "2")
+    for node in [job.add("cleanup:leaves_without_state") for _ in range(2)]:
+        node.wait_for("saving", timeout_s=2 * TIMEOUT_S)
+    assert len(job.server.members(RUN)) == 2
+
+
+@slow
 @pytest.mark.parametrize("role", ["raises_in_a_handler", "spawns_a_writer"])
 def test_a_handler_has_its_usual_effect(cluster: Cluster, role: str) -> None:
     node = Job(cluster, "1").add(f"cleanup:{role}")

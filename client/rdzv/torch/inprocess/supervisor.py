@@ -316,7 +316,10 @@ class Supervisor:
         if not until(lambda: not pool.silent(Did.HOLD), self._timeout_s):
             return
         begun = [worker.said[Did.HOLD].steps for worker in pool.workers]
-        if None in begun:
+        if None in begun:  # No step tells them where to stop, or gives the other signals time.
+            if generation.ended.kind != "scale_up":
+                until(self._leaving, FOLLOW_S / 2)
+                self._ask_who_stays(generation, until)
             return
         # One step in each world keeps the job going while changes follow each other.
         own = max([1, *filter(None, begun)]), bool(self._leaving())
@@ -331,12 +334,16 @@ class Supervisor:
             until(lambda: pool.first(Did.PAUSE) or self._node.engine.view.draining)
             if until(lambda: pool.first(Did.PAUSE), self._timeout_s):
                 until(lambda: not pool.silent(Did.PAUSE), FOLLOW_S)
-            if any(leaves for _, leaves in said) and not self._none_stays:
-                # The others may have got their signals during that step.
-                again = self._meet(generation, "stopped", bool(self._leaving()), FOLLOW_S)
-                until(again.is_set, FOLLOW_S)
-                if isinstance(again.value, msg.Released):
-                    self._none_stays = all(payloads(again.value, bool))
+            if any(leaves for _, leaves in said):
+                self._ask_who_stays(generation, until)
+
+    def _ask_who_stays(self, generation: Generation, until: Callable[..., bool]) -> None:
+        """The others may have got their signals just after the first node did."""
+        if not self._none_stays:
+            meeting = self._meet(generation, "stopped", bool(self._leaving()), FOLLOW_S)
+            until(meeting.is_set, FOLLOW_S)
+            if isinstance(meeting.value, msg.Released):
+                self._none_stays = all(payloads(meeting.value, bool))
 
     def _note_entry(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
         """Break a world whose ranks do not connect. Behind a firewall they would only wait.
