@@ -51,6 +51,8 @@ class _Group(click.Group):
     """Turns the library's errors into one line and an exit code."""
 
     def invoke(self, ctx: click.Context) -> Any:
+        if sys.stdout is None:  # The shell has closed it.
+            sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 (until the exit)
         try:
             return super().invoke(ctx)
         except RdzvError as error:

@@ -165,6 +165,7 @@ class Gateway:
         """None until the next sign-in. It is empty if etcd has its authentication turned off."""
         self.cluster_id = ""
         """The id that most members have had. Only most of the listed ones can replace it."""
+        self._has_answered = False
         self._refused = False
         """The last answer was a refusal. One name may stand for several members, and only a new
         connection reaches another.
@@ -203,6 +204,7 @@ class Gateway:
             try:
                 answer = await self._ask(self._urls[member], path, body, left_s)
                 self._credentials.answered(context)
+                self._has_answered = True
                 if await self._belongs(_cluster_of(answer), deadline.left_s()):
                     self._proven = member
                     return answer
@@ -330,6 +332,8 @@ class Gateway:
             return " (with --client-cert-auth, etcd's own certificate needs clientAuth)"
         if cert and _is_hang_up(failure):
             return f" (etcd may refuse {cert}; check its issuer and its dates)"
+        if self._has_answered:  # So the flags fit. A proxy hangs up like this if etcd is down.
+            return ""
         if not self._credentials.tls:
             return " (if etcd uses TLS, give --etcd-ca)" if _is_hang_up(failure) else ""
         if failure.endswith("[None]") or "WRONG_VERSION_NUMBER" in failure:  # It hung up at once.

@@ -262,3 +262,12 @@ def test_output_that_cannot_be_written_is_an_error_of_one_line() -> None:
     with open("/dev/full", "w") as full:
         run = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
     assert (run.returncode, run.stderr) == (1, "rdzv: [Errno 28] No space left on device\n")
+
+
+def test_a_command_works_without_a_standard_output(server: FakeServer) -> None:
+    server.values["k"], server.revisions["k"] = b"v", 1
+    script = f'"$0" -m rdzv --server {server.address} kv get llama k >&-'
+    done = subprocess.run(
+        ["sh", "-c", script, sys.executable], capture_output=True, timeout=30, check=False
+    )
+    assert (done.returncode, done.stderr) == (0, b"")

@@ -489,6 +489,12 @@ async def test_a_mismatch_of_tls_names_the_flag(ca: Path | None, failure: str, h
         assert gateway._explain("Connect call failed", "") == "Connect call failed"
 
 
+async def test_the_flags_for_tls_are_not_blamed_once_they_have_worked() -> None:
+    async with members(1) as (_, gateway):
+        await gateway.call("kv/range", {}, 1.0)
+        assert gateway._explain("Server disconnected", "") == "Server disconnected"
+
+
 @pytest.mark.parametrize(
     "refusal",
     [
