@@ -10,6 +10,9 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
+VERIFIER_THREAD = "rdzv-certificate"
+"""The name of a thread that checks a stranger's certificates, which may take a minute."""
+
 
 def in_thread(name: str, work: Callable[[], T]) -> Future[T]:
     """Start the work in a daemon thread. The end of the loop would wait for one of an executor.

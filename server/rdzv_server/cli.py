@@ -8,6 +8,7 @@ import gc
 import os
 import signal
 import sys
+import threading
 from importlib.util import find_spec
 from typing import Any, NoReturn, get_args
 
@@ -16,6 +17,7 @@ import click
 from rdzv_proto import __version__
 from rdzv_proto.durations import UNITS_S, duration
 from rdzv_server import log
+from rdzv_server.background import VERIFIER_THREAD
 from rdzv_server.config import OFF, Config
 
 EXIT_USAGE = 2
@@ -119,7 +121,7 @@ def command(**options: Any) -> None:
                 "the port can join and end runs. Give --token-file FILE (`rdzv token new > FILE` "
                 "makes one), or --insecure-no-auth on a network that you trust."
             )
-        sys.exit(serve(config))
+        _exit(serve(config))
     except (ListenError, AccessError, LevelError, StorageError) as error:
         _fail(str(error))
     except LoopError as error:
@@ -145,6 +147,14 @@ def _ignore_kubernetes_links() -> None:
                 f"rdzv-server: ignoring {variable}={value} (set by Kubernetes for a Service; use "
                 "enableServiceLinks: false)\n"
             )
+
+
+def _exit(code: int) -> NoReturn:
+    """OpenSSL frees its tables at a normal exit. That crashes a thread that still verifies."""
+    if any(one.name == VERIFIER_THREAD for one in threading.enumerate()):
+        log.drain()
+        os._exit(code)
+    sys.exit(code)
 
 
 def _fail(text: str, sep: str = ": ") -> NoReturn:

@@ -4,6 +4,7 @@ Python's timeout only covers waiting. An impostor can keep OpenSSL busy instead,
 HelloRequests or with keys that take a minute to parse, and nothing can interrupt that.
 """
 
+import atexit
 import contextlib
 import math
 import socket
@@ -18,6 +19,19 @@ CPU_S_MAX = 1.0
 
 LOOK_S = 0.1
 """The thread's CPU time is read this often."""
+
+EXIT_S = 20.0
+"""An exit waits this long for such threads. Schedulers kill a process 30 s after SIGTERM."""
+
+_unfinished: set["Handshake"] = set()
+
+
+@atexit.register
+def _await_unfinished() -> None:
+    """OpenSSL frees its tables when the process exits. A thread that uses them would crash it."""
+    deadline = time.monotonic() + EXIT_S
+    for one in _unfinished.copy():
+        one.interrupt(deadline - time.monotonic())
 
 
 class Handshake:
@@ -52,7 +66,14 @@ class Handshake:
             self._give_up()
             raise
 
+    def interrupt(self, timeout_s: float) -> None:
+        """Cut the connection, and wait for the thread to end."""
+        if self._thread.is_alive():  # In a forked child it is not, and the socket is the parent's.
+            self._cut()
+            self._thread.join(max(0.0, timeout_s))
+
     def _main(self) -> None:
+        _unfinished.add(self)
         with contextlib.suppress(AttributeError, OSError):  # macOS has no such clock.
             self._clock = time.pthread_getcpuclockid(threading.get_ident())
         result: object = self._sock
@@ -60,6 +81,7 @@ class Handshake:
             self._sock.do_handshake()
         except Exception as error:  # noqa: BLE001 (the caller raises it)
             result = error
+        _unfinished.discard(self)
         self._outcome.set(result)
         if self._outcome.value is self:
             self._sock.close()
@@ -70,9 +92,12 @@ class Handshake:
                 return time.clock_gettime(self._clock)
         return 0.0
 
-    def _give_up(self) -> None:
+    def _cut(self) -> None:
         with contextlib.suppress(OSError):
             socket.socket.shutdown(self._sock, socket.SHUT_RDWR)  # SSLSocket's drops the TLS state.
+
+    def _give_up(self) -> None:
+        self._cut()
         self._outcome.set(self)
         if self._outcome.value is not self or self._thread.ident is None:  # No thread uses it.
             self._sock.close()

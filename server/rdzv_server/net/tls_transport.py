@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
-from rdzv_server.background import in_thread
+from rdzv_server.background import VERIFIER_THREAD, in_thread
 from rdzv_server.core.state import payers
 from rdzv_server.net.listen import host_of
 from rdzv_server.net.pacing import PER_CONNECTION_S, Pace, Share
@@ -254,7 +254,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._schedule()
 
     def _verify(self) -> "asyncio.Future[None]":
-        work = asyncio.wrap_future(in_thread("rdzv-certificate", self._shake))
+        work = asyncio.wrap_future(in_thread(VERIFIER_THREAD, self._shake))
         work.add_done_callback(self._thread_done)
         return work
 

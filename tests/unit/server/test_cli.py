@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from rdzv_server import cli
+from rdzv_server.background import VERIFIER_THREAD
 from rdzv_server.cli import Duration, command
 from rdzv_server.config import Config
 
@@ -152,3 +153,20 @@ def test_flags_and_variables_reach_the_config(monkeypatch: pytest.MonkeyPatch) -
     assert Config(**params) == Config(
         run_keep_s=60, tcpstore=True, metrics_runs=True, flap_window_s=2
     )
+
+
+@pytest.mark.parametrize("thread", [VERIFIER_THREAD, "other"])
+def test_the_exit_skips_the_cleanup_of_libraries_while_a_certificate_is_checked(
+    thread: str,
+) -> None:
+    script = f"""
+import atexit, threading
+from rdzv_server import background, cli
+atexit.register(print, "cleanup")
+background.in_thread({thread!r}, threading.Event().wait)
+cli._exit(3)
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=20, check=False
+    )
+    assert (done.returncode, "cleanup" in done.stdout) == (3, thread == "other")

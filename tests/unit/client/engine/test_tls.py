@@ -5,6 +5,8 @@ import os
 import select
 import socket
 import ssl
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -228,6 +230,29 @@ def test_a_handshake_that_computes_is_left_behind_and_blocks_only_its_own_addres
     parsed.set()
     thread.join(PATIENCE_S)
     assert sock.fileno() == -1
+
+
+def test_an_exit_waits_for_a_handshake_that_was_left_behind() -> None:
+    script = """
+import atexit, contextlib, socket, threading
+from rdzv.engine.handshake import Handshake
+
+class Parsing(socket.socket):
+    def do_handshake(self):
+        exiting.wait()
+        threading.Event().wait(0.5)  # An exit that does not wait is over by then.
+        print("parsed")
+
+exiting, sock = threading.Event(), Parsing()
+atexit.register(exiting.set)
+sock.settimeout(0.05)
+with contextlib.suppress(TimeoutError):
+    Handshake(sock).complete()
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True
+    )
+    assert done.stdout == "parsed\n"
 
 
 @pytest.mark.skipif(not hasattr(time, "pthread_getcpuclockid"), reason="needs a thread's clock")
