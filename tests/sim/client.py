@@ -36,6 +36,8 @@ class Client:
         self._token = token
         self.incarnation = b"" if isinstance(hello, HelloAdmin) else hello.incarnation
         self.link: Link | None = None
+        self._abandoned: Link | None = None
+        """A connection that fell silent. It stays open until the next welcome."""
         self.running = True
         self.frozen = self._forever = False
         self.cut = ""
@@ -70,6 +72,7 @@ class Client:
         """End the process. The kernel closes its socket."""
         self.running = False
         self.session.close()
+        self._abandon(None)
         if self.link is not None:
             self.link.up.close("connection closed")
             if killed:
@@ -103,11 +106,11 @@ class Client:
         """Drop all traffic in these directions and let new connections time out."""
         self.cut = directions
         self.impaired_until = float("inf")
-        if self.link is not None:
+        for link in filter(None, (self.link, self._abandoned)):
             if directions in (UP, BOTH_WAYS):
-                self.link.up.cut()
+                link.up.cut()
             if directions in (DOWN, BOTH_WAYS):
-                self.link.down.cut()
+                link.down.cut()
 
     def heal(self) -> None:
         """End all faults except the permanent ones."""
@@ -138,8 +141,11 @@ class Client:
         session.tick(now)
         if session.wants_disconnect and self.link is not None:
             link, self.link = self.link, None
-            link.up.close("closed by the client")
             link.down.dead = True
+            if session.keep_open:
+                self._abandon(link)
+            else:
+                link.up.close("closed by the client")
             session.disconnected(now, session.last_error)
         attempt_at = session.reconnect.attempt_at
         if self.link is None and attempt_at is not None and now >= attempt_at:
@@ -152,14 +158,20 @@ class Client:
                 self._asked.pop(event.request_id)(event.reply)
             else:
                 self._event(event)
-                if isinstance(event, StateChanged) and event.state is SessionState.OVER:
-                    self.running = False
+                if isinstance(event, StateChanged) and event.state is not SessionState.SUSPENDED:
+                    self._abandon(None)
+                    self.running &= event.state is not SessionState.OVER
         due = session.next_deadline()
         if due is not None and self.running:
             at = max(due, now + 0.001)
             if at < self._wakes_at:
                 self._wakes_at = at
                 self._clock.at(at, self._wake)
+
+    def _abandon(self, link: Link | None) -> None:
+        earlier, self._abandoned = self._abandoned, link
+        if earlier is not None:
+            earlier.up.close("closed by the client")
 
     def _wake(self) -> None:
         if self._clock.now < self._wakes_at:
