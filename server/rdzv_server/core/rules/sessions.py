@@ -194,15 +194,15 @@ def expire(tables: Tables, session: Session) -> None:
     """Handle a session's deadline. Requests do not move the deadline, so it may be out of date.
 
     Expiry has two phases, because a heartbeat may be waiting unread in a socket. The first tick
-    only marks the session, and the next one removes it. For the same reason, a mark from before a
-    stall of the server does not count.
+    only marks the session, and the next one removes it. For the same reason, the first tick after
+    a stall of the server removes none.
     """
     _spare_if_cut_with_others(tables, session)
     if leases.expires_at(tables, session) > tables.t:
         session.expiring_since = None
         leases.arm(tables, session)
         return
-    if session.expiring_since is None or session.expiring_since < tables.stall_ended_at:
+    if session.expiring_since is None or tables.t < tables.stall_ended_at + SOCKET_POLL_S:
         session.expiring_since = tables.t
         tables.deadlines.set(("session", session.id, 0), tables.t + SOCKET_POLL_S)
         return

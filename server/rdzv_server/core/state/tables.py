@@ -155,7 +155,7 @@ class Tables:
         self.clock = RunClock()
         self.t = 0.0
         self.started_at: float | None = None
-        self.stall_ended_at = 0.0
+        self.stall_ended_at = float("-inf")
         """The running time at which the last stall ended."""
         self.connections: dict[int, ConnectionState] = {}
         self.tools, self.viewers = Counter[str](), Counter[str]()

@@ -235,6 +235,20 @@ def test_s32_a_stall_during_an_expiry_adds_one_more_poll(lab: Lab, first: str) -
     assert lab.reported("node_lost"), "it gets only one more poll"
 
 
+def test_sessions_expire_although_the_server_stalls_before_each_round_through_them(
+    lab: Lab,
+) -> None:
+    lab.core.due_per_step = 2
+    for node in [lab.node(f"n{n}", run=f"run{n}") for n in range(20)]:
+        node.lose()
+    for _ in range(200):
+        lab.now += 1.0
+        for _ in range(3):
+            lab.tick()
+            lab.now += 0.01
+    assert not lab.core.tables.sessions
+
+
 def test_s32_a_grace_that_runs_during_a_stall_is_not_shortened(lab: Lab) -> None:
     a, _ = lab.world("a", "b")
     a.lose()
