@@ -106,7 +106,7 @@ def steps_under_way() -> int:
     return sum(code.co_filename == file and "wrapper" in code.co_name for code in codes)
 
 
-def _only_creates_state() -> bool:
+def only_creates_state() -> bool:
     """torch's `get_state_dict` and `set_state_dict` take a step with zeros, also for `lr`.
 
     That step uses no collective's result, and an exception in it would leave `lr` at 0.
@@ -271,7 +271,7 @@ class StepGate:
 
     @torch.compiler.disable
     def _before_any(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if _only_creates_state():
+        if only_creates_state():
             return
         parts, name = self._parts, type(optimizer).__name__
         if not parts.optimizers:  # The body may create its own, and write checkpoints.
@@ -310,7 +310,7 @@ class StepGate:
 
     @torch.compiler.disable
     def _before(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if _only_creates_state():
+        if only_creates_state():
             return
         if torch._C._current_graph_task_id() != -1:
             raise ValueError("elastic() cannot undo an optimizer that steps inside backward()")
@@ -401,7 +401,7 @@ class StepGate:
 
     @torch.compiler.disable
     def _after(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if _only_creates_state():
+        if only_creates_state():
             self.steps += bool(optimizer.state)  # Ranks that did not get this far must receive it.
             return
         if self._depth == 1 and self._flag is not None:

@@ -1,15 +1,20 @@
 """What `World` does where workers are not elastic, and torchrun restarts them at each change."""
 
 import contextlib
+import functools
 import logging
 import signal
 import sys
 from collections.abc import Callable
 from types import FrameType
+from typing import Any
 
+import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.exits import is_within_handler
+from rdzv.torch.inprocess.gate import only_creates_state, steps_under_way
+from rdzv.torch.inprocess.outer import callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts
 from rdzv.torch.inprocess.sigterm import TERMINATED
 
@@ -23,6 +28,8 @@ class Ordinary:
 
     _leaves = _left = _terminated = False
     _handler: object = None
+    _passed: tuple[torch.optim.Optimizer, ...] = ()
+    """These may step once more, because their wrappers had begun."""
 
     def watch_sigterm(self) -> None:
         """The script's handler may only set a flag, on which the loop then calls `leave`."""
@@ -56,7 +63,27 @@ class Ordinary:
         elif not self._leaves:
             self._leaves = True
             log.warning("rdzv: this worker got a signal, and exits at its next step (%s)", reason)
-            register_optimizer_step_pre_hook(lambda *_: self.check())
+            register_optimizer_step_pre_hook(self._before_step)
+
+    @torch.compiler.disable
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Never exit inside a step. A wrapper may have changed the weights or the settings."""
+        if only_creates_state() or steps_under_way() > 1:
+            return
+        wrappers = [one for one in callers_of_step() if wraps(one, [optimizer])]
+        if not wrappers or optimizer in self._passed:
+            self.check()
+            return
+        self._passed += (optimizer,)
+        holder: Any = wrappers[-1] if "step" in vars(wrappers[-1]) else type(wrappers[-1])
+        step = holder.step
+
+        @functools.wraps(step)
+        def checked(*args: Any, **kwargs: Any) -> Any:
+            self.check()
+            return step(*args, **kwargs)
+
+        holder.step = checked
 
     def end_world(self, error: BaseException | None) -> bool:
         return False

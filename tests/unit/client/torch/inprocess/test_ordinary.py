@@ -52,3 +52,40 @@ def test_a_notice_ends_nothing_because_torchrun_would_count_a_failure(style: str
     done = execute(sys.executable, "-c", SCRIPT, style, str(signal.SIGUSR1.value))
     assert (done.returncode, done.stdout) == (0, "saved in step 4\n")
     assert "cannot leave" in done.stderr
+
+
+TORN = """
+import signal, sys, torch
+from torch.distributed.checkpoint.state_dict import get_state_dict
+from rdzv.torch import elastic
+
+class Larc:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def step(self):
+        group = self.inner.param_groups[0]
+        decay, group["weight_decay"] = group["weight_decay"], 0
+        self.inner.step()
+        group["weight_decay"] = decay
+
+model = torch.nn.Linear(1, 1)
+inner = torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.5)
+optimizer = Larc(inner) if sys.argv[1] == "wrapper" else inner
+signal.signal(signal.SIGTERM, lambda *_: world.leave())
+for world in elastic(model, inner):
+    with world:
+        try:
+            signal.raise_signal(signal.SIGTERM)
+            get_state_dict(model, inner)
+            for step in range(5):
+                optimizer.step()
+        finally:
+            print(step, inner.param_groups[0]["lr"], inner.param_groups[0]["weight_decay"])
+"""
+
+
+@pytest.mark.parametrize(("style", "step"), [("plain", 0), ("wrapper", 1)])
+def test_it_does_not_exit_while_a_step_has_changed_the_settings(style: str, step: int) -> None:
+    done = execute(sys.executable, "-c", TORN, style)
+    assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, f"{step} 0.1 0.5\n")
