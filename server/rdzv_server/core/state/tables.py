@@ -392,7 +392,8 @@ class Tables:
         if run is None:
             if len(self.runs) >= limits.RUNS_MAX:
                 self._evict_run(run_id)
-            number = max(self.tombstones.pop(run_id, 0), self.generation_floor)
+            # A gap in the numbers tells a suspended node that the job has gone on without it.
+            number = self.tombstones.pop(run_id, self.generation_floor)
             run = self.runs[run_id] = Run(run_id, number, phase_at=self.t)
             self.save("tomb", run_id)
             self.save_all(keys_of_run(run))

@@ -451,6 +451,16 @@ def test_s2_a_forgotten_tombstone_raises_the_floor_for_all(monkeypatch: pytest.M
     assert again.live_fence().generation > 5
 
 
+def test_a_run_with_a_tombstone_counts_on_without_a_gap() -> None:
+    lab = Lab(Settings(run_keep_s=1))
+    lab.node("a", rules=policy(1)).join().leave("drained")
+    lab.advance(2)
+    assert RUN not in lab.core.tables.runs
+    lab.core.tables.generation_floor = 5
+    lab.core.tables.save("meta")
+    assert lab.node("a", rules=policy(1)).join().live_fence().generation == 2
+
+
 def test_l8_an_ended_run_is_shown_for_its_keep_time_and_then_forgotten() -> None:
     lab = Lab(Settings(run_keep_s=10))
     a = lab.node("a", rules=policy(1)).join()
