@@ -172,29 +172,3 @@ class Transport:
             with contextlib.suppress(OSError, ValueError):
                 self.sock.unwrap()  # Send close_notify without waiting for the reply.
         self.sock.close()
-
-
-class Abandoned:
-    """Holds the connections to silent servers open until the client is back. Nothing reads them.
-
-    A server takes a closed connection for a dead process, and waits only a second for its return.
-    After a pause of the server or the network, our next attempt may be further away than that.
-    """
-
-    def __init__(self) -> None:
-        self._by_server: dict[object, Transport] = {}
-
-    def add(self, connection: Transport) -> None:
-        """Take over a connection. It replaces an earlier one to the same address."""
-        try:
-            server = connection.sock.getpeername()
-        except OSError:
-            connection.close()
-            return
-        if (earlier := self._by_server.get(server)) is not None:
-            earlier.close()
-        self._by_server[server] = connection
-
-    def close(self) -> None:
-        while self._by_server:
-            self._by_server.popitem()[1].close()

@@ -50,7 +50,9 @@ class Absence:
                 return joined.fence.generation > own.number + 1
             # During a suspension, the job may have been started again. A server that has lost its
             # state counts from 1, and one that has only forgotten the run counts on.
-            is_next = joined.fence.generation == own.number + 1 and joined.idle_ms is None
+            welcome = self._engine.welcome
+            remembers = welcome and welcome.epoch <= own.fence.epoch < joined.fence.epoch
+            is_next = remembers and joined.fence.generation == own.number + 1
             return self._woke_at > -math.inf and joined.fence.generation > 1 and not is_next
         if joined.idle_ms is None:
             return False

@@ -1,15 +1,14 @@
 """What `World` does where workers are not elastic, and torchrun restarts them at each change."""
 
 import contextlib
-import functools
 import logging
 import signal
 import sys
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
 
 import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.exits import is_within_handler
@@ -29,7 +28,7 @@ class Ordinary:
     _leaves = _left = _terminated = False
     _handler: object = None
     _passed: tuple[torch.optim.Optimizer, ...] = ()
-    """These may step once more, because their wrappers had begun."""
+    """These have completed the iteration, because a wrapper had begun its step."""
 
     def watch_sigterm(self) -> None:
         """The script's handler may only set a flag, on which the loop then calls `leave`."""
@@ -70,20 +69,16 @@ class Ordinary:
         """Never exit inside a step. A wrapper may have changed the weights or the settings."""
         if only_creates_state() or steps_under_way() > 1:
             return
-        wrappers = [one for one in callers_of_step() if wraps(one, [optimizer])]
-        if not wrappers or optimizer in self._passed:
+        if not self._passed and any(wraps(one, [optimizer]) for one in callers_of_step()):
+            register_module_forward_pre_hook(self._before_forward)
+        elif not self._passed or optimizer in self._passed:  # The model may be no module.
             self.check()
-            return
         self._passed += (optimizer,)
-        holder: Any = wrappers[-1] if "step" in vars(wrappers[-1]) else type(wrappers[-1])
-        step = holder.step
 
-        @functools.wraps(step)
-        def checked(*args: Any, **kwargs: Any) -> Any:
+    @torch.compiler.disable
+    def _before_forward(self, *_: object) -> None:
+        if torch.is_grad_enabled() and not steps_under_way():
             self.check()
-            return step(*args, **kwargs)
-
-        holder.step = checked
 
     def end_world(self, error: BaseException | None) -> bool:
         return False

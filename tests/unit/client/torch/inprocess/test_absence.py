@@ -12,7 +12,7 @@ from rdzv_proto.messages import Fence
 pytestmark = pytest.mark.torch
 
 LAST: Any = SimpleNamespace(number=5, fence=Fence(1, 5), world_size=2)
-ENGINE: Any = SimpleNamespace(lease_s=10.0, away_s=0.0)
+ENGINE: Any = SimpleNamespace(lease_s=10.0, away_s=0.0, welcome=SimpleNamespace(epoch=2))
 
 
 @pytest.fixture
@@ -41,20 +41,22 @@ def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
     absence = Absence(ENGINE)
     with absence.napping():
         clock.now += nap_s
-    joined: Any = SimpleNamespace(fence=Fence(2, number), idle_ms=None)
+    joined: Any = SimpleNamespace(fence=Fence(2, number))
     assert absence.has_missed_a_world(LAST, joined) is outdated
 
 
 @pytest.mark.parametrize(
-    ("number", "idle_ms", "outdated"), [(6, None, False), (6, 0, True), (7, None, True)]
+    ("first_epoch", "fence", "outdated"),
+    [(1, (2, 6), False), (1, (2, 7), True), (2, (2, 6), True), (0, (0, 6), True)],
 )
 def test_a_suspended_job_keeps_its_state_if_a_restarted_server_has_only_forgotten_it(
-    clock: SimpleNamespace, number: int, idle_ms: int | None, outdated: bool
+    clock: SimpleNamespace, first_epoch: int, fence: tuple[int, int], outdated: bool
 ) -> None:
-    absence = Absence(ENGINE)
+    engine: Any = SimpleNamespace(lease_s=10.0, welcome=SimpleNamespace(epoch=first_epoch))
+    absence = Absence(engine)
     with absence.napping():
         clock.now += 60
-    joined: Any = SimpleNamespace(fence=Fence(2, number), idle_ms=idle_ms)
+    joined: Any = SimpleNamespace(fence=Fence(*fence))
     assert absence.has_missed_a_world(LAST, joined) is outdated
 
 

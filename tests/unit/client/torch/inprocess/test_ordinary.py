@@ -72,6 +72,7 @@ class Larc:
 model = torch.nn.Linear(1, 1)
 inner = torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.5)
 optimizer = Larc(inner) if sys.argv[1] == "wrapper" else inner
+other, passes = torch.optim.SGD([torch.ones(1)]), 0
 signal.signal(signal.SIGTERM, lambda *_: world.leave())
 for world in elastic(model, inner):
     with world:
@@ -79,13 +80,16 @@ for world in elastic(model, inner):
             signal.raise_signal(signal.SIGTERM)
             get_state_dict(model, inner)
             for step in range(5):
+                model(torch.ones(1)).backward()
+                passes += 1
                 optimizer.step()
+                other.step()
         finally:
-            print(step, inner.param_groups[0]["lr"], inner.param_groups[0]["weight_decay"])
+            print(step, passes, inner.param_groups[0]["lr"], inner.param_groups[0]["weight_decay"])
 """
 
 
 @pytest.mark.parametrize(("style", "step"), [("plain", 0), ("wrapper", 1)])
 def test_it_does_not_exit_while_a_step_has_changed_the_settings(style: str, step: int) -> None:
     done = execute(sys.executable, "-c", TORN, style)
-    assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, f"{step} 0.1 0.5\n")
+    assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, f"{step} 1 0.1 0.5\n")
