@@ -108,7 +108,8 @@ class Engine:
         self._inbox: deque[Call | Callable[[], None]] = deque()
         self._starts: dict[LazyThread, float] = {}
         self._connection: Transport | None = None
-        self._abandoned = transport.Abandoned()
+        self._abandoned = contextlib.ExitStack()
+        """Closes the connection that fell silent. Nothing reads it any more."""
         self._servers, self._resolver = ServerList(self.endpoints), Resolver()
         self._epochs_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
         self._names_due = isinstance(hello, HelloWorker)
@@ -510,7 +511,7 @@ class Engine:
         if connection is not None:
             self._selector.unregister(connection.sock)
             if self.session.keep_open:
-                self._abandoned.add(connection)
+                self._abandoned.callback(connection.close)
             else:
                 connection.close()
 

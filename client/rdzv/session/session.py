@@ -69,7 +69,9 @@ class ClientSession:
         """The error that ended the session."""
         self.wants_disconnect = False
         self.keep_open = False
-        """A silent server may still take this connection for ours, and its close for our death."""
+        """The server is silent. It would take a close for our death, and wait only a second.
+        After a pause of the server or the network, our next attempt may be further away than that.
+        """
         self._local_host = ""
         self._former_hosts: set[str] = set()
         """This machine's addresses on earlier connections."""
@@ -246,7 +248,6 @@ class ClientSession:
         if self._hello_until is not None and now >= self._hello_until and not self.wants_disconnect:
             self.last_error = f"no answer to the hello within {self._hello_s:g} s"
             self.wants_disconnect = True
-            self.keep_open = self._resume is not None and not self._prover.awaits_challenge
         if self.state is SessionState.CONNECTED:
             self._tick_connected(now)
         elif self.state is SessionState.SUSPENDED:

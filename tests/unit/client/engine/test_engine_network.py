@@ -69,17 +69,17 @@ def test_a_silent_server_sees_no_close_until_the_client_is_back_or_has_ended(end
         assert old.gone.wait(PATIENCE_S)
 
 
-def test_an_unanswered_hello_stays_open_until_a_later_one_replaces_it(
+def test_an_unanswered_hello_is_closed_so_that_a_slow_server_can_skip_it(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with engine_to(server.address) as engine:
         assert engine.wait_connected(PATIENCE_S)
         monkeypatch.setattr(reconnect, "HELLO_S", 0.3)
-        seen: list[list[bool]] = []
-        server.on(HelloNode, lambda _: seen.append([peer.is_open for peer in server.peers[1:]]))
+        seen: list[int] = []
+        server.on(HelloNode, lambda _: seen.append(sum(peer.is_open for peer in server.peers)))
         server.peers[0].cut()
-        until(lambda: [False, True, True] in (one[-3:] for one in seen), PATIENCE_S, "a hello")
-        assert all(sum(one) <= 2 for one in seen)
+        until(lambda: len(seen) >= 2, PATIENCE_S, "two hellos")
+        assert max(seen) <= 1
 
 
 def test_servers_are_tried_in_turn(server: FakeServer) -> None:
