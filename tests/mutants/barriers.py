@@ -25,7 +25,7 @@ def _release_of_those_here(barrier: BarrierRounds) -> Released:
     )
 
 
-@mutant("S13", seed=0)
+@mutant("S13", seed=1)
 def arrival_counted_twice(patch: Patch) -> None:
     """A repeated arrival of one member counts as another one's."""
     enter, twice = BarrierRounds.enter, set()
@@ -65,7 +65,7 @@ def released_early(patch: Patch) -> None:
     patch(barriers, "_release", _release_of_those_here)
 
 
-@mutant("S17", seed=10)
+@mutant("S17", seed=1)
 def decision_not_kept(patch: Patch) -> None:
     """A member that arrives after a round has failed opens the next one alone."""
     decide = BarrierRounds.decide
@@ -78,7 +78,7 @@ def decision_not_kept(patch: Patch) -> None:
     patch(BarrierRounds, "decide", deciding)
 
 
-@mutant("S14", seed=3)
+@mutant("S14", seed=1)
 def decisions_mixed(patch: Patch) -> None:
     """The last member to come is released from a round that failed for the others."""
     decide = barriers._decide
@@ -95,7 +95,7 @@ def decisions_mixed(patch: Patch) -> None:
     patch(barriers, "_decide", deciding)
 
 
-@mutant("S15", seed=10)
+@mutant("S15", seed=1)
 def round_skipped(patch: Patch) -> None:
     """A failure counts as two rounds."""
     decide = BarrierRounds.decide

@@ -29,7 +29,7 @@ def retried_under_a_new_id(patch: Patch) -> None:
     patch(ClientSession, "_welcomed", welcome)
 
 
-@mutant("S33", seed=94)
+@mutant("S33", seed=75)
 def pause_after_an_unanswered_hello(patch: Patch) -> None:
     """After an unanswered hello the client pauses for longer than the server's grace."""
     failed = Reconnect.failed
@@ -54,7 +54,7 @@ def end_not_noticed(patch: Patch) -> None:
     patch(ViewCache, "end", lambda watch, kind, reason: False)
 
 
-@mutant("L4", seed=0)
+@mutant("L4", seed=1)
 def join_given_up(patch: Patch) -> None:
     """A join ends with the session that it was made in."""
     gone = ClientSession._session_gone
@@ -74,7 +74,7 @@ def acknowledges_everything(patch: Patch) -> None:
     patch(InFlight, "acknowledge", lambda requests: requests._last)
 
 
-@mutant("S23", seed=73)
+@mutant("S23", seed=270)
 def unknown_outcome_is_definite(patch: Patch) -> None:
     """An ended session reports its requests in flight as certainly not executed."""
     patch(InFlight, "without_answer", lambda requests, request_id, why: why)
@@ -92,13 +92,13 @@ def nothing_sent_again(patch: Patch) -> None:
     patch(ClientSession, "_welcomed", welcome)
 
 
-@mutant("S31", Mode.CRASHES, seed=7)
+@mutant("S31", Mode.CRASHES, seed=6)
 def epochs_are_compared(patch: Patch) -> None:
     """A generation from a server whose clock is behind is mistaken for an old one."""
     patch(ViewCache, "_older", lambda watch, fence, mine: fence < mine)
 
 
-@mutant("S31", Mode.CRASHES, seed=51)
+@mutant("S31", Mode.CRASHES, seed=63)
 def new_epoch_only_when_refused(patch: Patch) -> None:
     """A session that was lost before the server restarted does not notice the new epoch."""
     new_epoch = ViewCache.new_epoch

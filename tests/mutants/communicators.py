@@ -11,7 +11,7 @@ from rdzv_server.core.state.tables import Tables
 from tests.mutants.mutant import Patch, mutant
 
 
-@mutant("S18", seed=0)
+@mutant("S18", seed=1)
 def id_is_reused(patch: Patch) -> None:
     """Used ids are not remembered."""
     patch(SeenIds, "find", lambda seen, digest: None)

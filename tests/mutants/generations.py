@@ -63,7 +63,7 @@ def number_not_kept(patch: Patch) -> None:
     patch(Tables, "forget_run", forgetting)
 
 
-@mutant("S8", seed=27)
+@mutant("S8", seed=50)
 def reply_without_recheck(patch: Patch) -> None:
     """A recorded assignment is repeated after its generation has ended."""
     patch(replies, "outdated", lambda tables, session, recorded: False)
@@ -94,13 +94,13 @@ def two_reasons(patch: Patch) -> None:
     patch(generations, "end", ending)
 
 
-@mutant("S9", seed=0)
+@mutant("S9", seed=1)
 def survivors_are_not_told(patch: Patch) -> None:
     """The end of a generation is not pushed to its members."""
     patch(generations, "push_view", lambda tables, run: None)
 
 
-@mutant("S10", seed=5)
+@mutant("S10", seed=0)
 def generation_not_fenced(patch: Patch) -> None:
     """A request for an old generation is executed in the current one."""
 
@@ -227,7 +227,7 @@ def store_outlives_its_generation(patch: Patch) -> None:
     patch(tcpstore, "retire", lambda tables, generation: None)
 
 
-@mutant("L11", seed=17)
+@mutant("L11", seed=0)
 def held_newcomer_is_announced(patch: Patch) -> None:
     """A live job is restarted for a node that comes and goes."""
     announce = forming._announce
@@ -241,7 +241,7 @@ def held_newcomer_is_announced(patch: Patch) -> None:
     patch(forming, "_announce", announcing)
 
 
-@mutant("L11", seed=17)
+@mutant("L11", seed=0)
 def held_newcomer_slips_in(patch: Patch) -> None:
     """A node that is back before the survivors have formed their world gets into it."""
 
@@ -251,7 +251,7 @@ def held_newcomer_slips_in(patch: Patch) -> None:
     patch(forming, "decide", decide)
 
 
-@mutant("L11", seed=13)
+@mutant("L11", seed=9)
 def held_below_the_minimum(patch: Patch) -> None:
     """Newcomers are held back from a job that cannot run without them."""
 
@@ -334,7 +334,7 @@ def deferred_join_is_forgotten(patch: Patch) -> None:
     patch(generations, "_release_restarted_hosts", releasing)
 
 
-@mutant("L8", seed=6)
+@mutant("L8", seed=10)
 def standby_is_not_told_again(patch: Patch) -> None:
     """A standby that missed the news does not get it, as long as the run looks the same."""
     sent: dict[str, object] = {}

@@ -19,7 +19,7 @@ from tests.mutants.mutant import Patch, mutant
 from tests.sim.world import Mode
 
 
-@mutant("S6", seed=0)
+@mutant("S6", seed=1)
 def stale_close(patch: Patch) -> None:
     """The late end of an old connection cuts the one that took its place."""
     handle, forget = Coordinator.handle, Tables.forget_connection
@@ -97,7 +97,7 @@ def fenced_may_return(patch: Patch) -> None:
     patch(Tables, "fence_session", lambda tables, session: None)
 
 
-@mutant("S5", seed=2)
+@mutant("S5", seed=8)
 def lost_may_take_over(patch: Patch) -> None:
     """A process that was lost and replaced fences the one that took its place."""
     patch(Tables, "fence_lost_predecessor", lambda tables, run_id, node_id, incarnation: None)
@@ -117,19 +117,19 @@ def late_attempt_wins(patch: Patch) -> None:
     patch(sessions, "_attach", attaching)
 
 
-@mutant("T5", seed=0)
+@mutant("T5", seed=2)
 def any_token_resumes(patch: Patch) -> None:
     """The secret of a session is not compared."""
     patch(sessions, "hmac", SimpleNamespace(compare_digest=lambda mine, theirs: True))
 
 
-@mutant("T3", seed=3)
+@mutant("T3", seed=1)
 def any_run_is_covered(patch: Patch) -> None:
     """A token of one run is good for all."""
     patch(Grant, "covers", lambda grant, run: True)
 
 
-@mutant("S33", seed=88)
+@mutant("S33", seed=16)
 def expiry_without_recheck(patch: Patch) -> None:
     """A session expires at the first tick that finds its time up."""
 
@@ -162,7 +162,7 @@ def lease_is_short(patch: Patch) -> None:
     patch(leases, "expires_at", lambda tables, session: over_at(tables, session) - 1.5)
 
 
-@mutant("S33", seed=1)
+@mutant("S33", seed=3)
 def no_grace(patch: Patch) -> None:
     """A closed connection is a loss at once."""
     over_at = leases.expires_at
