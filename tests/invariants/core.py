@@ -265,7 +265,7 @@ def _over_at(tables: Tables, session: Session) -> float:
     """Return the time by which a silent session must have expired (L2)."""
     heard = max(session.heard_at, session.stored_again_at) + session.lease_s
     if session.dropped_at is None:
-        return heard
+        return max(heard, tables.crowded_until)
     run = tables.runs.get(session.run_id)
     own_ms = run and run.policy and run.policy.reconnect_grace_ms
     base_s = max(tables.settings.reconnect_grace_s, min((own_ms or 0) / 1000, session.lease_s))

@@ -47,7 +47,7 @@ def grace_s(tables: Tables, session: Session) -> float:
 
 def expires_at(tables: Tables, session: Session) -> float:
     lease_end = session.heard_at + session.lease_s
-    due = lease_end
+    due = max(lease_end, tables.crowded_until)
     if session.dropped_at is not None:
         # A backlog that comes and goes must not keep a dead node forever.
         caught_up_at = min(tables.accepting.caught_up_at, max(lease_end, session.recover_until))

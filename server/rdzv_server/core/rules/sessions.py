@@ -222,6 +222,8 @@ def stalled(tables: Tables, stall_s: float) -> None:
     tables.stall_ended_at = tables.t
     if stall_s >= GIVEN_UP_S:
         tables.thawing_until = tables.t + GIVEN_UP_S
+        if (crowd_s := len(tables.connections) * leases.RECOVERY_S_PER_NODE) > GIVEN_UP_S:
+            tables.crowded_until = tables.t + crowd_s
 
 
 def set_backlog(tables: Tables, behind: bool) -> None:

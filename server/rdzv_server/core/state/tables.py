@@ -147,6 +147,8 @@ class Tables:
     """The times at which the storage last failed, and last recovered."""
     thawing_until = 0.0
     """Until then, a connection that closes may be one that its client gave up during a stall."""
+    crowded_until = 0.0
+    """After such a stall, thousands of clients may need this long to replace their connections."""
 
     def __init__(self, settings: Settings, identity: Identity, *, durable: bool = False) -> None:
         self.settings = settings

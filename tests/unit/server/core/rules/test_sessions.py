@@ -249,6 +249,18 @@ def test_sessions_expire_although_the_server_stalls_before_each_round_through_th
     assert not lab.core.tables.sessions
 
 
+def test_s32_a_crowd_gets_time_to_replace_its_connections_after_a_long_stall(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv_server.core.rules.leases.RECOVERY_S_PER_NODE", 5.0)
+    nodes = lab.world("a", "b", "c", "d")
+    lab.stall(10)
+    beat_all(lab, nodes[:1], 18)
+    assert lab.run().live is not None
+    beat_all(lab, nodes[:1], 4)
+    assert lab.run().live is None
+
+
 def test_s32_a_grace_that_runs_during_a_stall_is_not_shortened(lab: Lab) -> None:
     a, _ = lab.world("a", "b")
     a.lose()
