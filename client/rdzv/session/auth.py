@@ -45,6 +45,11 @@ class Prover:
         """True if the server must prove itself before any of its messages is trusted."""
         return self._token is not None
 
+    @property
+    def awaits_challenge(self) -> bool:
+        """True if the last hello cannot open or resume a session until we have sent more."""
+        return self.required and self._expected is None
+
     def ticket(self) -> Ticket | None:
         token = self._token
         if token is None:

@@ -248,6 +248,8 @@ class ClientSession:
         if self._hello_until is not None and now >= self._hello_until and not self.wants_disconnect:
             self.last_error = f"no answer to the hello within {self._hello_s:g} s"
             self.wants_disconnect = True
+            if self._resume is not None and not self._prover.awaits_challenge:
+                self._ask_for_time(self._hello_s)
         if self.state is SessionState.CONNECTED:
             self._tick_connected(now)
         elif self.state is SessionState.SUSPENDED:
@@ -267,6 +269,11 @@ class ClientSession:
     def lease_s(self) -> float:
         return self.welcome.lease_ms / 1000 if self.welcome is not None else 15.0
 
+    def _ask_for_time(self, waited_s: float) -> None:
+        """The server may still read this connection, and must not take its close for a death."""
+        slow = replace(self._heartbeat(), round_trip_ms=round(waited_s * 1000))
+        self._out.append(self.wire.encode(self._in_flight.next_id(), slow))
+
     def _tick_connected(self, now: float) -> None:
         if self._put_off is not None and now >= self._put_off[0]:
             request_id, self._put_off = self._put_off[1], None
@@ -276,10 +283,7 @@ class ClientSession:
         if beats.overdue_at is not None and now >= beats.overdue_at:
             self.last_error = f"no answer to a heartbeat for {beats.answer_s:.1f} s"
             self.reconnect.silent = self.wants_disconnect = self.keep_open = True
-            # A proxy may close the connection all the same. The server must not take that for a
-            # death, because our next attempt may be seconds away.
-            slow = replace(self._heartbeat(), round_trip_ms=round(beats.answer_s * 1000))
-            self._out.append(self.wire.encode(self._in_flight.next_id(), slow))
+            self._ask_for_time(beats.answer_s)  # A proxy may close the connection all the same.
         elif beats.due_at is not None and now >= beats.due_at:
             self._beat(now)
 

@@ -229,8 +229,6 @@ class Acceptor:
         self._tls, self._verifiers = tls, Verifiers(self._stuck)
         self._busy = busy
         self._on_behind = behind
-        self._is_late = False
-        """Clients have waited during a restore. A stale hello would end a node's time to return."""
         self._behind: asyncio.TimerHandle | None = None
         """This timer runs while connections wait in the listen backlog."""
         self._handshake_s = handshake_s
@@ -255,7 +253,6 @@ class Acceptor:
     def start(self) -> None:
         """Start accepting. Raises OSError if the loop cannot watch the sockets."""
         self._pause()
-        self._is_late = _has_connections(self._sockets)
         for sock in self._sockets:
             self._loop.add_reader(sock, self._readable)
             self._watching = True
@@ -323,7 +320,6 @@ class Acceptor:
             self._fall_behind()
 
     def _catch_up(self) -> None:
-        self._is_late = False
         if self._behind is not None and not self._verifiers.stuck:
             self._behind.cancel()
             self._behind = None
@@ -424,7 +420,7 @@ class Acceptor:
                     return True
                 self._exhausted(error)
                 return False
-            if (self._behind is not None or self._is_late) and _given_up(conn):
+            if self._behind is not None and _given_up(conn):
                 conn.close()
             else:
                 take(conn, address)

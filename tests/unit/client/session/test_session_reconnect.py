@@ -163,6 +163,16 @@ def test_s33_an_unanswered_hello_is_retried_within_the_grace(how: str) -> None:
         assert driver.next_attempt() - driver.now <= GRACE_CAP_S
 
 
+def test_a_hello_that_is_given_up_does_not_look_like_a_death(online: Driver) -> None:
+    online.drop()
+    online.connect()
+    online.advance(HELLO_S)
+    ((_, last),) = online.sent()
+    assert getattr(last, "round_trip_ms", 0) == HELLO_S * 1000
+    assert online.wants_disconnect()
+    assert not online.session.keep_open
+
+
 def test_a_hello_that_was_answered_does_not_shorten_the_pause() -> None:
     """Thousands of clients may be waiting at a standby."""
     answered, refused = Driver(), Driver()

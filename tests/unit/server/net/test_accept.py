@@ -675,15 +675,6 @@ async def test_l9_connections_that_were_given_up_in_the_backlog_are_skipped(list
     assert len(port.guests) == 2
 
 
-async def test_connections_that_were_given_up_before_the_start_are_skipped(listen: Listen) -> None:
-    port = listen(Admission(100, 10))
-    with socket.create_connection(port.sock.getsockname()) as impatient_client:
-        impatient_client.sendall(b"hello")
-    port.acceptor.start()  # The loop has had no turn since the first start.
-    await port.member()
-    assert len(port.guests) == 1
-
-
 @pytest.mark.parametrize("turns", range(10))
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
 async def test_a_protocol_learns_of_its_end_in_whichever_turn_its_arrival_is_aborted(
