@@ -8,7 +8,6 @@ from collections.abc import Callable
 from types import FrameType
 
 import torch
-from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.exits import is_within_handler
@@ -27,8 +26,6 @@ class Ordinary:
 
     _leaves = _left = _terminated = False
     _handler: object = None
-    _passed: tuple[torch.optim.Optimizer, ...] = ()
-    """These have completed the iteration, because a wrapper had begun its step."""
 
     def watch_sigterm(self) -> None:
         """The script's handler may only set a flag, on which the loop then calls `leave`."""
@@ -66,19 +63,15 @@ class Ordinary:
 
     @torch.compiler.disable
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Never exit inside a step. A wrapper may have changed the weights or the settings."""
-        if only_creates_state() or steps_under_way() > 1:
+        if self._left or only_creates_state() or steps_under_way() > 1:
             return
-        if not self._passed and any(wraps(one, [optimizer]) for one in callers_of_step()):
-            register_module_forward_pre_hook(self._before_forward)
-        elif not self._passed or optimizer in self._passed:  # The model may be no module.
-            self.check()
-        self._passed += (optimizer,)
-
-    @torch.compiler.disable
-    def _before_forward(self, *_: object) -> None:
-        if torch.is_grad_enabled() and not steps_under_way():
-            self.check()
+        if any(wraps(one, [optimizer]) for one in callers_of_step()):
+            log.warning(
+                "rdzv: this worker exits inside the step of an optimizer's wrapper. If that has "
+                "changed weights or settings first, as LARC does, they are saved that way. To "
+                "avoid it, call world.check() before the wrapper's step"
+            )
+        self.check()
 
     def end_world(self, error: BaseException | None) -> bool:
         return False

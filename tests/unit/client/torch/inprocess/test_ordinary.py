@@ -55,7 +55,7 @@ def test_a_notice_ends_nothing_because_torchrun_would_count_a_failure(style: str
 
 
 TORN = """
-import signal, sys, torch
+import logging, signal, sys, torch
 from torch.distributed.checkpoint.state_dict import get_state_dict
 from rdzv.torch import elastic
 
@@ -69,27 +69,31 @@ class Larc:
         self.inner.step()
         group["weight_decay"] = decay
 
+logging.basicConfig()
 model = torch.nn.Linear(1, 1)
 inner = torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.5)
-optimizer = Larc(inner) if sys.argv[1] == "wrapper" else inner
-other, passes = torch.optim.SGD([torch.ones(1)]), 0
+optimizer = inner if sys.argv[1] == "plain" else Larc(inner)
 signal.signal(signal.SIGTERM, lambda *_: world.leave())
 for world in elastic(model, inner):
     with world:
         try:
             signal.raise_signal(signal.SIGTERM)
             get_state_dict(model, inner)
-            for step in range(5):
-                model(torch.ones(1)).backward()
-                passes += 1
-                optimizer.step()
-                other.step()
+            if sys.argv[1] == "checked":
+                world.check()
+            optimizer.step()
         finally:
-            print(step, passes, inner.param_groups[0]["lr"], inner.param_groups[0]["weight_decay"])
+            print(inner.param_groups[0]["lr"], inner.param_groups[0]["weight_decay"])
 """
 
 
-@pytest.mark.parametrize(("style", "step"), [("plain", 0), ("wrapper", 1)])
-def test_it_does_not_exit_while_a_step_has_changed_the_settings(style: str, step: int) -> None:
-    done = execute(sys.executable, "-c", TORN, style)
-    assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, f"{step} 1 0.1 0.5\n")
+def test_it_does_not_exit_inside_the_empty_step_of_get_state_dict() -> None:
+    done = execute(sys.executable, "-c", TORN, "plain")
+    assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "0.1 0.5\n")
+    assert "wrapper" not in done.stderr
+
+
+def test_an_exit_inside_a_wrappers_step_names_a_remedy_that_works() -> None:
+    assert "call world.check() before" in execute(sys.executable, "-c", TORN, "wrapper").stderr
+    done = execute(sys.executable, "-c", TORN, "checked")
+    assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "0.1 0.5\n")
