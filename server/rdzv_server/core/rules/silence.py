@@ -17,6 +17,9 @@ from rdzv_server.core.state.tables import Tables
 CHECK_S = 0.5
 """The check is cheap, and must come well within half a lease."""
 
+JUST_NOW_S = 2 * CHECK_S
+"""A witness that spoke this recently settles a check, so a busy server looks at only a few."""
+
 CHECK_S_PER_ABSENT = 1e-4
 """A check may spend 5 µs on each session without a connection, and one run can leave 100,000 of
 those behind. They must not take more than a twentieth of the server's time.
@@ -68,42 +71,15 @@ def check(tables: Tables, lease_s: float = math.inf) -> list[Session]:
     if state.checked_at == tables.t and lease_s >= state.lease_s:  # Thousands may expire at once.
         return []
     state.checked_at, state.lease_s = tables.t, lease_s
-    _note_exchanges(tables)
-    proved_at = _last_heard_at(tables, lease_s)
-    if not math.isinf(proved_at):
-        proved_at = max(proved_at, state.exchanged_at)
-    if state.since is not None and (proved_at >= state.since or math.isinf(proved_at)):
-        state.reached |= not math.isinf(proved_at)
+    proved_at = _network_worked_at(tables, lease_s)
+    nobody = math.isinf(proved_at)
+    if state.since is not None and (nobody or proved_at >= state.since):
+        state.reached |= not nobody
         _end(tables)
         return []
-    if tables.t - proved_at < 2 * CHECK_S:
+    if tables.t - proved_at < JUST_NOW_S:
         return []
-    heard_at = proved_at if math.isinf(lease_s) else _last_heard_at(tables)
-    silent_s = tables.t - heard_at
-    witnesses = [one for one in _witnesses(tables) if not one.cut_off]
-    late = [
-        one
-        for one in witnesses
-        if tables.t - (proved_at if one.lease_s <= lease_s else heard_at) >= one.lease_s / 2
-    ]
-    overdue = [one for one in late if _in_doubt(tables, one)]
-    awaited = witnesses if tables.settings.leader and not state.reached else []
-    absent = [one for one in awaited if _is_absent(tables, one, silent_s)]
-    several_hosts = _on_several_hosts(overdue)
-    overdue += absent
-    if state.since is None and (absent or several_hosts):
-        state.since, state.heard_at = tables.t, heard_at
-        state.lease_s = max(min(one.lease_s for one in overdue), USUAL_LEASE_S)
-        tables.report(
-            "all_nodes_silent", level="warning", sessions=len(overdue), wait_s=CUT_OFF_S_MAX,
-            text="this server may have lost its network; no node expires until one is heard again",
-        )  # fmt: skip
-    if state.since is None:
-        return []
-    # Those that have yet to return after a restart cannot do so now.
-    recent = (one for one in late if tables.t < one.opened_at + CUT_OFF_S_MAX)
-    unseen = (one for one in recent if _is_missing(tables, one))
-    return list({one.id: one for one in (*overdue, *unseen)}.values())
+    return _unheard(tables, proved_at, lease_s)
 
 
 def spare(tables: Tables, session: Session) -> None:
@@ -171,6 +147,36 @@ def deserted(tables: Tables) -> bool:
     return came
 
 
+def _network_worked_at(tables: Tables, lease_s: float) -> float:
+    """Return the last time with evidence for the network, or -inf if there is no witness."""
+    _note_exchanges(tables)
+    heard_at = _last_heard_at(tables, lease_s)
+    return heard_at if math.isinf(heard_at) else max(heard_at, tables.silence.exchanged_at)
+
+
+def _unheard(tables: Tables, proved_at: float, lease_s: float) -> list[Session]:
+    """Decide whether a silence means that the server is cut off, and return whom that excuses."""
+    state = tables.silence
+    heard_at = proved_at if math.isinf(lease_s) else _last_heard_at(tables)
+    witnesses = [one for one in _witnesses(tables) if not one.cut_off]
+    late = [
+        one
+        for one in witnesses
+        if tables.t - (proved_at if one.lease_s <= lease_s else heard_at) >= one.lease_s / 2
+    ]
+    overdue = [one for one in late if _in_doubt(tables, one)]
+    awaited = witnesses if tables.settings.leader and not state.reached else []
+    absent = [one for one in awaited if _is_absent(tables, one, tables.t - heard_at)]
+    if state.since is None:
+        if not (absent or _on_several_hosts(overdue)):
+            return []
+        _begin(tables, heard_at, overdue + absent)
+    # Those that have yet to return after a restart cannot do so now.
+    recent = (one for one in late if tables.t < one.opened_at + CUT_OFF_S_MAX)
+    unseen = (one for one in recent if _is_missing(tables, one))
+    return list({one.id: one for one in (*overdue, *absent, *unseen)}.values())
+
+
 def _in_doubt(tables: Tables, session: Session) -> bool:
     """A link may flap, and be up too briefly for all spared sessions to return."""
     if session.dropped_at is None:
@@ -205,7 +211,7 @@ def _last_heard_at(tables: Tables, lease_s: float = math.inf) -> float:
     for one in _witnesses(tables):
         longer_s = max(0.0, one.lease_s - lease_s) if one.seen_since_start else 0.0
         heard_at = max(heard_at, one.heard_at - longer_s / HEARTBEATS_PER_LEASE)
-        if tables.t - heard_at < 2 * CHECK_S:
+        if tables.t - heard_at < JUST_NOW_S:
             break
     return heard_at
 
@@ -217,7 +223,7 @@ def _note_exchanges(tables: Tables) -> None:
         if one.seen_since_start and one.heard_at >= one.sampled_at + EXCHANGE_S:
             state.exchanged_at = max(state.exchanged_at, one.sampled_at)
             one.sampled_at = one.heard_at
-        if tables.t - one.heard_at < 2 * CHECK_S:
+        if tables.t - one.heard_at < JUST_NOW_S:
             break
 
 
@@ -235,6 +241,16 @@ def _is_witness(tables: Tables, session: Session) -> bool:
     missing = state.since is not None or (bool(tables.settings.leader) and not state.reached)
     new = session.seen_since_start and tables.t < session.opened_at + VISIT_S
     return session.peer_host != session.local_host and not (missing and new)
+
+
+def _begin(tables: Tables, heard_at: float, silent: list[Session]) -> None:
+    state = tables.silence
+    state.since, state.heard_at = tables.t, heard_at
+    state.lease_s = max(min(one.lease_s for one in silent), USUAL_LEASE_S)
+    tables.report(
+        "all_nodes_silent", level="warning", sessions=len(silent), wait_s=CUT_OFF_S_MAX,
+        text="this server may have lost its network; no node expires until one is heard again",
+    )  # fmt: skip
 
 
 def _end(tables: Tables) -> None:
