@@ -61,6 +61,9 @@ REPLIES_RECORDED_MAX = 1_024
 REPLIES_PER_RUN_MAX = 300_000
 """Unacknowledged recorded replies of one run: all that a server can give between two heartbeats."""
 
+DEFAULT_LEASE_MS = 15_000
+"""It is the default of a message's field, so it cannot change within a protocol version."""
+
 HEARTBEATS_PER_LEASE = 3
 """A session then survives a lost heartbeat. The server knows from this when one is overdue."""
 

@@ -381,7 +381,7 @@ class HelloNode(Request, frozen=True, kw_only=True):
     """Random bytes that each process picks once."""
     attempt: Count = 0
     """Counts this process's connections, so that a late one cannot displace a newer one."""
-    lease_ms: Ms = 15_000
+    lease_ms: Ms = limits.DEFAULT_LEASE_MS
     """How long this node may be silent before it counts as lost. The server may change it."""
     resume: Resume | None = None
     client: OptionalName = ""
@@ -409,7 +409,7 @@ class HelloWorker(Request, frozen=True, kw_only=True):
     """The token from the agent's `joined`."""
     incarnation: Incarnation
     attempt: Count = 0
-    lease_ms: Ms = 15_000
+    lease_ms: Ms = limits.DEFAULT_LEASE_MS
     resume: Resume | None = None
     client: OptionalName = ""
     protocol_max: ProtocolVersion = 0

@@ -8,7 +8,7 @@ spared, so one run cannot keep the dead node of another.
 import math
 from collections.abc import Iterator
 
-from rdzv_proto.limits import HEARTBEATS_PER_LEASE
+from rdzv_proto.limits import DEFAULT_LEASE_MS, HEARTBEATS_PER_LEASE
 from rdzv_server.core.rules import leases
 from rdzv_server.core.state.runs import Phase
 from rdzv_server.core.state.sessions import Role, Session
@@ -28,8 +28,8 @@ those behind. They must not take more than a twentieth of the server's time.
 RETURN_S = 15.0
 """Nodes with the default lease find a new leader within this time, even if the old one froze."""
 
-USUAL_LEASE_S = 15.0
-"""The default. Two nodes with a shorter one must not make the server doubt all others."""
+USUAL_LEASE_S = DEFAULT_LEASE_MS / 1000
+"""Two nodes with a shorter one must not make the server doubt all others."""
 
 OUTAGE_S = USUAL_LEASE_S / 2
 """Two nodes with a short lease can fake any shorter silence."""
