@@ -16,16 +16,31 @@ def in_signal_handler(frames: Iterable[FrameType]) -> bool:
     proof is gone if the handler deletes its arguments, so then its code has to identify it.
     """
     for caller, frame in pairwise(frames):
-        names, rest, _, values = inspect.getargvalues(frame)
-        arguments = [values.get(name) for name in names]
-        if rest and isinstance(values.get(rest), tuple):
-            arguments += values[rest]
-        if any(argument is caller for argument in arguments):
+        if any(argument is caller for argument in _arguments(frame)):
             return True
+        names, rest, _, values = inspect.getargvalues(frame)
         deleted = any(name not in values for name in (*names, rest) if name)
         if deleted and _is_handler(frame.f_code):
             return True
     return False
+
+
+def is_handling(number: int, frame: FrameType) -> bool:
+    """Return True if the arguments of this frame, or of a caller, show a handler of this signal."""
+    return any(
+        second is one.f_back and isinstance(first, int) and first == number
+        for one, _ in traceback.walk_stack(frame)
+        if one.f_back is not None
+        for first, second in pairwise(_arguments(one))
+    )
+
+
+def _arguments(frame: FrameType) -> list[object]:
+    names, rest, _, values = inspect.getargvalues(frame)
+    arguments = [values.get(name) for name in names]
+    if rest and isinstance(values.get(rest), tuple):
+        arguments += values[rest]
+    return arguments
 
 
 def _is_handler(code: CodeType) -> bool:

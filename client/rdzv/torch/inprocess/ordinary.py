@@ -10,7 +10,7 @@ from types import FrameType
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from rdzv.exits import is_within_handler
+from rdzv.exits import is_handling, is_within_handler
 from rdzv.torch.inprocess.gate import only_creates_state, steps_under_way
 from rdzv.torch.inprocess.outer import callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts
@@ -52,14 +52,20 @@ class Ordinary:
 
     def leave(self, reason: str) -> None:
         """Only a SIGTERM can take this node out. Any other exit would count as a failure."""
-        handler = signal.getsignal(signal.SIGTERM)
-        is_unwatched = callable(handler) and handler is not self._handler
-        if not (self._terminated or (is_unwatched and is_within_handler(sys._getframe()))):
+        if not self._had_sigterm():
             log.warning("rdzv: this node cannot leave a job that is not elastic (%s)", reason)
         elif not self._leaves:
             self._leaves = True
             log.warning("rdzv: this worker got a signal, and exits at its next step (%s)", reason)
             register_optimizer_step_pre_hook(self._before_step)
+
+    def _had_sigterm(self) -> bool:
+        """A handler that was set inside the loop is not watched, but it may be the caller."""
+        frame, handler = sys._getframe(), signal.getsignal(signal.SIGTERM)
+        if self._terminated or is_handling(signal.SIGTERM, frame):
+            return True
+        # It may have deleted its arguments.
+        return callable(handler) and handler is not self._handler and is_within_handler(frame)
 
     @torch.compiler.disable
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:

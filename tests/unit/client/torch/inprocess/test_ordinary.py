@@ -15,9 +15,16 @@ from rdzv.torch import elastic
 
 style, number, flags = sys.argv[1], int(sys.argv[2]), []
 
+def handle(number, frame):
+    if style == "late-once":
+        signal.signal(number, signal.SIG_IGN)
+    if style == "late-deleting":
+        del number, frame
+    flags.append(1) if style == "flag" else world.leave()
+
 def install():
     for one in (signal.SIGTERM, signal.SIGUSR1):
-        signal.signal(one, lambda *_: flags.append(1) if style == "flag" else world.leave())
+        signal.signal(one, handle)
 
 logging.basicConfig()
 model = torch.nn.Linear(1, 1)
@@ -26,7 +33,7 @@ install()
 for world in elastic(model, optimizer):
     with world:
         try:
-            if style == "late":
+            if style.startswith("late"):
                 install()
             for step in range(5):
                 optimizer.step()
@@ -41,7 +48,7 @@ for world in elastic(model, optimizer):
 """
 
 
-@pytest.mark.parametrize("style", ["direct", "flag", "late"])
+@pytest.mark.parametrize("style", ["direct", "flag", "late", "late-once", "late-deleting"])
 def test_after_a_sigterm_it_ends_the_worker_at_its_next_step(style: str) -> None:
     done = execute(sys.executable, "-c", SCRIPT, style, str(signal.SIGTERM.value))
     assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "saved in step 2\n")
