@@ -108,8 +108,7 @@ class Engine:
         self._inbox: deque[Call | Callable[[], None]] = deque()
         self._starts: dict[LazyThread, float] = {}
         self._connection: Transport | None = None
-        self._abandoned = contextlib.ExitStack()
-        """Closes the connection that fell silent. Nothing reads it any more."""
+        self._abandoned = transport.Abandoned()
         self._servers, self._resolver = ServerList(self.endpoints), Resolver()
         self._epochs_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
         self._names_due = isinstance(hello, HelloWorker)
@@ -476,6 +475,7 @@ class Engine:
         to = self._servers.next(self.session.reconnect)
         timeout_s = self.session.reconnect.attempt_s
         handshake_s = self.session.reconnect.handshake_s(time.monotonic(), self.session.lease_s)
+        self._abandoned.before_attempt()
         self.session.connecting()
         try:
             sock = transport.connect(
@@ -511,7 +511,7 @@ class Engine:
         if connection is not None:
             self._selector.unregister(connection.sock)
             if self.session.keep_open:
-                self._abandoned.callback(connection.close)
+                self._abandoned.keep(connection)
             else:
                 connection.close()
 

@@ -69,6 +69,19 @@ def test_a_silent_server_sees_no_close_until_the_client_is_back_or_has_ended(end
         assert old.gone.wait(PATIENCE_S)
 
 
+def test_a_full_server_that_is_back_gets_the_place_of_the_old_connection() -> None:
+    with FakeServer(lease_ms=300) as server, engine_to(server.address) as engine:
+        assert engine.wait_connected(PATIENCE_S)
+        bye = Goodbye(code=ErrorCode.SERVER_BUSY, message="it is full")
+        server.on(HelloNode, lambda _: server.peers[-1].send(0, bye))
+        old, known = server.peers[-1], len(server.all(HelloNode))
+        server.on(Heartbeat, None)
+        server.wait_for(HelloNode, known + 3)
+        assert old.is_open  # The refusals may come from another server.
+        old.send(server.ids(Heartbeat)[-1], Done())
+        assert old.gone.wait(PATIENCE_S)
+
+
 def test_an_unanswered_hello_is_closed_so_that_a_slow_server_can_skip_it(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
