@@ -7,7 +7,6 @@ its replacement.
 """
 
 import hmac
-import math
 
 from rdzv_proto import limits
 from rdzv_proto.auth import Grant
@@ -207,7 +206,7 @@ def expire(tables: Tables, session: Session) -> None:
         tables.deadlines.set(("session", session.id, 0), tables.t + SOCKET_POLL_S)
         return
     if not session.suspect or not tables.silence.reached:
-        _check_silence(tables, session.lease_s)
+        _check_silence(tables, before_expiry=True)
         if leases.expires_at(tables, session) > tables.t:  # It was spared.
             return
     if session.role is Role.NODE:  # Even a node that left may still have a process.
@@ -507,8 +506,8 @@ def listen(tables: Tables) -> None:
         _check_silence(tables)
 
 
-def _check_silence(tables: Tables, lease_s: float = math.inf) -> None:
-    for session in silence.check(tables, lease_s):
+def _check_silence(tables: Tables, *, before_expiry: bool = False) -> None:
+    for session in silence.check(tables, before_expiry=before_expiry):
         if (connection := session.connection) is not None:
             connection_lost(tables, connection, "the server hears nobody")
             tables.close(connection)

@@ -8,6 +8,8 @@ spared, so one run cannot keep the dead node of another.
 import math
 from collections.abc import Iterator
 
+from msgspec import Struct
+
 from rdzv_proto.limits import DEFAULT_LEASE_MS, HEARTBEATS_PER_LEASE
 from rdzv_server.core.rules import leases
 from rdzv_server.core.state.runs import Phase
@@ -54,32 +56,51 @@ CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
 
 
+class _Evidence(Struct, frozen=True):
+    """What the witnesses say about the network."""
+
+    heard_at: float
+    usual_at: float
+    """When the last of them would have been heard if none had more than the usual lease."""
+    exchanged_at: float
+
+    def worked_at(self, lease_s: float) -> float:
+        """Return when a session with this lease could last have been heard."""
+        longer_s = max(0.0, lease_s - USUAL_LEASE_S)
+        heard_at = min(self.heard_at, self.usual_at + longer_s / HEARTBEATS_PER_LEASE)
+        return max(heard_at, self.exchanged_at)
+
+
 def is_check_due(tables: Tables) -> bool:
     """Return True if it is time for the regular check. An expiry causes one in any case."""
     absent = len(tables.sessions) - len(tables.connections)
     return tables.t >= tables.silence.checked_at + max(CHECK_S, absent * CHECK_S_PER_ABSENT)
 
 
-def check(tables: Tables, lease_s: float = math.inf) -> list[Session]:
+def check(tables: Tables, *, before_expiry: bool = False) -> list[Session]:
     """Return the sessions to `spare`, because their silence is probably not their fault.
 
-    Args:
-        lease_s: The lease of a session that is about to expire. See `_last_heard_at`.
+    The regular check believes every heartbeat, and so can stop at the first recent one.
     """
     state = tables.silence
-    lease_s = max(lease_s, USUAL_LEASE_S) if state.since is None else state.lease_s
-    if state.checked_at == tables.t and lease_s >= state.lease_s:  # Thousands may expire at once.
+    doubts = before_expiry or state.since is not None
+    if tables.t == (state.doubted_at if doubts else state.checked_at):  # Thousands may expire now.
         return []
-    state.checked_at, state.lease_s = tables.t, lease_s
-    proved_at = _network_worked_at(tables, lease_s)
-    nobody = math.isinf(proved_at)
-    if state.since is not None and (nobody or proved_at >= state.since):
+    state.checked_at = tables.t
+    if doubts:
+        state.doubted_at = tables.t
+    _note_exchanges(tables)
+    heard_at = _last_heard_at(tables)
+    usual_at = _last_heard_at(tables, USUAL_LEASE_S) if doubts else heard_at
+    evidence = _Evidence(heard_at, usual_at, state.exchanged_at)
+    nobody = math.isinf(heard_at)
+    if state.since is not None and (nobody or evidence.worked_at(state.lease_s) >= state.since):
         state.reached |= not nobody
         _end(tables)
         return []
-    if tables.t - proved_at < JUST_NOW_S:
+    if tables.t - evidence.worked_at(USUAL_LEASE_S) < JUST_NOW_S:
         return []
-    return _unheard(tables, proved_at, lease_s)
+    return _unheard(tables, evidence)
 
 
 def spare(tables: Tables, session: Session) -> None:
@@ -147,22 +168,12 @@ def deserted(tables: Tables) -> bool:
     return came
 
 
-def _network_worked_at(tables: Tables, lease_s: float) -> float:
-    """Return the last time with evidence for the network, or -inf if there is no witness."""
-    _note_exchanges(tables)
-    heard_at = _last_heard_at(tables, lease_s)
-    return heard_at if math.isinf(heard_at) else max(heard_at, tables.silence.exchanged_at)
-
-
-def _unheard(tables: Tables, proved_at: float, lease_s: float) -> list[Session]:
+def _unheard(tables: Tables, evidence: _Evidence) -> list[Session]:
     """Decide whether a silence means that the server is cut off, and return whom that excuses."""
-    state = tables.silence
-    heard_at = proved_at if math.isinf(lease_s) else _last_heard_at(tables)
+    state, heard_at = tables.silence, evidence.heard_at
     witnesses = [one for one in _witnesses(tables) if not one.cut_off]
     late = [
-        one
-        for one in witnesses
-        if tables.t - (proved_at if one.lease_s <= lease_s else heard_at) >= one.lease_s / 2
+        one for one in witnesses if tables.t - evidence.worked_at(one.lease_s) >= one.lease_s / 2
     ]
     overdue = [one for one in late if _in_doubt(tables, one)]
     awaited = witnesses if tables.settings.leader and not state.reached else []

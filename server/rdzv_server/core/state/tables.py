@@ -123,8 +123,10 @@ class Silence(Struct):
     exchanged_at: float = float("-inf")
     """The network is known to have worked in both directions at this time."""
     checked_at: float = -1.0
+    doubted_at: float = -1.0
+    """The time of the last check that doubted the heartbeats of long leases."""
     lease_s: float = float("inf")
-    """The last check doubted the heartbeats of sessions with a longer lease than this."""
+    """The silence ends when a session with this lease could have been heard."""
     disconnects: ServerBurst = field(default_factory=ServerBurst)
 
 

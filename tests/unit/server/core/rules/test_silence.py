@@ -1,5 +1,8 @@
 """A server that hears nobody blames its own network (L7)."""
 
+from collections import Counter
+from collections.abc import Iterator
+
 import pytest
 
 from rdzv_proto.auth import EVERYTHING
@@ -8,6 +11,8 @@ from rdzv_server.core.rules import silence
 from rdzv_server.core.rules.silence import CUT_OFF_S_MAX, OUT_OF_REACH_S, VISIT_S, out_of_reach
 from rdzv_server.core.rules.status import server_status
 from rdzv_server.core.settings import Settings
+from rdzv_server.core.state.sessions import Session
+from rdzv_server.core.state.tables import Tables
 from tests.lab import RUN, Lab, Node, beat_all, policy
 
 
@@ -105,6 +110,42 @@ def test_l7_the_last_heartbeats_of_long_leases_do_not_hide_a_one_way_outage(
     lab.advance(60)
     assert not lab.reported("node_lost")
     assert out_of_reach(lab.core.tables)
+
+
+@pytest.mark.parametrize(("middle_s", "long_s"), [(20, 60), (30, 120), (60, 300)])
+def test_l7_a_one_way_outage_also_spares_the_leases_in_between(
+    lab: Lab, middle_s: int, long_s: int
+) -> None:
+    _, slow = _mixed(lab, long_s)
+    for name in "xy":
+        lab.node(name, run="middle", rules=policy(2), lease_s=middle_s).join()
+    for node in slow:
+        lab.advance(1)
+        node.beat()
+    lab.advance(2 * middle_s)
+    assert not lab.reported("node_lost")
+
+
+@pytest.mark.parametrize("more_s", [-0.004, 0, 0.004])
+def test_l10_expiries_in_one_step_share_their_walk_through_the_sessions(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, more_s: float
+) -> None:
+    for n in range(50):
+        lab.node(f"n{n}", lease_s=20 + n * more_s)
+        lab.advance(0.005)
+    lab.advance(19)
+    walks: Counter[float] = Counter()
+    witnesses = silence._witnesses
+
+    def walk(tables: Tables) -> Iterator[Session]:
+        walks[tables.t] += 1
+        return witnesses(tables)
+
+    monkeypatch.setattr(silence, "_witnesses", walk)
+    for _ in range(20):
+        lab.stall(0.1)
+    assert not lab.core.tables.sessions
+    assert max(walks.values()) <= 8  # A regular check and a doubting one take four each.
 
 
 @pytest.mark.parametrize("lease_s", [60, 600])
