@@ -242,6 +242,7 @@ def _worlds(
     if link is not None:
         link.unmute()
     ordinary.watch_sigterm()
+    protect_loaders(lambda: ordinary.leaves)
     yield world
     atexit.register(_destroy)
 

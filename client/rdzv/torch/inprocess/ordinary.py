@@ -24,7 +24,7 @@ Load = Callable[[], object]
 class Ordinary:
     """Serves a worker that has only one world."""
 
-    _leaves = _left = _terminated = False
+    leaves = _left = _terminated = False
     _handler: object = None
 
     def watch_sigterm(self) -> None:
@@ -46,7 +46,7 @@ class Ordinary:
         return "checkpoint"
 
     def check(self) -> None:
-        if self._leaves and not self._left:
+        if self.leaves and not self._left:
             self._left = True  # A second signal must not interrupt the `finally` blocks.
             raise SystemExit(TERMINATED)
 
@@ -54,8 +54,8 @@ class Ordinary:
         """Only a SIGTERM can take this node out. Any other exit would count as a failure."""
         if not self._had_sigterm():
             log.warning("rdzv: this node cannot leave a job that is not elastic (%s)", reason)
-        elif not self._leaves:
-            self._leaves = True
+        elif not self.leaves:
+            self.leaves = True
             log.warning("rdzv: this worker got a signal, and exits at its next step (%s)", reason)
             register_optimizer_step_pre_hook(self._before_step)
 

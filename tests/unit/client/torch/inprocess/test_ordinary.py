@@ -104,3 +104,31 @@ def test_an_exit_inside_a_wrappers_step_names_a_remedy_that_works() -> None:
     assert "call world.check() before" in execute(sys.executable, "-c", TORN, "wrapper").stderr
     done = execute(sys.executable, "-c", TORN, "checked")
     assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "0.1 0.5\n")
+
+
+LOADING = """
+import os, signal, torch
+from rdzv.torch import elastic
+
+os.setpgid(0, 0)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+signal.signal(signal.SIGTERM, lambda *_: world.leave())
+for world in elastic(model, optimizer):  # A script that is not elastic may have several loops.
+    with world:
+        pass
+for world in elastic(model, optimizer):
+    with world:
+        batches = iter(torch.utils.data.DataLoader(range(99), num_workers=1))
+        try:
+            next(batches)
+            os.killpg(0, signal.SIGTERM)
+            optimizer.step()
+        finally:
+            print("saved with", len(list(zip(range(9), batches))))
+"""
+
+
+def test_its_loaders_outlive_torchruns_sigterm_and_end_with_it() -> None:
+    done = execute(sys.executable, "-c", LOADING)
+    assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "saved with 9\n")
