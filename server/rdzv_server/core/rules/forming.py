@@ -366,6 +366,8 @@ def _warn_of_duplicate_agents(tables: Tables, run: Run) -> None:
     by_name: dict[str, str] = {}
     agents: list[Participant | Member] = [*generation.participants, *standbys]
     for agent in agents:
+        if (known := run.members.get(agent.node_id)) is not None and known.session.suspect:
+            continue  # The other is probably its successor.
         other = by_name.setdefault(agent.name, agent.node_id)
         if other != agent.node_id:
             run.warned.add("same_node")

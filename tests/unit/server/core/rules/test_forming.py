@@ -382,6 +382,12 @@ def test_b29d_two_participants_on_one_host_cause_a_warning_if_others_stand_by(la
     assert "come from node h1 (h1-a and h1-b)" in spare.notices[0]
 
 
+def test_a_disconnected_agent_is_not_called_the_duplicate_of_its_successor(lab: Lab) -> None:
+    lab.node("h1", node_id="old", rules=policy(1)).join().lose()
+    lab.node("h1", node_id="new", rules=policy(1)).join()
+    assert not lab.reported("agents_share_a_node")
+
+
 def test_agents_may_share_a_host_while_the_world_has_room(lab: Lab) -> None:
     rules = policy(2, 4)
     world = [lab.node("h1", node_id=node_id, rules=rules).join() for node_id in ("a", "b")]
