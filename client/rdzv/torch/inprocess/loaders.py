@@ -33,15 +33,8 @@ must not hurry them: a loader that is stopped may hold a lock which the next one
 """
 
 
-_is_leaving: Callable[[], bool] | None = None
-
-
 def protect_loaders(is_leaving: Callable[[], bool]) -> None:
     """Let the loaders that start from now on ignore SIGTERM."""
-    global _is_leaving
-    is_first, _is_leaving = _is_leaving is None, is_leaving
-    if not is_first:  # `_begin` works only once in a loader.
-        return
     start = Batches.__init__
 
     @functools.wraps(start)
@@ -58,7 +51,7 @@ def protect_loaders(is_leaving: Callable[[], bool]) -> None:
             for process in getattr(batches, "_workers", ()):
                 popen: Any = weakref.proxy(process._popen)  # A cycle would keep the pipes open.
                 popen.terminate = functools.partial(_stop, popen)
-                popen.wait = functools.partial(_wait, popen)
+                popen.wait = functools.partial(_wait, popen, is_leaving)
 
     Batches.__init__ = start_protected
 
@@ -81,9 +74,9 @@ def _can_protect(loader: Any) -> bool:
     return is_usual and get_sharing_strategy() != "file_system"
 
 
-def _wait(popen: Any, timeout: float | None = None) -> Any:
+def _wait(popen: Any, is_leaving: Callable[[], bool], timeout: float | None = None) -> Any:
     """torch waits 5 s for each busy loader in turn, and then stops it."""
-    hurries = timeout and _is_leaving is not None and _is_leaving()
+    hurries = timeout and is_leaving()
     return popen.__class__.wait(popen, HURRIED_S if hurries else timeout)
 
 

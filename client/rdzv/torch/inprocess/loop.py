@@ -242,7 +242,6 @@ def _worlds(
     if link is not None:
         link.unmute()
     ordinary.watch_sigterm()
-    protect_loaders(lambda: ordinary.leaves)
     yield world
     atexit.register(_destroy)
 

@@ -12,6 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.exits import is_handling, is_within_handler
 from rdzv.torch.inprocess.gate import only_creates_state, steps_under_way
+from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.outer import callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts
 from rdzv.torch.inprocess.sigterm import TERMINATED
@@ -24,7 +25,7 @@ Load = Callable[[], object]
 class Ordinary:
     """Serves a worker that has only one world."""
 
-    leaves = _left = _terminated = False
+    _leaves = _left = _terminated = False
     _handler: object = None
 
     def watch_sigterm(self) -> None:
@@ -46,16 +47,17 @@ class Ordinary:
         return "checkpoint"
 
     def check(self) -> None:
-        if self.leaves and not self._left:
+        if self._leaves and not self._left:
             self._left = True  # A second signal must not interrupt the `finally` blocks.
+            overlook_loaders()  # Nor must their death. Until now, it could end a long evaluation.
             raise SystemExit(TERMINATED)
 
     def leave(self, reason: str) -> None:
         """Only a SIGTERM can take this node out. Any other exit would count as a failure."""
         if not self._had_sigterm():
             log.warning("rdzv: this node cannot leave a job that is not elastic (%s)", reason)
-        elif not self.leaves:
-            self.leaves = True
+        elif not self._leaves:
+            self._leaves = True
             log.warning("rdzv: this worker got a signal, and exits at its next step (%s)", reason)
             register_optimizer_step_pre_hook(self._before_step)
 

@@ -107,28 +107,35 @@ def test_an_exit_inside_a_wrappers_step_names_a_remedy_that_works() -> None:
 
 
 LOADING = """
-import os, signal, torch
+import os, signal, sys, torch
 from rdzv.torch import elastic
 
-os.setpgid(0, 0)
+def kill_the_loader():
+    (loader,) = batches._workers
+    loader.kill()
+    os.waitid(os.P_PID, loader.pid, os.WEXITED | os.WNOWAIT)
+    signal.raise_signal(signal.SIGCHLD)
+
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters())
 signal.signal(signal.SIGTERM, lambda *_: world.leave())
-for world in elastic(model, optimizer):  # A script that is not elastic may have several loops.
-    with world:
-        pass
 for world in elastic(model, optimizer):
     with world:
         batches = iter(torch.utils.data.DataLoader(range(99), num_workers=1))
         try:
-            next(batches)
-            os.killpg(0, signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
+            if sys.argv[1] == "evaluation":
+                kill_the_loader()
             optimizer.step()
         finally:
-            print("saved with", len(list(zip(range(9), batches))))
+            if sys.argv[1] == "save":
+                kill_the_loader()
+            print("saved after", sys.exc_info()[0].__name__)
 """
 
 
-def test_its_loaders_outlive_torchruns_sigterm_and_end_with_it() -> None:
-    done = execute(sys.executable, "-c", LOADING)
-    assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "saved with 9\n")
+@pytest.mark.parametrize(
+    ("during", "error"), [("evaluation", "RuntimeError"), ("save", "SystemExit")]
+)
+def test_the_death_of_a_loader_ends_the_loop_but_not_the_save(during: str, error: str) -> None:
+    assert execute(sys.executable, "-c", LOADING, during).stdout == f"saved after {error}\n"
