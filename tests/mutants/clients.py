@@ -48,7 +48,7 @@ def older_view_believed(patch: Patch) -> None:
     patch(ViewCache, "catch_up", take)
 
 
-@mutant("S29", Mode.CRASHES, seed=7)
+@mutant("S29", Mode.CRASHES, seed=0)
 def end_not_noticed(patch: Patch) -> None:
     """A client that lost its session still considers its generation live."""
     patch(ViewCache, "end", lambda watch, kind, reason: False)

@@ -100,7 +100,7 @@ def survivors_are_not_told(patch: Patch) -> None:
     patch(generations, "push_view", lambda tables, run: None)
 
 
-@mutant("S10", seed=0)
+@mutant("S10", seed=10)
 def generation_not_fenced(patch: Patch) -> None:
     """A request for an old generation is executed in the current one."""
 
@@ -227,7 +227,7 @@ def store_outlives_its_generation(patch: Patch) -> None:
     patch(tcpstore, "retire", lambda tables, generation: None)
 
 
-@mutant("L11", seed=0)
+@mutant("L11", seed=25)
 def held_newcomer_is_announced(patch: Patch) -> None:
     """A live job is restarted for a node that comes and goes."""
     announce = forming._announce
@@ -241,7 +241,7 @@ def held_newcomer_is_announced(patch: Patch) -> None:
     patch(forming, "_announce", announcing)
 
 
-@mutant("L11", seed=0)
+@mutant("L11", seed=25)
 def held_newcomer_slips_in(patch: Patch) -> None:
     """A node that is back before the survivors have formed their world gets into it."""
 
