@@ -1,6 +1,7 @@
 """A script may leave the loop early. It then neither hangs nor takes the job for finished."""
 
 import signal
+import sys
 
 import pytest
 
@@ -97,3 +98,20 @@ def test_ctrl_c_before_torchruns_first_look_at_its_workers_lets_them_save(cluste
     node.signal(signal.SIGINT)
     node.wait(2 * TIMEOUT_S)
     assert node.events("saved"), node.log
+
+
+BROKEN_AGENT = """
+import runpy, sys
+from rdzv.torch.export import WorkerExport
+
+WorkerExport.publish = lambda *_: 1 / 0
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def test_an_agent_whose_own_error_keeps_coming_makes_way(cluster: Cluster) -> None:
+    job = Job(cluster, "1", restarts=100, conf={"elastic": "yes"})
+    node = job.add(prefix=[sys.executable, "-c", BROKEN_AGENT])
+    assert node.wait(3 * TIMEOUT_S) == 1
+    assert "gives up after 3 restarts without a step: ZeroDivisionError" in node.log

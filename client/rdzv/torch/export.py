@@ -149,8 +149,21 @@ def _locked_file(folder: str) -> tuple[int, str]:
         with contextlib.suppress(OSError):  # Without locks, as on some Lustre mounts, none sweeps.
             fcntl.flock(file, fcntl.LOCK_EX)
         if os.path.exists(path):
+            _take_a_block(file, path)
             return file, path
         os.close(file)
+
+
+def _take_a_block(file: int, path: str) -> None:
+    """A spare first writes its token when the job needs it, and the disk may be full by then."""
+    try:
+        os.pwrite(file, b" ", 0)
+    except OSError as error:
+        os.close(file)
+        with contextlib.suppress(OSError):
+            os.unlink(path)
+        text = f"{error.strerror}. rdzv needs one small file there, so make room or set TMPDIR"
+        raise OSError(error.errno, text, os.path.dirname(path)) from None
 
 
 def _sweep(folder: str) -> None:

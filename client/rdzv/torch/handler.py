@@ -57,6 +57,9 @@ log = logging.getLogger("rdzv")
 DRAINED = (api.RendezvousError, SignalException, SystemExit, KeyboardInterrupt)
 """If torch shuts down with one of these, the node is leaving but its workers did not fail."""
 
+CRASHES_MAX = 3
+"""A restart mends a passing error of the supervisor. One that keeps coming needs another node."""
+
 AGENT_SHUTS_DOWN_FIRST = "_rdzv_handler" in LocalElasticAgent._shutdown.__code__.co_names
 """Up to torch 2.7 the agent calls `shutdown()` before the launcher knows the result. The launcher
 then calls it again.
@@ -138,7 +141,7 @@ class RdzvHandler(RendezvousHandler):
         self._settings = settings
         self._node = Node(client, local_addr or "")
         self._node.reserve_port()  # now, before other nodes are waiting for this one
-        self._was_in_world = False
+        self._was_in_world, self._crashes = False, 0
         self._export = WorkerExport(client)
         self._finished = False
         self._finish_confirmed = False
@@ -250,6 +253,7 @@ class RdzvHandler(RendezvousHandler):
         self._stop_supervising()
         self._export.withdraw()
         self._exit_if_left()
+        self._give_up_after_crashes()
         self._finished = self._finish_confirmed = False
         try:
             with termination_raises():
@@ -323,6 +327,18 @@ class RdzvHandler(RendezvousHandler):
                 self._run, self._failure,
             )  # fmt: skip
             raise SystemExit(1)
+
+    def _give_up_after_crashes(self) -> None:
+        """Those restarts count against no limit of torchrun, and each holds the whole job up."""
+        if (supervisor := self._supervisor) is not None:
+            self._crashes = supervisor.crashes(self._crashes)
+            if self._crashes >= CRASHES_MAX:
+                text = (
+                    f"this agent gives up after {self._crashes} restarts without a step: "
+                    f"{supervisor.crash}. If this node is healthy, please report it"
+                )
+                log.error("rdzv[%s] %s", self._run, text)
+                raise api.RendezvousError(text)
 
     def _torch_error(self, error: RdzvError) -> Exception:
         log.error("rdzv[%s] %s", self._run, error)  # torchrun buries it below a long traceback.

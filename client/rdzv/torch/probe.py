@@ -64,7 +64,7 @@ of the reported time. Looking sends nothing, so it can be more frequent than the
 """
 
 END_S = 0.5
-"""How long to wait for a cancelled probe. Only a name lookup can delay it."""
+"""How long to wait for a cancelled probe. A name lookup or a huge table of sockets delays it."""
 
 REPEATED = 2
 """Only repeated failures are reported, because a route may just be coming up."""

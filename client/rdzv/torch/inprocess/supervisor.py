@@ -85,6 +85,8 @@ class Supervisor:
         self._needed = False
         """These workers have the state, and no others have brought it into the new world."""
         self._new, self._late, self._newcomers = True, False, ""
+        self.crash = ""
+        """The unexpected error that has ended the thread's work."""
         self._absence = Absence(node.engine)
         self._missed_at, self._paused_at = math.inf, time.monotonic()
         self._outdated = self._restart = self._detached = self._completed = self._went_ahead = False
@@ -154,6 +156,10 @@ class Supervisor:
             return self._failure
         return "" if self._outdated else earlier
 
+    def crashes(self, earlier: int) -> int:
+        """Count the supervisors that have crashed in a row, without a step in between."""
+        return (0 if self._pool.first(Did.PROGRESS) else earlier) + 1 if self.crash else 0
+
     def close(self, *, outlast: bool = False) -> None:
         if outlast:
             self._pool.outlast()
@@ -221,8 +227,9 @@ class Supervisor:
             self._restart = True
         except ClosedError:
             pass
-        except Exception as error:  # noqa: BLE001 (a restart is always a way out)
-            self._step_aside(f"{type(error).__name__} in the supervisor: {error}")
+        except Exception as error:  # noqa: BLE001 (a restart is usually a way out)
+            self.crash = f"{type(error).__name__} in the supervisor: {error}"
+            self._step_aside(self.crash)
             self._restart = True
         return math.inf
 

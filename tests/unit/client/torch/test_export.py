@@ -239,6 +239,19 @@ def test_a_stale_descriptor_does_not_stop_a_restart(
     export.withdraw()
 
 
+def test_the_file_has_its_block_before_a_spare_needs_it(export: WorkerExport) -> None:
+    assert token_file().stat().st_size
+
+
+def test_a_full_disk_is_named_at_the_start(
+    client: Client, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space")))
+    with pytest.raises(OSError, match=f"No space.*set TMPDIR.*{tmp_path}"):
+        WorkerExport(client)
+    assert not list(tmp_path.rglob("worker-token-*"))
+
+
 @pytest.mark.parametrize("taken_by", ["file", "link", "mount", "open folder"])
 def test_a_folder_that_others_could_read_is_not_used(
     client: Client, taken_by: str, monkeypatch: pytest.MonkeyPatch
