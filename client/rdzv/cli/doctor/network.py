@@ -22,7 +22,9 @@ class _Choice(NamedTuple):
 
     node: str
     interface: Interface
-    network: ipaddress.IPv4Network | ipaddress.IPv6Network
+    network: str
+    """Python does not salt the hash of an `IPv6Network`, so a run could make them collide."""
+    is_loopback: bool
     reaches_server: bool
 
     def __str__(self) -> str:
@@ -93,13 +95,13 @@ def _check_interfaces(nodes: Sequence[MemberStatus], use: str) -> Iterator[Findi
             "interface", "failed", f"{variable} matches no interface on {_some(unmatched)}", fix
         )
     choices = [choice for node in nodes if (choice := _choice(node, use))] if given else []
-    local = [c for c in choices if c.network.is_loopback and c.interface.use == use]
+    local = [c for c in choices if c.is_loopback and c.interface.use == use]
     machines = {node.address.host for node in nodes if node.address.host}
     # The server replaces a loopback MASTER_ADDR by its own address, so only variables matter.
     if variable and local and len(machines) > 1 and len({node.name for node in nodes}) > 1:
         text = f"{variable}: {_some(local)}, which other machines cannot reach"
         yield Finding("interface", "failed", text, fix)
-    usual, odd = _odd_ones([c for c in choices if not c.network.is_loopback])
+    usual, odd = _odd_ones([c for c in choices if not c.is_loopback])
     if odd and any(c.interface.use == use for c in (usual[0], *odd)):
         like = f", like {_some([c.node for c in usual[1:]])}" if len(usual) > 1 else ""
         text = f"{variable or 'own address'}: {_some(odd)}, but {usual[0]}{like}"
@@ -123,7 +125,7 @@ def _choice(node: MemberStatus, use: str) -> _Choice | None:
     except ValueError:
         return None
     reaches_server = own is not None and own.name == interface.name and not node.address.explicit
-    return _Choice(label(node), interface, network, reaches_server)
+    return _Choice(label(node), interface, str(network), network.is_loopback, reaches_server)
 
 
 def _odd_ones(choices: list[_Choice]) -> tuple[list[_Choice], list[_Choice]]:

@@ -1,5 +1,9 @@
 """Which node gets the blame, and which differences between nodes are harmless."""
 
+import ipaddress
+import sys
+from unittest.mock import Mock
+
 import pytest
 from msgspec.structs import replace
 
@@ -35,6 +39,16 @@ def problems(nodes: list[MemberStatus], *probes: ProbeStatus) -> list[str]:
 def test_the_node_with_the_wrong_interface_is_named(settings: str, expected: str) -> None:
     (problem,) = problems([node(*pair) for pair in enumerate(settings.split())])
     assert problem.startswith(expected)
+
+
+def test_networks_with_equal_hashes_are_not_compared_in_pairs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    addresses = (ipaddress.IPv6Address(2**120 + n * sys.hash_info.modulus) for n in range(200))
+    nodes = [node(rank, f"ib0={address}/128") for rank, address in enumerate(addresses)]
+    monkeypatch.setattr(ipaddress.IPv6Network, "__eq__", compare := Mock(return_value=False))
+    assert not problems(nodes)
+    assert compare.call_count <= 10 * len(nodes)
 
 
 def test_a_local_addr_that_its_node_does_not_have_is_named_before_it_gets_rank_0() -> None:
