@@ -394,7 +394,7 @@ class Server:
         began = self.pace.cpu()
         if effects := self.core.tick(now, run):
             self._store(effects)
-        if run and len(self.tables.runs) > 1:
+        if run and any(other != run for other in self.tables.runs):  # It may only have sessions.
             spent_s = self.pace.cpu() - began
             self.core.postpone(run, rest_after_tick_s(self._debts, run, spent_s, now))
 

@@ -2,7 +2,7 @@
 
 That is the case if nodes on several hosts fall silent while nobody else speaks, or if no node
 reaches a new leader. The server is then cut off. Only sessions that are overdue themselves are
-spared, so one run cannot keep the dead node of another.
+spared, so one run cannot keep the dead node of another that still has a living one.
 """
 
 import math

@@ -88,6 +88,19 @@ async def test_costly_deadlines_delay_only_those_of_their_own_run(
     assert ("forget", "r", 0) in tables.deadlines._due
 
 
+async def test_a_run_that_only_has_sessions_pays_for_its_deadlines(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = await serve()
+    tables = rig.server.tables
+    await (await rig.node("a", 60, "other")).join_alone()
+    await rig.node("a", 60, "r")
+    monkeypatch.setattr(rig.server.pace, "cpu", itertools.count(step=1000.0).__next__)
+    (session,) = (one for one in tables.sessions.values() if one.run_id == "r")
+    tables.deadlines.set(("session", session.id, 0), tables.t)
+    await until(lambda: tables.deadlines._lanes["r"].not_before[0] > tables.t + 60)
+
+
 async def test_a_generation_that_forms_when_its_port_opens_counts_against_the_rate(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
