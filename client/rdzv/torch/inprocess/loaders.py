@@ -9,6 +9,7 @@ import functools
 import multiprocessing
 import os
 import signal
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -65,6 +66,12 @@ def overlook_loaders() -> None:
     Only the main thread could replace torch's handler for SIGCHLD, so replace what it calls.
     """
     vars(signal_handling)["_error_if_any_worker_fails"] = lambda: None
+
+
+def overlook_loaders_in_cleanup() -> None:
+    """Let a loader's death end the script's work, but not the `finally` blocks that follow."""
+    report = vars(signal_handling)["_error_if_any_worker_fails"]
+    vars(signal_handling)["_error_if_any_worker_fails"] = lambda: sys.exc_info()[1] or report()
 
 
 def _can_protect(loader: Any) -> bool:

@@ -12,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.exits import is_handling, is_within_handler
 from rdzv.torch.inprocess.gate import only_creates_state, steps_under_way
-from rdzv.torch.inprocess.loaders import overlook_loaders
+from rdzv.torch.inprocess.loaders import overlook_loaders, overlook_loaders_in_cleanup
 from rdzv.torch.inprocess.outer import callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts
 from rdzv.torch.inprocess.sigterm import TERMINATED
@@ -58,6 +58,7 @@ class Ordinary:
             log.warning("rdzv: this node cannot leave a job that is not elastic (%s)", reason)
         elif not self._leaves:
             self._leaves = True
+            overlook_loaders_in_cleanup()
             log.warning("rdzv: this worker got a signal, and exits at its next step (%s)", reason)
             register_optimizer_step_pre_hook(self._before_step)
 

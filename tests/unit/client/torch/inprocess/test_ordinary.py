@@ -110,7 +110,7 @@ LOADING = """
 import os, signal, sys, torch
 from rdzv.torch import elastic
 
-def kill_the_loader():
+def kill_the_loader(batches):
     (loader,) = batches._workers
     loader.kill()
     os.waitid(os.P_PID, loader.pid, os.WEXITED | os.WNOWAIT)
@@ -121,21 +121,20 @@ optimizer = torch.optim.SGD(model.parameters())
 signal.signal(signal.SIGTERM, lambda *_: world.leave())
 for world in elastic(model, optimizer):
     with world:
-        batches = iter(torch.utils.data.DataLoader(range(99), num_workers=1))
+        first, second = (iter(torch.utils.data.DataLoader(range(99), num_workers=1)) for _ in 'ab')
         try:
             signal.raise_signal(signal.SIGTERM)
             if sys.argv[1] == "evaluation":
-                kill_the_loader()
+                kill_the_loader(first)
             optimizer.step()
         finally:
-            if sys.argv[1] == "save":
-                kill_the_loader()
+            kill_the_loader(second)
             print("saved after", sys.exc_info()[0].__name__)
 """
 
 
 @pytest.mark.parametrize(
-    ("during", "error"), [("evaluation", "RuntimeError"), ("save", "SystemExit")]
+    ("during", "error"), [("evaluation", "RuntimeError"), ("training", "SystemExit")]
 )
 def test_the_death_of_a_loader_ends_the_loop_but_not_the_save(during: str, error: str) -> None:
     assert execute(sys.executable, "-c", LOADING, during).stdout == f"saved after {error}\n"
