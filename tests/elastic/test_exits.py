@@ -102,9 +102,10 @@ def test_ctrl_c_before_torchruns_first_look_at_its_workers_lets_them_save(cluste
 
 BROKEN_AGENT = """
 import runpy, sys
-from rdzv.torch.export import WorkerExport
+from rdzv.torch import export, handler
 
-WorkerExport.publish = lambda *_: 1 / 0
+handler.CRASHING_S_MAX = 0.5
+export.WorkerExport.publish = lambda *_: 1 / 0
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
@@ -114,4 +115,5 @@ def test_an_agent_whose_own_error_keeps_coming_makes_way(cluster: Cluster) -> No
     job = Job(cluster, "1", restarts=100, conf={"elastic": "yes"})
     node = job.add(prefix=[sys.executable, "-c", BROKEN_AGENT])
     assert node.wait(3 * TIMEOUT_S) == 1
-    assert "gives up after 3 restarts without a step: ZeroDivisionError" in node.log
+    assert "s without a step: ZeroDivisionError" in node.log
+    assert "kind=failed" in job.server.log

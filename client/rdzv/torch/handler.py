@@ -9,10 +9,12 @@ import atexit
 import contextlib
 import functools
 import logging
+import math
 import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from types import FrameType
@@ -57,8 +59,10 @@ log = logging.getLogger("rdzv")
 DRAINED = (api.RendezvousError, SignalException, SystemExit, KeyboardInterrupt)
 """If torch shuts down with one of these, the node is leaving but its workers did not fail."""
 
-CRASHES_MAX = 3
-"""A restart mends a passing error of the supervisor. One that keeps coming needs another node."""
+CRASHING_S_MAX = 300.0
+"""Restarts outlast a passing error of the supervisor, such as a full disk. One that lasts this long
+needs another node.
+"""
 
 AGENT_SHUTS_DOWN_FIRST = "_rdzv_handler" in LocalElasticAgent._shutdown.__code__.co_names
 """Up to torch 2.7 the agent calls `shutdown()` before the launcher knows the result. The launcher
@@ -141,7 +145,7 @@ class RdzvHandler(RendezvousHandler):
         self._settings = settings
         self._node = Node(client, local_addr or "")
         self._node.reserve_port()  # now, before other nodes are waiting for this one
-        self._was_in_world, self._crashes = False, 0
+        self._was_in_world, self._crashing_since = False, math.inf
         self._export = WorkerExport(client)
         self._finished = False
         self._finish_confirmed = False
@@ -331,14 +335,14 @@ class RdzvHandler(RendezvousHandler):
     def _give_up_after_crashes(self) -> None:
         """Those restarts count against no limit of torchrun, and each holds the whole job up."""
         if (supervisor := self._supervisor) is not None:
-            self._crashes = supervisor.crashes(self._crashes)
-            if self._crashes >= CRASHES_MAX:
+            self._crashing_since = supervisor.crashing_since(self._crashing_since)
+            if (lasted_s := time.monotonic() - self._crashing_since) > CRASHING_S_MAX:
                 text = (
-                    f"this agent gives up after {self._crashes} restarts without a step: "
+                    f"this agent gives up after restarting for {lasted_s:.0f} s without a step: "
                     f"{supervisor.crash}. If this node is healthy, please report it"
                 )
                 log.error("rdzv[%s] %s", self._run, text)
-                raise api.RendezvousError(text)
+                raise RuntimeError(text)  # A rendezvous error would count as an orderly leave.
 
     def _torch_error(self, error: RdzvError) -> Exception:
         log.error("rdzv[%s] %s", self._run, error)  # torchrun buries it below a long traceback.

@@ -156,9 +156,11 @@ class Supervisor:
             return self._failure
         return "" if self._outdated else earlier
 
-    def crashes(self, earlier: int) -> int:
-        """Count the supervisors that have crashed in a row, without a step in between."""
-        return (0 if self._pool.first(Did.PROGRESS) else earlier) + 1 if self.crash else 0
+    def crashing_since(self, earlier: float) -> float:
+        """Return since when supervisors have crashed without a step in between, or infinity."""
+        if not self.crash:
+            return math.inf
+        return min(time.monotonic(), math.inf if self._pool.first(Did.PROGRESS) else earlier)
 
     def close(self, *, outlast: bool = False) -> None:
         if outlast:
