@@ -49,7 +49,7 @@ class Ordinary:
     def check(self) -> None:
         if self._leaves and not self._left:
             self._left = True  # A second signal must not interrupt the `finally` blocks.
-            overlook_loaders()  # Nor must their death. Until now, it could end a long evaluation.
+            overlook_loaders()  # Nor must a dead loader, even if the script catches this exit.
             raise SystemExit(TERMINATED)
 
     def leave(self, reason: str) -> None:
