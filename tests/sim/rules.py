@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyRequest, Error, Fence, Joined, View
+from rdzv_server.core.state.runs import Run
 from tests.sim.agent import LEASE_S, Agent, Stage
 from tests.sim.communicators import ID_S
 from tests.sim.worker import FINAL, Worker
@@ -33,6 +34,13 @@ CLIENT_MISTAKES = frozenset((
     ErrorCode.UNAUTHENTICATED,
 ))  # fmt: skip
 """A correct client never gets these errors, whatever the network does to its requests."""
+
+REPLY_S = 0.5
+"""Enough for a store's port to open, and for the ranks to reach their nodes."""
+
+
+def keeps_places_free(run: Run) -> bool:
+    return run.live is None and "that had a rank before" in run.reason
 
 
 class Rules:
@@ -165,11 +173,23 @@ class Rules:
                     raise AssertionError(f"S33: {agent.label} is well and was declared lost")
 
     def at_rest(self) -> None:
-        """After the healing each agent runs, exits, lacks a quorum or stands by (L3, L4)."""
-        for agent in self._world.agents:
+        """After the healing each agent runs, exits, lacks a quorum or stands by (L3, L4).
+
+        A run that waits for the participants of a lost state (L1) is judged when its joins end.
+        """
+        world, tables = self._world, self._world.server.core.tables
+        held = {run.id: run for run in tables.runs.values() if keeps_places_free(run)}
+        for agent in world.agents:
             if agent.alive:
                 self.waits(agent)
-                self._rests(agent)
+                if agent.run not in held:
+                    self._rests(agent)
+        for name, run in held.items():
+            left_s = run.renewed_at + world.policies[name].join_timeout_ms / 1000 - tables.t
+            world.clock.run_until(world.clock.now + max(0.0, left_s) + REPLY_S)
+            for agent in world.of_run(name):
+                if agent.alive:
+                    self._rests(agent)
 
     def _rests(self, agent: Agent) -> None:
         run = self._world.server.core.tables.runs.get(agent.run)
