@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable
 
+from rdzv.session.abandoned import Abandoned
 from rdzv.session.auth import Prover
 from rdzv.session.events import Answered, Event, SessionState, StateChanged
 from rdzv.session.session import ClientSession
@@ -15,6 +16,23 @@ from tests.sim.server import SimServer
 
 BOTH_WAYS, UP, DOWN = "both ways", "up", "down"
 """The directions in which a link can be cut. A new connection needs both."""
+
+
+class _SilentLink:
+    """A link that the client has given up. What still arrives stays in its socket."""
+
+    def __init__(self, link: Link) -> None:
+        self.link, self.unread = link, b""
+
+    def receive(self) -> bytes:
+        data, self.unread = self.unread, b""
+        if not data and self.link.down.dead:
+            raise ConnectionResetError
+        return data
+
+    def close(self) -> None:
+        self.link.down.dead = True
+        self.link.up.close("closed by the client")
 
 
 class Client:
@@ -36,8 +54,8 @@ class Client:
         self._token = token
         self.incarnation = b"" if isinstance(hello, HelloAdmin) else hello.incarnation
         self.link: Link | None = None
-        self._abandoned: Link | None = None
-        """A connection that fell silent. It stays open until the next welcome."""
+        self._abandoned = Abandoned()
+        self._silent: _SilentLink | None = None
         self.running = True
         self.frozen = self._forever = False
         self.cut = ""
@@ -72,7 +90,7 @@ class Client:
         """End the process. The kernel closes its socket."""
         self.running = False
         self.session.close()
-        self._abandon(None)
+        self._abandoned.close()
         if self.link is not None:
             self.link.up.close("connection closed")
             if killed:
@@ -106,7 +124,7 @@ class Client:
         """Drop all traffic in these directions and let new connections time out."""
         self.cut = directions
         self.impaired_until = float("inf")
-        for link in filter(None, (self.link, self._abandoned)):
+        for link in filter(None, (self.link, self._silent.link if self._silent else None)):
             if directions in (UP, BOTH_WAYS):
                 link.up.cut()
             if directions in (DOWN, BOTH_WAYS):
@@ -141,10 +159,11 @@ class Client:
         session.tick(now)
         if session.wants_disconnect and self.link is not None:
             link, self.link = self.link, None
-            link.down.dead = True
             if session.keep_open:
-                self._abandon(link)
+                self._silent = _SilentLink(link)
+                self._abandoned.keep(self._silent)
             else:
+                link.down.dead = True
                 link.up.close("closed by the client")
             session.disconnected(now, session.last_error)
         attempt_at = session.reconnect.attempt_at
@@ -159,7 +178,7 @@ class Client:
             else:
                 self._event(event)
                 if isinstance(event, StateChanged) and event.state is not SessionState.SUSPENDED:
-                    self._abandon(None)
+                    self._abandoned.close()
                     self.running &= event.state is not SessionState.OVER
         due = session.next_deadline()
         if due is not None and self.running:
@@ -167,11 +186,6 @@ class Client:
             if at < self._wakes_at:
                 self._wakes_at = at
                 self._clock.at(at, self._wake)
-
-    def _abandon(self, link: Link | None) -> None:
-        earlier, self._abandoned = self._abandoned, link
-        if earlier is not None:
-            earlier.up.close("closed by the client")
 
     def _wake(self) -> None:
         if self._clock.now < self._wakes_at:
@@ -182,6 +196,7 @@ class Client:
     def _connect(self) -> None:
         session, clock = self.session, self._clock
         attempt_s = session.reconnect.attempt_s
+        self._abandoned.before_attempt()
         session.connecting()
         if self.cut:
             clock.after(attempt_s, lambda: self.when_running(self._not_reached))
@@ -224,6 +239,8 @@ class Client:
         if self.link is link:  # nothing is read from a socket that is closed
             self.session.received(self._clock.now, data)
             self._pump()
+        elif self._silent is not None and self._silent.link is link:
+            self._silent.unread += data
 
     def _dropped(self, link: Link, reason: str) -> None:
         if self.link is link:

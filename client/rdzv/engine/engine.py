@@ -35,6 +35,7 @@ from rdzv.engine.revocations import Key, Listener, Revocations
 from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import CertificateError
 from rdzv.engine.transport import Transport
+from rdzv.session.abandoned import Abandoned
 from rdzv.session.events import Answered, Event, SessionState, StateChanged
 from rdzv.session.session import ClientSession
 from rdzv.session.wire import Hello
@@ -108,7 +109,7 @@ class Engine:
         self._inbox: deque[Call | Callable[[], None]] = deque()
         self._starts: dict[LazyThread, float] = {}
         self._connection: Transport | None = None
-        self._abandoned = transport.Abandoned()
+        self._abandoned = Abandoned()
         self._servers, self._resolver = ServerList(self.endpoints), Resolver()
         self._epochs_due = len(self.endpoints) > 1 and isinstance(hello, HelloNode)
         self._names_due = isinstance(hello, HelloWorker)

@@ -172,30 +172,3 @@ class Transport:
             with contextlib.suppress(OSError, ValueError):
                 self.sock.unwrap()  # Send close_notify without waiting for the reply.
         self.sock.close()
-
-
-class Abandoned:
-    """Holds a connection that has fallen silent. The server would take its close for a death."""
-
-    def __init__(self) -> None:
-        self._connection: Transport | None = None
-        self._answers = False
-
-    def keep(self, connection: Transport) -> None:
-        self.close()
-        self._connection = connection
-
-    def before_attempt(self) -> None:
-        """Close it if the last attempt failed although the server was back. It may be full."""
-        if self._answers:
-            self.close()
-        elif self._connection is not None:
-            try:
-                self._answers = bool(self._connection.receive())
-            except OSError:
-                self.close()
-
-    def close(self) -> None:
-        connection, self._connection, self._answers = self._connection, None, False
-        if connection is not None:
-            connection.close()
