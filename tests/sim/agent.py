@@ -267,6 +267,8 @@ class Agent:
                 self.world.rules.viewed(self, event)
                 if event.ended is not None:
                     self._trace(f"{self.node_id} told {event.fence} ended: {event.ended.kind}")
+            case msg.Progress(standby=True):
+                self.world.rules.stands_by(self)
             case msg.NcclRevoked():
                 for one in self.communicators:
                     one.revoked(event)

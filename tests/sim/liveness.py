@@ -11,7 +11,6 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules.tcpstore import RETRY_S
 from tests.sim.agent import JOIN_S, LEASE_S, STOP_S, Agent, Stage
 from tests.sim.client import BOTH_WAYS, DOWN, UP
-from tests.sim.rules import keeps_places_free
 from tests.sim.workload import TURN_S_MAX
 
 if TYPE_CHECKING:
@@ -86,7 +85,7 @@ class HealedQuorum:
 
     def keeps_places_free(self) -> bool:
         run = self._world.server.core.tables.runs.get(self._run)
-        return run is not None and keeps_places_free(run)
+        return run is not None and self._world.rules.keeps_places_free(run)
 
     def _may_go_on(self, agent: Agent) -> bool:
         """True if it has work left, is reachable and has not been replaced."""

@@ -39,10 +39,6 @@ REPLY_S = 0.5
 """Enough for a store's port to open, and for the ranks to reach their nodes."""
 
 
-def keeps_places_free(run: Run) -> bool:
-    return run.live is None and "that had a rank before" in run.reason
-
-
 class Rules:
     """Checks each message against the earlier ones of its history."""
 
@@ -55,11 +51,14 @@ class Rules:
         self._epochs: dict[int, list[int]] = {}
         """The epochs in which each process had a rank. It never returns to an earlier one (S2)."""
         self._viewed: dict[int, Fence] = {}
+        self._standbys: set[Agent] = set()
+        """These have seen their job run without them, and have had no rank since."""
         self._newest: dict[tuple[str, str, int], tuple[Agent, Fence]] = {}
         """The newest process that got a rank, and its last fence, by run, node and epoch."""
 
     def assigned(self, agent: Agent, joined: Joined) -> None:
         """Check an assignment (S1, S3, S4)."""
+        self._standbys.discard(agent)
         key = (agent.run, joined.fence)
         table = (joined.digest, joined.world_size)
         assert self._digests.setdefault(key, table) == table, f"S3: {key} has two member tables"
@@ -115,6 +114,19 @@ class Rules:
         if last is not None and self._state(view.fence) == self._state(last) and view.fence < last:
             raise AssertionError(f"S10: {agent.label} believes in {view.fence} after {last}")
         self._viewed[agent.process] = view.fence
+
+    def stands_by(self, agent: Agent) -> None:
+        self._standbys.add(agent)
+
+    def keeps_places_free(self, run: Run) -> bool:
+        """Return True if the run waits for the participants of a lost state, and may do so (L1)."""
+        if run.live is not None or "that had a rank before" not in run.reason:
+            return False
+        is_due = not run.formed and any(
+            agent.run == run.id and agent.node_id in run.members for agent in self._standbys
+        )
+        assert is_due, f"L1: {run.id} waits for former participants without a former standby"
+        return True
 
     def join_refused(self, agent: Agent, reply: Error) -> None:
         crossed = agent.leaving and reply.code == ErrorCode.NOT_A_MEMBER
@@ -178,7 +190,7 @@ class Rules:
         A run that waits for the participants of a lost state (L1) is judged when its joins end.
         """
         world, tables = self._world, self._world.server.core.tables
-        held = {run.id: run for run in tables.runs.values() if keeps_places_free(run)}
+        held = {run.id: run for run in tables.runs.values() if self.keeps_places_free(run)}
         for agent in world.agents:
             if agent.alive:
                 self.waits(agent)

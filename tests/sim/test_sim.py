@@ -11,6 +11,7 @@ import pytest
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyReply, Error, Fence, Released
+from rdzv_server.core.state.runs import Run
 from tests.sim.campaign import Case, cases, play
 from tests.sim.workload import BarrierRules
 from tests.sim.world import Mode, World
@@ -110,6 +111,13 @@ def test_losing_a_node_with_unread_bytes_is_a_violation() -> None:
     world.rules.lost(agent.incarnation, unread=False)
     with pytest.raises(AssertionError, match=r"S33: .* heard by the kernel"):
         world.rules.lost(agent.incarnation, unread=True)
+
+
+def test_waiting_for_former_participants_without_a_former_standby_is_a_violation() -> None:
+    run = Run("run0", 0)
+    run.reason = "a standby saw this job run: last call for 2 that had a rank before"
+    with pytest.raises(AssertionError, match="L1"):
+        World(3).rules.keeps_places_free(run)
 
 
 def test_two_holders_of_one_rank_are_a_violation() -> None:
