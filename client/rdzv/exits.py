@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from itertools import pairwise
 from types import CodeType, FrameType
 
+_DELETED = object()
+
 
 def in_signal_handler(frames: Iterable[FrameType]) -> bool:
     """Return True if one of these frames, outermost first, belongs to a signal handler.
@@ -16,11 +18,10 @@ def in_signal_handler(frames: Iterable[FrameType]) -> bool:
     proof is gone if the handler deletes its arguments, so then its code has to identify it.
     """
     for caller, frame in pairwise(frames):
-        if any(argument is caller for argument in _arguments(frame)):
+        arguments = _arguments(frame)
+        if any(one is caller for one in arguments):
             return True
-        names, rest, _, values = inspect.getargvalues(frame)
-        deleted = any(name not in values for name in (*names, rest) if name)
-        if deleted and _is_handler(frame.f_code):
+        if any(one is _DELETED for one in arguments) and _is_handler(frame.f_code):
             return True
     return False
 
@@ -37,10 +38,9 @@ def is_handling(number: int, frame: FrameType) -> bool:
 
 def _arguments(frame: FrameType) -> list[object]:
     names, rest, _, values = inspect.getargvalues(frame)
-    arguments = [values.get(name) for name in names]
-    if rest and isinstance(values.get(rest), tuple):
-        arguments += values[rest]
-    return arguments
+    more = values.get(rest, _DELETED) if rest else ()
+    arguments = [values.get(name, _DELETED) for name in names]
+    return [*arguments, *more] if isinstance(more, tuple) else [*arguments, more]
 
 
 def _is_handler(code: CodeType) -> bool:
