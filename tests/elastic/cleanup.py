@@ -77,6 +77,8 @@ def busy(**_: object) -> None:
     optimizer = Slow(model.parameters())
     if "handler" in place:
         signal.signal(signal.SIGTERM, lambda *_: None)
+    if "leave()" in place:
+        signal.signal(signal.SIGTERM, lambda *_: world.leave())
     try:
         for world in elastic(model, optimizer, load=lambda: stay("load")):
             with world:

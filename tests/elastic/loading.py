@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
+from collections.abc import Iterator
 from multiprocessing.popen_fork import Popen
 from pathlib import Path
 from typing import Any, cast
@@ -154,3 +155,17 @@ def uses_other_loaders(**_: object) -> None:
                     collate_fn=lambda _: callable(signal.getsignal(signal.SIGTERM)),
                 )  # fmt: skip
                 report("loaded", protected=handled)
+
+
+def looks_at_a_starting_loader(**_: object) -> None:
+    """Look from the sampler, which torch calls during the start. Another thread could look too."""
+
+    class Sampler:
+        def __iter__(self) -> Iterator[int]:
+            report("looked", unchanged=loader.worker_init_fn is None)
+            yield 0
+
+    for world in elastic():
+        with world:
+            loader: Any = DataLoader(cast("Any", [0]), sampler=Sampler(), num_workers=1)
+            list(loader)

@@ -27,7 +27,9 @@ def test_a_script_that_leaves_from_its_own_handler_runs_its_cleanup(cluster: Clu
 
 
 @slow
-@pytest.mark.parametrize("place", ["evaluation", "evaluation with a handler", "step", "load"])
+@pytest.mark.parametrize(
+    "place", ["evaluation", "evaluation with a handler", "evaluation with leave()", "step", "load"]
+)
 def test_sigterm_during_long_work_runs_the_cleanup_if_the_state_is_whole(
     cluster: Cluster, place: str
 ) -> None:

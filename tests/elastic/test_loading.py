@@ -79,3 +79,9 @@ def test_loaders_that_cannot_be_protected_are_left_as_they_are(cluster: Cluster)
     node = add(Job(cluster, "1"), "uses_other_loaders")
     succeed([node])
     assert [one["protected"] for one in node.events("loaded")] == [True, False, False]
+
+
+def test_a_loader_stays_unchanged_while_it_starts_so_threads_can_share_it(cluster: Cluster) -> None:
+    node = add(Job(cluster, "1"), "looks_at_a_starting_loader")
+    succeed([node])
+    assert node.last("looked")["unchanged"]

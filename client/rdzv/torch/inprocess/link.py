@@ -61,6 +61,11 @@ UNWIND_S = 2.0
 interruption. One that takes longer is stuck in a collective.
 """
 
+LEAVER_SHARE = 2 / 3
+"""A script that calls `leave` saves in `finally`. It is interrupted after this share of torchrun's
+shutdown timeout, so that the rest is left for that save.
+"""
+
 PASSED_ON = {signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
 """torchrun may stop its workers with one of these in place of SIGTERM."""
 
@@ -199,7 +204,7 @@ class Link:
         """The script has sent itself SIGTERM, and believes that it is dead."""
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
-        self._stands_by = self._handles = False
+        self._stands_by = self._handles = self._leaves = False
         self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
@@ -235,6 +240,10 @@ class Link:
 
     def tell(self, what: Did, text: str = "", stay: Stay | None = None) -> None:
         self._channel.send(Update(what, (stay or self.stay).number, printable(text)))
+
+    def leave(self, reason: str) -> None:
+        self._leaves = True
+        self.tell(Did.LEAVE, reason)
 
     def break_world(self, reason: str, stay: Stay) -> None:
         """Shut the gate, and ask for a new world."""
@@ -412,7 +421,7 @@ class Link:
                 else:
                     self._take_signals()
                 self.changed.notify_all()
-                if self._released and self._terminated:
+                if self._released and (self._terminated or (self._leaves and self.signalled)):
                     self._terminate()
 
     def _terminate(self) -> None:
@@ -425,12 +434,16 @@ class Link:
         was_saving = _is_saving()  # The script may have yet to give the file its name.
         if unwinds():
             return
+        is_acting = self._may_be_acting()
+        if is_acting and not self._terminated:
+            self._wake()
+            return
         if self.stay is not self.newest:  # The job goes on, and a late save could undo a newer one.
             _last_words("it is stuck here:")
             faulthandler.dump_traceback(2)
         elif self._stands_by:
             _last_words("the job may have gone on without it")
-        elif was_saving or _is_saving() or time.monotonic() < self._handled_at + self._shutdown_s:
+        elif was_saving or _is_saving() or is_acting:
             # torchrun's shutdown timeout ends this wait.
             self._wake()  # Look again, but first notice if the agent is gone.
             return
@@ -442,6 +455,11 @@ class Link:
                     return
             _last_words("SIGTERM found it in a collective, in a step, or without its state")
         os._exit(TERMINATED)
+
+    def _may_be_acting(self) -> bool:
+        """Return True if the script still has time to act on a SIGTERM that it has handled."""
+        share = LEAVER_SHARE if self._leaves else 1.0
+        return time.monotonic() < self._handled_at + share * self._shutdown_s
 
     def note_sigterm(self, *, is_own: bool) -> None:
         self.killed_itself |= is_own

@@ -34,6 +34,16 @@ must not hurry them: a loader that is stopped may hold a lock which the next one
 """
 
 
+class _Protected:
+    """Shows torch a loader with another `worker_init_fn`. Threads may share the real one."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader, self.worker_init_fn = loader, functools.partial(_begin, loader.worker_init_fn)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+
 def protect_loaders(is_leaving: Callable[[], bool]) -> None:
     """Let the loaders that start from now on ignore SIGTERM."""
     start = Batches.__init__
@@ -43,12 +53,9 @@ def protect_loaders(is_leaving: Callable[[], bool]) -> None:
         if not _can_protect(loader):
             start(batches, loader)
             return
-        own = loader.worker_init_fn
-        loader.worker_init_fn = functools.partial(_begin, own)
         try:
-            start(batches, loader)
+            start(batches, _Protected(loader))
         finally:
-            loader.worker_init_fn = own
             for process in getattr(batches, "_workers", ()):
                 popen: Any = weakref.proxy(process._popen)  # A cycle would keep the pipes open.
                 popen.terminate = functools.partial(_stop, popen)

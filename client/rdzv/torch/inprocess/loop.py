@@ -363,7 +363,7 @@ class _Trainer(Ordinary):
         self._gate.check()
 
     def leave(self, reason: str) -> None:
-        self._link.tell(Did.LEAVE, reason)
+        self._link.leave(reason)
 
     def end_world(self, error: BaseException | None) -> bool:
         """Return True if the error only ends this world, and not the program."""
