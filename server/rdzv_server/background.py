@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import threading
+import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Generic, TypeVar
@@ -22,18 +23,22 @@ def in_thread(name: str, work: Callable[[], T]) -> Future[T]:
     """
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            result.set_result(work())
-        except Exception as error:  # noqa: BLE001 (the caller raises it)
-            result.set_exception(error)
-
     try:
-        threading.Thread(target=run, name=name, daemon=True).start()
+        threading.Thread(target=_run, args=(work, result), name=name, daemon=True).start()
     except RuntimeError as error:
         result.set_exception(OSError(errno.EAGAIN, str(error)))
     return result
+
+
+def _run(work: Callable[[], T], result: Future[T]) -> None:
+    try:
+        result.set_result(work())
+    except Exception as error:  # noqa: BLE001 (the caller raises it)
+        # The error keeps its frames. If their variables led back to it, the cycle would stay in
+        # memory with all that they hold, because the server almost never collects old garbage.
+        traceback.clear_frames(error.__traceback__)
+        result.set_exception(error)
+        del work, result
 
 
 class SingleFlight(Generic[T]):

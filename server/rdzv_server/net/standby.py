@@ -258,8 +258,12 @@ class StandbyConnection(Abortable):
 
     def data_received(self, data: bytes) -> None:
         """Read the preamble, the hello and the proof. Anything after them is ignored."""
-        if self._ignoring_input:
-            return
+        if not self._ignoring_input:
+            self._read(data)
+        if self._ignoring_input:  # The connection may linger, and one read can be large.
+            self._opening, self._frames = b"", None
+
+    def _read(self, data: bytes) -> None:
         if self._frames is None:
             self._opening += data
             opening = sniff(self._opening)
@@ -272,7 +276,7 @@ class StandbyConnection(Abortable):
                 self._redirector.send_on(self)
                 return
             self._frames = FrameBuffer(limits.FRAME_BYTES_MAX_HELLO)
-            data = self._opening[PREAMBLE_BYTES:]
+            data, self._opening = self._opening[PREAMBLE_BYTES:], b""
         self._frames.feed(data)
         try:
             while not self._ignoring_input and (body := self._frames.pop()) is not None:

@@ -271,7 +271,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._verified, self._needs_thread = error is None, False
             self._resume()
         elif isinstance(error, ssl.SSLWantReadError):
-            error.__traceback__ = None  # A cycle would keep OpenSSL's buffers alive.
             self._send()
             self._schedule()
         else:

@@ -241,8 +241,9 @@ class GroupCommit:
         try:
             self._store.commit(changes)
         except Exception as error:  # noqa: BLE001 (any error means that the commit failed)
-            failure = error
-            self._call(lambda: self._retry(number, changes, failure))
+            # The error itself would make a cycle with its frames, which hold copies of the commit.
+            text = str(error) if isinstance(error, StorageError) else repr(error)
+            self._call(lambda: self._retry(number, changes, text))
         else:
             self._took(time.perf_counter() - began)
             self._call(lambda: self._done(number))
@@ -287,14 +288,13 @@ class GroupCommit:
             if self._store is not None:
                 self._jobs.put(self._store.tidy)
 
-    def _retry(self, number: int, changes: dict[bytes, bytes | None], error: Exception) -> None:
+    def _retry(self, number: int, changes: dict[bytes, bytes | None], text: str) -> None:
         """Move a failed commit's changes into the next one. Newer changes take precedence."""
         if self._closed:
             return
         self._stop_watching()
         self._again = changes
         self._waiting = deque((max(at, number + 1), effects) for at, effects in self._waiting)
-        text = str(error) if isinstance(error, StorageError) else repr(error)
         if not self._failed:
             self._failed = True
             self._trouble(text)

@@ -2,12 +2,10 @@
 
 import asyncio
 import contextlib
-import gc
 import os
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from types import FrameType
 
 import pytest
 from aiohttp import web
@@ -15,6 +13,7 @@ from aiohttp import web
 from rdzv_server.http import server
 from rdzv_server.http.server import FIELD_BYTES_MAX, FIELDS_MAX, LINE_BYTES_MAX, HttpServer
 from rdzv_server.net.listen import bind
+from tests.kit.garbage import no_garbage
 from tests.unit.server.http.kit import metrics_of
 from tests.unit.server.net.waiting import PATIENCE_S, until
 
@@ -201,20 +200,9 @@ async def test_a_malformed_request_is_logged_and_not_echoed(
 async def test_no_request_leaves_garbage_for_the_collector(
     running: Running, request_bytes: bytes
 ) -> None:
-    """The server almost never collects old cycles, so each would be a leak."""
-
-    gc.freeze()
-    gc.set_debug(gc.DEBUG_SAVEALL)
-    try:
+    with no_garbage(web.RequestHandler, web.BaseRequest):
         await read_all(running.connect(request_bytes))
         await until(lambda: not running.server.connections)
-        gc.collect()
-        kinds = (BaseException, FrameType, web.RequestHandler, web.BaseRequest)
-        assert not [one for one in gc.garbage if isinstance(one, kinds)]
-    finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
-        gc.unfreeze()
 
 
 async def test_a_body_is_not_waited_for(running: Running) -> None:

@@ -173,3 +173,12 @@ async def test_t11_one_ticket_protects_only_half_of_the_places(
 async def test_a_hello_that_repeats_a_field_is_dropped(port: Dialer) -> None:
     body = b"\x94\x01\x01\xabhello_admin\xde\x01\x00" + b"\xa3run\xa1r" * 256
     await (await port.connect(PREAMBLE + len(body).to_bytes(4, "big") + body)).dropped()
+
+
+@pytest.mark.parametrize("start", [b"junk", PREAMBLE, PREAMBLE[:-1], HELLO], ids=range(4))
+async def test_a_connection_keeps_no_input_that_it_ignores(
+    redirector: Redirector, start: bytes
+) -> None:
+    connection = redirector.protocol()
+    connection.data_received(start + b"\xff" * 200_000)
+    assert (connection._opening, connection._frames) == (b"", None)

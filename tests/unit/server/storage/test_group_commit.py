@@ -13,6 +13,7 @@ from rdzv_server.core.events import Effect, Persist, Report
 from rdzv_server.storage import bundle, group_commit
 from rdzv_server.storage.base import StorageError
 from rdzv_server.storage.group_commit import GroupCommit
+from tests.kit.garbage import no_garbage
 from tests.unit.server.net.waiting import PATIENCE_S, pause, until
 
 Changes = Mapping[bytes, bytes | None]
@@ -319,6 +320,13 @@ async def test_effects_wait_until_a_failed_commit_succeeds(bench: Bench, disk: D
     await until(lambda: bench.commits.clean)
     assert bench.done == ["first", "behind", "meanwhile", "second"]
     assert disk.made == [{b"a": b"1", b"b": b"2"}]
+
+
+async def test_a_failed_commit_leaves_no_garbage(bench: Bench, disk: Disk) -> None:
+    with no_garbage():
+        bench.take("reply", a=b"1")
+        disk.finish_one(StorageError("no space left", "full"))
+        await begun(disk, 2)
 
 
 async def test_failure_and_recovery_are_reported_once_each(bench: Bench, disk: Disk) -> None:
