@@ -76,6 +76,7 @@ def test_it_names_missing_nodes_behind_a_token_and_outlasts_the_server(
 
 
 def test_a_password_from_a_file_is_asked_for_once(cluster: Cluster, browser: Browser) -> None:
+    (cluster.folder / "password").touch(0o600)
     (cluster.folder / "password").write_text("a long password/jk\n")
     _, link = start_ui(
         cluster, cluster.server().endpoint, "--password-file", f"{cluster.folder}/password"

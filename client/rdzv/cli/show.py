@@ -1,6 +1,8 @@
 """Formats durations, tables, keys, and the details of a server and of a generation."""
 
 import base64
+import json
+import re
 from collections.abc import Sequence
 from itertools import zip_longest
 
@@ -65,7 +67,11 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def as_json(data: object) -> str:
-    return msgspec.json.format(msgspec.json.encode(data), indent=2).decode()
+    """JSON itself escapes only the controls of ASCII. A terminal obeys others too."""
+    text = msgspec.json.format(msgspec.json.encode(data), indent=2).decode()
+    return re.sub(
+        r"[^\n -~]", lambda c: c[0] if c[0].isprintable() else json.dumps(c[0])[1:-1], text
+    )
 
 
 def problems(status: msg.ServerStatus) -> list[str]:

@@ -2,12 +2,15 @@
 
 import contextlib
 import importlib.util
+import os
 import secrets
+import stat
 from typing import TextIO
 
 import click
 
 from rdzv.cli.common import Target
+from rdzv_proto.auth import check_private
 
 PORT = 29580
 """This is near the server's ports, but beyond those that people pick for a second server."""
@@ -46,6 +49,8 @@ def ui(target: Target, host: str, port: int, password_file: TextIO | None) -> No
                 f"--password-file {password_file.name}: its first line must have "
                 f"{PASSWORD_CHARS_MIN} to {PASSWORD_CHARS_MAX} characters"
             )
+        if stat.S_ISREG(mode := os.fstat(password_file.fileno()).st_mode):  # It may be a pipe.
+            check_private(mode, f"--password-file {password_file.name}", password_file.name)
     target.admin().close()  # A wrong address or token is better reported here than on the page.
 
     import asyncio

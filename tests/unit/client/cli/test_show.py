@@ -271,3 +271,11 @@ def test_the_document_of_keys_holds_text_as_text_and_bytes_as_base64() -> None:
         {"key": "b", "revision": 2, "value_bytes": 1, "value_base64": "/w=="},
         {"key": "n", "revision": 3, "value_bytes": 9},
     ]
+
+
+def test_json_has_no_character_that_a_terminal_would_obey() -> None:
+    key = "größe \x1b \x7f \x9b \u202e \U000e0001"
+    text = show.as_json(key)
+    assert text.isprintable()
+    assert "größe" in text
+    assert json.loads(text) == key

@@ -64,10 +64,13 @@ def test_a_mistake_at_the_start_is_one_line_with_its_exit_code(
     server: FakeServer, tmp_path: Path
 ) -> None:
     (tmp_path / "short").write_text("1234\n")
+    (tmp_path / "public").write_text(PASSWORD)
+    (tmp_path / "public").chmod(0o644)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         for words, code, text in (
             (("ui", "--port", str(taken.getsockname()[1])), 1, "choose another --host or --port"),
             (("ui", "--password-file", f"{tmp_path}/short"), 2, "16 to 256 characters"),
+            (("ui", "--password-file", f"{tmp_path}/public"), 2, "chmod"),
             (("--server", f"127.0.0.1:{free_port()}", "--timeout", "0.1", "ui"), 4, "cannot reach"),
         ):
             done = execute(*RDZV, "--server", server.address, "--timeout", "60", *words)
