@@ -34,6 +34,8 @@ class Ordinary:
             return
 
         def note(number: int, frame: FrameType | None) -> None:
+            if not self._terminated:  # A dead loader may end the loop before it calls `leave`.
+                overlook_loaders_in_cleanup()
             self._terminated = True
             own(number, frame)
 

@@ -118,13 +118,13 @@ def kill_the_loader(batches):
 
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters())
-signal.signal(signal.SIGTERM, lambda *_: world.leave())
+signal.signal(signal.SIGTERM, lambda *_: "flag" in sys.argv[1] or world.leave())
 for world in elastic(model, optimizer):
     with world:
         first, second = (iter(torch.utils.data.DataLoader(range(99), num_workers=1)) for _ in 'ab')
         try:
             signal.raise_signal(signal.SIGTERM)
-            if sys.argv[1] == "evaluation":
+            if "evaluation" in sys.argv[1]:
                 kill_the_loader(first)
             optimizer.step()
         finally:
@@ -134,7 +134,12 @@ for world in elastic(model, optimizer):
 
 
 @pytest.mark.parametrize(
-    ("during", "error"), [("evaluation", "RuntimeError"), ("training", "SystemExit")]
+    ("during", "error"),
+    [
+        ("evaluation", "RuntimeError"),
+        ("evaluation, with a flag", "RuntimeError"),
+        ("training", "SystemExit"),
+    ],
 )
 def test_the_death_of_a_loader_ends_the_loop_but_not_the_save(during: str, error: str) -> None:
     assert execute(sys.executable, "-c", LOADING, during).stdout == f"saved after {error}\n"
