@@ -168,7 +168,7 @@ class Metrics:
         phases = dict.fromkeys(PHASES, 0)
         members, participants, standbys = Counter[str](), Counter[str](), Counter[str]()
         for run in self.tables.runs.values():
-            phases["idle" if run.policy is None else run.phase.value] += 1
+            phases[run.shown_phase] += 1
             if not run.members:
                 continue
             name = run.id if len(members) < RUNS_NAMED_MAX else OTHER

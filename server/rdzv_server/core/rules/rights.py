@@ -36,7 +36,7 @@ def check_hello(connection: ConnectionState, hello: HelloNode | HelloWorker) -> 
             ErrorCode.UNAUTHENTICATED,
             f"the certificate is for {', '.join(connection.names[:8]) or 'no name'}, "
             f"not for node id {hello.node_id!r}",
-            "Set the node id to a name of the certificate (--rdzv-conf=node_id=NAME), or give the "
+            "Set the node id to a name of the certificate (RDZV_NODE_ID=NAME), or give the "
             "node a certificate for its host name.",
         )
 

@@ -141,7 +141,7 @@ def _run_status(tables: Tables, run: Run) -> msg.RunStatus:
     mixture = "" if live is None else launches.mixture(live)
     return msg.RunStatus(
         run=run.id,
-        phase="idle" if run.policy is None else run.phase.value,
+        phase=run.shown_phase,
         phase_age_ms=_ms(tables.t - run.phase_at),
         fence=run.fence,
         policy=run.policy,

@@ -423,6 +423,13 @@ class Run:
         return bool(self.announced or self.drains_announced)
 
     @property
+    def shown_phase(self) -> str:
+        """A run that no node has joined is `idle`, until somebody closes it."""
+        return (
+            "idle" if self.policy is None and self.phase is not Phase.CLOSED else self.phase.value
+        )
+
+    @property
     def forming(self) -> bool:
         return self.phase in _FORMING
 

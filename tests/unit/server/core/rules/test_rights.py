@@ -156,7 +156,7 @@ def test_t4_a_node_with_the_certificate_of_another_is_refused(guarded: Guarded) 
     assert code(reply) is ErrorCode.UNAUTHENTICATED
     assert isinstance(reply, msg.Error)
     assert reply.message == "the certificate is for node-3, n3, not for node id 'node-4'"
-    assert "--rdzv-conf=node_id=NAME" in reply.action
+    assert "RDZV_NODE_ID=NAME" in reply.action
     assert "node-4" not in guarded.lab.run("a").members
 
 

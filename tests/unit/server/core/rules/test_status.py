@@ -116,6 +116,13 @@ def test_a_run_without_a_generation_shows_its_keys(lab: Lab) -> None:
     assert (reply.fence, reply.run_keys, reply.keys, reply.value_bytes) == (None, 1, 0, 5)
 
 
+def test_a_run_that_only_had_keys_is_idle_until_it_is_closed(lab: Lab) -> None:
+    lab.node("a").ask(msg.KvSet(key="k", value=b"1"))
+    assert lab.status().phase == "idle"
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    assert lab.status().phase == "closed"
+
+
 def test_keys_of_the_generation_and_of_the_run_are_counted_apart(lab: Lab) -> None:
     a, _ = lab.world("a", "b")
     a.set("x", b"1")
