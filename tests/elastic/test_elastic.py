@@ -148,6 +148,16 @@ def test_a_failure_that_no_step_follows_is_not_a_success(
 
 
 @slow
+def test_a_failed_newcomer_is_not_named_by_the_rank_of_its_warm_up(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", restarts=0)
+    (first,) = job.start(1)
+    job.trains([first, newcomer := job.add()])
+    command(newcomer, "raise")
+    newcomer.error()
+    assert "failed with exit code 1: worker local rank 0" in job.server.log
+
+
+@slow
 def test_a_worker_that_hangs_is_restarted_and_the_log_says_why(cluster: Cluster) -> None:
     job = Job(cluster, "1:3")
     (healthy,) = job.start(1)

@@ -510,7 +510,10 @@ class RdzvHandler(RendezvousHandler):
             return "finished", "", None
         if isinstance(error, ChildFailedError):
             rank, failure = error.get_first_failure()
-            return "failed", f"worker rank {rank}", failure.exitcode
+            # torch knows only the rank at the start, and an elastic worker's may have changed.
+            is_elastic = self._supervisor is not None and self._supervisor.had_workers
+            who = f"local rank {failure.local_rank}" if is_elastic else f"rank {rank}"
+            return "failed", f"worker {who}", failure.exitcode
         if isinstance(error, DRAINED):
             return "drained", type(error).__name__, None
         return "failed", f"{type(error).__name__}: {error}", None

@@ -276,8 +276,7 @@ class StepGate:
         parts, name = self._parts, type(optimizer).__name__
         if not parts.optimizers:  # The body may create its own, and write checkpoints.
             self.check()
-            self._link.report_handler()
-            self._link.stay.own_steps += self._iterations.begins(optimizer)
+            self._link.note_own_step(is_new=self._iterations.begins(optimizer))
             self._strays.note_step(optimizer, self._link.stay.number)
             if not self._link.counts_steps:  # Only a step shows that the body has loaded its state.
                 run_deferred_handlers()

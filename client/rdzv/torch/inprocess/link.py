@@ -285,6 +285,13 @@ class Link:
             stay.steps += 1
             return ""
 
+    def note_own_step(self, *, is_new: bool) -> None:
+        """Count the step of an optimizer that `elastic` was not given. Several may share one."""
+        self.report_handler()
+        if not self.stay.own_steps:
+            self.tell(Did.PROGRESS)
+        self.stay.own_steps += is_new
+
     def complete(self) -> bool:
         """Wait for all workers to complete the loop. Return False if the world ends first."""
         self.tell(Did.COMPLETE)

@@ -9,7 +9,6 @@ import functools
 import multiprocessing
 import os
 import signal
-import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -75,10 +74,10 @@ def overlook_loaders() -> None:
     vars(signal_handling)["_error_if_any_worker_fails"] = lambda: None
 
 
-def overlook_loaders_in_cleanup() -> None:
+def overlook_loaders_in_cleanup(is_cleanup: Callable[[], bool]) -> None:
     """Let a loader's death end the script's work, but not the `finally` blocks that follow."""
     report = vars(signal_handling)["_error_if_any_worker_fails"]
-    vars(signal_handling)["_error_if_any_worker_fails"] = lambda: sys.exc_info()[1] or report()
+    vars(signal_handling)["_error_if_any_worker_fails"] = lambda: is_cleanup() or report()
 
 
 def _can_protect(loader: Any) -> bool:

@@ -28,6 +28,10 @@ class Ordinary:
     _leaves = _left = _terminated = False
     _handler: object = None
 
+    def __init__(self) -> None:
+        self._outer_error = id(sys.exc_info()[1])
+        """The whole training may run in an `except` block. A reference would keep its tensors."""
+
     def watch_sigterm(self) -> None:
         """The script's handler may only set a flag, on which the loop then calls `leave`."""
         if not callable(own := signal.getsignal(signal.SIGTERM)):
@@ -35,7 +39,7 @@ class Ordinary:
 
         def note(number: int, frame: FrameType | None) -> None:
             if not self._terminated:  # A dead loader may end the loop before it calls `leave`.
-                overlook_loaders_in_cleanup()
+                overlook_loaders_in_cleanup(self._is_cleanup)
             self._terminated = True
             own(number, frame)
 
@@ -60,9 +64,13 @@ class Ordinary:
             log.warning("rdzv: this node cannot leave a job that is not elastic (%s)", reason)
         elif not self._leaves:
             self._leaves = True
-            overlook_loaders_in_cleanup()
+            overlook_loaders_in_cleanup(self._is_cleanup)
             log.warning("rdzv: this worker got a signal, and exits at its next step (%s)", reason)
             register_optimizer_step_pre_hook(self._before_step)
+
+    def _is_cleanup(self) -> bool:
+        error = sys.exc_info()[1]
+        return error is not None and id(error) != self._outer_error
 
     def _had_sigterm(self) -> bool:
         """A handler that was set inside the loop is not watched, but it may be the caller."""

@@ -132,6 +132,11 @@ class Supervisor:
         return self.in_charge or self._completed
 
     @property
+    def had_workers(self) -> bool:
+        """True if a worker has reached an elastic loop."""
+        return bool(self._pool.workers)
+
+    @property
     def takes_sigterm(self) -> bool:
         """True if `leave` should handle the next SIGTERM."""
         own = self._pool.first(Did.SET_HANDLER)

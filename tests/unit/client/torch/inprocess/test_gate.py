@@ -3,6 +3,7 @@
 import copy
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -11,8 +12,9 @@ import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
 from rdzv.torch.inprocess import gate
+from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.gate import Iterations, StepGate
-from rdzv.torch.inprocess.link import Stay, WorldEnded
+from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.parts import Parts
 
 pytestmark = pytest.mark.torch
@@ -39,7 +41,9 @@ class Guarded:
         self.optimizers = [torch.optim.AdamW(one.parameters(), fused=fused) for one in self.model]
         self.scaler = torch.amp.GradScaler("cpu")
         self.link = cast("Any", SimpleNamespace(begin_step=lambda: "", counts_steps=False))
-        self.link.report_handler = lambda: None
+        self.told: list[Did] = []
+        self.link.report_handler, self.link.tell = lambda: None, self.told.append
+        self.link.note_own_step = partial(Link.note_own_step, self.link)
         self.gate = StepGate(self.link, torch.device("cpu"))
         self.gate._flag = Flag()  # type: ignore[assignment]
         self.begin()
@@ -609,3 +613,10 @@ def test_a_block_that_ends_normally_after_one_refused_step_has_swallowed_it(
         one.step()
     one.gate.exit_if_swallowed()
     assert len(last_words) == 1
+
+
+def test_the_first_step_of_a_script_without_state_tells_the_agent(one: Guarded) -> None:
+    one.gate.guard(Parts(()))
+    one.step()
+    one.step()
+    assert one.told == [Did.PROGRESS]

@@ -143,3 +143,10 @@ for world in elastic(model, optimizer):
 )
 def test_the_death_of_a_loader_ends_the_loop_but_not_the_save(during: str, error: str) -> None:
     assert execute(sys.executable, "-c", LOADING, during).stdout == f"saved after {error}\n"
+
+
+def test_the_death_of_a_loader_also_ends_a_loop_inside_an_except_block() -> None:
+    script = f"try:\n    1 / 0\nexcept ArithmeticError:\n    exec({LOADING!r})"
+    assert (
+        execute(sys.executable, "-c", script, "evaluation").stdout == "saved after RuntimeError\n"
+    )
