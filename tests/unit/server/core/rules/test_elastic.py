@@ -201,6 +201,24 @@ def test_s37_a_script_that_no_longer_calls_elastic_is_not_told_to_warm_up(
     assert new.code is (ErrorCode.WARM_UP_FIRST if still_calls else None)
 
 
+@pytest.mark.parametrize("still_calls", [True, False])
+@pytest.mark.parametrize("warming_stays", [True, False])
+def test_s37_nodes_that_are_replaced_in_turn_warm_up_side_by_side(
+    lab: Lab, still_calls: bool, warming_stays: bool
+) -> None:
+    launch = msg.Launch(script="train.py", calls_elastic=True)
+    a, b, c, d = lab.nodes("a", "b", "c", "d", rules=policy(2))
+    for node in (a, b):
+        node.join(workers="ready", launch=launch)
+    a.leave("drained")
+    c.join(workers="starting", launch=launch)
+    b.leave("drained")
+    if not warming_stays:
+        c.leave("drained")
+    d.join(workers="stopped", launch=msg.Launch(script="train.py", calls_elastic=still_calls))
+    assert d.code is (ErrorCode.WARM_UP_FIRST if still_calls and warming_stays else None)
+
+
 def admit(old: Node, new: Node) -> None:
     join(new, old)
     assert (old.rank, new.rank) == (0, 1)
