@@ -126,11 +126,21 @@ class Stream(Abortable):
         self._pace.slow_peers.unread(self)
 
     def resume_writing(self) -> None:
+        if self._pieces:  # If a write failed or closed it in here, asyncio would end it twice.
+            asyncio.get_running_loop().call_soon(self._resume_if_empty)
+        else:
+            self._write_more()
+
+    def _resume_if_empty(self) -> None:
+        """TLS may have written a record of its own meanwhile. Then another call follows."""
+        if self._transport is not None and not self._transport.get_write_buffer_size():
+            self._write_more()
+            if self._closing and not self._pieces:
+                self._transport.close()
+
+    def _write_more(self) -> None:
         self._full = False
         self._write_pieces()
-        if self._closing and not self._pieces and self._transport is not None:
-            # If it were closed in here, asyncio would report the end twice.
-            asyncio.get_running_loop().call_soon(self._transport.close)
         if not self._full:
             self._pace.slow_peers.drained(self)
             self._pile(-self._piled_bytes)
@@ -231,13 +241,14 @@ class Stream(Abortable):
 
     def _write_pieces(self) -> None:
         """Write until the transport is full."""
-        while self._pieces and self._transport is not None and not self._full:
+        transport = self._transport
+        while self._pieces and transport and not self._full and not transport.is_closing():
             piece = self._pieces.popleft()
             if len(piece) > PIECE_BYTES:
                 self._pieces.appendleft(piece[PIECE_BYTES:])
                 piece = piece[:PIECE_BYTES]
             self._pieces_bytes -= len(piece)
-            self._transport.write(piece)
+            transport.write(piece)
 
     def finish(self, *, linger: bool = True) -> None:
         """Send what is queued and close. Abort if that takes too long.
@@ -327,8 +338,8 @@ class FrameStream(Stream):
             if not self._paused and self._transport is not None:
                 self._transport.resume_reading()
 
-    def resume_writing(self) -> None:
-        super().resume_writing()
+    def _write_more(self) -> None:
+        super()._write_more()
         if self._paused_until_read:
             self._paused_until_read = False
             self._pace.defer(self.share, self.resume)

@@ -1,6 +1,7 @@
 """Streams count their unsent bytes, with and without TLS, and pace their input."""
 
 import asyncio
+import contextlib
 import os
 import socket
 from collections.abc import AsyncIterator
@@ -29,7 +30,7 @@ from rdzv_server.net.stream import FrameStream, Stream
 from rdzv_server.net.tls_transport import TlsTransport, Verifiers
 from tests.unit.server.net.conftest import Contexts
 from tests.unit.server.net.turns import Loop
-from tests.unit.server.net.waiting import PATIENCE_S
+from tests.unit.server.net.waiting import PATIENCE_S, until
 
 ANSWER_BYTES = 8 << 20
 BUFFERS_BYTES = 2 << 20
@@ -95,6 +96,28 @@ async def test_a_client_that_stops_reading_is_counted_and_cut(link: Link, read: 
     await link.reader.readexactly(read)
     assert link.peer.unsent_bytes > ANSWER_BYTES - read - BUFFERS_BYTES
     assert link.cut_after_a_while()
+
+
+async def test_a_write_that_fails_after_a_pause_ends_the_connection_once(link: Link) -> None:
+    """asyncio would report the end twice, and that error would keep the whole answer in memory."""
+    peer, errors = link.peer, Mock()
+    asyncio.get_running_loop().set_exception_handler(errors)
+    link.write(bytes(ANSWER_BYTES))
+    assert peer._transport is not None
+    write = peer._write_pieces
+    with socket.socket(fileno=os.dup(peer._transport.get_extra_info("socket").fileno())) as near:
+
+        def break_and_write() -> None:
+            near.shutdown(socket.SHUT_WR)
+            write()
+
+        vars(peer)["_write_pieces"] = break_and_write
+        if peer._pieces is None:  # Plain uvloop has taken it all.
+            near.shutdown(socket.SHUT_WR)
+        with contextlib.suppress(OSError):
+            await asyncio.wait_for(link.reader.read(), PATIENCE_S)
+    await until(lambda: peer._transport is None)
+    assert not errors.called
 
 
 async def test_a_closing_stream_copies_no_more_than_its_peer_reads(link: Link) -> None:
