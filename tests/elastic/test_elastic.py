@@ -148,6 +148,15 @@ def test_a_failure_that_no_step_follows_is_not_a_success(
 
 
 @slow
+def test_a_script_without_state_may_succeed_without_a_step_after_a_failure(
+    cluster: Cluster,
+) -> None:
+    node = Job(cluster, "1", restarts=1).add("fails_once_without_state")
+    succeed([node])
+    assert "the evaluation has failed" in node.log
+
+
+@slow
 def test_a_failed_newcomer_is_not_named_by_the_rank_of_its_warm_up(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", restarts=0)
     (first,) = job.start(1)

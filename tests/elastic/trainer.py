@@ -390,6 +390,17 @@ def fails_to_save(**_: object) -> None:
                     raise OSError("the disk is full")
 
 
+def fails_once_without_state(**_: object) -> None:
+    """Fail after the last checkpoint, so that the next start makes no step."""
+    checkpoint = Path(os.environ[EVENTS]).with_name("checkpoint")
+    for world in elastic():
+        with world:
+            if not checkpoint.exists():
+                torch.optim.SGD([torch.ones(1)]).step()
+                checkpoint.touch()
+                raise OSError("the evaluation has failed")
+
+
 def wraps_before_restoring(device: str, width: int, fused: bool, style: str) -> None:
     """Build the model once, but pass it to `world.restore` after DDP has broadcast its weights."""
     report("start")

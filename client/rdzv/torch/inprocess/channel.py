@@ -56,6 +56,8 @@ class Did(enum.Enum):
     """It has the training state."""
     PROGRESS = "progress"
     """It has begun a step, or its world has returned to the checkpoint."""
+    OWN_STEP = "own_step"
+    """A script without state has begun a step. It repeats all work since its checkpoint."""
     HOLD = "hold"
     SHUT = "shut"
     PAUSE = "pause"

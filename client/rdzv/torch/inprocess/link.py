@@ -289,7 +289,7 @@ class Link:
         """Count the step of an optimizer that `elastic` was not given. Several may share one."""
         self.report_handler()
         if not self.stay.own_steps:
-            self.tell(Did.PROGRESS)
+            self.tell(Did.OWN_STEP)
         self.stay.own_steps += is_new
 
     def complete(self) -> bool:
@@ -433,40 +433,46 @@ class Link:
 
     def _terminate(self) -> None:
         """Make the main thread run the script's cleanup. If it cannot, end the process."""
-
-        def unwinds() -> bool:
-            return self.changed.wait_for(lambda: self._exiting or self.closed, UNWIND_S)
-
         self._shut(self.stay, "the worker got SIGTERM")
         was_saving = _is_saving()  # The script may have yet to give the file its name.
-        if unwinds():
+        if self._unwinds():
             return
-        is_acting = self._may_be_acting()
-        if is_acting and not self._terminated:
-            self._wake()
-            return
-        if self.stay is not self.newest:  # The job goes on, and a late save could undo a newer one.
+        is_acting = self._may_be_acting(LEAVER_SHARE if self._leaves else 1.0)
+        if self._terminated or not is_acting:
+            self._exit_if_outdated()
+        if not (is_acting or was_saving or _is_saving()):
+            if self._interrupt():
+                return
+            if not self._may_be_acting(1.0):
+                _last_words("SIGTERM found it in a collective, in a step, or without its state")
+                os._exit(TERMINATED)
+        # torchrun's shutdown timeout ends this wait.
+        self._wake()  # Look again, but first notice if the agent is gone.
+
+    def _unwinds(self) -> bool:
+        return self.changed.wait_for(lambda: self._exiting or self.closed, UNWIND_S)
+
+    def _may_be_acting(self, share: float) -> bool:
+        """Return True for this share of torchrun's timeout after the script has handled SIGTERM."""
+        return time.monotonic() < self._handled_at + share * self._shutdown_s
+
+    def _exit_if_outdated(self) -> None:
+        """If the job goes on, a late save could undo a newer one."""
+        if self.stay is not self.newest:
             _last_words("it is stuck here:")
             faulthandler.dump_traceback(2)
-        elif self._stands_by:
+            os._exit(TERMINATED)
+        if self._stands_by:
             _last_words("the job may have gone on without it")
-        elif was_saving or _is_saving() or is_acting:
-            # torchrun's shutdown timeout ends this wait.
-            self._wake()  # Look again, but first notice if the agent is gone.
-            return
-        else:
-            if signal.getsignal(INTERRUPT) == self._on_interrupt:
-                self._overdue = True
-                signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
-                if unwinds():
-                    return
-            _last_words("SIGTERM found it in a collective, in a step, or without its state")
-        os._exit(TERMINATED)
+            os._exit(TERMINATED)
 
-    def _may_be_acting(self) -> bool:
-        """Return True if the script still has time to act on a SIGTERM that it has handled."""
-        share = LEAVER_SHARE if self._leaves else 1.0
-        return time.monotonic() < self._handled_at + share * self._shutdown_s
+    def _interrupt(self) -> bool:
+        """Return True if that has made the main thread begin its cleanup."""
+        if signal.getsignal(INTERRUPT) != self._on_interrupt:
+            return False
+        self._overdue = True
+        signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
+        return self._unwinds()
 
     def note_sigterm(self, *, is_own: bool) -> None:
         self.killed_itself |= is_own

@@ -69,8 +69,9 @@ class Ordinary:
             register_optimizer_step_pre_hook(self._before_step)
 
     def _is_cleanup(self) -> bool:
+        """Some scripts evaluate in the `except StopIteration` at the end of an epoch."""
         error = sys.exc_info()[1]
-        return error is not None and id(error) != self._outer_error
+        return not isinstance(error, StopIteration | None) and id(error) != self._outer_error
 
     def _had_sigterm(self) -> bool:
         """A handler that was set inside the loop is not watched, but it may be the caller."""

@@ -31,7 +31,7 @@ from rdzv.torch.launch import SHUTDOWN_S
 
 LASTING = {
     Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP,
-    Did.PROGRESS,
+    Did.PROGRESS, Did.OWN_STEP,
 }  # fmt: skip
 """These updates are about the process, so they count in any world."""
 

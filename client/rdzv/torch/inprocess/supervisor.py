@@ -165,7 +165,8 @@ class Supervisor:
         """Return since when supervisors have crashed without a step in between, or infinity."""
         if not self.crash:
             return math.inf
-        return min(time.monotonic(), math.inf if self._pool.first(Did.PROGRESS) else earlier)
+        has_stepped = self._pool.first(Did.PROGRESS, Did.OWN_STEP)
+        return min(time.monotonic(), math.inf if has_stepped else earlier)
 
     def close(self, *, outlast: bool = False) -> None:
         if outlast:

@@ -619,4 +619,4 @@ def test_the_first_step_of_a_script_without_state_tells_the_agent(one: Guarded) 
     one.gate.guard(Parts(()))
     one.step()
     one.step()
-    assert one.told == [Did.PROGRESS]
+    assert one.told == [Did.OWN_STEP]

@@ -126,6 +126,11 @@ for world in elastic(model, optimizer):
             signal.raise_signal(signal.SIGTERM)
             if "evaluation" in sys.argv[1]:
                 kill_the_loader(first)
+            if sys.argv[1] == "end of an epoch":
+                try:
+                    next(iter(()))
+                except StopIteration:
+                    kill_the_loader(first)
             optimizer.step()
         finally:
             kill_the_loader(second)
@@ -138,6 +143,7 @@ for world in elastic(model, optimizer):
     [
         ("evaluation", "RuntimeError"),
         ("evaluation, with a flag", "RuntimeError"),
+        ("end of an epoch", "RuntimeError"),
         ("training", "SystemExit"),
     ],
 )
