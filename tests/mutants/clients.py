@@ -54,7 +54,7 @@ def end_not_noticed(patch: Patch) -> None:
     patch(ViewCache, "end", lambda watch, kind, reason: False)
 
 
-@mutant("L4", seed=1)
+@mutant("L4", seed=6)
 def join_given_up(patch: Patch) -> None:
     """A join ends with the session that it was made in."""
     gone = ClientSession._session_gone

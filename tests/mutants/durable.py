@@ -25,7 +25,7 @@ def _never_saved(patch: Patch, *kinds: str) -> None:
     patch(Tables, "save_all", saving_all)
 
 
-@mutant("S26", Mode.DURABLE, seed=2)
+@mutant("S26", Mode.DURABLE, seed=6)
 def reply_before_commit(patch: Patch) -> None:
     """Replies are sent before their changes are stored."""
     take = SimGroupCommit.take

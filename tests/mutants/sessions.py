@@ -162,7 +162,7 @@ def lease_is_short(patch: Patch) -> None:
     patch(leases, "expires_at", lambda tables, session: over_at(tables, session) - 1.5)
 
 
-@mutant("S33", seed=3)
+@mutant("S33", seed=5)
 def no_grace(patch: Patch) -> None:
     """A closed connection is a loss at once."""
     over_at = leases.expires_at
