@@ -67,12 +67,10 @@ def _forget_without_witness(tables: Tables, run: Run) -> None:
     """
     elastic = run.generation is not None and run.generation.elastic
     witnesses = (m.warm or (elastic and m.seat is not None) for m in run.members.values())
-    if run.elastic_launches and not any(witnesses):
-        warms_up = any(m.join and m.join.workers == "starting" for m in run.joins.values())
-        kept = tuple(one for one in run.elastic_launches if warms_up and one.calls_elastic)
-        if kept != run.elastic_launches:
-            run.elastic_launches = kept
-            tables.save("run", run.id)
+    kept = tuple(one for one in run.elastic_launches if run.counts.warming and one.calls_elastic)
+    if kept != run.elastic_launches and not any(witnesses):
+        run.elastic_launches = kept
+        tables.save("run", run.id)
 
 
 def _learn(tables: Tables, run: Run, found: Iterable[msg.Launch]) -> None:
