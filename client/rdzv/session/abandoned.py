@@ -3,7 +3,7 @@
 from typing import Protocol
 
 
-class Connection(Protocol):
+class SilentConnection(Protocol):
     """A real or a simulated one."""
 
     def receive(self) -> bytes:
@@ -16,10 +16,10 @@ class Abandoned:
     """Holds a connection that has fallen silent. The server would take its close for a death."""
 
     def __init__(self) -> None:
-        self._connection: Connection | None = None
+        self._connection: SilentConnection | None = None
         self._answers = False
 
-    def keep(self, connection: Connection) -> None:
+    def keep(self, connection: SilentConnection) -> None:
         self.close()
         self._connection = connection
 
