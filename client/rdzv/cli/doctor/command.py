@@ -1,6 +1,5 @@
 """Runs the checks in order, prints them as they come, and chooses the exit code."""
 
-import json
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -14,6 +13,7 @@ from rdzv.cli.admin import Admin
 from rdzv.cli.common import EXIT_FAILED, EXIT_NO_SERVER, Target, exit_code, say
 from rdzv.cli.doctor import network, node, server
 from rdzv.cli.doctor.finding import Finding
+from rdzv.cli.show import as_json
 from rdzv.credentials import shown
 from rdzv.engine import epochs, tls
 from rdzv.errors import GenerationEnded, RdzvError
@@ -56,7 +56,7 @@ def doctor(target: Target, run: str | None, output: str) -> None:
     code = _examine(checklist, target, "" if run is None else options.checked(run, "run id"))
     counts = Counter(row["result"] for row in checklist.rows)
     if output == "json":
-        click.echo(json.dumps({"ok": not counts["failed"], "checks": checklist.rows}, indent=2))
+        click.echo(as_json({"ok": not counts["failed"], "checks": checklist.rows}))
     else:
         say("\n{failed} failed, {warning} with a warning, {ok} passed".format_map(counts))
         if not run and not counts["failed"]:

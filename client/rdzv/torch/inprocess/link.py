@@ -204,7 +204,7 @@ class Link:
         """The script has sent itself SIGTERM, and believes that it is dead."""
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
-        self._stands_by = self._handles = self._leaves = False
+        self._stands_by = self._handles = self._called_leave = False
         self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
@@ -242,7 +242,7 @@ class Link:
         self._channel.send(Update(what, (stay or self.stay).number, printable(text)))
 
     def leave(self, reason: str) -> None:
-        self._leaves = True
+        self._called_leave = True
         self.tell(Did.LEAVE, reason)
 
     def break_world(self, reason: str, stay: Stay) -> None:
@@ -428,7 +428,7 @@ class Link:
                 else:
                     self._take_signals()
                 self.changed.notify_all()
-                if self._released and (self._terminated or (self._leaves and self.signalled)):
+                if self._released and (self._terminated or (self._called_leave and self.signalled)):
                     self._terminate()
 
     def _terminate(self) -> None:
@@ -437,7 +437,7 @@ class Link:
         was_saving = _is_saving()  # The script may have yet to give the file its name.
         if self._unwinds():
             return
-        is_acting = self._may_be_acting(LEAVER_SHARE if self._leaves else 1.0)
+        is_acting = self._may_be_acting(LEAVER_SHARE if self._called_leave else 1.0)
         if self._terminated or not is_acting:
             self._exit_if_outdated()
         if not (is_acting or was_saving or _is_saving()):
