@@ -23,6 +23,10 @@ ONE_GPU = {
 """With these settings and its own NCCL_HOSTID, each of several ranks can use the same GPU."""
 
 
+def sources(node: Agent) -> list[str]:
+    return [world["source"] for world in node.events("world")]
+
+
 def _write(path: Path, text: str) -> None:
     new = path.with_suffix(".new")
     new.write_text(text)

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from tests.elastic.job import RUN
-from tests.elastic.test_elastic import need_sharding
+from tests.elastic.test_state import need_sharding
 from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
 from tests.kit.processes import ROOT

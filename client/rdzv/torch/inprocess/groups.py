@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import ctypes
+import inspect
 import os
 import re
 import socket
@@ -177,7 +178,6 @@ class Groups:
         self._refused: dict[str, object] = {}
         """The collectives of `ProcessGroup` that are replaced until the old world is closed."""
         self._first_store: dist.Store | None = None
-        self._hooks = (sys.excepthook, sys.excepthook)
         self._watcher = threading.Thread(target=self._watch, name="rdzv-watch", daemon=True)
         self._watcher.start()
 
@@ -305,13 +305,10 @@ class Groups:
         return True
 
     def _init(self, store: dist.Store, rank: int, size: int) -> None:
-        if sys.excepthook is self._hooks[1]:  # Each init wraps it to print the rank.
-            sys.excepthook = self._hooks[0]
-        plain = sys.excepthook
+        _forget_rank_of_tracebacks()
         dist.init_process_group(
             self._backend, store=store, rank=rank, world_size=size, timeout=self._timeout
         )
-        self._hooks = (plain, sys.excepthook)
 
     def _touch(self) -> None:
         """Meet all ranks. NCCL connects in its first collective."""
@@ -392,6 +389,13 @@ class _Sleep:
         if cpu_s != self._cpu_s or not place.endswith(self._PLACES) or torch.cuda.is_initialized():
             self._cpu_s, self._since = cpu_s, time.monotonic()
         return time.monotonic() - self._since
+
+
+def _forget_rank_of_tracebacks() -> None:
+    """Each `init_process_group`, also the script's own, wraps the hook to print its rank."""
+    while getattr(sys.excepthook, "__name__", "") == "_distributed_excepthook":
+        wrapped = inspect.getclosurevars(sys.excepthook).nonlocals.get("old_hook")
+        sys.excepthook = wrapped or sys.__excepthook__
 
 
 def _keep_forever(groups: list[dist.ProcessGroup]) -> None:
