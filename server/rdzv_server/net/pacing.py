@@ -11,7 +11,7 @@ import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -129,6 +129,8 @@ class Peer(Protocol):
     def sent_bytes(self) -> int: ...
     @property
     def patient(self) -> bool: ...
+    @property
+    def awaits_turn(self) -> bool: ...
     def flush(self) -> int: ...
     def made_progress(self) -> None: ...
     def cut(self, event: str, text: str) -> None: ...
@@ -397,13 +399,19 @@ class TokenBucket:
         return max(0.0, -self.left / RATE_PER_S)
 
 
+class _Rest(NamedTuple):
+    """Writes the next portion of a large output, and returns its size."""
+
+    flush: Callable[[], int]
+
+
 class Outbox:
     """The connections that have queued output."""
 
     def __init__(self, soon: Soon) -> None:
         self.answered: list[Peer] = []
         """These have answers to their own requests. All of them are written first."""
-        self.notified: defaultdict[object, deque[Peer]] = defaultdict(deque)
+        self.notified: defaultdict[object, deque[Peer | _Rest]] = defaultdict(deque)
         """These have output that others caused, or that waited for the storage. A new world can
         reach thousands, so each run has its own queue.
         """
@@ -417,6 +425,16 @@ class Outbox:
             peer.flush()
         if self.notified and not self._scheduled:
             self._run_batch()
+
+    def go_on(self, run: object, write: Callable[[], int]) -> None:
+        """Continue a large output in a later turn. The run's notifications do not wait for that."""
+        self.notified[run, _Rest].append(_Rest(write))
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            self._soon(self._run_batch)
 
     def _run_batch(self) -> None:
         self._scheduled = False
@@ -432,8 +450,7 @@ class Outbox:
             if peers:
                 self.notified[run] = peers  # It goes to the end of the line.
         if self.notified:
-            self._scheduled = True
-            self._soon(self._run_batch)
+            self._schedule()
 
 
 class HangUps:
@@ -511,7 +528,7 @@ class SlowPeers:
                 peer.cut("half_frame", f"a frame stayed incomplete for {sweeps} s")
         for peer, entry in list(self._unread.items()):
             sent_bytes = peer.sent_bytes
-            if sent_bytes == entry.sent_bytes:
+            if sent_bytes == entry.sent_bytes and not peer.awaits_turn:
                 entry.sweeps += 1
             else:
                 entry.sweeps, entry.sent_bytes = 0, sent_bytes

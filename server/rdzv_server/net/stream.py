@@ -1,6 +1,7 @@
 """The byte streams under all connections: queued output, and input that is split into frames.
 
-Output leaves in one write per turn of the loop. A peer that does not read it is dropped.
+Small output leaves in one write per turn of the loop, and large output in portions. A peer that
+does not read it is dropped.
 """
 
 import asyncio
@@ -9,6 +10,7 @@ import socket
 import sys
 from collections import deque
 from collections.abc import Callable
+from itertools import groupby
 from typing import ClassVar, cast
 
 from rdzv_proto import limits
@@ -39,7 +41,15 @@ many connections, and are not copied.
 """
 
 PIECE_BYTES = 64 * 1024
-"""TLS and asyncio's own loop copy what they get. So they get it in pieces as the peer reads it."""
+"""A transport gets large output in pieces, as the peer reads it. It may copy what it gets, and it
+would send the rest outside any turn.
+"""
+
+PORTION_BYTES = 4 * PIECE_BYTES
+"""Then a fast reader waits for its next turn. Encrypting and sending this takes under 1 ms."""
+
+SCRAP_BYTES = 4096
+"""Within large output, neighbours below this size share a piece, and so a system call."""
 
 KERNEL_UNSENT_BYTES = 128 * 1024
 """The kernel would take megabytes for a peer that does not read, and no quota would see them. Bytes
@@ -78,10 +88,10 @@ class Stream(Abortable):
         self._out: list[bytes] = []
         self._out_bytes = self._written_bytes = self._input_bytes = 0
         self._pieces: deque[memoryview] | None = None
-        """If the transport copies, flushed output waits here for room in it."""
+        """Flushed output waits here for its turn, and for room in the transport."""
         self._pieces_bytes = 0
         self._full = False
-        """The socket did not take everything."""
+        """The socket did not take everything, or the portion was used up."""
         self._held_bytes = 0
         """The output of that write and of later ones. It stays in memory until all is sent."""
         self._piled_bytes = 0
@@ -94,9 +104,6 @@ class Stream(Abortable):
         """Its input is being handled, so output is an answer and joins `Outbox.answered` later."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are not subclasses of asyncio's. They alone make no copy.
-        if isinstance(transport, asyncio.Transport):
-            self._pieces = deque()
         self._transport = transport = cast("asyncio.Transport", transport)
         # `SlowPeers` must learn of every byte that the socket does not take at once.
         transport.set_write_buffer_limits(high=0)
@@ -127,16 +134,18 @@ class Stream(Abortable):
 
     def resume_writing(self) -> None:
         if self._pieces:  # If a write failed or closed it in here, asyncio would end it twice.
-            asyncio.get_running_loop().call_soon(self._resume_if_empty)
+            self._pace.outbox.go_on(self.backlog, self._resume_if_empty)
         else:
             self._write_more()
 
-    def _resume_if_empty(self) -> None:
+    def _resume_if_empty(self) -> int:
         """TLS may have written a record of its own meanwhile. Then another call follows."""
+        before = self._pieces_bytes
         if self._transport is not None and not self._transport.get_write_buffer_size():
             self._write_more()
             if self._closing and not self._pieces:
                 self._transport.close()
+        return before - self._pieces_bytes
 
     def _write_more(self) -> None:
         self._full = False
@@ -157,6 +166,11 @@ class Stream(Abortable):
     def sent_bytes(self) -> int:
         """Bytes that the operating system has taken so far."""
         return self._written_bytes - self.unsent_bytes
+
+    @property
+    def awaits_turn(self) -> bool:
+        """True if only the server holds its output back."""
+        return 0 < self._pieces_bytes == self.unsent_bytes
 
     @property
     def patient(self) -> bool:
@@ -216,18 +230,15 @@ class Stream(Abortable):
             return 0
         self._written_bytes += size
         self._held_bytes = self._held_bytes + size if self._full else size
-        if self._pieces is not None:
-            self._pieces.extend(
-                map(memoryview, [b"".join(out)] if size < JOINED_BYTES_MAX else out)
-            )
-            self._pieces_bytes += size
-            self._write_pieces()
-        elif len(out) == 1:
-            transport.write(out[0])
-        elif size < JOINED_BYTES_MAX:
+        if size < JOINED_BYTES_MAX and not self._full:
             transport.write(b"".join(out))
         else:
-            transport.writelines(out)
+            self._pieces = pieces = self._pieces or deque()
+            for are_scraps, group in groupby(out, lambda one: len(one) < SCRAP_BYTES):
+                parts = list(group)
+                pieces.extend(map(memoryview, [b"".join(parts)] if are_scraps else parts))
+            self._pieces_bytes += size
+            self._write_pieces()
         if self._full:
             self._count(self._held_bytes)
             if self.unsent_bytes > self.write_bytes_max:
@@ -240,9 +251,13 @@ class Stream(Abortable):
         return size
 
     def _write_pieces(self) -> None:
-        """Write until the transport is full."""
-        transport = self._transport
+        """Write one portion, or less if the transport is full."""
+        transport, rest = self._transport, self._pieces_bytes - PORTION_BYTES
         while self._pieces and transport and not self._full and not transport.is_closing():
+            if self._pieces_bytes <= rest:
+                self.pause_writing()
+                self.resume_writing()
+                return
             piece = self._pieces.popleft()
             if len(piece) > PIECE_BYTES:
                 self._pieces.appendleft(piece[PIECE_BYTES:])

@@ -112,7 +112,7 @@ def test_t14_an_idle_session_saves_up_at_most_one_burst() -> None:
 
 
 class FakePeer:
-    patient = False
+    patient = awaits_turn = False
 
     def __init__(self, size: int = 100) -> None:
         self.size = size

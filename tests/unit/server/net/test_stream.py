@@ -15,6 +15,7 @@ from rdzv_proto.framing import FrameTooLargeError
 from rdzv_server.net.pacing import (
     BURST,
     EXCESS_LASTS_S,
+    FLUSH_BYTES_PER_TURN,
     NO_RUN,
     OUT_BYTES_MAX,
     PER_CONNECTION_S,
@@ -24,9 +25,10 @@ from rdzv_server.net.pacing import (
     SWEEP_S,
     UNREAD_BYTES_MAX,
     UNREAD_SWEEPS,
+    Outbox,
     TokenBucket,
 )
-from rdzv_server.net.stream import FrameStream, Stream
+from rdzv_server.net.stream import PORTION_BYTES, FrameStream, Stream
 from rdzv_server.net.tls_transport import TlsTransport, Verifiers
 from tests.unit.server.net.conftest import Contexts
 from tests.unit.server.net.turns import Loop
@@ -69,6 +71,7 @@ async def link(request: pytest.FixtureRequest, certificates: Contexts) -> AsyncI
     near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 128 << 10)
     far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 << 10)
     loop, report = Loop(), Mock()
+    loop.pace.outbox = Outbox(asyncio.get_running_loop().call_soon)
     peer = Sender(loop.pace, report, 1)
     tls = ours and TlsTransport(ours, peer, loop.pace, peer.payer, Verifiers())
     _, (reader, writer) = await asyncio.gather(
@@ -95,7 +98,7 @@ async def test_a_client_that_stops_reading_is_counted_and_cut(link: Link, read: 
     link.write(bytes(ANSWER_BYTES))
     await link.reader.readexactly(read)
     assert link.peer.unsent_bytes > ANSWER_BYTES - read - BUFFERS_BYTES
-    assert link.cut_after_a_while()
+    await until(link.cut_after_a_while)
 
 
 async def test_a_write_that_fails_after_a_pause_ends_the_connection_once(link: Link) -> None:
@@ -112,8 +115,6 @@ async def test_a_write_that_fails_after_a_pause_ends_the_connection_once(link: L
             write()
 
         vars(peer)["_write_pieces"] = break_and_write
-        if peer._pieces is None:  # Plain uvloop has taken it all.
-            near.shutdown(socket.SHUT_WR)
         with contextlib.suppress(OSError):
             await asyncio.wait_for(link.reader.read(), PATIENCE_S)
     await until(lambda: peer._transport is None)
@@ -124,8 +125,7 @@ async def test_a_closing_stream_copies_no_more_than_its_peer_reads(link: Link) -
     data = os.urandom(ANSWER_BYTES)
     link.write(data)
     link.peer.finish()
-    if isinstance(link.peer._transport, asyncio.Transport):  # Plain uvloop copies nothing.
-        assert link.peer._pieces_bytes > ANSWER_BYTES - BUFFERS_BYTES
+    assert link.peer._pieces_bytes > ANSWER_BYTES - BUFFERS_BYTES
     assert await asyncio.wait_for(link.reader.read(), PATIENCE_S) == data
 
 
@@ -147,7 +147,7 @@ COST_S = PER_CONNECTION_S / SLICE
 
 class FakeTransport:
     def __init__(self) -> None:
-        self.reading = True
+        self.reading, self.is_fast = True, False
         self.unsent = 0
 
     def pause_reading(self) -> None:
@@ -161,11 +161,11 @@ class FakeTransport:
     def write(self, data: bytes) -> None:
         self.unsent += len(data)
 
-    def writelines(self, parts: list[bytes]) -> None:
-        self.unsent += sum(map(len, parts))
+    def is_closing(self) -> bool:
+        return False
 
     def get_write_buffer_size(self) -> int:
-        return self.unsent
+        return 0 if self.is_fast else self.unsent
 
 
 class Taker(FrameStream):
@@ -353,7 +353,7 @@ def test_t13_a_turn_ends_when_its_answers_are_large(loop: Loop, taker: Taker) ->
     taker.cost_s, taker.answer = 0.0, b"x" * (OUT_BYTES_MAX // 4)
     taker.feed(frames(20))
     assert len(taker.taken) == 5
-    assert taker.transport.unsent == 5 * len(taker.answer)
+    assert taker.unsent_bytes == 5 * len(taker.answer)
 
 
 def test_t13_a_peer_that_does_not_read_its_answers_is_not_read_either(
@@ -363,14 +363,44 @@ def test_t13_a_peer_that_does_not_read_its_answers_is_not_read_either(
     taker.pause_writing()
     taker.feed(frames(1000))
     loop.turn(50)
-    assert UNREAD_BYTES_MAX < taker.transport.unsent <= UNREAD_BYTES_MAX + 2 * OUT_BYTES_MAX
+    assert UNREAD_BYTES_MAX < taker.unsent_bytes <= UNREAD_BYTES_MAX + 2 * OUT_BYTES_MAX
     assert not taker.is_read()
     assert not loop.pace._queue
     before = len(taker.taken)
-    taker.transport.unsent = 0
+    taker.transport.is_fast = True
     taker.resume_writing()
-    loop.turn()
+    loop.turn(2 * OUT_BYTES_MAX // PORTION_BYTES + 2)
     assert len(taker.taken) > before
+
+
+def fast_readers(loop: Loop, count: int) -> list[Taker]:
+    """Return peers of one run that have left a large answer unread, and now read all they get."""
+    peers, answer = [Taker(loop) for _ in range(count)], bytes(ANSWER_BYTES)
+    for peer in peers:
+        peer.pause_writing()
+        peer.send(answer)
+        peer.flush()
+    loop.turn(count)
+    for peer in peers:
+        peer.transport.is_fast = True
+        peer.resume_writing()
+    return peers
+
+
+def test_l10_many_readers_of_large_answers_share_a_part_of_each_turn(loop: Loop) -> None:
+    peers = fast_readers(loop, 64)
+    while unsent := sum(peer.unsent_bytes for peer in peers):
+        loop.turn()
+        written = unsent - sum(peer.unsent_bytes for peer in peers)
+        assert 0 < written <= FLUSH_BYTES_PER_TURN + PORTION_BYTES
+
+
+def test_a_reader_that_waits_for_its_turn_is_neither_cut_nor_silent(loop: Loop) -> None:
+    *_, last = fast_readers(loop, 4 * UNREAD_SWEEPS * FLUSH_BYTES_PER_TURN // PORTION_BYTES)
+    vars(last)["made_progress"] = heard = Mock()
+    loop.turn(2 * UNREAD_SWEEPS, SWEEP_S)
+    assert last.unsent_bytes == ANSWER_BYTES
+    assert heard.call_count == 2 * UNREAD_SWEEPS
 
 
 def test_t14_a_session_that_asks_too_fast_is_read_more_slowly_and_loses_nothing(
