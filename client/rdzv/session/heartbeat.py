@@ -78,6 +78,11 @@ class Heartbeats:
             self._waiting = (request_id, now)
             self.asked_at = now
 
+    def held_up(self, now: float) -> None:
+        """The reply waits behind a message that is still arriving, so the connection works."""
+        if self._waiting is not None:
+            self._waiting = (self._waiting[0], now)
+
     def answered(self, request_id: int) -> bool:
         """Return True if this is the reply to the awaited heartbeat."""
         if self._waiting is None or self._waiting[0] != request_id:

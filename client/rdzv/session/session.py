@@ -230,6 +230,8 @@ class ClientSession:
         except (FrameTooLargeError, MalformedError) as error:
             self.last_error = self.wire.describe_peer(self.where, error)
             self.wants_disconnect = True
+        if self.wire.is_mid_frame:
+            self._beats.held_up(now)
 
     def ran_late(self, now: float, late_s: float, silent_s: float) -> None:
         """The driver woke `late_s` after its deadline and `silent_s` after it last ran."""

@@ -106,6 +106,11 @@ class Wire:
         self._first = self._first or data[:FIRST_BYTES]
         self._frames.feed(data)
 
+    @property
+    def is_mid_frame(self) -> bool:
+        """True if `pop` has left the beginning of a message."""
+        return len(self._frames) > 0
+
     def pop(self) -> tuple[int, int, msg.AnyReply | msg.AnyPush] | None:
         """Return the size, request id and content of the next complete message, if any.
 

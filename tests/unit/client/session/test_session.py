@@ -186,6 +186,17 @@ def test_the_timeout_starts_at_the_first_unanswered_heartbeat(online: Driver) ->
     assert online.session.next_deadline() == pytest.approx(first + LEASE_S / 2)
 
 
+def test_an_answer_may_take_several_leases_to_arrive_but_not_stop_halfway(online: Driver) -> None:
+    frame = codec.encode(online.ask(), msg.KvValue(value=bytes(100)))
+    for byte in frame[:12]:
+        online.advance(LEASE_S / 3)
+        online.session.received(online.now, bytes([byte]))
+    assert not online.wants_disconnect()
+    assert sum(isinstance(one, msg.Heartbeat) for _, one in online.sent()) == 12
+    online.advance(LEASE_S / 2 + 0.01)
+    assert online.wants_disconnect()
+
+
 def test_a_heartbeat_reply_resets_the_timeout(online: Driver) -> None:
     for _ in range(5):
         beat, _ = until_beat(online)
