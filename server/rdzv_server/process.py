@@ -87,8 +87,8 @@ def serve(config: Config) -> int:
         ListenError, AccessError, StorageError, LevelError: the server cannot start.
         LoopError: `--loop uvloop` was given, and uvloop is missing.
     """
-    levels, access = LogLevel(config), ServerAccess(config)
-    process = Process(config, access, levels.reloadable())
+    level_files = LogLevel(config).reloadable()
+    process = Process(config, ServerAccess(config), level_files)
     run = _loop_runner(config.loop)
 
     async def run_term() -> bool:

@@ -52,6 +52,10 @@ class Reloadable(Struct):
     logged: str = ""
     """What `unused` said at the last poll."""
 
+    def __post_init__(self) -> None:
+        """A change during the rest of the start, or between two terms, must not be missed."""
+        self.stamps = _stamps(self.paths)
+
 
 class Reloader:
     """Polls the files of several settings and reloads them."""
@@ -61,9 +65,6 @@ class Reloader:
         self._timer: asyncio.TimerHandle | None = None
         self._reading = self._stopped = False
         self._requested: Callable[[], None] | None = None
-        for item in self._items:
-            # An item from an earlier term keeps its stamps, or a recent change would be missed.
-            item.stamps = item.stamps or _stamps(item.paths)
 
     def start(self) -> None:
         """Poll at once, because every term may end before `POLL_S` has passed."""

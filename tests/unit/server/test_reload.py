@@ -291,3 +291,10 @@ def test_a_file_is_read_again_after_a_chmod(thing: Thing, reloader: Reloader, li
     thing.path.chmod(0o400)
     reloader.reload_changed()
     assert thing.loads == 2
+
+
+def test_a_change_while_the_server_starts_is_not_missed(thing: Thing, lines: Lines) -> None:
+    item = Reloadable("thing", [thing.path], thing.load)
+    thing.path.write_text("22")
+    Reloader([item]).reload_changed()
+    assert thing.content == "22"
