@@ -1034,6 +1034,19 @@ class WorkersUp(Request, frozen=True, kw_only=True):
     """All workers of the generation are elastic, and this node's have the training state."""
 
 
+class Saving(Request, frozen=True, kw_only=True):
+    """Report that this node's elastic workers are stopping, and may write a checkpoint.
+
+    Meanwhile a generation forms only if one of its nodes has the training state. The report
+    outlasts a `leave`, but not the session or a restart of the server.
+    """
+
+    op = "saving"
+    answer = "done"
+    for_ms: Ms
+    """How long they may take. With 0, they have exited."""
+
+
 # --- looking at the server --------------------------------------------------------------------
 
 
@@ -1334,7 +1347,7 @@ AnyRequest = (
     | CloseRun | KvSet | KvGet | KvWait | KvAdd | KvMultiGet | KvMultiSet | KvCheck | KvCas
     | KvAppend | KvDelete | KvCount | KvList | Barrier | NcclGet | NcclPut | NcclReady | NcclFail
     | MasterProbe | WorkersStarted | Status | ListRuns | Members | ShowGeneration
-    | WorkersUp | ShowHistory
+    | WorkersUp | ShowHistory | Saving
 )  # fmt: skip
 AnyReply = (
     Welcome | Alive | Joined | Done | Acted | KvValue | KvValues | KvNumber | KvMissing | KvSwapped

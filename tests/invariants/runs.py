@@ -152,6 +152,8 @@ def check_last_call(tables: Tables, run: Run) -> None:
     stood_by = any(m.join and m.join.stood_by for m in run.joins.values())
     if (run.counts.awaited_prior or run.leaving) if run.formed else stood_by:
         patience_s = max(patience_s, REJOIN_S)
+    if run.saving and not any(m.has_state and m.ready for m in run.members.values()):
+        patience_s = max(patience_s, max(run.saving.values()) - run.phase_at)
     lasts_s = tables.t - run.phase_at
     assert lasts_s <= patience_s + TICK_S, f"L1: the last call lasts {lasts_s:.1f} s"
 

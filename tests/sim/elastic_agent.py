@@ -15,7 +15,13 @@ class ElasticAgent(Agent):
     def worker_fails(self) -> None:
         if self.stage is Stage.RUNNING:
             self._workers = "starting"
+            self._saves_for(WARM_UP_S)
+            after_s = self.rng.uniform(0, 2 * WARM_UP_S)
+            self._clock.after(after_s, lambda: self.client.when_running(self._saves_for))
         super().worker_fails()
+
+    def _saves_for(self, limit_s: float = 0.0) -> None:
+        self.ask(msg.Saving(for_ms=round(1000 * limit_s)), lambda _: None)
 
     def _join(self) -> None:
         self.stage, self.asked_at = Stage.JOINING, self._clock.now

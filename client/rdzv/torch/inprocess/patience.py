@@ -25,6 +25,9 @@ CHECK_S = 1.0
 STARTUP_S = 0.5
 """No worker reads a checkpoint sooner than this after its start, because it imports torch first."""
 
+STOPPING_S = 5.0
+"""Other nodes add this to a node's time for its save, because torchrun starts its clock later."""
+
 SECOND_SIGNAL_S = 1.0
 """torchrun's SIGTERM follows a scheduler's within 0.1 s by default. A save needs the other time."""
 

@@ -88,7 +88,7 @@ class Pool:
     """Listens for one group of workers. Other threads may call `wake`, `kill` and `outlast`."""
 
     def __init__(self, shutdown_s: float = SHUTDOWN_S, write: WriteLine = log.log) -> None:
-        self._shutdown_s, self._write = shutdown_s, write
+        self.shutdown_s, self._write = shutdown_s, write
         self.address = f"rdzv-{secrets.token_hex(16)}"
         self.workers: list[LocalWorker] = []
         self.world = 0
@@ -125,7 +125,7 @@ class Pool:
 
     def release(self) -> None:
         """Tell the workers that no further world will come, also those that attach later."""
-        self._release = Order(Do.RELEASE, self.world, shutdown_s=self._shutdown_s)
+        self._release = Order(Do.RELEASE, self.world, shutdown_s=self.shutdown_s)
         self._tell_all(self._release)
 
     def next_world(self) -> None:
@@ -172,7 +172,7 @@ class Pool:
                 is_there = not (self._closed or worker.gone)
                 if is_there and os.getpgid(worker.pid) != os.getsid(worker.pid):
                     os.kill(worker.pid, signal.SIGTERM)
-        deadline = time.monotonic() + self._shutdown_s
+        deadline = time.monotonic() + self.shutdown_s
         while not (self._closed or all(worker.gone for worker in self.workers)):
             if time.monotonic() >= deadline:
                 self.kill()

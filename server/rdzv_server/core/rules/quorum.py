@@ -37,6 +37,8 @@ ONLY_SPARES = "only spares have joined, and a job needs a node without spare=yes
 
 UNHEARD = "no node of the last world is left, and the others have missed their heartbeats"
 
+SAVING = "no node has the training state, and the last workers that had it may still be saving it"
+
 _NUMBER = re.compile(r"([0-9]+)")
 
 
@@ -95,6 +97,8 @@ class Roster(Struct, frozen=True):
     """An elastic run has no survivor, and its other nodes are silent too. All may be behind one
     broken link. A new world would outdate the state that the lost nodes can bring back.
     """
+    saving_until: float = 0.0
+    """No ready node has the state, and workers that are stopping may save it until this time."""
 
 
 class Decision(Struct, frozen=True):
@@ -126,6 +130,8 @@ def decide(now: float, roster: Roster, policy: Policy) -> Decision:
         return Decision(None, _too_few(tally, policy) + left_over(policy, leftovers))
     if roster.unheard:
         return Decision(None, UNHEARD, now + HEAR_S)
+    if now < (saved_at := min(roster.saving_until, roster.joins_end_at)):
+        return Decision(None, SAVING, saved_at)
     why = None if roster.leaving or roster.returning else _complete(tally, roster, policy, size)
     if why is None:
         began = now if roster.min_met_at is None else roster.min_met_at

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from rdzv_proto.messages import Policy
+from rdzv_server.core.rules import saves
 from rdzv_server.core.rules.quorum import Candidate, Roster, seats
 from rdzv_server.core.state.domains import Domains
 from rdzv_server.core.state.runs import Run
@@ -224,4 +225,5 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         leftovers=run.domains.leftovers,
         skip_awaited=run.elastic and _awaited_are_gone(run, now),
         unheard=enough and run.elastic and not tally.ready_prior and _all_overdue(run, now),
+        saving_until=saves.awaited_until(run) if enough else 0.0,
     )

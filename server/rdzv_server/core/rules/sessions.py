@@ -18,6 +18,7 @@ from rdzv_server.core.rules import (
     launches,
     leases,
     rights,
+    saves,
     silence,
     waits,
     words,
@@ -301,6 +302,7 @@ def remove(tables: Tables, session: Session) -> None:
     run = tables.runs.get(session.run_id)
     if run is not None:
         run.disconnects.remove(session.id)
+        saves.end(tables, run, session)
     if session.role is Role.NODE:
         key = (session.run_id, session.node_id)
         if tables.nodes.get(key) is session:

@@ -281,7 +281,9 @@ class Run:
     elastic_launches: tuple[msg.Launch, ...] = ()
     """The launches of the current job whose workers are known to be elastic."""
     trained_until: float | None = None
-    """The end of the current job's last generation that trained."""
+    """The end of the current job's last generation that trained, or of a save after that."""
+    saving: dict[int, float] = field(default_factory=dict)
+    """The sessions whose stopping workers may write a checkpoint, and until when."""
     suspects: dict[str, Member] = field(default_factory=dict)
     """The awaited members that have no connection."""
     forming_at: float = 0.0

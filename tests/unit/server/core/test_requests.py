@@ -24,7 +24,7 @@ def test_workers_cannot_change_membership_or_send_agent_reports() -> None:
     nodes, workers = requests.HANDLERS[Role.NODE], requests.HANDLERS[Role.WORKER]
     assert set(nodes) - set(workers) == {
         msg.MasterProbe, msg.WorkersStarted, msg.Join, msg.Finished, msg.Leave, msg.CloseRun,
-        msg.WorkersUp,
+        msg.WorkersUp, msg.Saving,
     }  # fmt: skip
     assert set(workers) <= set(nodes)
 

@@ -1,0 +1,62 @@
+"""A replacement does not load the checkpoint while the last workers may be saving it."""
+
+import pytest
+
+from rdzv.torch.inprocess.channel import Did, Do
+from rdzv_server.core.rules.quorum import SAVING
+from tests.kit.cluster import Cluster
+from tests.kit.wait import TIMEOUT_S, until
+from tests.unit.client.torch.inprocess.test_supervisor import Host, pair, stop_after_one_step
+
+pytestmark = pytest.mark.torch
+
+
+def is_replaced_only_after_its_save(cluster: Cluster, last: Host, *, leaves: bool = False) -> None:
+    spare = Host(cluster, "spare")
+    until(lambda: cluster.servers[0].status("job").reason == SAVING, TIMEOUT_S, "the spare waits")
+    assert not spare.has_order
+    last.supervisor.close()
+    if leaves:
+        last.node.leave("drained", "")
+    spare.gets(Do.ENTER)
+
+
+def test_the_only_node_saves_after_its_failure(cluster: Cluster) -> None:
+    host, other = pair(cluster)
+    other.node.leave("failed", "")
+    host.shuts()
+    host.enters()
+    host.say(Did.FAIL, "a bad sample")
+    host.gets(Do.RELEASE)
+    is_replaced_only_after_its_save(cluster, host)
+
+
+def test_all_nodes_save_if_only_their_workers_got_sigterm(cluster: Cluster) -> None:
+    hosts = pair(cluster)
+    for host in hosts:
+        host.say(Did.SIGTERM)
+    stop_after_one_step(hosts)
+    for host in hosts:
+        host.shuts()
+        host.gets(Do.RELEASE)
+    hosts[1].supervisor.close()
+    is_replaced_only_after_its_save(cluster, hosts[0])
+
+
+def test_a_node_saves_although_it_has_left_between_two_worlds(cluster: Cluster) -> None:
+    host, other = pair(cluster)
+    host.say(Did.BREAK, "a link went down")
+    host.shuts()
+    until(lambda: host.supervisor._join.stage, TIMEOUT_S, "it waits for the next world")
+    host.supervisor.leave("it got SIGTERM")
+    host.gets(Do.RELEASE)
+    other.node.leave("failed", "")
+    is_replaced_only_after_its_save(cluster, host)
+
+
+def test_a_node_saves_after_its_handler_has_exited_with_0(cluster: Cluster) -> None:
+    host, other = pair(cluster)
+    host.say(Did.EXIT)
+    host.gets(Do.FINISH)
+    other.node.leave("failed", "")
+    is_replaced_only_after_its_save(cluster, host, leaves=True)

@@ -1,0 +1,62 @@
+"""A world without the training state waits for the workers that may be saving it."""
+
+import pytest
+
+from rdzv_proto import messages as msg
+from rdzv_server.core.rules.quorum import SAVING
+from tests.lab import Lab, Node, beat_all, policy
+from tests.unit.server.core.rules.test_elastic import join, training
+
+SAVE_S = 60
+
+
+def steps_aside(node: Node, *, leaves: bool = True) -> None:
+    node.ask(msg.Saving(for_ms=1000 * SAVE_S))
+    if leaves:
+        node.leave("drained")
+    else:
+        join(node, workers="starting")
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+@pytest.mark.parametrize("end", ["exits", "is killed"])
+def test_a_replacement_waits_and_learns_that_its_checkpoint_may_be_old(
+    lab: Lab, leaves: bool, end: str
+) -> None:
+    rules = policy(1, join_timeout_s=2 * SAVE_S)
+    (old,) = training(lab, rules, "a")
+    steps_aside(old, leaves=leaves)
+    join(new := lab.node("b", rules=rules))
+    beat_all(lab, [old, new], SAVE_S - 10)
+    assert (new.joined, lab.status().reason) == (None, SAVING)
+    if end == "exits":
+        old.ask(msg.Saving(for_ms=0))
+    else:
+        old.lose()
+        lab.advance(2)
+    assert new.assignment.idle_ms == 0
+
+
+def test_a_node_with_the_state_does_not_wait(lab: Lab) -> None:
+    survivor, old = training(lab, policy(1, 2), "a", "b")
+    steps_aside(old)
+    join(survivor)
+    assert survivor.assignment.world_size == 1
+
+
+def test_a_survivor_whose_workers_have_restarted_waits(lab: Lab) -> None:
+    survivor, old = training(lab, policy(1, 2), "a", "b")
+    steps_aside(old)
+    join(survivor, workers="starting")
+    join(survivor)
+    assert survivor.joined is None
+
+
+@pytest.mark.parametrize("join_timeout_s", [SAVE_S // 2, 2 * SAVE_S])
+def test_l3_a_save_that_hangs_does_not_cost_the_job(lab: Lab, join_timeout_s: int) -> None:
+    rules = policy(1, join_timeout_s=join_timeout_s)
+    (old,) = training(lab, rules, "a")
+    steps_aside(old)
+    join(new := lab.node("b", rules=rules))
+    beat_all(lab, [old, new], min(join_timeout_s, SAVE_S) + 1)
+    assert new.rank == 0
