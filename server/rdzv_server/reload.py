@@ -19,7 +19,6 @@ from rdzv_proto.text import visible
 from rdzv_server import log
 from rdzv_server.background import in_thread
 from rdzv_server.config import Config
-from rdzv_server.tls import NotYetValidError
 
 POLL_S = 30.0
 """A revoked token should stop working within a minute."""
@@ -47,8 +46,8 @@ class Reloadable(Struct):
     unused: Callable[[], str] = str
     """Says why a value that was read without a fault is not in force, if it is not."""
     stamps: _Stamps = ()
-    failing: bool = False
-    """Its files were refused at the last attempt, as they would be at the next start."""
+    refusal: str = ""
+    """Why its files were refused at the last attempt, as they would be at the next start."""
     logged: str = ""
     """What `unused` said at the last poll."""
 
@@ -83,18 +82,20 @@ class Reloader:
             self._read()
 
     def failing(self) -> bool:
-        return any(item.failing or item.unused() for item in self._items)
+        return any(item.refusal or item.unused() for item in self._items)
 
     def reload_all(self) -> None:
         _reload(self._items)
 
     def reload_changed(self) -> None:
+        """Try refused files again too, because a disk recovers and a certificate's time comes."""
         for item in self._items:
-            if not item.failing and (reason := item.unused()) != item.logged:
+            if not item.refusal and (reason := item.unused()) != item.logged:
                 item.logged = reason
                 if reason:
                     _log(item, reason)
-        _reload([item for item in self._items if _stamps(item.paths) != item.stamps])
+        changed = [item for item in self._items if _stamps(item.paths) != item.stamps]
+        _reload(changed, [item for item in self._items if item.refusal and item not in changed])
 
     def _read(self) -> None:
         loop = asyncio.get_running_loop()
@@ -133,11 +134,12 @@ class Reloader:
         self._timer = asyncio.get_running_loop().call_later(delay_s, action)
 
 
-def _reload(items: Sequence[Reloadable]) -> None:
+def _reload(items: Sequence[Reloadable], retries: Sequence[Reloadable] = ()) -> None:
     """Log only at the end, so that a reader of any line can rely on all files being in force."""
-    for item, reason in [(item, _try(item)) for item in items]:
-        item.failing, item.logged = reason is not None, ""
-        _log(item, reason)
+    for item, reason in [(item, _try(item)) for item in (*items, *retries)]:
+        if item in items or reason != item.refusal:
+            item.refusal, item.logged = reason or "", ""
+            _log(item, reason)
 
 
 def _log(item: Reloadable, reason: str | None) -> None:
@@ -154,8 +156,6 @@ def _try(item: Reloadable) -> str | None:
     try:
         item.reload()
     except ValueError as error:
-        if isinstance(error, NotYetValidError):
-            item.stamps = ((),)  # No file has this stamp, so the next poll tries again.
         return str(error)
     return None
 

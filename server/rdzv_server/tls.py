@@ -39,10 +39,6 @@ BYTES_PER_EMPTY_RECORD = 64 << 10
 """This much data earns one more record without data. Honest peers update keys after gigabytes."""
 
 
-class NotYetValidError(ValueError):
-    """The same files will work later."""
-
-
 def now() -> float:
     return time.time()  # noqa: TID251 (certificates are dated by the wall clock)
 
@@ -210,7 +206,7 @@ class ServerTls:
         """Use the current files for new connections. On failure the old certificate stays."""
         context = self._load()
         if fault := certificates.date_fault(context.chain, now(), self.context.expires_at):
-            raise NotYetValidError(f"TLS certificate {self.cert}: {fault}")
+            raise ValueError(f"TLS certificate {self.cert}: {fault}")
         self.context = context
 
     def _load(self) -> TlsContext:

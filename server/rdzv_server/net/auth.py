@@ -65,7 +65,11 @@ class TokenBook:
             return files.read_tokens(str(self.path))
         except OSError as error:
             missing = isinstance(error, FileNotFoundError)  # Otherwise that would overwrite it.
-            hint = f"`rdzv token new > {self.path}` makes one" if missing else "check its owner"
+            hint = (
+                f"`rdzv token new > {self.path}` makes one"
+                if missing
+                else "check its owner and its disk"
+            )
             raise ValueError(
                 f"cannot read token file {self.path}: {error.strerror or error} ({hint})"
             ) from None

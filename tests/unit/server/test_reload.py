@@ -298,3 +298,13 @@ def test_a_change_while_the_server_starts_is_not_missed(thing: Thing, lines: Lin
     thing.path.write_text("22")
     Reloader([item]).reload_changed()
     assert thing.content == "22"
+
+
+def test_a_refused_file_is_tried_again_but_logged_once(thing: Thing, lines: Lines) -> None:
+    read = Mock(side_effect=[ValueError("Input/output error")] * 2 + [None])
+    reloader = Reloader([Reloadable("thing", [thing.path], read)])
+    thing.path.write_text("22")
+    for _ in range(4):
+        reloader.reload_changed()
+    assert [event for event, _ in lines] == ["reload_failed", "reloaded"]
+    assert not reloader.failing()

@@ -10,7 +10,7 @@ from rdzv_proto import certificates, files
 from rdzv_proto.auth import check_private
 from rdzv_server.background import SingleFlight
 from rdzv_server.storage.base import StorageError
-from rdzv_server.tls import NotYetValidError, load_chain, now
+from rdzv_server.tls import load_chain, now
 
 SCHEME = "etcd://"
 PORT_DEFAULT = 2379
@@ -126,7 +126,7 @@ class EtcdCredentials:
         """Reload the TLS files from any thread, or keep the old ones and raise `ValueError`."""
         # A new context closes the connections, and this one would leave no leader.
         if self._context is not None and (fault := self.date_fault()):
-            raise NotYetValidError(f"certificate for etcd {self.cert}: {fault}")
+            raise ValueError(f"certificate for etcd {self.cert}: {fault}")
         try:
             self._context = self._newest = self._read_context()
         except StorageError as error:
