@@ -52,7 +52,7 @@ class Config:
     )
     http_port: str = _option(
         "",
-        "Port for /healthz, /readyz and /metrics, which use plain HTTP and need no token. "
+        "Port for /healthz, /readyz, /leaderz and /metrics, with plain HTTP and no token. "
         "The default is --port plus one. 0 picks a free port.",
         "PORT|off",
     )

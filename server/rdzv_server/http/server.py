@@ -1,4 +1,4 @@
-"""Serves /healthz, /readyz and /metrics on the server's own loop, so a reply proves that it runs.
+"""Serves the health checks and /metrics on the server's own loop, so a reply proves that it runs.
 
 The pages use plain HTTP and show nothing secret. Probes cannot compute our token proof, and a
 bearer token would expose the token on the wire.
@@ -127,6 +127,10 @@ class HttpServer(web.Server):
             case "/readyz":
                 reason = self._metrics.health.reason
                 return _response(503, reason) if reason else _response(200, "ok")
+            case "/leaderz":  # A leader that cannot store still keeps its jobs alive.
+                health = self._metrics.health
+                leads = health.state in ("serving", "read_only")
+                return _response(200, "ok") if leads else _response(503, health.reason)
             case "/metrics":
                 self._rendering.add(request.protocol)
                 try:
@@ -134,7 +138,7 @@ class HttpServer(web.Server):
                 finally:
                     self._rendering.discard(request.protocol)
             case _:
-                return _response(404, "try /healthz, /readyz or /metrics")
+                return _response(404, "try /healthz, /readyz, /leaderz or /metrics")
 
 
 class _QuietHandler(web.RequestHandler):

@@ -114,7 +114,9 @@ async def test_a_server_that_is_not_ready_gives_a_one_line_reason(
     assert found.status == 503
     assert words in found.body
     assert found.body.count(b"\n") == 1
+    assert (await running.get("/leaderz")).status == (200 if what == "read_only" else 503)
     setattr(running.health, what, before)
+    assert (await running.get("/leaderz")).status == 200
     assert (await running.get("/readyz")).status == 200
 
 
