@@ -7,6 +7,7 @@ import os
 import re
 import sqlite3
 import stat
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +18,9 @@ DIRECTORY_MODE = 0o700
 
 _CHUNK = 1 << 20
 _PID_BYTES_MAX = 20
+
+_ROOM_BYTES = 256 << 10
+"""A disk without this much room is full. SQLite's shared memory and an empty log need far less."""
 
 REPAIR = "restore a backup into an empty folder, or run `rdzv-server --repair`"
 
@@ -94,12 +98,20 @@ def _of_sqlite(error: sqlite3.Error) -> Cause:
 
 
 def _no_room(path: str) -> bool:
-    """SQLite reports a lack of blocks or inodes as an I/O error, or as a file it cannot open."""
+    """SQLite reports a lack of blocks or inodes as an I/O error, or as a file it cannot open.
+
+    Only a try shows it for certain. A full XFS still counts free blocks, and so does a quota.
+    """
+    directory = os.path.dirname(path) or "."
     try:
-        disk = os.statvfs(os.path.dirname(path) or ".")
-    except OSError:
-        return False
-    return disk.f_bavail == 0 or disk.f_favail == 0 < disk.f_files
+        disk = os.statvfs(directory)
+        if disk.f_bavail == 0 or disk.f_favail == 0 < disk.f_files:
+            return True
+        with tempfile.TemporaryFile(dir=directory, buffering=0) as trial:
+            write_at(trial.fileno(), bytes(_ROOM_BYTES), 0)
+    except OSError as error:
+        return _ERRNOS.get(error.errno or 0) == "full"
+    return False
 
 
 _NETWORK = frozenset(
@@ -213,9 +225,9 @@ class Lock:
         try:
             _own(self._fd, files.lock)
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.ftruncate(self._fd, 0)
             # The pid only improves an error message, so a full disk must not stop the start.
             with contextlib.suppress(OSError):
+                os.ftruncate(self._fd, 0)
                 os.pwrite(self._fd, b"%d\n" % os.getpid(), 0)
         except StorageError:
             os.close(self._fd)

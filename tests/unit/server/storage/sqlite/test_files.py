@@ -5,6 +5,7 @@ import os
 import sqlite3
 import stat
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -202,6 +203,20 @@ def test_an_io_error_on_a_full_disk_counts_as_full(
     monkeypatch.setattr("os.statvfs", lambda _: Nothing())
     error = files.translate(sqlite3.OperationalError("disk I/O error"), str(tmp_path / "a"), "open")
     assert error.cause == "full"
+
+
+@pytest.mark.parametrize(
+    ("number", "cause"), [(errno.ENOSPC, "full"), (errno.EDQUOT, "full"), (errno.EIO, "io")]
+)
+def test_a_disk_that_still_counts_free_blocks_may_be_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, cause: Cause
+) -> None:
+    for call in ("os.pwrite", "os.ftruncate"):
+        monkeypatch.setattr(call, Mock(side_effect=OSError(number, os.strerror(number))))
+    error = files.translate(sqlite3.OperationalError("disk I/O error"), str(tmp_path / "a"), "open")
+    assert error.cause == cause
+    assert not list(tmp_path.iterdir())
+    Lock(Files(tmp_path / "a")).release()
 
 
 def test_damage_is_reported_with_advice() -> None:
