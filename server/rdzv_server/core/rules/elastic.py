@@ -63,11 +63,14 @@ def companions(run: Run, ask: msg.Join) -> list[str]:
 
 def _forget_without_witness(tables: Tables, run: Run) -> None:
     """The script may have been edited since. So nodes that only warm up vouch for a command only
-    if its own text calls `elastic()`, because then such an edit shows in the next launch.
+    if its own text calls `elastic()`, because then such an edit shows in the next launch. They
+    stop after one join timeout, because a script that cannot warm up in time can still start anew.
     """
+    timeout_s = 0.0 if run.policy is None else run.policy.join_timeout_ms / 1000
+    vouch = run.counts.warming and tables.t < run.forming_at + timeout_s
     elastic = run.generation is not None and run.generation.elastic
     witnesses = (m.warm or (elastic and m.seat is not None) for m in run.members.values())
-    kept = tuple(one for one in run.elastic_launches if run.counts.warming and one.calls_elastic)
+    kept = tuple(one for one in run.elastic_launches if vouch and one.calls_elastic)
     if kept != run.elastic_launches and not any(witnesses):
         run.elastic_launches = kept
         tables.save("run", run.id)

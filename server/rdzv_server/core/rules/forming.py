@@ -251,6 +251,8 @@ def _timeout_text(tables: Tables, run: Run, obstacle: str, waited_s: float) -> s
     )
     if absent := missing_names(run):
         text += f" Missing: {words.names(absent)}."
+    if run.counts.warming:
+        text += " Some were still starting their workers; if those need longer, raise join_timeout."
     if refused := refused_nodes.summary(tables, run.id):
         text += f" Refused: {refused}."
     if run.generation is not None and run.generation.ended is not None and run.formed:

@@ -219,6 +219,23 @@ def test_s37_nodes_that_are_replaced_in_turn_warm_up_side_by_side(
     assert d.code is (ErrorCode.WARM_UP_FIRST if still_calls and warming_stays else None)
 
 
+def test_replacements_that_cannot_warm_up_in_time_stop_vouching_for_each_other(lab: Lab) -> None:
+    launch = msg.Launch(script="train.py", calls_elastic=True)
+    a, b, c, d, e = lab.nodes(*"abcde", rules=policy(2, join_timeout_s=30))
+    for node in (a, b):
+        node.join(workers="ready", launch=launch)
+    a.leave("drained")
+    c.join(workers="starting", launch=launch)
+    b.leave("drained")
+    beat_all(lab, [c, d, e], 20)
+    d.join(workers="starting", launch=launch)
+    beat_all(lab, [c, d, e], 31)
+    assert "raise join_timeout" in c.refusal(ErrorCode.JOIN_TIMEOUT)
+    c.join(workers="starting", launch=launch)
+    e.join(workers="stopped", launch=launch)
+    assert e.code is None
+
+
 def admit(old: Node, new: Node) -> None:
     join(new, old)
     assert (old.rank, new.rank) == (0, 1)
