@@ -189,6 +189,8 @@ class Connection(FrameStream):
         if self.postponed is not None:
             self._ignoring_input = True  # later requests must not be done without the earlier ones
             self.postponed.end()
+        if self._full and isinstance(exc, TimeoutError):  # Its link is congested, and it may live.
+            self.unread = self.greeted and not self._is_tool
         self._release()
         self._cancel_preamble_timer()
         reason = "connection closed" if exc is None else str(exc)

@@ -219,8 +219,9 @@ async def test_a_queued_bulk_write_waits_again_only_if_its_run_is_overdrawn(
     await node.expect(msg.Done)
 
 
+@pytest.mark.parametrize("by_tcp", [False, True])
 async def test_t13_unread_answers_are_counted_and_their_cut_leaves_a_node_its_lease(
-    rig: Rig, logged: Logged, monkeypatch: pytest.MonkeyPatch
+    rig: Rig, logged: Logged, monkeypatch: pytest.MonkeyPatch, by_tcp: bool
 ) -> None:
     node, other = await rig.node("a", 60), await rig.node("b", 600, "other")
     await node.join_alone()
@@ -231,9 +232,11 @@ async def test_t13_unread_answers_are_counted_and_their_cut_leaves_a_node_its_le
     node.send(msg.KvGet(key="k"))
     await until(lambda: end.sent_bytes > stream.KERNEL_UNSENT_BYTES // 2)
     assert end.counted_bytes > len(VALUE) // 2
-    monkeypatch.setattr(pacing, "UNREAD_SWEEPS", 1)
+    monkeypatch.setattr(pacing, "UNREAD_SWEEPS", 600 if by_tcp else 1)
+    if by_tcp:
+        end._set_tcp_timeout(100)
     await until(lambda: end.conn not in rig.server._streams)
-    assert logged["slow_reader"]
+    assert bool(logged["slow_reader"]) != by_tcp
     assert not end.counted_bytes
     await other.beat()
     await other.beat()
