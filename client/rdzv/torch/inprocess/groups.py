@@ -393,7 +393,7 @@ class _Sleep:
 
 def _forget_rank_of_tracebacks() -> None:
     """Each `init_process_group`, also the script's own, wraps the hook to print its rank."""
-    while getattr(sys.excepthook, "__name__", "") == "_distributed_excepthook":
+    while inspect.isfunction(sys.excepthook) and sys.excepthook.__globals__ is vars(c10d):
         wrapped = inspect.getclosurevars(sys.excepthook).nonlocals.get("old_hook")
         sys.excepthook = wrapped or sys.__excepthook__
 
