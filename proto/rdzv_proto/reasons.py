@@ -22,6 +22,10 @@ class Reason(enum.Enum):
         "The run has its minimum, and waits a little for more nodes.",
         "To start sooner, lower last_call_timeout or set expected_nodes.",
     )
+    SAVING = (
+        "No node has the training state, and the last workers that had it may be saving it.",
+        "Wait. The next workers then read that checkpoint.",
+    )
     ONLY_SPARES = ("Only spares have joined.", "Start a node without spare=yes.")
     NO_STORE_PORT = (
         "The server cannot open a port for the workers' store.",

@@ -152,8 +152,10 @@ def check_last_call(tables: Tables, run: Run) -> None:
     stood_by = any(m.join and m.join.stood_by for m in run.joins.values())
     if (run.counts.awaited_prior or run.leaving) if run.formed else stood_by:
         patience_s = max(patience_s, REJOIN_S)
-    if run.saving and not any(m.has_state and m.ready for m in run.members.values()):
-        patience_s = max(patience_s, max(run.saving.values()) - run.phase_at)
+    if not any(m.has_state and m.ready for m in run.members.values()):
+        patience_s = max([patience_s, *(until - run.phase_at for until in run.saving.values())])
+        if run.counts.warming and (run.trained_until or 0.0) > run.forming_at:
+            patience_s = max(patience_s, REJOIN_S)
     lasts_s = tables.t - run.phase_at
     assert lasts_s <= patience_s + TICK_S, f"L1: the last call lasts {lasts_s:.1f} s"
 

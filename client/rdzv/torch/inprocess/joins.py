@@ -7,7 +7,8 @@ from rdzv.errors import from_reply
 from rdzv.operations import expect
 from rdzv.torch.node import Node
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import AnyReply, Error, Join, Joined, WorkerStage
+from rdzv_proto.limits import DURATION_MS_MAX
+from rdzv_proto.messages import AnyReply, Error, Join, Joined, Saving, WorkerStage
 
 
 class BackgroundJoin:
@@ -16,6 +17,7 @@ class BackgroundJoin:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._request: Join | None = None
+        self._saves = False
         self.reply: AnyReply | None = None
         self.on_reply: Callable[[], None] = lambda: None
 
@@ -34,6 +36,16 @@ class BackgroundJoin:
         if not self.needs_restart:
             self.reply = None
             self._node.engine.submit(request, lambda reply: self._answered(request, reply))
+
+    def announce_save(self, limit_s: float) -> None:
+        """If no other node has the state, a spare must load what the stopping workers save."""
+        self._saves, for_ms = True, round(min(limit_s * 1000, DURATION_MS_MAX))
+        self._node.engine.submit(Saving(for_ms=for_ms), lambda _: None)
+
+    def end_save(self) -> None:
+        if self._saves:
+            self._saves = False
+            self._node.engine.submit(Saving(for_ms=0), lambda _: None)
 
     def time_out(self, limit_s: float) -> None:
         """Refuse the join on behalf of workers that never became ready."""

@@ -69,11 +69,12 @@ class Supervisor:
     ) -> None:
         self._node, self._pool, self._join, self._publish = node, pool, join, publish
         self._generation, self._timeout_s = generation, timeout_s
+        self._save_s = max(pool.shutdown_s, timeout_s) + STOPPING_S
         self.left = ""
         """The reason why the node has left the job. The agent must then exit."""
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
-        self._leave_asked = self._failure = ""
+        self._leave_asked = self._failure = self._rejoins_for = ""
         self._leave_by = self._enter_by = self._connect_by = math.inf
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
@@ -91,7 +92,7 @@ class Supervisor:
         self._absence = Absence(node.engine)
         self._missed_at, self._paused_at = math.inf, time.monotonic()
         self._outdated = self._restart = self._detached = self._completed = self._went_ahead = False
-        self._over = self._closed = self._between_worlds = self._signalled = self._saves = False
+        self._over = self._closed = self._between_worlds = self._signalled = False
         self._up: Generation | None = None
         if generation is None:
             self._in_charge.set(True)
@@ -201,8 +202,9 @@ class Supervisor:
                     self._pool.kill()
                     kill_at = math.inf
                 self._poll(min(kill_at, stop_at))
-            if self._saves:
-                self._node.engine.submit(msg.Saving(for_ms=0), lambda _: None)
+            self._join.end_save()
+            if self._rejoins_for:
+                self._join.send("starting", self._rejoins_for)
         finally:
             self._pool.close()
 
@@ -248,8 +250,8 @@ class Supervisor:
             self._pool.order(Do.STAND_BY)
             if self._generation is not None and not self._signalled:  # A spare has nothing to save.
                 self._log(logging.WARNING, NO_CLEANUP)
-        else:
-            self._announce_save()
+        elif not self._new:
+            self._join.announce_save(self._save_s)
         if departure := self._departure():
             self._log(logging.WARNING, f"this node leaves the job: {departure}")
             # Otherwise it leaves when its workers have exited, since that may end the run.
@@ -258,14 +260,10 @@ class Supervisor:
             self.left = departure
         elif not isinstance(self._join.reply, msg.Error):
             self._log(logging.WARNING, f"the workers of this node cannot go on: {reason}")
-            self._join.send("starting", reason)
-
-    def _announce_save(self) -> None:
-        """If no other node has the state, a spare must load what these workers save."""
-        if not self._new:
-            self._saves = True
-            limit_s = max(self._pool.shutdown_s, self._timeout_s) + STOPPING_S
-            self._ask(msg.Saving(for_ms=round(min(limit_s * 1000, limits.DURATION_MS_MAX))))
+            if self._none_stays and self._join.stage is None:
+                self._rejoins_for = reason  # The save keeps its generation, and all of its time.
+            else:
+                self._join.send("starting", reason)
 
     @property
     def _left_behind(self) -> bool:
@@ -423,8 +421,8 @@ class Supervisor:
                 self._log(logging.WARNING, text)
             if released:
                 self._spared_until = time.monotonic() + COMPLETE_S
-            else:
-                self._announce_save()
+            elif not self._new:
+                self._join.announce_save(self._save_s)
             self._pool.order(Do.FINISH)
             raise DetachedError
 

@@ -10,7 +10,7 @@ from rdzv_proto.messages import Diagnosis
 from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
 from rdzv_server.core.rules import generations, launches, missing, refused_nodes, roster
-from rdzv_server.core.rules.quorum import ONLY_SPARES, UNHEARD, natural_key, seats
+from rdzv_server.core.rules.quorum import ONLY_SPARES, SAVING, UNHEARD, natural_key, seats
 from rdzv_server.core.state.runs import Generation, Phase, Run
 from rdzv_server.core.state.sessions import STOPPING, Kind
 from rdzv_server.core.state.tables import Tables
@@ -43,7 +43,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
             return replace(found, code=change.code)
         return found if run is None or run.policy is None else replace(found, code="")
     if run.live is None:
-        reason, late = _while_forming(run)
+        reason, late = _while_forming(tables, run)
     else:
         reason, late = _while_live(tables, run, run.live, found.recent_restarts)
     # The nodes have not heard of a generation that formed during the outage.
@@ -71,13 +71,15 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
     )
 
 
-def _while_forming(run: Run) -> tuple[Reason, list[str]]:
+def _while_forming(tables: Tables, run: Run) -> tuple[Reason, list[str]]:
     awaited = [m for m in run.members.values() if m.kind in STOPPING]
     stopping = [label(member) for member in awaited if not member.session.suspect]
     if not run.joins and run.outcome is not None and run.outcome[0] is Reason.JOIN_TIMEOUT:
         return Reason.JOIN_TIMEOUT, []
     if run.reason == ONLY_SPARES:
         return Reason.ONLY_SPARES, []
+    if run.reason == SAVING and run.saving:
+        return Reason.SAVING, [label(tables.sessions[one]) for one in run.saving]
     if not generations.possible_world(run):
         return Reason.TOO_FEW_NODES, stopping
     if stopping:
@@ -85,7 +87,7 @@ def _while_forming(run: Run) -> tuple[Reason, list[str]]:
     unheard = run.reason == UNHEARD
     if away := [label(m) for m in run.members.values() if m.session.suspect or unheard]:
         return Reason.NODE_DISCONNECTED, away
-    if run.phase is Phase.FORMING:
+    if run.phase is Phase.FORMING or run.reason == SAVING:
         warming = [label(m) for m in run.joins.values() if m.kind is Kind.WARMING]
         return Reason.WARMING_UP if warming else Reason.TOO_FEW_NODES, warming
     if run.store is not None and not run.store.port:

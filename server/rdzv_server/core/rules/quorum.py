@@ -37,7 +37,7 @@ ONLY_SPARES = "only spares have joined, and a job needs a node without spare=yes
 
 UNHEARD = "no node of the last world is left, and the others have missed their heartbeats"
 
-SAVING = "no node has the training state, and the last workers that had it may still be saving it"
+SAVING = "no node has the training state, and the last workers that had it are saving or restarting"
 
 _NUMBER = re.compile(r"([0-9]+)")
 

@@ -5,9 +5,13 @@ Only the server sees whether any of those others has the training state.
 """
 
 from rdzv_proto import messages as msg
+from rdzv_server.core.rules.quorum import REJOIN_S
 from rdzv_server.core.state.runs import Run
-from rdzv_server.core.state.sessions import Session
+from rdzv_server.core.state.sessions import Kind, Session
 from rdzv_server.core.state.tables import Tables
+
+UNEVEN_START_S = 5.0
+"""Workers that start together are usually ready within this time of each other."""
 
 
 def note(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
@@ -29,6 +33,19 @@ def end(tables: Tables, run: Run, session: Session) -> None:
 
 def awaited_until(run: Run) -> float:
     """Return how long a world must wait for saves. One with the state needs no checkpoint."""
-    if not run.saving or any(one.has_state and one.ready for one in run.joins.values()):
+    until = max((*run.saving.values(), _restarted_at(run)))
+    has_state = (one.has_state and one.ready for one in run.joins.values())
+    return 0.0 if not until or any(has_state) else until
+
+
+def _restarted_at(run: Run) -> float:
+    """If all nodes restart, only the workers of the slowest read the checkpoint after its save.
+
+    Without them the others might have to start once more. They are behind by the time of that save.
+    """
+    took_s = 0.0 if run.trained_until is None else run.trained_until - run.forming_at
+    has_room = run.policy is not None and run.counts.ready < run.policy.max_nodes
+    if took_s <= 0 or run.min_met_at is None or not (has_room and run.counts.warming):
         return 0.0
-    return max(run.saving.values())
+    is_back = any(one.kind is Kind.WARMING and one.seat is not None for one in run.joins.values())
+    return run.min_met_at + min(took_s + UNEVEN_START_S, REJOIN_S) if is_back else 0.0

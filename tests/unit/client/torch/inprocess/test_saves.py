@@ -6,7 +6,7 @@ from rdzv.torch.inprocess.channel import Did, Do
 from rdzv_server.core.rules.quorum import SAVING
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, until
-from tests.unit.client.torch.inprocess.test_supervisor import Host, pair, stop_after_one_step
+from tests.unit.client.torch.inprocess.test_supervisor import Host, pair
 
 pytestmark = pytest.mark.torch
 
@@ -21,26 +21,12 @@ def is_replaced_only_after_its_save(cluster: Cluster, last: Host, *, leaves: boo
     spare.gets(Do.ENTER)
 
 
-def test_the_only_node_saves_after_its_failure(cluster: Cluster) -> None:
+def test_a_node_saves_after_a_failure_that_its_peer_does_not_survive(cluster: Cluster) -> None:
     host, other = pair(cluster)
-    other.node.leave("failed", "")
-    host.shuts()
-    host.enters()
     host.say(Did.FAIL, "a bad sample")
     host.gets(Do.RELEASE)
+    other.node.leave("failed", "")
     is_replaced_only_after_its_save(cluster, host)
-
-
-def test_all_nodes_save_if_only_their_workers_got_sigterm(cluster: Cluster) -> None:
-    hosts = pair(cluster)
-    for host in hosts:
-        host.say(Did.SIGTERM)
-    stop_after_one_step(hosts)
-    for host in hosts:
-        host.shuts()
-        host.gets(Do.RELEASE)
-    hosts[1].supervisor.close()
-    is_replaced_only_after_its_save(cluster, hosts[0])
 
 
 def test_a_node_saves_although_it_has_left_between_two_worlds(cluster: Cluster) -> None:

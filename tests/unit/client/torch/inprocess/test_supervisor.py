@@ -407,6 +407,32 @@ def test_a_busy_worker_is_restarted_once_another_has_brought_the_state(cluster: 
     until(lambda: busy.restarts, TIMEOUT_S, "the job can do without it")
 
 
+def test_a_spare_waits_for_the_cleanup_of_the_only_node_after_its_failure(cluster: Cluster) -> None:
+    host, other = pair(cluster)
+    other.node.leave("failed", "")
+    host.shuts()
+    host.enters()
+    host.say(Did.FAIL, "a bad sample")
+    host.gets(Do.RELEASE)
+    stays(lambda: not host.node.engine.view.ended, 1.0, "the node keeps its place")
+    assert host.supervisor._join.stage is None
+    host.supervisor.close()
+    assert host.supervisor._join.stage == "starting"
+
+
+def test_the_last_nodes_keep_their_places_also_if_only_their_workers_got_sigterm(
+    cluster: Cluster,
+) -> None:
+    hosts = pair(cluster)
+    for host in hosts:
+        host.say(Did.SIGTERM)
+    stop_after_one_step(hosts)
+    for host in hosts:
+        host.shuts()
+        host.gets(Do.RELEASE)
+        assert host.supervisor._join.stage is None
+
+
 @pytest.mark.parametrize("how", [Did.COMPLETE, Did.EXIT])
 def test_workers_that_left_the_loop_alone_get_no_free_restart_for_the_failure_that_follows(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, how: Did

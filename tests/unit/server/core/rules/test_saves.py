@@ -5,6 +5,7 @@ import pytest
 from rdzv_proto import messages as msg
 from rdzv_server.core.rules.quorum import SAVING
 from tests.lab import Lab, Node, beat_all, policy
+from tests.unit.server.core.rules.test_diagnosis import blamed
 from tests.unit.server.core.rules.test_elastic import join, training
 
 SAVE_S = 60
@@ -29,6 +30,7 @@ def test_a_replacement_waits_and_learns_that_its_checkpoint_may_be_old(
     join(new := lab.node("b", rules=rules))
     beat_all(lab, [old, new], SAVE_S - 10)
     assert (new.joined, lab.status().reason) == (None, SAVING)
+    assert blamed(lab) == ("Saving", ["a"])
     if end == "exits":
         old.ask(msg.Saving(for_ms=0))
     else:
@@ -60,3 +62,22 @@ def test_l3_a_save_that_hangs_does_not_cost_the_job(lab: Lab, join_timeout_s: in
     join(new := lab.node("b", rules=rules))
     beat_all(lab, [old, new], min(join_timeout_s, SAVE_S) + 1)
     assert new.rank == 0
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_l13_a_restart_of_all_nodes_waits_briefly_for_the_one_that_saved_last(
+    lab: Lab, returns: bool
+) -> None:
+    nodes = quick, slow = training(lab, policy(1, 2), "a", "b")
+    for node in nodes:
+        steps_aside(node, leaves=False)
+    for node in nodes:
+        node.ask(msg.Saving(for_ms=0))
+        beat_all(lab, nodes, 4)
+    join(quick)
+    beat_all(lab, nodes, 4)
+    assert blamed(lab) == ("WarmingUp", ["b"])
+    if returns:
+        join(slow)
+    beat_all(lab, nodes, 6)
+    assert quick.assignment.world_size == 1 + returns
