@@ -134,7 +134,7 @@ class Connection(FrameStream):
         self.resuming = False
         """Its hello names a session from an earlier welcome."""
         self.unread = False
-        """It was cut because it did not read. Its process may only be paused."""
+        """We or TCP cut it because it took no output. Its process may only be paused."""
         self._proof: bytes | None = None
         """The server's proof, which goes into the answer to the hello."""
 
@@ -189,7 +189,7 @@ class Connection(FrameStream):
         if self.postponed is not None:
             self._ignoring_input = True  # later requests must not be done without the earlier ones
             self.postponed.end()
-        if self._full and isinstance(exc, TimeoutError):  # Its link is congested, and it may live.
+        if isinstance(exc, TimeoutError):  # A death would have closed it. The link may be full.
             self.unread = self.greeted and not self._is_tool
         self._release()
         self._cancel_preamble_timer()
