@@ -1,7 +1,7 @@
 """Mutants of the rules for elastic jobs."""
 
 from rdzv_server.core.durable import saving
-from rdzv_server.core.rules import elastic, leases, roster
+from rdzv_server.core.rules import elastic, leases, roster, saves
 from rdzv_server.core.state import records
 from rdzv_server.core.state.sessions import Kind, Member
 from tests.mutants.mutant import Patch, mutant
@@ -65,6 +65,18 @@ def connected_survivor_is_skipped(patch: Patch) -> None:
 def returning_node_is_skipped(patch: Patch) -> None:
     """After a server restart, the first node to return goes on alone."""
     patch(roster, "_awaited_are_gone", lambda run, now: run.counts.awaited == len(run.suspects))
+
+
+@mutant("L13", scenario="elastic_last_save")
+def replacement_overtakes_the_last_save(patch: Patch) -> None:
+    """New workers read the checkpoint while the last ones are still writing a newer one."""
+    patch(saves, "awaited_until", lambda run: 0.0)
+
+
+@mutant("L13", scenario="elastic_last_save")
+def survivor_waits_for_a_save(patch: Patch) -> None:
+    """A node that has the state waits for a checkpoint that it does not need."""
+    patch(saves, "awaited_until", lambda run: max(run.saving.values(), default=0.0))
 
 
 @mutant("L2", scenario="grace_of_a_run")

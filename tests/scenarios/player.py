@@ -193,6 +193,10 @@ def _trains(stage: Stage, actor: Actor) -> None:
     stage.ask(actor, msg.WorkersUp(fence=actor.fence, elastic=True))
 
 
+def _saves(stage: Stage, name: str, seconds: str | None) -> None:
+    stage.ask(stage.actors[name], msg.Saving(for_ms=round(_seconds(seconds or "0s") * 1000)))
+
+
 def _leaves(stage: Stage, name: str, kind: Any, code: str | None) -> None:
     exit_code = None if code is None else int(code)
     stage.ask(stage.actors[name], msg.Leave(kind=kind, exit_code=exit_code))
@@ -315,6 +319,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     _WHO + r" asks? again": _each(lambda stage, actor: stage.ask_again(actor)),
     _WHO + r" finish(?:es)?": _each(_finishes),
     _WHO + r" reports? elastic workers": _each(_trains),
+    r"(\w+) (?:saves for up to ([\d.]+s)|has saved)": _saves,
     r"(\w+) leaves: (finished|failed|drained)(?: with exit code (\d+))?": _leaves,
     r"(\w+) closes the run(?:: (.+))?": _closes,
     r"the operator (drains|undrains|reopens) (.+?)( now)?": _operates,
