@@ -133,8 +133,8 @@ class Connection(FrameStream):
         self._challenge: Challenge | None = None
         self.resuming = False
         """Its hello names a session from an earlier welcome."""
-        self.unread = False
-        """We or TCP cut it because it took no output. Its process may only be paused."""
+        self._unread = False
+        """We or TCP cut it because it took no output."""
         self._proof: bytes | None = None
         """The server's proof, which goes into the answer to the hello."""
 
@@ -189,8 +189,7 @@ class Connection(FrameStream):
         if self.postponed is not None:
             self._ignoring_input = True  # later requests must not be done without the earlier ones
             self.postponed.end()
-        if isinstance(exc, TimeoutError):  # A death would have closed it. The link may be full.
-            self.unread = self.greeted and not self._is_tool
+        self._unread |= isinstance(exc, TimeoutError)
         self._release()
         self._cancel_preamble_timer()
         reason = "connection closed" if exc is None else str(exc)
@@ -200,6 +199,11 @@ class Connection(FrameStream):
             self.warn("auth_failed", "a node left when it was asked for a token")
             self._auth_failed(hello, "no token")
         self._host.disconnected(self, reason)
+
+    @property
+    def keeps_lease(self) -> bool:
+        """A death would have closed it. Its process may be paused, or its link may be full."""
+        return self._unread and self.greeted and not self._is_tool
 
     def _auth_failed(self, hello: Hello, reason: str) -> None:
         node = hello if isinstance(hello, msg.HelloNode) else None
@@ -300,7 +304,7 @@ class Connection(FrameStream):
             self._host.handle(events.PeerActive(self.conn))
 
     def cut(self, event: str, text: str) -> None:
-        self.unread = self.greeted and not self._is_tool and event == "slow_reader"
+        self._unread = event == "slow_reader"
         super().cut(event, text)
 
     def goodbye(self, goodbye: msg.Goodbye | None) -> None:

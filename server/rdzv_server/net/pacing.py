@@ -11,7 +11,7 @@ import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -111,27 +111,30 @@ The largest frame then needs 100 KiB/s.
 """
 
 UNREAD_SWEEPS = 5
-"""A full socket that takes no byte for this many sweeps has a stuck peer or a broken link."""
+"""A peer that acknowledges no byte for this many sweeps is stuck, or its link is broken."""
 
 PATIENT_SWEEPS = 300
 """A peer that cannot ask again gets torch's own timeout for a store, since it may be paused."""
 
 
 Action = Callable[[], None]
+Write = Callable[[], int]
+"""Writes a connection's output, or a portion of it, and returns the size."""
 Soon = Callable[[Action], object]
 Later = Callable[[float, Action], object]
 
 
 class Peer(Protocol):
-    """The part of a `Stream` that this module uses."""
+    """The part of a `Stream` that `SlowPeers` uses."""
 
     @property
     def sent_bytes(self) -> int: ...
     @property
+    def delivered_packets(self) -> int: ...
+    @property
     def patient(self) -> bool: ...
     @property
     def awaits_turn(self) -> bool: ...
-    def flush(self) -> int: ...
     def made_progress(self) -> None: ...
     def cut(self, event: str, text: str) -> None: ...
 
@@ -399,19 +402,13 @@ class TokenBucket:
         return max(0.0, -self.left / RATE_PER_S)
 
 
-class _Rest(NamedTuple):
-    """Writes the next portion of a large output, and returns its size."""
-
-    flush: Callable[[], int]
-
-
 class Outbox:
     """The connections that have queued output."""
 
     def __init__(self, soon: Soon) -> None:
-        self.answered: list[Peer] = []
+        self.answered: list[Write] = []
         """These have answers to their own requests. All of them are written first."""
-        self.notified: defaultdict[object, deque[Peer | _Rest]] = defaultdict(deque)
+        self.notified: defaultdict[object, deque[Write]] = defaultdict(deque)
         """These have output that others caused, or that waited for the storage. A new world can
         reach thousands, so each run has its own queue.
         """
@@ -421,14 +418,14 @@ class Outbox:
     def flush(self) -> None:
         """Write all answers, and as much of the rest as one turn allows. Later turns finish it."""
         answered, self.answered = self.answered, []
-        for peer in answered:
-            peer.flush()
+        for write in answered:
+            write()
         if self.notified and not self._scheduled:
             self._run_batch()
 
-    def go_on(self, run: object, write: Callable[[], int]) -> None:
+    def go_on(self, run: object, write: Write) -> None:
         """Continue a large output in a later turn. The run's notifications do not wait for that."""
-        self.notified[run, _Rest].append(_Rest(write))
+        self.notified[run, "portions"].append(write)
         self._schedule()
 
     def _schedule(self) -> None:
@@ -440,15 +437,15 @@ class Outbox:
         self._scheduled = False
         count = size = 0
         while self.notified and count < FLUSHES_PER_TURN and size < FLUSH_BYTES_PER_TURN:
-            run, peers = next(iter(self.notified.items()))
-            for _ in range(min(len(peers), FLUSHES_IN_A_ROW, FLUSHES_PER_TURN - count)):
+            run, writes = next(iter(self.notified.items()))
+            for _ in range(min(len(writes), FLUSHES_IN_A_ROW, FLUSHES_PER_TURN - count)):
                 count += 1
-                size += peers.popleft().flush()
+                size += writes.popleft()()
                 if size >= FLUSH_BYTES_PER_TURN:
                     break
             del self.notified[run]
-            if peers:
-                self.notified[run] = peers  # It goes to the end of the line.
+            if writes:
+                self.notified[run] = writes  # It goes to the end of the line.
         if self.notified:
             self._schedule()
 
@@ -479,6 +476,8 @@ class HangUps:
 
 class _Unread(Struct):
     sent_bytes: int
+    packets: int | None = None
+    """Asking takes a system call, so that waits for the first sweep."""
     sweeps: int = 0
 
 
@@ -527,12 +526,15 @@ class SlowPeers:
             if sweeps >= (PATIENT_SWEEPS if peer.patient else FRAME_SWEEPS):
                 peer.cut("half_frame", f"a frame stayed incomplete for {sweeps} s")
         for peer, entry in list(self._unread.items()):
-            sent_bytes = peer.sent_bytes
-            if sent_bytes == entry.sent_bytes and not peer.awaits_turn:
-                entry.sweeps += 1
-            else:
-                entry.sweeps, entry.sent_bytes = 0, sent_bytes
+            sent_bytes, packets = peer.sent_bytes, peer.delivered_packets
+            # The kernel takes more only in large steps, which are far apart on a slow link.
+            has_read = sent_bytes != entry.sent_bytes or entry.packets not in (None, packets)
+            entry.sent_bytes, entry.packets = sent_bytes, packets
+            if has_read or peer.awaits_turn:
+                entry.sweeps = 0
                 peer.made_progress()
+            else:
+                entry.sweeps += 1
             if entry.sweeps >= (PATIENT_SWEEPS if peer.patient else UNREAD_SWEEPS):
                 peer.cut("slow_reader", f"it has read nothing for {entry.sweeps} s")
         if self._half or self._unread:

@@ -250,7 +250,7 @@ class Server:
         if (connection := self._connections.get(stream.conn)) is None:
             return
         self._count_abandoned(connection)
-        if connection.unread:
+        if connection.keeps_lease:
             # A paused node must keep its lease, and not only its grace. So the core keeps a dead
             # link, which it closes when the session resumes or expires.
             self.handle(events.Unread(connection.conn))

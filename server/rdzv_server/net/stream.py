@@ -64,6 +64,9 @@ CLOSED_MS = 10_000
 keep that memory and a store's port while the peer stays without reading, outside all quotas.
 """
 
+_DELIVERED = slice(192, 196)
+"""The place of `tcpi_delivered` in Linux's `struct tcp_info`, which only ever grows at its end."""
+
 
 class Stream(Abortable):
     """The output side of a connection. `conn` is its number, which is never reused."""
@@ -168,6 +171,15 @@ class Stream(Abortable):
         return self._written_bytes - self.unsent_bytes
 
     @property
+    def delivered_packets(self) -> int:
+        """Packets that the peer has acknowledged, in any order. Only Linux tells."""
+        if self._transport is not None and (sock := self._transport.get_extra_info("socket")):
+            with contextlib.suppress(OSError, AttributeError, ValueError):
+                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _DELIVERED.stop)
+                return int.from_bytes(info[_DELIVERED], sys.byteorder)
+        return 0
+
+    @property
     def awaits_turn(self) -> bool:
         """True if only the server holds its output back."""
         return 0 < self._pieces_bytes == self.unsent_bytes
@@ -187,7 +199,7 @@ class Stream(Abortable):
         """Queue bytes that are no copy, or that another limit covers."""
         if not self._closing:
             if not self._out and not self._reading:
-                self._pace.outbox.notified[self.backlog].append(self)
+                self._pace.outbox.notified[self.backlog].append(self.flush)
             self._out.append(data)
             self._out_bytes += len(data)
 
@@ -393,7 +405,7 @@ class FrameStream(Stream):
         pace.requests += done
         wait_s = 0.0 if self._bucket is None else self._bucket.take(done, now)
         if self._out:
-            pace.outbox.answered.append(self)
+            pace.outbox.answered.append(self.flush)
         if now >= pace.flush_at:
             pace.flush()
         if not self._ignoring_input and (more or wait_s or self._unfinished):

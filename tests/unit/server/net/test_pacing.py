@@ -116,7 +116,7 @@ class FakePeer:
 
     def __init__(self, size: int = 100) -> None:
         self.size = size
-        self.flushed = self.sent_bytes = self.read = 0
+        self.flushed = self.sent_bytes = self.delivered_packets = self.read = 0
         self.why: list[str] = []
 
     def flush(self) -> int:
@@ -132,7 +132,7 @@ class FakePeer:
 
 def outbox(loop: Loop, peers: list[FakePeer]) -> Outbox:
     made = Outbox(loop.soon)
-    made.notified["large"].extend(peers)
+    made.notified["large"].extend(peer.flush for peer in peers)
     return made
 
 
@@ -160,7 +160,7 @@ def test_l10_a_large_outbox_is_written_in_order_over_several_turns() -> None:
 
 def test_l10_a_stored_reply_does_not_wait_for_the_broadcast_of_another_run() -> None:
     box = outbox(Loop(), [FakePeer() for _ in range(3 * FLUSHES_PER_TURN)])
-    box.notified["small"].append(other := FakePeer())
+    box.notified["small"].append((other := FakePeer()).flush)
     box.flush()
     assert other.flushed
 
@@ -170,7 +170,7 @@ def test_l10_answers_do_not_wait_for_a_broadcast() -> None:
     box = outbox(loop, peers)
     box.flush()
     asked = [FakePeer() for _ in range(2 * FLUSHES_PER_TURN)]
-    box.answered.extend(asked)
+    box.answered.extend(peer.flush for peer in asked)
     box.flush()
     assert {peer.flushed for peer in asked} == {1}
     assert not box.answered
@@ -271,7 +271,7 @@ def test_a_complete_frame_is_no_longer_watched(loop: Loop, slow: SlowPeers, peer
 def test_t13_a_peer_that_reads_nothing_is_cut(
     loop: Loop, slow: SlowPeers, peer: FakePeer, patient: bool, sweeps: int
 ) -> None:
-    peer.sent_bytes, peer.patient = 500, patient
+    peer.sent_bytes, peer.delivered_packets, peer.patient = 500, 300, patient
     slow.unread(peer)
     loop.turn(sweeps - 1, SWEEP_S)
     assert not peer.why
@@ -288,6 +288,16 @@ def test_t13_a_slow_peer_that_keeps_reading_stays_connected(
         loop.turn(1, SWEEP_S)
     assert not peer.why
     assert peer.read == 10 * UNREAD_SWEEPS, "it is known to be alive"
+
+
+def test_t13_a_link_that_is_too_slow_to_make_room_in_the_kernel_stays_connected(
+    loop: Loop, slow: SlowPeers, peer: FakePeer
+) -> None:
+    slow.unread(peer)
+    for _ in range(10 * UNREAD_SWEEPS):
+        peer.delivered_packets += 1
+        loop.turn(1, SWEEP_S)
+    assert not peer.why
 
 
 def test_a_peer_that_has_read_everything_or_is_gone_is_forgotten(

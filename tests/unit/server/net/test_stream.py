@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import socket
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from unittest.mock import Mock
@@ -101,6 +102,14 @@ async def test_a_client_that_stops_reading_is_counted_and_cut(link: Link, read: 
     await until(link.cut_after_a_while)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts them")
+async def test_a_stream_counts_the_packets_that_have_arrived(link: Link) -> None:
+    before = link.peer.delivered_packets
+    link.write(bytes(ANSWER_BYTES))
+    await link.reader.readexactly(ANSWER_BYTES)
+    assert ANSWER_BYTES >> 17 < link.peer.delivered_packets - before < ANSWER_BYTES >> 9
+
+
 async def test_a_write_that_fails_after_a_pause_ends_the_connection_once(link: Link) -> None:
     """asyncio would report the end twice, and that error would keep the whole answer in memory."""
     peer, errors = link.peer, Mock()
@@ -163,6 +172,8 @@ class FakeTransport:
 
     def is_closing(self) -> bool:
         return False
+
+    def get_extra_info(self, name: str) -> None: ...
 
     def get_write_buffer_size(self) -> int:
         return 0 if self.is_fast else self.unsent
