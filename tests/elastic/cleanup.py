@@ -569,3 +569,31 @@ def leaves_on_ctrl_c(**_: object) -> None:
                     time.sleep(PACE_S)
     finally:
         report("saved")
+
+
+def waits_for_a_busy_peer(**_: object) -> None:
+    """Rank 0 waits at the place that BUSY names. The others keep their connections open."""
+    steps = 0
+
+    def meet(here: str) -> None:
+        if steps and here == os.environ["BUSY"]:
+            report("busy", rank=dist.get_rank())
+            if dist.get_rank():
+                threading.Event().wait()
+            dist.all_reduce(torch.ones(1))
+
+    class Sharded(torch.optim.SGD):
+        def step(self) -> None:
+            meet("step")
+
+    model = torch.nn.Linear(1, 1)
+    optimizer = Sharded(model.parameters())
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                while True:
+                    optimizer.step()
+                    steps += 1
+                    meet("evaluation")
+    finally:
+        report("saved")

@@ -44,6 +44,19 @@ def test_sigterm_during_long_work_runs_the_cleanup_if_the_state_is_whole(
 
 
 @slow
+@pytest.mark.parametrize("place", ["evaluation", "step"])
+def test_a_rank_that_waits_in_a_collective_runs_the_cleanup_if_its_state_is_whole(
+    cluster: Cluster, place: str
+) -> None:
+    job = Job(cluster, "2")
+    nodes = [job.add("cleanup:waits_for_a_busy_peer", environment={"BUSY": place}) for _ in "ab"]
+    first = min(nodes, key=lambda node: node.wait_for("busy")["rank"])
+    first.signal(signal.SIGTERM)
+    first.error()
+    assert bool(first.events("saved")) is (place == "evaluation")
+
+
+@slow
 def test_sigterm_lets_a_save_end_and_interrupts_the_work_after_it(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("cleanup:saves_slowly")
     node.wait_for("busy")

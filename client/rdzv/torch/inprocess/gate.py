@@ -16,6 +16,7 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 import torch
@@ -99,9 +100,9 @@ class Iterations:
         return begins
 
 
-def steps_under_way() -> int:
+def steps_under_way(top: FrameType | None = None) -> int:
     """Each call of `step` has a frame of torch's wrapper, which calls the hooks."""
-    codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
+    codes = (frame.f_code for frame, _ in traceback.walk_stack(top or sys._getframe()))
     file = sys.modules[torch.optim.Optimizer.__module__].__file__
     return sum(code.co_filename == file and "wrapper" in code.co_name for code in codes)
 

@@ -351,7 +351,7 @@ class Groups:
             with self._aborting:
                 with link.changed:
                     stay, busy = link.stay, not (link.paused or self._opening)
-                if busy and stay.number >= 0 and stay is not link.newest:
+                if busy and stay.number >= 0 and (stay is not link.newest or link.gives_up_world):
                     # Cutting the store makes torch print a long trace, so that is the second try.
                     self._abort(int(os.environ["MASTER_PORT"]) if stay is interrupted else 0)
                     interrupted = stay

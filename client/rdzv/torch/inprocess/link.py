@@ -19,6 +19,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from multiprocessing.process import BaseProcess
+from types import FrameType
 from typing import Any, Literal, NoReturn
 
 from rdzv import children, worker
@@ -116,9 +117,13 @@ def _handled_in_c(number: int) -> bool:
     return False
 
 
+def main_frame() -> FrameType:
+    return sys._current_frames()[threading.main_thread().ident or 0]
+
+
 def _is_saving() -> bool:
     """Recognize a signal handler, or names like `torch.save` and `save_checkpoint`."""
-    top = sys._current_frames()[threading.main_thread().ident or 0]
+    top = main_frame()
     names = (frame.f_code.co_name for frame, _ in traceback.walk_stack(top))
     is_named = any(name.lstrip("_").partition("_")[0] == "save" for name in names)
     return is_named or is_within_handler(top)
@@ -195,7 +200,9 @@ class Link:
         self.counts_steps, self.laps = False, Laps()
         self.on_shut: Callable[[], None] = lambda: None
         self.is_whole: Callable[[], bool] = lambda: False
-        """True if the script could save its state now. Only the main thread may ask."""
+        """True if the script could save its state now."""
+        self.gives_up_world = False
+        """The worker is stopping, so its collectives may be aborted without a newer world."""
         self.paused = self.closed = self._exiting = self._overdue = False
         self._finished = self._released = self._terminated = self._hears_signals = False
         self.signalled = False
@@ -443,8 +450,8 @@ class Link:
         if not (is_acting or was_saving or _is_saving()):
             if self._interrupt():
                 return
-            if not self._may_be_acting(1.0):
-                _last_words("SIGTERM found it in a collective, in a step, or without its state")
+            if not (self._may_be_acting(1.0) or self._abort_collectives()):
+                _last_words("SIGTERM found it in native code, in a step, or without its state")
                 os._exit(TERMINATED)
         # torchrun's shutdown timeout ends this wait.
         self._wake()  # Look again, but first notice if the agent is gone.
@@ -472,6 +479,14 @@ class Link:
             return False
         self._overdue = True
         signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
+        return self._unwinds()
+
+    def _abort_collectives(self) -> bool:
+        """Return True if that frees the main thread. Its peers may be silent or slow to exit."""
+        if not self.is_whole():
+            return False
+        self._overdue, self.gives_up_world = False, True  # The error ends the world as usual.
+        self.changed.notify_all()
         return self._unwinds()
 
     def note_sigterm(self, *, is_own: bool) -> None:

@@ -31,7 +31,7 @@ from rdzv.torch.inprocess.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
-from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
+from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, main_frame
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.ordinary import Load, Ordinary
 from rdzv.torch.inprocess.origin import check_worker_count
@@ -464,7 +464,7 @@ class _Trainer(Ordinary):
         """A script that loads its own state shows with a step that it has done so."""
         link = self._link
         has_state = self._restored_in is link.stay or link.stay.own_steps > 0
-        return has_state and not link.paused and not steps_under_way()
+        return has_state and not link.paused and not steps_under_way(main_frame())
 
     def _leftover(self, error: BaseException) -> str:
         """Explain an error that comes from an earlier world. One more world would not mend it."""
