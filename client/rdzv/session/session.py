@@ -230,7 +230,7 @@ class ClientSession:
         except (FrameTooLargeError, MalformedError) as error:
             self.last_error = self.wire.describe_peer(self.where, error)
             self.wants_disconnect = True
-        if self.wire.is_mid_frame:
+        if self.wire.is_mid_frame or not data:  # TLS holds back a part of a record.
             self._beats.held_up(now)
 
     def ran_late(self, now: float, late_s: float, silent_s: float) -> None:

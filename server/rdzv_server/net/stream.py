@@ -10,7 +10,6 @@ import socket
 import sys
 from collections import deque
 from collections.abc import Callable
-from itertools import groupby
 from typing import ClassVar, cast
 
 from rdzv_proto import limits
@@ -48,9 +47,6 @@ would send the rest outside any turn.
 PORTION_BYTES = 4 * PIECE_BYTES
 """Then a fast reader waits for its next turn. Encrypting and sending this takes under 1 ms."""
 
-SCRAP_BYTES = 4096
-"""Within large output, neighbours below this size share a piece, and so a system call."""
-
 KERNEL_UNSENT_BYTES = 128 * 1024
 """The kernel would take megabytes for a peer that does not read, and no quota would see them. Bytes
 in flight do not count here, so a long link stays full.
@@ -64,8 +60,8 @@ CLOSED_MS = 10_000
 keep that memory and a store's port while the peer stays without reading, outside all quotas.
 """
 
-_DELIVERED = slice(192, 196)
-"""The place of `tcpi_delivered` in Linux's `struct tcp_info`, which only ever grows at its end."""
+_UNACKED = slice(24, 28)
+"""The place of `tcpi_unacked` in Linux's `struct tcp_info`, which only ever grows at its end."""
 
 
 class Stream(Abortable):
@@ -90,7 +86,7 @@ class Stream(Abortable):
         self._closing = self._ignoring_input = False
         self._out: list[bytes] = []
         self._out_bytes = self._written_bytes = self._input_bytes = 0
-        self._pieces: deque[memoryview] | None = None
+        self._pieces: deque[bytes | memoryview] | None = None
         """Flushed output waits here for its turn, and for room in the transport."""
         self._pieces_bytes = 0
         self._full = False
@@ -171,13 +167,13 @@ class Stream(Abortable):
         return self._written_bytes - self.unsent_bytes
 
     @property
-    def delivered_packets(self) -> int:
-        """Packets that the peer has acknowledged, in any order. Only Linux tells."""
+    def awaits_link(self) -> bool:
+        """True if packets are on their way, so the peer had room for them. Only Linux tells."""
         if self._transport is not None and (sock := self._transport.get_extra_info("socket")):
             with contextlib.suppress(OSError, AttributeError, ValueError):
-                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _DELIVERED.stop)
-                return int.from_bytes(info[_DELIVERED], sys.byteorder)
-        return 0
+                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _UNACKED.stop)
+                return any(info[_UNACKED])
+        return False
 
     @property
     def awaits_turn(self) -> bool:
@@ -245,10 +241,8 @@ class Stream(Abortable):
         if size < JOINED_BYTES_MAX and not self._full:
             transport.write(b"".join(out))
         else:
-            self._pieces = pieces = self._pieces or deque()
-            for are_scraps, group in groupby(out, lambda one: len(one) < SCRAP_BYTES):
-                parts = list(group)
-                pieces.extend(map(memoryview, [b"".join(parts)] if are_scraps else parts))
+            self._pieces = self._pieces or deque()
+            self._pieces.extend(out)
             self._pieces_bytes += size
             self._write_pieces()
         if self._full:
@@ -270,10 +264,7 @@ class Stream(Abortable):
                 self.pause_writing()
                 self.resume_writing()
                 return
-            piece = self._pieces.popleft()
-            if len(piece) > PIECE_BYTES:
-                self._pieces.appendleft(piece[PIECE_BYTES:])
-                piece = piece[:PIECE_BYTES]
+            piece = _next_piece(self._pieces)
             self._pieces_bytes -= len(piece)
             transport.write(piece)
 
@@ -324,6 +315,18 @@ class Stream(Abortable):
         self._out, self._out_bytes = [], 0
         self._pieces, self._pieces_bytes = None, 0
         self._pile(-self._piled_bytes)
+
+
+def _next_piece(queue: deque[bytes | memoryview]) -> bytes | memoryview:
+    """Split what is large, and join what is small. An earlier copy would escape the quotas."""
+    parts = [queue.popleft()]
+    if (room := PIECE_BYTES - len(parts[0])) < 0:
+        whole = memoryview(parts[0])
+        queue.appendleft(whole[PIECE_BYTES:])
+        return whole[:PIECE_BYTES]
+    while queue and (room := room - len(queue[0])) >= 0:
+        parts.append(queue.popleft())
+    return b"".join(parts)
 
 
 class FrameStream(Stream):

@@ -186,11 +186,14 @@ def test_the_timeout_starts_at_the_first_unanswered_heartbeat(online: Driver) ->
     assert online.session.next_deadline() == pytest.approx(first + LEASE_S / 2)
 
 
-def test_an_answer_may_take_several_leases_to_arrive_but_not_stop_halfway(online: Driver) -> None:
+@pytest.mark.parametrize("tls", [False, True])
+def test_an_answer_may_take_several_leases_to_arrive_but_not_stop_halfway(
+    online: Driver, tls: bool
+) -> None:
     frame = codec.encode(online.ask(), msg.KvValue(value=bytes(100)))
     for byte in frame[:12]:
         online.advance(LEASE_S / 3)
-        online.session.received(online.now, bytes([byte]))
+        online.session.received(online.now, b"" if tls else bytes([byte]))
     assert not online.wants_disconnect()
     assert sum(isinstance(one, msg.Heartbeat) for _, one in online.sent()) == 12
     online.advance(LEASE_S / 2 + 0.01)

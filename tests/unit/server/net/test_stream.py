@@ -4,15 +4,23 @@ import asyncio
 import contextlib
 import os
 import socket
+import struct
 import sys
+import tracemalloc
+from array import array
+from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rdzv_proto import limits
 from rdzv_proto.framing import FrameTooLargeError
+from rdzv_server.net.backlog import ROW_BYTES
 from rdzv_server.net.pacing import (
     BURST,
     EXCESS_LASTS_S,
@@ -29,7 +37,7 @@ from rdzv_server.net.pacing import (
     Outbox,
     TokenBucket,
 )
-from rdzv_server.net.stream import PORTION_BYTES, FrameStream, Stream
+from rdzv_server.net.stream import PIECE_BYTES, PORTION_BYTES, FrameStream, Stream, _next_piece
 from rdzv_server.net.tls_transport import TlsTransport, Verifiers
 from tests.unit.server.net.conftest import Contexts
 from tests.unit.server.net.turns import Loop
@@ -53,6 +61,7 @@ class Link:
     report: Mock
     peer: Stream
     reader: asyncio.StreamReader
+    far: socket.socket
 
     def write(self, data: bytes) -> None:
         self.peer.send(data)
@@ -81,7 +90,7 @@ async def link(request: pytest.FixtureRequest, certificates: Contexts) -> AsyncI
     )
     if tls:
         assert await tls.handshake(PATIENCE_S) is None
-    yield Link(loop, report, peer, reader)
+    yield Link(loop, report, peer, reader, far)
     peer.abort()
     writer.transport.abort()
     await asyncio.gather(writer.wait_closed(), return_exceptions=True)
@@ -102,12 +111,25 @@ async def test_a_client_that_stops_reading_is_counted_and_cut(link: Link, read: 
     await until(link.cut_after_a_while)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts them")
-async def test_a_stream_counts_the_packets_that_have_arrived(link: Link) -> None:
-    before = link.peer.delivered_packets
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
+async def test_a_client_whose_packets_are_lost_is_left_to_tcp(link: Link) -> None:
+    attach_filter, return_nothing = 26, array("Q", [6])
+    program = struct.pack("HP", 1, return_nothing.buffer_info()[0])
+    link.far.setsockopt(socket.SOL_SOCKET, attach_filter, program)
     link.write(bytes(ANSWER_BYTES))
-    await link.reader.readexactly(ANSWER_BYTES)
-    assert ANSWER_BYTES >> 17 < link.peer.delivered_packets - before < ANSWER_BYTES >> 9
+    await until(lambda: link.peer.unsent_bytes and not link.peer.awaits_turn)
+    assert not link.cut_after_a_while()
+
+
+@given(st.lists(st.integers(0, 3 * PIECE_BYTES) | st.integers(0, 300), max_size=12))
+def test_pieces_hold_all_output_in_order_and_none_is_too_large(sizes: list[int]) -> None:
+    parts = [os.urandom(size) for size in sizes]
+    queue, pieces = deque[bytes | memoryview](parts), []
+    while queue:
+        pieces.append(_next_piece(queue))
+    assert b"".join(pieces) == b"".join(parts)
+    assert all(len(piece) <= PIECE_BYTES for piece in pieces)
+    assert all(len(one) + len(other) > PIECE_BYTES for one, other in pairwise(pieces))
 
 
 async def test_a_write_that_fails_after_a_pause_ends_the_connection_once(link: Link) -> None:
@@ -382,6 +404,20 @@ def test_t13_a_peer_that_does_not_read_its_answers_is_not_read_either(
     taker.resume_writing()
     loop.turn(2 * OUT_BYTES_MAX // PORTION_BYTES + 2)
     assert len(taker.taken) > before
+
+
+@pytest.mark.parametrize("size", [300, 4000, 60_000, 200_000])
+def test_t13_shared_output_is_not_copied_while_it_waits(taker: Taker, size: int) -> None:
+    shared = bytes(size)
+    taker.pause_writing()
+    tracemalloc.start()
+    try:
+        for _ in range(400):
+            taker.send_shared(shared)
+        taker.flush()
+        assert tracemalloc.get_traced_memory()[0] < 400 * ROW_BYTES
+    finally:
+        tracemalloc.stop()
 
 
 def fast_readers(loop: Loop, count: int) -> list[Taker]:
