@@ -147,6 +147,7 @@ def _take_over_from_spares(tables: Tables, run: Run, session: Session, ask: msg.
     for member, refusal in launches.foreign_spares(tables, run, ask.launch, ask.policy):
         generations.refuse_join(tables, run, member, refusal.reply())
         generations.turn_away(tables, run, member)
+    run.outcome = run.outcome or (Reason.ABANDONED, "only spares waited, and a node began its job")
     _abandon_job(tables, run)
 
 

@@ -59,7 +59,7 @@ _WORDS: tuple[tuple[str, Cause], ...] = (
 """SQLite's error messages, for Python 3.10, which does not expose the error code."""
 
 _ADVICE: dict[Cause, str] = {
-    "full": "make room; a running server then recovers automatically",
+    "full": "make room and try again; a running server does that by itself",
     "io": "check the disk quota, and the kernel log for disk errors; the server keeps retrying",
     "corrupt": REPAIR,
     "busy": "stop the other program that has the file open (`fuser` names it)",

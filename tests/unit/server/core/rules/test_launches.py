@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Launch, Notice
 from tests.lab import Lab, Node, policy, refused
+from tests.unit.server.core.rules.test_history import entries
 
 PLAIN = Launch(user="ann", script="/a/train.py", arguments=b"1")
 OTHER = replace(PLAIN, script="/b/train.py")
@@ -146,6 +147,7 @@ def test_a_late_spare_never_runs_the_job_again(lab: Lab) -> None:
     assert "only spares" in lab.status().reason
     assert join(lab, "next", JOB).joined is not None
     assert early.answer is None
+    assert "only spares waited" in entries(lab)[1].reason
 
 
 @pytest.mark.parametrize("names", ["a", "ab"])
