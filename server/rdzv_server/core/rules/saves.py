@@ -4,6 +4,7 @@ An elastic node steps aside at once, so that the others go on while its workers 
 Only the server sees whether any of those others has the training state.
 """
 
+from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.rules.quorum import REJOIN_S
 from rdzv_server.core.state.runs import Run
@@ -16,11 +17,11 @@ UNEVEN_START_S = 5.0
 
 def note(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
     if (run := tables.runs.get(session.run_id)) is not None:
-        if report.for_ms:
+        if not report.for_ms:
+            end(tables, run, session)
+        elif len(run.saving) < limits.MEMBERS_PER_RUN_MAX:  # Each status walks through them.
             run.saving[session.id] = tables.t + report.for_ms / 1000
             tables.touch(run)
-        else:
-            end(tables, run, session)
     return msg.Done()
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.rules.quorum import SAVING
 from tests.lab import Lab, Node, beat_all, policy
@@ -81,3 +82,15 @@ def test_l13_a_restart_of_all_nodes_waits_briefly_for_the_one_that_saved_last(
         join(slow)
     beat_all(lab, nodes, 6)
     assert quick.assignment.world_size == 1 + returns
+
+
+def test_l10_no_more_nodes_can_be_saving_than_a_run_can_have(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "MEMBERS_PER_RUN_MAX", 2)
+    (old,) = training(lab, rules := policy(1), "a")
+    steps_aside(old)
+    for name in "bcd":
+        lab.node(name, rules=rules).ask(msg.Saving(for_ms=1000 * SAVE_S))
+    join(lab.node("e", rules=rules))
+    assert blamed(lab) == ("Saving", ["a", "b"])
