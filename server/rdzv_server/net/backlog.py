@@ -357,7 +357,9 @@ def is_bulk(message: msg.AnyRequest) -> bool:
 
 
 def gathers(message: msg.AnyRequest) -> bool:
-    """A barrier's result is shared and never waits for room, so the payloads for it must."""
+    """A shared result never waits for room, so the requests that make it large must."""
+    if isinstance(message, msg.NcclGet):
+        return message.n_ids > 1
     return isinstance(message, msg.Barrier) and bool(message.payload)
 
 

@@ -111,12 +111,10 @@ The largest frame then needs 100 KiB/s.
 """
 
 UNREAD_SWEEPS = 5
-"""A peer that leaves its socket full for this many sweeps is stuck."""
+"""A peer that acknowledges no byte for this many sweeps is stuck, or its link is broken."""
 
 PATIENT_SWEEPS = 300
-"""A peer that cannot ask again gets torch's own timeout for a store, since it may be paused.
-So does one behind a full link, where a new connection is no better. TCP ends a broken link sooner.
-"""
+"""A peer that cannot ask again gets torch's own timeout for a store, since it may be paused."""
 
 
 Action = Callable[[], None]
@@ -132,7 +130,7 @@ class Peer(Protocol):
     @property
     def sent_bytes(self) -> int: ...
     @property
-    def awaits_link(self) -> bool: ...
+    def delivered_packets(self) -> int: ...
     @property
     def patient(self) -> bool: ...
     @property
@@ -478,6 +476,8 @@ class HangUps:
 
 class _Unread(Struct):
     sent_bytes: int
+    packets: int | None = None
+    """Asking takes a system call, so that waits for the first sweep."""
     sweeps: int = 0
 
 
@@ -526,15 +526,16 @@ class SlowPeers:
             if sweeps >= (PATIENT_SWEEPS if peer.patient else FRAME_SWEEPS):
                 peer.cut("half_frame", f"a frame stayed incomplete for {sweeps} s")
         for peer, entry in list(self._unread.items()):
-            sent_bytes = peer.sent_bytes
-            if sent_bytes == entry.sent_bytes and not peer.awaits_turn:
-                entry.sweeps += 1
-            else:
-                entry.sweeps, entry.sent_bytes = 0, sent_bytes
+            sent_bytes, packets = peer.sent_bytes, peer.delivered_packets
+            # The kernel takes more only in large steps, which are far apart on a slow link.
+            has_read = sent_bytes != entry.sent_bytes or entry.packets not in (None, packets)
+            entry.sent_bytes, entry.packets = sent_bytes, packets
+            if has_read or peer.awaits_turn:
+                entry.sweeps = 0
                 peer.made_progress()
-            if entry.sweeps >= PATIENT_SWEEPS or (
-                entry.sweeps >= UNREAD_SWEEPS and not (peer.patient or peer.awaits_link)
-            ):
+            else:
+                entry.sweeps += 1
+            if entry.sweeps >= (PATIENT_SWEEPS if peer.patient else UNREAD_SWEEPS):
                 peer.cut("slow_reader", f"it has read nothing for {entry.sweeps} s")
         if self._half or self._unread:
             self._arm()

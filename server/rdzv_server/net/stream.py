@@ -20,6 +20,7 @@ from rdzv_server.net.backlog import (
     INPUT_FREE_BYTES,
     PILED_BYTES_MAX,
     ROW_BYTES,
+    SMALL_BYTES_MAX,
     Backlog,
 )
 from rdzv_server.net.listen import host_of, shown
@@ -60,8 +61,8 @@ CLOSED_MS = 10_000
 keep that memory and a store's port while the peer stays without reading, outside all quotas.
 """
 
-_UNACKED = slice(24, 28)
-"""The place of `tcpi_unacked` in Linux's `struct tcp_info`, which only ever grows at its end."""
+_DELIVERED = slice(192, 196)
+"""The place of `tcpi_delivered` in Linux's `struct tcp_info`, which only ever grows at its end."""
 
 
 class Stream(Abortable):
@@ -167,13 +168,13 @@ class Stream(Abortable):
         return self._written_bytes - self.unsent_bytes
 
     @property
-    def awaits_link(self) -> bool:
-        """True if packets are on their way, so the peer had room for them. Only Linux tells."""
+    def delivered_packets(self) -> int:
+        """Packets that the peer has acknowledged, in any order. Only Linux tells."""
         if self._transport is not None and (sock := self._transport.get_extra_info("socket")):
             with contextlib.suppress(OSError, AttributeError, ValueError):
-                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _UNACKED.stop)
-                return any(info[_UNACKED])
-        return False
+                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _DELIVERED.stop)
+                return int.from_bytes(info[_DELIVERED], sys.byteorder)
+        return 0
 
     @property
     def awaits_turn(self) -> bool:
@@ -244,7 +245,9 @@ class Stream(Abortable):
             self._pieces = self._pieces or deque()
             self._pieces.extend(out)
             self._pieces_bytes += size
-            self._write_pieces()
+            if not self._full:  # Otherwise `send` has counted the pile.
+                self._write_pieces()
+                self._pile(ROW_BYTES * len(self._pieces or ()))
         if self._full:
             self._count(self._held_bytes)
             if self.unsent_bytes > self.write_bytes_max:
@@ -385,6 +388,7 @@ class FrameStream(Stream):
             return  # `begin` found the leadership lost, and dropped all connections
         left_s = pace.left_s(share)
         done, more = 0, False
+        is_queued = self._out_bytes > SMALL_BYTES_MAX  # A request must not buy that an early turn.
         self._reading = True
         try:
             if left_s <= 0 or (self._full and self.unsent_bytes > UNREAD_BYTES_MAX):
@@ -407,7 +411,7 @@ class FrameStream(Stream):
             pace.exhausted(share)
         pace.requests += done
         wait_s = 0.0 if self._bucket is None else self._bucket.take(done, now)
-        if self._out:
+        if self._out and not is_queued:
             pace.outbox.answered.append(self.flush)
         if now >= pace.flush_at:
             pace.flush()

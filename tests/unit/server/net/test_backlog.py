@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -651,6 +652,22 @@ async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig:
     assert rig.server.tables.runs["r"].barriers.find("gather") is None
     run.unsent.add(-backlog.UNSENT_BYTES_MAX - 1)
     assert (await node.expect(msg.Released)).payloads == [b"x"]
+
+
+async def test_t13_a_request_for_several_ids_waits_while_too_much_is_unsent(rig: Rig) -> None:
+    node = await rig.node("a", 60)
+    fence = (await node.join_alone()).fence
+    (run,) = rig.server.backlogs._by_run.values()
+    one = msg.NcclGet(
+        fence=fence, group="one", rank=0, nranks=2, timeout_ms=60_000, init_timeout_ms=60_000
+    )
+    run.unsent.add(backlog.UNSENT_BYTES_MAX + 1)
+    await node.ask(one, msg.NcclIds)
+    node.send(replace(one, group="two", n_ids=2))
+    await node.beat()
+    assert some(next(iter(rig.server._connections.values())).postponed).request_bytes
+    run.unsent.add(-backlog.UNSENT_BYTES_MAX - 1)
+    await node.expect(msg.NcclIds)
 
 
 async def test_only_the_newest_view_waits_for_a_commit_but_an_end_always_does(

@@ -112,11 +112,11 @@ def test_t14_an_idle_session_saves_up_at_most_one_burst() -> None:
 
 
 class FakePeer:
-    patient = awaits_turn = awaits_link = False
+    patient = awaits_turn = False
 
     def __init__(self, size: int = 100) -> None:
         self.size = size
-        self.flushed = self.sent_bytes = self.read = 0
+        self.flushed = self.sent_bytes = self.delivered_packets = self.read = 0
         self.why: list[str] = []
 
     def flush(self) -> int:
@@ -271,7 +271,7 @@ def test_a_complete_frame_is_no_longer_watched(loop: Loop, slow: SlowPeers, peer
 def test_t13_a_peer_that_reads_nothing_is_cut(
     loop: Loop, slow: SlowPeers, peer: FakePeer, patient: bool, sweeps: int
 ) -> None:
-    peer.sent_bytes, peer.patient = 500, patient
+    peer.sent_bytes, peer.delivered_packets, peer.patient = 500, 300, patient
     slow.unread(peer)
     loop.turn(sweeps - 1, SWEEP_S)
     assert not peer.why
@@ -290,17 +290,14 @@ def test_t13_a_slow_peer_that_keeps_reading_stays_connected(
     assert peer.read == 10 * UNREAD_SWEEPS, "it is known to be alive"
 
 
-@pytest.mark.parametrize("clears", [False, True])
-def test_t13_a_peer_is_not_blamed_for_a_full_link(
-    loop: Loop, slow: SlowPeers, peer: FakePeer, clears: bool
+def test_t13_a_link_that_is_too_slow_to_make_room_in_the_kernel_stays_connected(
+    loop: Loop, slow: SlowPeers, peer: FakePeer
 ) -> None:
-    peer.awaits_link = True
     slow.unread(peer)
-    loop.turn(10 * UNREAD_SWEEPS, SWEEP_S)
-    assert (peer.why, peer.read) == ([], 0), "it is not known to be alive either"
-    peer.awaits_link = not clears
-    loop.turn(1 if clears else PATIENT_SWEEPS - 10 * UNREAD_SWEEPS, SWEEP_S)
-    assert peer.why == ["slow_reader"]
+    for _ in range(10 * UNREAD_SWEEPS):
+        peer.delivered_packets += 1
+        loop.turn(1, SWEEP_S)
+    assert not peer.why
 
 
 def test_a_peer_that_has_read_everything_or_is_gone_is_forgotten(

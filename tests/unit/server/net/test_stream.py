@@ -4,10 +4,8 @@ import asyncio
 import contextlib
 import os
 import socket
-import struct
 import sys
 import tracemalloc
-from array import array
 from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -61,7 +59,6 @@ class Link:
     report: Mock
     peer: Stream
     reader: asyncio.StreamReader
-    far: socket.socket
 
     def write(self, data: bytes) -> None:
         self.peer.send(data)
@@ -90,7 +87,7 @@ async def link(request: pytest.FixtureRequest, certificates: Contexts) -> AsyncI
     )
     if tls:
         assert await tls.handshake(PATIENCE_S) is None
-    yield Link(loop, report, peer, reader, far)
+    yield Link(loop, report, peer, reader)
     peer.abort()
     writer.transport.abort()
     await asyncio.gather(writer.wait_closed(), return_exceptions=True)
@@ -112,13 +109,11 @@ async def test_a_client_that_stops_reading_is_counted_and_cut(link: Link, read: 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
-async def test_a_client_whose_packets_are_lost_is_left_to_tcp(link: Link) -> None:
-    attach_filter, return_nothing = 26, array("Q", [6])
-    program = struct.pack("HP", 1, return_nothing.buffer_info()[0])
-    link.far.setsockopt(socket.SOL_SOCKET, attach_filter, program)
+async def test_a_stream_counts_the_packets_that_have_arrived(link: Link) -> None:
+    before = link.peer.delivered_packets
     link.write(bytes(ANSWER_BYTES))
-    await until(lambda: link.peer.unsent_bytes and not link.peer.awaits_turn)
-    assert not link.cut_after_a_while()
+    await link.reader.readexactly(ANSWER_BYTES)
+    assert ANSWER_BYTES >> 17 < link.peer.delivered_packets - before < ANSWER_BYTES >> 9
 
 
 @given(st.lists(st.integers(0, 3 * PIECE_BYTES) | st.integers(0, 300), max_size=12))
@@ -418,6 +413,29 @@ def test_t13_shared_output_is_not_copied_while_it_waits(taker: Taker, size: int)
         assert tracemalloc.get_traced_memory()[0] < 400 * ROW_BYTES
     finally:
         tracemalloc.stop()
+
+
+def test_t13_the_answers_that_fill_a_socket_count_as_a_pile(taker: Taker) -> None:
+    taker.backlog = run = Mock(piled_bytes=0)
+    for _ in range(1000):
+        taker.send_shared(bytes(PORTION_BYTES // 64))
+    taker.flush()
+    assert run.piled_bytes == (1000 - 64) * ROW_BYTES
+    taker.abort()
+    assert run.piled_bytes == 0
+
+
+def test_l10_a_request_does_not_send_large_output_before_its_turn(loop: Loop) -> None:
+    peers = [Taker(loop) for _ in range(4 * FLUSH_BYTES_PER_TURN // PORTION_BYTES)]
+    for peer in peers:
+        peer.cost_s, peer.answer = 0.0, b"pong"
+        peer.send_shared(bytes(PORTION_BYTES))
+    for peer in peers:
+        peer.feed(frames(1))
+    loop.pace.flush()
+    assert sum(peer.transport.unsent for peer in peers) <= FLUSH_BYTES_PER_TURN + PORTION_BYTES
+    loop.turn(4)
+    assert all(peer.transport.unsent for peer in peers)
 
 
 def fast_readers(loop: Loop, count: int) -> list[Taker]:
