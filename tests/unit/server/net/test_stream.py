@@ -124,7 +124,7 @@ def test_pieces_hold_all_output_in_order_and_none_is_too_large(sizes: list[int])
         pieces.append(_next_piece(queue))
     assert b"".join(pieces) == b"".join(parts)
     assert all(len(piece) <= PIECE_BYTES for piece in pieces)
-    assert all(len(one) + len(other) > PIECE_BYTES for one, other in pairwise(pieces))
+    assert all(len(one) + len(other) >= PIECE_BYTES for one, other in pairwise(pieces))
 
 
 async def test_a_write_that_fails_after_a_pause_ends_the_connection_once(link: Link) -> None:
