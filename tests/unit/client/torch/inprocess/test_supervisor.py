@@ -87,6 +87,8 @@ def pair(cluster: Cluster, timeout_s: float = TIMEOUT_S) -> tuple[Host, Host]:
     cluster.server()
     a, b = Host(cluster, "a"), Host(cluster, "b", timeout_s)
     assert [host.enters().environment["RANK"] for host in (a, b)] == ["0", "1"]
+    # A node that is not known to have the state would wait for the other's save.
+    until(lambda: a.supervisor._up and b.supervisor._up, TIMEOUT_S, "both have the state")
     return a, b
 
 
