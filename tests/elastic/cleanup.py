@@ -576,11 +576,18 @@ def waits_for_a_busy_peer(**_: object) -> None:
     steps = 0
 
     def meet(here: str) -> None:
-        if steps and here == os.environ["BUSY"]:
+        if steps and here in os.environ["BUSY"]:
             report("busy", rank=dist.get_rank())
             if dist.get_rank():
                 threading.Event().wait()
-            dist.all_reduce(torch.ones(1))
+            try:
+                dist.all_reduce(torch.ones(1))
+            finally:
+                if "slow save" in os.environ["BUSY"]:
+                    save_slowly()
+
+    def save_slowly() -> None:
+        time.sleep(3 * UNWIND_S)
 
     class Sharded(torch.optim.SGD):
         def step(self) -> None:

@@ -44,16 +44,20 @@ def test_sigterm_during_long_work_runs_the_cleanup_if_the_state_is_whole(
 
 
 @slow
-@pytest.mark.parametrize("place", ["evaluation", "step"])
+@pytest.mark.parametrize(
+    "place", ["evaluation", "evaluation with a slow save", "evaluation without a server", "step"]
+)
 def test_a_rank_that_waits_in_a_collective_runs_the_cleanup_if_its_state_is_whole(
     cluster: Cluster, place: str
 ) -> None:
     job = Job(cluster, "2")
     nodes = [job.add("cleanup:waits_for_a_busy_peer", environment={"BUSY": place}) for _ in "ab"]
     first = min(nodes, key=lambda node: node.wait_for("busy")["rank"])
+    if "server" in place:  # The others might have gone on.
+        job.server.kill()
     first.signal(signal.SIGTERM)
     first.error()
-    assert bool(first.events("saved")) is (place == "evaluation")
+    assert bool(first.events("saved")) is (place in ("evaluation", "evaluation with a slow save"))
 
 
 @slow

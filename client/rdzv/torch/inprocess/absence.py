@@ -29,6 +29,7 @@ class Absence:
         self._napping_since = math.inf
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
+        self._session = self._current_session()
 
     @contextlib.contextmanager
     def napping(self) -> Iterator[None]:
@@ -41,7 +42,16 @@ class Absence:
 
     def end(self) -> None:
         """The workers enter a world, which gives them the job's state."""
-        self._woke_at = -math.inf
+        self._woke_at, self._session = -math.inf, self._current_session()
+
+    @property
+    def is_ruled_out(self) -> bool:
+        """True if the server has counted this node ever since its last world began."""
+        return self._session is not None and self._session == self._current_session()
+
+    def _current_session(self) -> tuple[int, int] | None:
+        welcome = self._engine.welcome
+        return (welcome.epoch, welcome.session) if welcome and self._engine.connected else None
 
     def has_missed_a_world(self, own: Generation | None, joined: msg.Joined) -> bool:
         """True if another generation may have trained between `own` and the one just joined."""

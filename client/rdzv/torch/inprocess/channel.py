@@ -96,6 +96,8 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True):
     """The worker ends after its last step, and does not go on in another world."""
     shutdown_s: float = 0.0
     """With RELEASE. torchrun kills its workers this long after it has signalled them."""
+    in_touch: bool = False
+    """With RELEASE. The job cannot have gone on without the agent hearing of it."""
 
 
 class Attachment(msgspec.Struct, frozen=True):

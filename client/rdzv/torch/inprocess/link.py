@@ -211,7 +211,7 @@ class Link:
         """The script has sent itself SIGTERM, and believes that it is dead."""
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
-        self._stands_by = self._handles = self._called_leave = False
+        self._stands_by = self._handles = self._called_leave = self._in_touch = False
         self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
@@ -482,12 +482,15 @@ class Link:
         return self._unwinds()
 
     def _abort_collectives(self) -> bool:
-        """Return True if that frees the main thread. Its peers may be silent or slow to exit."""
-        if not self.is_whole():
+        """Return True if the abort begins now. The peers may be silent or slow to exit.
+
+        They may also have gone on behind a cut, and then a save would undo theirs.
+        """
+        if self.gives_up_world or not (self._in_touch and self.is_whole()):
             return False
         self._overdue, self.gives_up_world = False, True  # The error ends the world as usual.
         self.changed.notify_all()
-        return self._unwinds()
+        return True
 
     def note_sigterm(self, *, is_own: bool) -> None:
         self.killed_itself |= is_own
@@ -565,6 +568,7 @@ class Link:
                 )
             case Do.RELEASE:
                 self._released, self._shutdown_s = True, order.shutdown_s
+                self._in_touch = order.in_touch
                 if not self._finished:  # The others will abort without asking this worker.
                     self._shut(stay, "this node's workers are stopping")
                     overlook_loaders()

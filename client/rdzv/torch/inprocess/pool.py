@@ -123,9 +123,9 @@ class Pool:
     def order(self, what: Do, text: str = "", steps: int = 0, *, leaves: bool = False) -> None:
         self._tell_all(Order(what, self.world, text, steps, leaves=leaves))
 
-    def release(self) -> None:
+    def release(self, *, in_touch: bool) -> None:
         """Tell the workers that no further world will come, also those that attach later."""
-        self._release = Order(Do.RELEASE, self.world, shutdown_s=self.shutdown_s)
+        self._release = Order(Do.RELEASE, self.world, shutdown_s=self.shutdown_s, in_touch=in_touch)
         self._tell_all(self._release)
 
     def next_world(self) -> None:

@@ -12,7 +12,9 @@ from rdzv_proto.messages import Fence
 pytestmark = pytest.mark.torch
 
 LAST: Any = SimpleNamespace(number=5, fence=Fence(1, 5), world_size=2)
-ENGINE: Any = SimpleNamespace(lease_s=10.0, away_s=0.0, welcome=SimpleNamespace(epoch=2))
+ENGINE: Any = SimpleNamespace(
+    lease_s=10.0, away_s=0.0, connected=False, welcome=SimpleNamespace(epoch=2)
+)
 
 
 @pytest.fixture
@@ -52,7 +54,9 @@ def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
 def test_a_suspended_job_keeps_its_state_if_a_restarted_server_has_only_forgotten_it(
     clock: SimpleNamespace, first_epoch: int, fence: tuple[int, int], outdated: bool
 ) -> None:
-    engine: Any = SimpleNamespace(lease_s=10.0, welcome=SimpleNamespace(epoch=first_epoch))
+    engine: Any = SimpleNamespace(
+        lease_s=10.0, connected=False, welcome=SimpleNamespace(epoch=first_epoch)
+    )
     absence = Absence(engine)
     with absence.napping():
         clock.now += 60
@@ -64,7 +68,7 @@ def test_s39_the_only_node_of_a_world_is_left_behind_by_a_suspension_but_not_by_
     clock: SimpleNamespace,
 ) -> None:
     alone: Any = SimpleNamespace(number=5, fence=Fence(1, 5), world_size=1)
-    cut_off: Any = SimpleNamespace(lease_s=10.0, away_s=60.0)
+    cut_off: Any = SimpleNamespace(lease_s=10.0, away_s=60.0, welcome=None)
     absence = Absence(cut_off)
     assert absence.is_left_behind(LAST, None, 60.0)
     assert not absence.is_left_behind(alone, None, 60.0)
@@ -84,3 +88,15 @@ def test_s39_a_suspension_counts_before_the_nap_ends_and_until_the_next_world(
     assert absence.is_left_behind(LAST, None, 0.0)
     absence.end()
     assert not absence.is_left_behind(LAST, None, 0.0)
+
+
+def test_s39_only_an_unbroken_session_rules_out_that_the_job_went_on() -> None:
+    engine: Any = SimpleNamespace(connected=True, welcome=SimpleNamespace(epoch=1, session=7))
+    absence = Absence(engine)
+    seen = [absence.is_ruled_out]
+    engine.connected = False
+    seen.append(absence.is_ruled_out)
+    engine.connected, engine.welcome.session = True, 8
+    seen.append(absence.is_ruled_out)
+    absence.end()
+    assert [*seen, absence.is_ruled_out] == [True, False, False, True]
