@@ -20,7 +20,6 @@ from rdzv_server.net.backlog import (
     INPUT_FREE_BYTES,
     PILED_BYTES_MAX,
     ROW_BYTES,
-    SMALL_BYTES_MAX,
     Backlog,
 )
 from rdzv_server.net.listen import host_of, shown
@@ -388,7 +387,6 @@ class FrameStream(Stream):
             return  # `begin` found the leadership lost, and dropped all connections
         left_s = pace.left_s(share)
         done, more = 0, False
-        is_queued = self._out_bytes > SMALL_BYTES_MAX  # A request must not buy that an early turn.
         self._reading = True
         try:
             if left_s <= 0 or (self._full and self.unsent_bytes > UNREAD_BYTES_MAX):
@@ -411,7 +409,9 @@ class FrameStream(Stream):
             pace.exhausted(share)
         pace.requests += done
         wait_s = 0.0 if self._bucket is None else self._bucket.take(done, now)
-        if self._out and not is_queued:
+        if (
+            self._out
+        ):  # Also a queued result. Its reader would otherwise miss its heartbeat's reply.
             pace.outbox.answered.append(self.flush)
         if now >= pace.flush_at:
             pace.flush()

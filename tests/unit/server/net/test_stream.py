@@ -425,17 +425,13 @@ def test_t13_the_answers_that_fill_a_socket_count_as_a_pile(taker: Taker) -> Non
     assert run.piled_bytes == 0
 
 
-def test_l10_a_request_does_not_send_large_output_before_its_turn(loop: Loop) -> None:
-    peers = [Taker(loop) for _ in range(4 * FLUSH_BYTES_PER_TURN // PORTION_BYTES)]
+def test_a_heartbeat_is_not_left_in_silence_behind_a_large_broadcast(loop: Loop) -> None:
+    *_, last = peers = [Taker(loop) for _ in range(4 * FLUSH_BYTES_PER_TURN // PORTION_BYTES)]
     for peer in peers:
-        peer.cost_s, peer.answer = 0.0, b"pong"
         peer.send_shared(bytes(PORTION_BYTES))
-    for peer in peers:
-        peer.feed(frames(1))
+    last.feed(frames(1))
     loop.pace.flush()
-    assert sum(peer.transport.unsent for peer in peers) <= FLUSH_BYTES_PER_TURN + PORTION_BYTES
-    loop.turn(4)
-    assert all(peer.transport.unsent for peer in peers)
+    assert last.transport.unsent
 
 
 def fast_readers(loop: Loop, count: int) -> list[Taker]:
