@@ -409,9 +409,7 @@ class FrameStream(Stream):
             pace.exhausted(share)
         pace.requests += done
         wait_s = 0.0 if self._bucket is None else self._bucket.take(done, now)
-        if (
-            self._out
-        ):  # Also a queued result. Its reader would otherwise miss its heartbeat's reply.
+        if self._out:  # Even a queued result, or a heartbeat behind it would meet silence.
             pace.outbox.answered.append(self.flush)
         if now >= pace.flush_at:
             pace.flush()

@@ -45,7 +45,7 @@ class Absence:
         self._woke_at, self._session = -math.inf, self._current_session()
 
     @property
-    def is_ruled_out(self) -> bool:
+    def in_touch(self) -> bool:
         """True if the server has counted this node ever since its last world began."""
         return self._session is not None and self._session == self._current_session()
 

@@ -186,7 +186,7 @@ class Supervisor:
             self._over = True
             if (self.left or self._restart or self._failure) and not self._signalled:
                 self._pool.await_second_signal()
-            self._pool.release(in_touch=self._absence.is_ruled_out)
+            self._pool.release(in_touch=self._absence.in_touch)
             if self._completed and self._leave_asked:
                 self._let_workers_finish()
             stop_at = min(kill_at, time.monotonic() + self._timeout_s) if self._failure else kill_at

@@ -93,10 +93,10 @@ def test_s39_a_suspension_counts_before_the_nap_ends_and_until_the_next_world(
 def test_s39_only_an_unbroken_session_rules_out_that_the_job_went_on() -> None:
     engine: Any = SimpleNamespace(connected=True, welcome=SimpleNamespace(epoch=1, session=7))
     absence = Absence(engine)
-    seen = [absence.is_ruled_out]
+    seen = [absence.in_touch]
     engine.connected = False
-    seen.append(absence.is_ruled_out)
+    seen.append(absence.in_touch)
     engine.connected, engine.welcome.session = True, 8
-    seen.append(absence.is_ruled_out)
+    seen.append(absence.in_touch)
     absence.end()
-    assert [*seen, absence.is_ruled_out] == [True, False, False, True]
+    assert [*seen, absence.in_touch] == [True, False, False, True]
