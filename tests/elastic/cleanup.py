@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from rdzv.torch import elastic
-from rdzv.torch.inprocess.link import UNWIND_S
+from rdzv.torch.inprocess import link
 from tests.elastic import trainer
 from tests.elastic.trainer import PACE_S, start_children
 from tests.kit import roles
@@ -90,10 +90,8 @@ def busy(**_: object) -> None:
         report("saved")
 
 
-def saves_slowly(**_: object) -> None:
-    """Be in a periodic save from before SIGTERM until the link has looked at it several times."""
-    from rdzv.torch.inprocess import link
-
+def count_looks() -> threading.Semaphore:
+    """The semaphore goes up each time that the link looks at a worker that got SIGTERM."""
     looks, shut = threading.Semaphore(0), link.Link._shut
 
     def counted(self: link.Link, stay: link.Stay, reason: str) -> None:
@@ -101,12 +99,19 @@ def saves_slowly(**_: object) -> None:
         if "worker got SIGTERM" in reason:
             looks.release()
 
+    link.Link._shut = counted  # type: ignore[method-assign]
+    return looks
+
+
+def saves_slowly(**_: object) -> None:
+    """Be in a periodic save from before SIGTERM until the link has looked at it several times."""
+    looks = count_looks()
+
     def save_checkpoint() -> None:
         report("busy")
         for _look in range(3):
             looks.acquire()
 
-    link.Link._shut = counted  # type: ignore[method-assign]
     model = torch.nn.Linear(1, 1)
     if "LEAVES" in os.environ:  # torchrun's signal kills a loader from before the loop.
         loader = iter(torch.utils.data.DataLoader(cast("Any", [0]), num_workers=1))
@@ -483,7 +488,7 @@ def uploads_after_a_step(**_: object) -> None:
             dist.barrier()
             if world.rank == 0:
                 until(lambda: len(signals) > 1, TIMEOUT_S, "torchrun's signal")
-                time.sleep(2 * UNWIND_S)
+                time.sleep(2 * link.UNWIND_S)
                 report("saved")
             sys.exit(143)
 
@@ -494,7 +499,7 @@ def uploads_in_a_handler(**_: object) -> None:
     def upload(*_: object) -> None:
         signal.signal(signal.SIGTERM, lambda *_: None)
         report("uploading")
-        time.sleep(3 * UNWIND_S)
+        time.sleep(3 * link.UNWIND_S)
         report("uploaded")
         sys.exit(143)
 
@@ -511,7 +516,7 @@ def loses_its_agent_in_a_save(**_: object) -> None:
     def save_checkpoint() -> None:
         report("saving")
         until(lambda: stay.over, TIMEOUT_S, "the link notices")
-        time.sleep(UNWIND_S)
+        time.sleep(link.UNWIND_S)
         report("saved")
 
     for world in elastic():
@@ -573,7 +578,7 @@ def leaves_on_ctrl_c(**_: object) -> None:
 
 def waits_for_a_busy_peer(**_: object) -> None:
     """Rank 0 waits at the place that BUSY names. The others keep their connections open."""
-    steps = 0
+    steps, looks = 0, count_looks()
 
     def meet(here: str) -> None:
         if steps and here in os.environ["BUSY"]:
@@ -587,7 +592,10 @@ def waits_for_a_busy_peer(**_: object) -> None:
                     save_slowly()
 
     def save_slowly() -> None:
-        time.sleep(3 * UNWIND_S)
+        while looks.acquire(blocking=False):
+            pass
+        for _look in range(2):
+            looks.acquire()
 
     class Sharded(torch.optim.SGD):
         def step(self) -> None:

@@ -30,6 +30,14 @@ class Absence:
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
         self._session = self._current_session()
+        self._outage_seen_at = -math.inf
+
+    def sees_new_outage(self) -> bool:
+        """Return True once each time that the server is lost."""
+        if self._engine.connected or self._engine.away_s > time.monotonic() - self._outage_seen_at:
+            return False
+        self._outage_seen_at = time.monotonic()
+        return True
 
     @contextlib.contextmanager
     def napping(self) -> Iterator[None]:
@@ -69,7 +77,12 @@ class Absence:
         return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S
 
     def is_left_behind(
-        self, own: Generation | None, reply: msg.AnyReply | None, paused_s: float
+        self,
+        own: Generation | None,
+        reply: msg.AnyReply | None,
+        paused_s: float,
+        *,
+        is_idle: bool = False,
     ) -> bool:
         """True if the job may have a newer state than these workers.
 
@@ -77,6 +90,7 @@ class Absence:
             own: The last generation of the workers.
             reply: The answer to the join for the next one, if there is any.
             paused_s: How long the workers have been between two worlds.
+            is_idle: They have made no step since the server was lost.
         """
         if isinstance(reply, msg.Joined):
             return self.has_missed_a_world(own, reply)
@@ -89,9 +103,11 @@ class Absence:
             return False
         # The server cannot tell us, or has not yet. After a lease, the others go on alone.
         # It takes half of that lease to notice that the server is silent.
-        lease_s = self._engine.lease_s
+        lease_s, away_s = self._engine.lease_s, self._engine.away_s
         suspended = self._overslept or time.monotonic() < self._woke_at + 2 * LEAVING_S
-        is_cut_off = paused_s > lease_s and self._engine.away_s > lease_s / 2
+        is_cut_off = paused_s > lease_s and away_s > lease_s / 2
+        # Long local work hides a cut. A server that was stopped along with the job is no cut.
+        is_cut_off |= is_idle and away_s > lease_s + LEAVING_S
         return suspended or (is_cut_off and own.world_size > 1)
 
     @property

@@ -11,7 +11,8 @@ import torch.distributed as dist
 from rdzv import worker
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
-from rdzv.torch.inprocess.link import Link, exit_without_cleanup
+from rdzv.torch.inprocess.abrupt_exit import exit_without_cleanup
+from rdzv.torch.inprocess.link import Link
 
 log = logging.getLogger("rdzv")
 

@@ -24,9 +24,10 @@ import torch.distributed as dist
 from torch.amp import GradScaler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from rdzv.torch.inprocess.abrupt_exit import exit_without_cleanup
 from rdzv.torch.inprocess.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.groups import CollectiveMark, describe, is_collective_error
-from rdzv.torch.inprocess.link import Link, WorldEnded, exit_without_cleanup
+from rdzv.torch.inprocess.link import Link, WorldEnded
 from rdzv.torch.inprocess.outer import Habits, OuterSteps, autograd_nodes, callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts, instances
 from rdzv.torch.inprocess.undo import Buffers, Modes

@@ -18,7 +18,6 @@ import time
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, Literal, NoReturn
 
@@ -28,6 +27,7 @@ from rdzv.engine.latch import SIGNAL_LOOK_S
 from rdzv.exits import is_within_handler
 from rdzv.operations import printable
 from rdzv.torch.inprocess import sigterm
+from rdzv.torch.inprocess.abrupt_exit import exit_without_cleanup, last_words
 from rdzv.torch.inprocess.channel import (
     Attachment,
     Channel,
@@ -101,6 +101,7 @@ class Stay:
     step_failed: bool = False
     """DDP has raised an error that was not a collective's."""
     held: bool = False
+    reports_step: bool = False
     last: Order | None = None
     """The order that names the last step."""
 
@@ -127,37 +128,6 @@ def _is_saving() -> bool:
     names = (frame.f_code.co_name for frame, _ in traceback.walk_stack(top))
     is_named = any(name.lstrip("_").partition("_")[0] == "save" for name in names)
     return is_named or is_within_handler(top)
-
-
-def _last_words(reason: str) -> None:
-    """Bypass logging, because a stuck thread may hold its lock."""
-    with contextlib.suppress(OSError):
-        os.write(2, f"rdzv: this worker exits without cleanup, because {reason}\n".encode())
-
-
-def exit_without_cleanup(reason: str, code: int = 1) -> NoReturn:
-    """A `finally` block might save a useless state, and an orderly exit would abort NCCL."""
-    _last_words(reason)
-    try:
-        for child in _helpers():  # One may hold a pipe that a shell waits for.
-            with contextlib.suppress(OSError, ValueError):  # joblib's children have no `kill`.
-                if child.pid and child.exitcode is None:
-                    os.kill(child.pid, signal.SIGKILL)
-    finally:  # Other threads may start or close children meanwhile.
-        os._exit(code)
-
-
-def _is_manager(child: BaseProcess) -> bool:
-    return type(child).__module__.startswith("multiprocessing.") and "Manager-" in child.name
-
-
-def _helpers() -> list[BaseProcess]:
-    """Return the children that only an orderly exit ends. Others may be writing a checkpoint."""
-    found = [one for one in multiprocessing.active_children() if one.daemon or _is_manager(one)]
-    for thread in map(vars, threading.enumerate()):  # Each ProcessPoolExecutor has one.
-        if thread.get("pending_work_items") == {}:
-            found += thread.get("processes", {}).values()
-    return found
 
 
 _before_fork = threading.local()
@@ -282,7 +252,7 @@ class Link:
     def begin_step(self) -> str:
         """Count a step. If all ranks have agreed to stop before it, return the reason instead."""
         stay = self.stay
-        self.report_handler()
+        self._report_step()
         if not stay.steps:
             self.tell(Did.PROGRESS)
         with self.changed:
@@ -294,10 +264,16 @@ class Link:
 
     def note_own_step(self, *, is_new: bool) -> None:
         """Count the step of an optimizer that `elastic` was not given. Several may share one."""
-        self.report_handler()
+        self._report_step()
         if not self.stay.own_steps:
             self.tell(Did.OWN_STEP)
         self.stay.own_steps += is_new
+
+    def _report_step(self) -> None:
+        self.report_handler()
+        if self.stay.reports_step:
+            self.stay.reports_step = False
+            self.tell(Did.STEP)
 
     def complete(self) -> bool:
         """Wait for all workers to complete the loop. Return False if the world ends first."""
@@ -451,7 +427,7 @@ class Link:
             if self._interrupt():
                 return
             if not (self._may_be_acting(1.0) or self._abort_collectives()):
-                _last_words("SIGTERM found it in native code, in a step, or without its state")
+                last_words("SIGTERM found it in native code, in a step, or without its state")
                 os._exit(TERMINATED)
         # torchrun's shutdown timeout ends this wait.
         self._wake()  # Look again, but first notice if the agent is gone.
@@ -466,11 +442,11 @@ class Link:
     def _exit_if_outdated(self) -> None:
         """If the job goes on, a late save could undo a newer one."""
         if self.stay is not self.newest:
-            _last_words("it is stuck here:")
+            last_words("it is stuck here:")
             faulthandler.dump_traceback(2)
             os._exit(TERMINATED)
         if self._stands_by:
-            _last_words("the job may have gone on without it")
+            last_words("the job may have gone on without it")
             os._exit(TERMINATED)
 
     def _interrupt(self) -> bool:
@@ -554,6 +530,8 @@ class Link:
             case Do.SHUT:
                 self._shut(stay, order.text or "the world has ended")
                 self.tell(Did.SHUT, stay=stay)
+            case Do.REPORT_STEP:
+                stay.reports_step = True
             case Do.STAND_BY:
                 self._stands_by = True
             case Do.FINISH:
@@ -567,11 +545,13 @@ class Link:
                     "script its own torchrun command, or use --rdzv-conf=elastic=no"
                 )
             case Do.RELEASE:
-                self._released, self._shutdown_s = True, order.shutdown_s
-                self._in_touch = order.in_touch
-                if not self._finished:  # The others will abort without asking this worker.
-                    self._shut(stay, "this node's workers are stopping")
-                    overlook_loaders()
+                self._on_release(order)
+
+    def _on_release(self, order: Order) -> None:
+        self._released, self._shutdown_s, self._in_touch = True, order.shutdown_s, order.in_touch
+        if not self._finished:  # The others will abort without asking this worker.
+            self._shut(self.newest, "this node's workers are stopping")
+            overlook_loaders()
 
     def _exit_as_orphan(self) -> NoReturn:
         """Let the only node save its state. If others go on, a late save could undo theirs."""

@@ -95,7 +95,7 @@ class Pool:
         self.completed_at = math.inf
         """When the first worker completed the loop in this world."""
         self._release: Order | None = None
-        self._closed = False
+        self._closed = self._asked_for_step = False
         self._listener = new_socket()
         self._listener.bind(f"\0{self.address}")
         self._listener.listen(BACKLOG)
@@ -123,6 +123,17 @@ class Pool:
     def order(self, what: Do, text: str = "", steps: int = 0, *, leaves: bool = False) -> None:
         self._tell_all(Order(what, self.world, text, steps, leaves=leaves))
 
+    def ask_for_step(self) -> None:
+        """Make `awaits_step` true until a worker begins one. Some scripts never do."""
+        self._asked_for_step = bool(self.first(Did.PROGRESS, Did.OWN_STEP))
+        for worker in self.workers if self._asked_for_step else ():
+            worker.said.pop(Did.STEP, None)
+            worker.channel.send(Order(Do.REPORT_STEP, self.world))
+
+    @property
+    def awaits_step(self) -> bool:
+        return self._asked_for_step and not self.first(Did.STEP)
+
     def release(self, *, in_touch: bool) -> None:
         """Tell the workers that no further world will come, also those that attach later."""
         self._release = Order(Do.RELEASE, self.world, shutdown_s=self.shutdown_s, in_touch=in_touch)
@@ -130,7 +141,7 @@ class Pool:
 
     def next_world(self) -> None:
         self.world += 1
-        self.completed_at = math.inf
+        self.completed_at, self._asked_for_step = math.inf, False
         for worker in self.workers:
             worker.said = {kind: one for kind, one in worker.said.items() if kind in LASTING}
 

@@ -13,7 +13,7 @@ from typing import NoReturn
 from torch.distributed.elastic.multiprocessing.errors import ErrorHandler
 
 from rdzv.exits import is_success
-from rdzv.torch.inprocess.link import exit_without_cleanup
+from rdzv.torch.inprocess.abrupt_exit import exit_without_cleanup
 
 
 def exit_stateless(error: BaseException) -> NoReturn:

@@ -268,7 +268,8 @@ class Supervisor:
     @property
     def _left_behind(self) -> bool:
         paused_s = time.monotonic() - self._paused_at if self._between_worlds else 0.0
-        return self._absence.is_left_behind(self._generation, self._join.reply, paused_s)
+        reply, is_idle = self._join.reply, self._pool.awaits_step
+        return self._absence.is_left_behind(self._generation, reply, paused_s, is_idle=is_idle)
 
     def _await_workers(self) -> None:
         pool, in_charge = self._pool, self._in_charge
@@ -507,6 +508,8 @@ class Supervisor:
             now = time.monotonic()
             if now >= deadline:
                 return False
+            if self._absence.sees_new_outage():
+                self._pool.ask_for_step()
             with self._absence.napping():
                 self._poll(min(deadline, self._enter_by, self._leave_by, now + CHECK_S))
 

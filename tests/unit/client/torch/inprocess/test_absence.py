@@ -100,3 +100,27 @@ def test_s39_only_an_unbroken_session_rules_out_that_the_job_went_on() -> None:
     seen.append(absence.in_touch)
     absence.end()
     assert [*seen, absence.in_touch] == [True, False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("away_s", "nodes", "is_behind"), [(31, 2, True), (29, 2, False), (31, 1, False)]
+)
+def test_s39_long_local_work_is_outdated_if_the_server_was_lost_a_lease_before_the_stop(
+    away_s: float, nodes: int, is_behind: bool
+) -> None:
+    engine: Any = SimpleNamespace(lease_s=10.0, away_s=away_s, welcome=None)
+    own: Any = SimpleNamespace(world_size=nodes)
+    assert Absence(engine).is_left_behind(own, None, 0.0, is_idle=True) is is_behind
+    assert not Absence(engine).is_left_behind(own, None, 0.0, is_idle=False)
+
+
+def test_each_outage_is_seen_once_even_if_the_connection_between_two_was_missed(
+    clock: SimpleNamespace,
+) -> None:
+    engine: Any = SimpleNamespace(connected=True, away_s=0.0, welcome=None)
+    absence, seen = Absence(engine), []
+    for engine.away_s in (0.0, 0.5, 1.5, 0.2, 1.2, 0.0):
+        clock.now += 1
+        engine.connected = not engine.away_s
+        seen.append(absence.sees_new_outage())
+    assert seen == [False, True, False, True, False, False]

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv.torch.inprocess.channel import Do, Order
-from rdzv.torch.inprocess.link import Link, _handled_in_c
+from rdzv.torch.inprocess.channel import Did, Do, Order
+from rdzv.torch.inprocess.link import Link, Stay, _handled_in_c
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
@@ -27,3 +27,14 @@ def test_a_first_try_is_remembered_even_if_the_main_thread_sees_only_its_retry()
     for world, retries in ((2, 0), (3, 1)):
         Link._follow(link, Order(Do.ENTER, world, retries=retries))
     assert (link.newest.number, link.first_try) == (3, 2)
+
+
+def test_a_worker_reports_one_step_for_each_time_that_it_is_asked() -> None:
+    link = Mock()
+    link.stay = link.newest = Stay(1, "")
+    Link._report_step(link)
+    link.tell.assert_not_called()
+    Link._follow(link, Order(Do.REPORT_STEP, 1))
+    for _ in range(2):
+        Link._report_step(link)
+    link.tell.assert_called_once_with(Did.STEP)

@@ -16,6 +16,7 @@ from rdzv.torch.handler import RdzvHandler
 from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
+from rdzv.torch.inprocess.patience import LEAVING_S
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import PAUSE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import Supervisor
@@ -522,6 +523,22 @@ def test_s39_a_waiting_node_loses_its_cleanup_only_after_a_long_time_without_a_s
     assert a.supervisor._left_behind
 
 
+@pytest.mark.parametrize("steps", [False, True])
+def test_s39_only_a_step_shows_a_node_without_a_server_that_the_others_are_still_with_it(
+    cluster: Cluster, steps: bool
+) -> None:
+    a, _ = pair(cluster)
+    a.say(Did.PROGRESS)
+    until(lambda: a.pool.first(Did.PROGRESS), TIMEOUT_S, "the worker trains")
+    cluster.servers[0].kill()
+    a.gets(Do.REPORT_STEP)
+    if steps:
+        a.say(Did.STEP)
+        until(lambda: not a.pool.awaits_step, TIMEOUT_S, "the step is known")
+    a.node.engine.session.reconnect.away_since -= a.node.engine.lease_s + LEAVING_S
+    assert a.supervisor._left_behind is not steps
+
+
 @pytest.mark.parametrize("signalled", [False, True])
 def test_the_agent_says_once_why_its_workers_skip_their_cleanup(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, signalled: bool
@@ -530,7 +547,7 @@ def test_the_agent_says_once_why_its_workers_skip_their_cleanup(
     lines: list[str] = []
     monkeypatch.setattr(a.supervisor, "_log", lambda _, text: lines.append(text))
     monkeypatch.setattr(a.pool, "kill", lambda: None)  # The worker is this process.
-    monkeypatch.setattr(Absence, "is_left_behind", lambda *_: True)
+    monkeypatch.setattr(Absence, "is_left_behind", lambda *_, **__: True)
     if signalled:
         a.supervisor.note_signal()
     a.say(Did.GIVE_UP)
