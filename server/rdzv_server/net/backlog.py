@@ -356,7 +356,7 @@ def is_bulk(message: msg.AnyRequest) -> bool:
     return isinstance(message, (msg.KvMultiSet, msg.KvDelete)) and len(message.keys) > BULK_KEYS
 
 
-def gathers(message: msg.AnyRequest) -> bool:
+def has_shared_result(message: msg.AnyRequest) -> bool:
     """A shared result never waits for room, so the requests that make it large must."""
     if isinstance(message, msg.NcclGet):
         return message.n_ids > 1

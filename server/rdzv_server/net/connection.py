@@ -33,7 +33,7 @@ from rdzv_server.net.backlog import (
     Backlog,
     Backlogs,
     carried_bytes,
-    gathers,
+    has_shared_result,
     is_bulk,
 )
 from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Pace, TokenBucket
@@ -438,7 +438,7 @@ class Connection(FrameStream):
         """Return True if a request has to wait, now that one of its run's limits is reached."""
         if backlog.held:
             return not isinstance(message, msg.Heartbeat)
-        if backlog.unsent.full and gathers(message):
+        if backlog.unsent.full and has_shared_result(message):
             return True
         if type(message) not in PACED:
             return self._too_urgent(backlog, message)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec
-from rdzv_server.net.backlog import ROW_BYTES, Backlog, gathers, is_bulk
+from rdzv_server.net.backlog import ROW_BYTES, Backlog, has_shared_result, is_bulk
 
 PINNED_BYTES_MAX = 256 << 20
 """A run's waiting answers may keep alive four versions of everything that its keys can hold."""
@@ -32,7 +32,7 @@ class _Request(NamedTuple):
     number: int
     body: bytes
     is_bulk: bool
-    gathers: bool
+    has_shared_result: bool
 
 
 class Postponed:
@@ -64,7 +64,9 @@ class Postponed:
         )
 
     def add_request(self, request_id: int, body: bytes, message: msg.AnyRequest) -> None:
-        self._requests.append(_Request(request_id, bytes(body), is_bulk(message), gathers(message)))
+        self._requests.append(
+            _Request(request_id, bytes(body), is_bulk(message), has_shared_result(message))
+        )
         self.request_bytes += ROW_BYTES + len(body)
         self.schedule()
 
@@ -83,7 +85,7 @@ class Postponed:
             pass
         elif self._answers:
             self._backlog.unsent.wait(self._answer)
-        elif self._requests[0].gathers and self._backlog.unsent.exceeded:
+        elif self._requests[0].has_shared_result and self._backlog.unsent.exceeded:
             self._backlog.unsent.wait(self.schedule)
         else:
             self._backlog.unstored.wait(self._request)

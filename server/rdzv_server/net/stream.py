@@ -231,7 +231,7 @@ class Stream(Abortable):
         """Called when the socket has taken everything that was charged."""
 
     def flush(self) -> int:
-        """Write the queued output in one call, and return its size."""
+        """Write the queued output, or its first portion. Return the size of that."""
         transport, out, size = self._transport, self._out, self._out_bytes
         self._out, self._out_bytes = [], 0
         if transport is None or not out:
@@ -256,7 +256,7 @@ class Stream(Abortable):
                 self.cut("slow_reader", text)
         elif self.counted_bytes:
             self._count(0)
-        return size
+        return min(size, PORTION_BYTES)
 
     def _write_pieces(self) -> None:
         """Write one portion, or less if the transport is full."""

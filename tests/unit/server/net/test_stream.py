@@ -434,6 +434,15 @@ def test_a_heartbeat_is_not_left_in_silence_behind_a_large_broadcast(loop: Loop)
     assert last.transport.unsent
 
 
+def test_a_large_broadcast_costs_a_turn_only_the_portions_that_are_written(loop: Loop) -> None:
+    peers = [Taker(loop) for _ in range(FLUSH_BYTES_PER_TURN // PORTION_BYTES)]
+    answer = bytes(ANSWER_BYTES)
+    for peer in peers:
+        peer.send_shared(answer)
+    loop.pace.flush()
+    assert all(peer.transport.unsent for peer in peers)
+
+
 def fast_readers(loop: Loop, count: int) -> list[Taker]:
     """Return peers of one run that have left a large answer unread, and now read all they get."""
     peers, answer = [Taker(loop) for _ in range(count)], bytes(ANSWER_BYTES)
