@@ -30,6 +30,11 @@ DEFERRED_PER_STEP = 64
 and one node's write does not pay for the heartbeats of ten thousand others.
 """
 
+DEFERRED_BYTES_PER_STEP = 1 << 20
+"""It takes along only this many bytes more than it has itself. Otherwise one write of many empty
+keys could store the records of all sessions again, which may be 200 MB.
+"""
+
 SWEEP_S = 0.1
 """The leftovers of departed runs get that bonus only this often. Otherwise the start of a large job
 would do and pay for 64 deletions of a stranger with each write.
@@ -59,15 +64,17 @@ class Saves:
             writers = dict.fromkeys(_run_of(tables, key) for key in marks.pending)
             size = sum(map(len, filter(None, changes.values())))
             earned = len(changes) + size // BYTES_PER_DEFERRED
-            left = earned + DEFERRED_PER_STEP
+            left, room = earned + DEFERRED_PER_STEP, size + DEFERRED_BYTES_PER_STEP
             writers.pop(ANY_RUN, None)
             for run_id in (*writers, ANY_RUN):
                 if run_id == ANY_RUN:  # Heartbeats make marks for free, which must not use this up.
                     left = max(left, earned) if self._sweeps(tables.t) else earned
                 deferred = marks.deferred.pop(run_id, {})
                 for key in list(islice(deferred, left)):
+                    if room <= 0:
+                        break
                     del deferred[key]
-                    self._add(tables, key, changes)
+                    room -= self._add(tables, key, changes)
                     left -= 1
                 if deferred:
                     marks.deferred[run_id] = deferred
@@ -86,14 +93,15 @@ class Saves:
         elif key[0] == "reply":
             self._contents.add(key, record)
 
-    def _add(self, tables: Tables, key: Key, changes: dict[bytes, bytes | None]) -> None:
+    def _add(self, tables: Tables, key: Key, changes: dict[bytes, bytes | None]) -> int:
+        """Add a record unless it is known to be unchanged. Return its size in either case."""
         record = record_of(tables, key)
         if key[0] in _COMPARED:
             if record is None:
                 if self._written.pop(key, None) is None:
-                    return
+                    return 0
             elif self._written.get(key) == hash(record):
-                return
+                return len(record)
             else:
                 self._written[key] = hash(record)
         elif key[0] == "reply":
@@ -101,6 +109,7 @@ class Saves:
             if record is not None and self._contents.add(key, record):
                 changes.update(_content(tables, key, record))
         changes[records.key_bytes(key)] = record
+        return len(record or b"")
 
 
 def _run_of(tables: Tables, key: Key) -> str:

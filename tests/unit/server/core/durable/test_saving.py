@@ -449,6 +449,19 @@ def test_l10_a_write_takes_along_only_a_part_of_the_deferred_changes(
     assert not marks_of(lab).deferred
 
 
+def test_l10_a_write_of_many_small_keys_does_not_take_many_large_records_along(
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(saving, "DEFERRED_BYTES_PER_STEP", 0)
+    nodes = lab.world(*(letter * 100 for letter in "abcdefghij"))
+    for node in nodes:
+        node.ask(msg.Heartbeat(acknowledged=node.join_id))
+    lab.since()
+    nodes[0].ask(msg.KvMultiSet(keys=[str(n) for n in range(30)], values=[b""] * 30))
+    sessions = [name for changes in lab.since() for name in changes if key_of(name)[0] == "session"]
+    assert 0 < len(sessions) < len(nodes) / 2
+
+
 def test_large_replies_do_not_pile_up_behind_the_deletions_of_small_ones(
     lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
