@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from rdzv.blocking import Generation
 from rdzv.engine.engine import Engine
-from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S, STARTUP_S
+from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S, REJOIN_S, STARTUP_S
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 
@@ -18,6 +18,10 @@ NO_CLEANUP = (
     "the job may have gone on without this node. So its workers skip the script's cleanup, "
     "because a late save could replace a newer one"
 )
+
+
+def has_other_survivors(generation: Generation) -> bool:
+    return generation.world_size - (generation.ended.kind in ("lost", "failed", "drained")) > 1
 
 
 class Absence:
@@ -31,6 +35,11 @@ class Absence:
         """When this process last ran again after a suspension that outlasted its lease."""
         self._session = self._current_session()
         self._outage_seen_at = -math.inf
+        self._late_at = math.inf
+
+    def hold_join(self, *, held: bool) -> None:
+        """A worker that does not answer keeps its node from joining, and from hearing of worlds."""
+        self._late_at = time.monotonic() + REJOIN_S if held else math.inf
 
     def sees_new_outage(self) -> bool:
         """Return True once each time that the server is lost."""
@@ -101,6 +110,8 @@ class Absence:
             return True
         if own is None:
             return False
+        if time.monotonic() > self._late_at and has_other_survivors(own):
+            return True
         # The server cannot tell us, or has not yet. After a lease, the others go on alone.
         # It takes half of that lease to notice that the server is silent.
         lease_s, away_s = self._engine.lease_s, self._engine.away_s

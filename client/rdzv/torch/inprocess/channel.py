@@ -34,6 +34,8 @@ class Do(enum.Enum):
     """Let no further step change the weights."""
     REPORT_STEP = "report_step"
     """Report the next step. Without a server, only that shows that the world is still there."""
+    REPORT_SAVE = "report_save"
+    """Say so if a distributed checkpoint is being saved."""
     STAND_BY = "stand_by"
     """The job goes on without this node."""
     FINISH = "finish"
@@ -62,6 +64,8 @@ class Did(enum.Enum):
     """A script without state has begun a step. It repeats all work since its checkpoint."""
     STEP = "step"
     """It has begun a step since REPORT_STEP."""
+    SAVE = "save"
+    """REPORT_SAVE has found it in a distributed save."""
     HOLD = "hold"
     SHUT = "shut"
     PAUSE = "pause"
@@ -102,6 +106,8 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True):
     """With RELEASE. torchrun kills its workers this long after it has signalled them."""
     in_touch: bool = False
     """With RELEASE. The job cannot have gone on without the agent hearing of it."""
+    gives_way: bool = False
+    """With RELEASE. Other nodes may form the next world while these workers stop."""
 
 
 class Attachment(msgspec.Struct, frozen=True):

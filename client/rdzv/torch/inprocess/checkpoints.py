@@ -13,6 +13,8 @@ import torch.distributed as dist
 HELPER = "_async_process_executor"
 """With `AsyncCheckpointerType.PROCESS`, this module keeps one process with a group of its own."""
 
+SAVER = "/distributed/checkpoint/state_dict_saver.py"
+
 HELPER_S, HELPER_POLL_S = 2.0, 0.01
 """A thread that is starting that process needs only milliseconds until we can kill it."""
 
@@ -38,6 +40,34 @@ def _in_use(module: str, name: str) -> list[Any]:
         for one in list(frame.f_locals.values())
         if isinstance(one, kind)
     ]
+
+
+def _is_within(top: FrameType, function: str) -> bool:
+    codes = (frame.f_code for frame, _ in traceback.walk_stack(top))
+    return any(one.co_name == function and one.co_filename.endswith(SAVER) for one in codes)
+
+
+def saves_checkpoint(top: FrameType) -> bool:
+    """Return True if this thread is in `dcp.save`."""
+    return _is_within(top, "save")
+
+
+def writes_shard(top: FrameType) -> bool:
+    """Return True if this thread writes its part in `dcp.save`, which no rank can yet have left."""
+    return _is_within(top, "write_data")
+
+
+def failed_ranks(error: BaseException) -> list[int]:
+    """Return who has made a save or load fail, unless this rank is among them.
+
+    All ranks raise the same error, even if one of them has only been interrupted.
+    """
+    kind, wrapper = _loaded("api", "CheckpointException"), _loaded("utils", "_DistWrapper")
+    if wrapper is None or not isinstance(error, kind):
+        return []
+    selves = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
+    own = [one.rank for one in selves if isinstance(one, wrapper)]  # It counts within its group.
+    return sorted(error.failures) if own and own[-1] not in error.failures else []
 
 
 def pin_checkpoints(group: dist.ProcessGroup | None) -> None:

@@ -38,6 +38,7 @@ from rdzv.torch.inprocess.channel import (
     new_socket,
     own_peer,
 )
+from rdzv.torch.inprocess.checkpoints import saves_checkpoint, writes_shard
 from rdzv.torch.inprocess.laps import Laps
 from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
@@ -81,6 +82,10 @@ class WorldEnded(BaseException):
     """Leaves the body of a world that has ended. `except Exception` does not catch it."""
 
 
+class Interrupted(SystemExit):
+    """Ends a stopping worker that has reached no step, wherever it is."""
+
+
 @dataclass(eq=False)
 class Stay:
     """This worker's time in one world."""
@@ -108,6 +113,11 @@ class Stay:
     @property
     def all_steps(self) -> int:
         return self.steps + self.own_steps
+
+    @property
+    def has_one_node(self) -> bool:
+        size = self.environment.get("WORLD_SIZE", os.environ.get("WORLD_SIZE"))
+        return size == os.environ.get("LOCAL_WORLD_SIZE")
 
 
 def _handled_in_c(number: int) -> bool:
@@ -182,6 +192,8 @@ class Link:
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = self._called_leave = self._in_touch = False
+        self._is_in_the_way = False
+        """It writes its part of a checkpoint that cannot end, and that the others will repeat."""
         self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
@@ -407,10 +419,12 @@ class Link:
             ready = poller.poll()[0][0]
             with self.changed:
                 if ready != self._signals_out.fileno():
-                    self._follow(self._channel.receive())
+                    self._follow(self._channel.receive() or self._exit_as_orphan())
                 else:
                     self._take_signals()
                 self.changed.notify_all()
+                if self.signalled and self._is_in_the_way and writes_shard(main_frame()):
+                    exit_without_cleanup("the others may write the same checkpoint", TERMINATED)
                 if self._released and (self._terminated or (self._called_leave and self.signalled)):
                     self._terminate()
 
@@ -441,7 +455,7 @@ class Link:
 
     def _exit_if_outdated(self) -> None:
         """If the job goes on, a late save could undo a newer one."""
-        if self.stay is not self.newest:
+        if self.stay is not self.newest and (self.outdated or not self.newest.has_one_node):
             last_words("it is stuck here:")
             faulthandler.dump_traceback(2)
             os._exit(TERMINATED)
@@ -451,11 +465,13 @@ class Link:
 
     def _interrupt(self) -> bool:
         """Return True if that has made the main thread begin its cleanup."""
-        if signal.getsignal(INTERRUPT) != self._on_interrupt:
-            return False
         self._overdue = True
-        signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
-        return self._unwinds()
+        return self._signal_main_thread() and self._unwinds()
+
+    def _signal_main_thread(self) -> bool:
+        if is_ours := signal.getsignal(INTERRUPT) == self._on_interrupt:
+            signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
+        return is_ours
 
     def _abort_collectives(self) -> bool:
         """Return True if the abort begins now. The peers may be silent or slow to exit.
@@ -489,10 +505,12 @@ class Link:
             self._on_signals(self._signals_out.recv(4096))
 
     def _on_interrupt(self, number: int, frame: object) -> None:
-        if self._overdue and not (self._exiting or self.closed) and self.is_whole():
+        if self._stands_by and not self.paused:
+            self._mute()
+        elif self._overdue and not (self._exiting or self.closed) and self.is_whole():
             self._exiting = True
             if not isinstance(sys.exc_info()[1], WorldEnded):  # Otherwise its cleanup has begun.
-                raise SystemExit(TERMINATED)
+                raise Interrupted(TERMINATED)
 
     def _on_signals(self, numbers: bytes) -> None:
         self._interrupted |= signal.SIGINT in numbers
@@ -509,10 +527,8 @@ class Link:
         else:
             self._handled_at = time.monotonic()
 
-    def _follow(self, order: Order | None) -> None:
+    def _follow(self, order: Order) -> None:
         stay = self.newest
-        if order is None:
-            self._exit_as_orphan()
         match order.what:
             case Do.ENTER:
                 self.outdated |= order.outdated
@@ -533,7 +549,9 @@ class Link:
             case Do.REPORT_STEP:
                 stay.reports_step = True
             case Do.STAND_BY:
-                self._stands_by = True
+                self._stand_by()
+            case Do.REPORT_SAVE:
+                self._report_save()
             case Do.FINISH:
                 self._finished = True
                 stay.held, stay.last = False, None
@@ -547,8 +565,18 @@ class Link:
             case Do.RELEASE:
                 self._on_release(order)
 
+    def _report_save(self) -> None:
+        if saves_checkpoint(main_frame()):
+            self.tell(Did.SAVE, stay=self.newest)
+
+    def _stand_by(self) -> None:
+        self._stands_by = True
+        if not self.paused:  # Only the main thread can take the script's handlers away.
+            self._signal_main_thread()
+
     def _on_release(self, order: Order) -> None:
         self._released, self._shutdown_s, self._in_touch = True, order.shutdown_s, order.in_touch
+        self._is_in_the_way = order.gives_way and order.in_touch and writes_shard(main_frame())
         if not self._finished:  # The others will abort without asking this worker.
             self._shut(self.newest, "this node's workers are stopping")
             overlook_loaders()
@@ -556,8 +584,7 @@ class Link:
     def _exit_as_orphan(self) -> NoReturn:
         """Let the only node save its state. If others go on, a late save could undo theirs."""
         self._shut(self.stay, "its torchrun agent is gone")
-        is_alone = self.stay is self.newest and not self._stands_by
-        is_alone &= os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE")
+        is_alone = self.stay is self.newest and not self._stands_by and self.stay.has_one_node
         deadline = time.monotonic() + SHUTDOWN_S
         while is_alone and _is_saving() and time.monotonic() < deadline:
             time.sleep(ORPHAN_LOOK_S)  # The lock stays taken, so that no further step begins.

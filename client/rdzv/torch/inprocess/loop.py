@@ -24,14 +24,14 @@ from rdzv.torch import logs
 from rdzv.torch.inprocess import channel, sigterm
 from rdzv.torch.inprocess.caches import Caches
 from rdzv.torch.inprocess.channel import Did
-from rdzv.torch.inprocess.checkpoints import forget_terminated_helper, is_from_helper
+from rdzv.torch.inprocess.checkpoints import failed_ranks, forget_terminated_helper, is_from_helper
 from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.connect import connect
 from rdzv.torch.inprocess.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
-from rdzv.torch.inprocess.link import Link, Stay, WorldEnded, main_frame
+from rdzv.torch.inprocess.link import Interrupted, Link, Stay, WorldEnded, main_frame
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.ordinary import Load, Ordinary
 from rdzv.torch.inprocess.origin import check_worker_count
@@ -316,10 +316,14 @@ class _Trainer(Ordinary):
             self._link.mute_handlers()
         try:
             self._link.pause()
-        except BaseException:  # None has come, and a `finally` block may save what is there.
-            if self._gate.has_lost_state():
-                self._state.version = TORN
+        except BaseException:  # None has come.
+            self._judge_state()
             raise
+
+    def _judge_state(self) -> None:
+        """The script was stopped in the middle of its work. A `finally` block may save that."""
+        if self._gate.has_lost_state():
+            self._state.version = TORN
 
     def _release(self) -> None:
         """Let the script free its model after the loop. Exit handlers keep this object alive."""
@@ -377,6 +381,8 @@ class _Trainer(Ordinary):
             with contextlib.suppress(WorldEnded):
                 self._complete()
         elif isinstance(error, KeyboardInterrupt | SystemExit):
+            if isinstance(error, Interrupted):
+                self._judge_state()
             self._end(Did.FAIL, describe(error))
         elif leftover := self._leftover(error):
             self._end(Did.FAIL, leftover)
@@ -386,6 +392,8 @@ class _Trainer(Ordinary):
             if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.
                 log.warning("rdzv: ignored, because the world has ended:", exc_info=error)
             link.break_world(describe(error), link.stay)
+        elif ranks := failed_ranks(error):
+            link.break_world(f"the checkpoint failed on rank {ranks[0]}", link.stay)
         elif link.stay.over and self._may_be_from_abort(error):
             log.warning("rdzv: ignored, as an aborted collective may cause it: %s", describe(error))
         else:
@@ -538,8 +546,9 @@ class _Trainer(Ordinary):
         except StateLostError:
             link.tell(Did.GIVE_UP, "no rank has the newest state, so it must be loaded again")
             link.pause(for_good=True)
-        except (Exception, WorldEnded) as error:
-            if not self.end_world(error):
+        except BaseException as error:
+            is_of_world = isinstance(error, Exception | WorldEnded) or failed_ranks(error)
+            if not (is_of_world and self.end_world(error)):
                 raise
         else:
             return None if self.mixed else world

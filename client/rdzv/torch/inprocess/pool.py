@@ -134,9 +134,15 @@ class Pool:
     def awaits_step(self) -> bool:
         return self._asked_for_step and not self.first(Did.STEP)
 
-    def release(self, *, in_touch: bool) -> None:
+    def release(self, *, in_touch: bool, gives_way: bool) -> None:
         """Tell the workers that no further world will come, also those that attach later."""
-        self._release = Order(Do.RELEASE, self.world, shutdown_s=self.shutdown_s, in_touch=in_touch)
+        self._release = Order(
+            Do.RELEASE,
+            self.world,
+            shutdown_s=self.shutdown_s,
+            in_touch=in_touch,
+            gives_way=gives_way,
+        )
         self._tell_all(self._release)
 
     def next_world(self) -> None:

@@ -16,9 +16,10 @@ from rdzv import operations
 from rdzv.blocking import Generation
 from rdzv.engine.background import LazyThread
 from rdzv.engine.latch import Latch
-from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
+from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence, has_other_survivors
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.completion import Completion
+from rdzv.torch.inprocess.departure import Departure
 from rdzv.torch.inprocess.endings import ClosedError, DetachedError, FailedError, RestartError
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.patience import (
@@ -74,8 +75,10 @@ class Supervisor:
         """The reason why the node has left the job. The agent must then exit."""
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
-        self._leave_asked = self._failure = self._rejoins_for = ""
-        self._leave_by = self._enter_by = self._connect_by = math.inf
+        self._departure = Departure(pool)
+        self._leaving = self._departure.of_workers
+        self._failure = self._rejoins_for = ""
+        self._enter_by = self._connect_by = math.inf
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
         Workers that take longer may be waiting for it in a collective.
@@ -142,11 +145,11 @@ class Supervisor:
     def takes_sigterm(self) -> bool:
         """True if `leave` should handle the next SIGTERM."""
         own = self._pool.first(Did.SET_HANDLER)
-        return self._pool.complete and not (own or self._over or self._leave_asked)
+        return self._pool.complete and not (own or self._over or self._departure.asked)
 
     def leave(self, reason: str) -> None:
         """Leave the job after the current step. A signal handler may call this."""
-        self._leave_asked = reason
+        self._departure.asked = reason
         self._pool.wake()
 
     def note_signal(self) -> None:
@@ -184,14 +187,16 @@ class Supervisor:
         try:
             kill_at = self._supervise()
             self._over = True
-            if (self.left or self._restart or self._failure) and not self._signalled:
+            stepped_aside = bool(self.left or self._restart or self._failure)
+            if stepped_aside and not self._signalled:
                 self._pool.await_second_signal()
-            self._pool.release(in_touch=self._absence.in_touch)
-            if self._completed and self._leave_asked:
+            gives_way = stepped_aside and not self._none_stays
+            self._pool.release(in_touch=self._absence.in_touch, gives_way=gives_way)
+            if self._completed and self._departure.asked:
                 self._let_workers_finish()
             stop_at = min(kill_at, time.monotonic() + self._timeout_s) if self._failure else kill_at
             while not self._closed:
-                self.left = self.left or self._leave_asked
+                self.left = self.left or self._departure.asked
                 if self.left or self._signalled:  # torchrun has its own deadline for those.
                     kill_at = stop_at = math.inf
                 if (now := time.monotonic()) >= stop_at:
@@ -210,7 +215,7 @@ class Supervisor:
 
     def _let_workers_finish(self) -> None:
         """Put off leaving, so that workers which have just completed the loop can end with 0."""
-        deadline = min(self._leave_by, time.monotonic() + LEAVING_S)
+        deadline = min(self._departure.deadline, time.monotonic() + LEAVING_S)
         while not self._closed and time.monotonic() < deadline:
             self._poll(deadline)
 
@@ -252,7 +257,7 @@ class Supervisor:
                 self._log(logging.WARNING, NO_CLEANUP)
         elif not self._new:
             self._join.announce_save(self._save_s)
-        if departure := self._departure():
+        if departure := self._departure.of_node():
             self._log(logging.WARNING, f"this node leaves the job: {departure}")
             # Otherwise it leaves when its workers have exited, since that may end the run.
             if not self._none_stays or self._join.stage is not None:
@@ -267,6 +272,8 @@ class Supervisor:
 
     @property
     def _left_behind(self) -> bool:
+        if self._outdated and self._generation is not None:
+            return True
         paused_s = time.monotonic() - self._paused_at if self._between_worlds else 0.0
         reply, is_idle = self._join.reply, self._pool.awaits_step
         return self._absence.is_left_behind(self._generation, reply, paused_s, is_idle=is_idle)
@@ -434,15 +441,16 @@ class Supervisor:
         self._between_worlds = True
         self._needed |= not (self._new or self._retries)  # The other holders may be gone.
         began, limit_s = time.monotonic(), self._timeout_s
+        self._absence.hold_join(held=True)
         self._wait(lambda: not self._pool.silent(Did.SHUT), limit_s)
-        others = (
-            generation.world_size - 1 - (generation.ended.kind in ("lost", "failed", "drained"))
-        )
-        if self._needed and others <= 0:  # A long call may hold the GIL of the only state.
+        if self._needed and not has_other_survivors(
+            generation
+        ):  # A long call may hold the GIL of the only state.
             limit_s = self._patience_s
         self._wait(lambda: not self._pool.silent(Did.SHUT), began + limit_s - time.monotonic())
         if worker := self._pool.silent(Did.SHUT):
             raise RestartError(f"{worker} did not answer for {limit_s:g} s")
+        self._absence.hold_join(held=False)
 
     def _rejoin(self, reason: str, why: str) -> Generation:
         """Join until a generation lasts long enough to hand out ranks."""
@@ -511,7 +519,7 @@ class Supervisor:
             if self._absence.sees_new_outage():
                 self._pool.ask_for_step()
             with self._absence.napping():
-                self._poll(min(deadline, self._enter_by, self._leave_by, now + CHECK_S))
+                self._poll(min(deadline, self._enter_by, self._departure.deadline, now + CHECK_S))
 
     def _check(self) -> None:
         pool, now = self._pool, time.monotonic()
@@ -551,29 +559,17 @@ class Supervisor:
             raise FailedError(f"{stuck} hangs, and has made a collective fail")
         elif now >= self._enter_by:
             raise RestartError(f"{stuck} did not leave the old world within {limit}")
-        if self._leaving():
-            self._leave_by = min(self._leave_by, now + LEAVING_S)
-            if now >= self._leave_by:
-                raise self._ending()
+        if self._departure.is_overdue(now):
+            raise self._ending()
 
     @property
     def _patience_s(self) -> float:
         """How long a world waits for busy workers that it cannot do without."""
         return max(self._node.client.options.join_timeout_s, self._timeout_s)
 
-    def _departure(self) -> str:
-        """Return why the whole node wants to leave the job, if it does."""
-        found = self._pool.first(Did.LEAVE)
-        return self._leave_asked or (found[1].text if found else "")
-
-    def _leaving(self) -> str:
-        """Like `_departure`, but SIGTERM to a worker counts too. That only restarts the workers."""
-        found = self._pool.first(Did.SIGTERM)
-        return self._departure() or (f"{found[0]} got SIGTERM" if found else "")
-
     def _ending(self) -> Exception:
         """A SIGTERM for the workers alone is a failure. It may come again after each restart."""
-        is_meant = self._departure() or self._signalled
+        is_meant = self._departure.of_node() or self._signalled
         return (RestartError if is_meant else FailedError)(self._leaving())
 
     def _poll(self, deadline: float) -> None:

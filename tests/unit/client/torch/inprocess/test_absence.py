@@ -7,7 +7,9 @@ import pytest
 
 from rdzv.torch.inprocess import absence as module
 from rdzv.torch.inprocess.absence import Absence
+from rdzv.torch.inprocess.patience import REJOIN_S
 from rdzv_proto.messages import Fence
+from rdzv_server.core.rules import quorum
 
 pytestmark = pytest.mark.torch
 
@@ -124,3 +126,21 @@ def test_each_outage_is_seen_once_even_if_the_connection_between_two_was_missed(
         engine.connected = not engine.away_s
         seen.append(absence.sees_new_outage())
     assert seen == [False, True, False, True, False, False]
+
+
+@pytest.mark.parametrize(("ended", "is_behind"), [("rejoined", True), ("lost", False)])
+def test_s39_a_node_that_cannot_join_in_time_is_left_behind_if_another_has_survived(
+    clock: SimpleNamespace, ended: str, is_behind: bool
+) -> None:
+    own: Any = SimpleNamespace(world_size=2, ended=SimpleNamespace(kind=ended))
+    absence = Absence(ENGINE)
+    absence.hold_join(held=True)
+    assert not absence.is_left_behind(own, None, 0.0)
+    clock.now += REJOIN_S + 1
+    assert absence.is_left_behind(own, None, 0.0) is is_behind
+    absence.hold_join(held=False)
+    assert not absence.is_left_behind(own, None, 0.0)
+
+
+def test_the_client_knows_how_long_the_server_waits_for_a_survivor() -> None:
+    assert REJOIN_S == quorum.REJOIN_S

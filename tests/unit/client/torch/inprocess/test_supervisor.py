@@ -156,7 +156,7 @@ def test_a_failed_worker_is_killed_soon_only_if_the_job_has_its_state(
     if case == "signalled":
         host.supervisor.note_signal()
     elif case == "leaving":
-        host.supervisor._leave_asked = "it got SIGTERM"
+        host.supervisor._departure.asked = "it got SIGTERM"
     host.say(Did.FAIL, "a bad shard")
     until(lambda: host.supervisor._over, TIMEOUT_S, "the failure is known")
     if case == "replaceable":

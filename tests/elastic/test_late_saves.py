@@ -1,0 +1,81 @@
+"""A node that stops must not spoil the checkpoint, or the nodes that go on."""
+
+import signal
+
+import pytest
+
+from rdzv.torch.inprocess.patience import LEAVING_S
+from tests.elastic.job import RUN, Job
+from tests.kit.agents import Agent
+from tests.kit.cluster import Cluster
+from tests.kit.processes import kill, succeed
+from tests.kit.wait import TIMEOUT_S, stays, until
+
+pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
+
+BOTH = {"expected_nodes": "node-0+node-1"}
+
+
+def slow_and_fast(job: Job, workers: int = 1) -> tuple[Agent, Agent]:
+    slow = job.add("late_saves:writes_shards", BOTH, environment={"SLOW_DISK": "1"})
+    fast = job.add("late_saves:writes_shards", BOTH)
+    slow.wait_for("writing", count=workers)
+    return slow, fast
+
+
+def test_a_node_that_is_interrupted_in_a_distributed_save_fails_no_other(cluster: Cluster) -> None:
+    slow, fast = slow_and_fast(Job(cluster, "1:2", restarts=0))
+    slow.signal(signal.SIGINT)
+    succeed([fast])
+    assert [(one["size"], one["source"]) for one in fast.events("saved")] == [(1, "memory")]
+
+
+def test_a_worker_stops_writing_a_shard_that_the_others_will_write_again(cluster: Cluster) -> None:
+    slow, fast = slow_and_fast(Job(cluster, "1:2", nproc=2, restarts=0), workers=2)
+    kill(slow.worker_pids()[0], signal.SIGKILL)
+    succeed([fast])
+    slow.error()
+    assert "the others may write the same checkpoint" in slow.log
+
+
+def test_a_node_that_leaves_lets_a_long_distributed_save_end(cluster: Cluster) -> None:
+    slow, fast = slow_and_fast(Job(cluster, "1:2"))
+    slow.signal(signal.SIGTERM)
+    stays(lambda: "leaves the job" not in slow.log, LEAVING_S + 2, "the node stays for the save")
+    slow.release()
+    assert fast.wait_for("saved")["size"] == 2
+
+
+def test_s39_a_drained_worker_loses_its_handlers_even_if_it_is_busy(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"pause_timeout": "10"})
+    busy = job.add("late_saves:evaluates", BOTH, environment={"BUSY": "with a handler"})
+    other = job.add("late_saves:evaluates", BOTH)
+    busy.wait_for("evaluates")
+    assert not job.server.rdzv("drain", busy.name, "--run", RUN, "--now", "--yes").returncode
+    until(lambda: other.last("evaluates").get("size") == 1, TIMEOUT_S, "the other goes on alone")
+    busy.wait_for("muted")
+    kill(busy.worker_pids()[0], signal.SIGTERM)  # Slurm signals the workers too.
+    busy.signal(signal.SIGTERM)
+    busy.error()
+    assert not busy.events("saved")
+
+
+def test_s39_an_interrupted_evaluation_does_not_save_its_own_weights(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("late_saves:evaluates", environment={"BUSY": "swapped"})
+    node.wait_for("evaluates")
+    node.signal(signal.SIGTERM)
+    node.error()
+    assert "it does not have the job's state" in node.log
+    assert not node.events("saved")
+
+
+def test_the_only_survivor_saves_even_if_it_is_late_for_its_world(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2")
+    busy = job.add("late_saves:evaluates", BOTH, environment={"BUSY": "for good"})
+    other = job.add("late_saves:evaluates", BOTH)
+    busy.wait_for("evaluates")
+    other.kill()
+    busy.logs("group rank 0 of 1")
+    busy.signal(signal.SIGTERM)
+    busy.error()
+    assert busy.events("saved")
