@@ -4,6 +4,7 @@ import argparse
 import functools
 import os
 import time
+import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -103,7 +104,7 @@ class Checkpoint:
         """Replace the file atomically, so that a crash leaves the old one intact."""
         if dist.get_rank() != 0:
             return
-        new = self.path.with_name(f"{self.path.name}.{os.getpid()}.new")
+        new = self.path.with_name(f"{self.path.name}.{uuid.uuid4().hex}.new")
         with open(new, "wb") as file:
             torch.save((self.model.state_dict(), self.optimizer.state_dict(), self.progress), file)
             file.flush()

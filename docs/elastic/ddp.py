@@ -2,6 +2,7 @@
 
 import os
 import sys
+import uuid
 from pathlib import Path
 
 import torch
@@ -27,7 +28,7 @@ def load() -> None:
 
 
 def save() -> None:
-    new = CHECKPOINT.with_suffix(f".{os.getpid()}")
+    new = CHECKPOINT.with_suffix(f".{uuid.uuid4().hex}")  # Containers have the same pids.
     torch.save((model.state_dict(), optimizer.state_dict(), progress["step"]), new)
     new.replace(CHECKPOINT)
 

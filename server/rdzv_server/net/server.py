@@ -10,7 +10,7 @@ import math
 import random
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -479,7 +479,7 @@ class Server:
                 if connection is not None:
                     connection.goodbye(goodbye)
 
-    def _release(self, reply: msg.AnyReply, to: Sequence[tuple[int, int]]) -> None:
+    def _release(self, reply: msg.AnyReply, to: Iterable[tuple[int, int]]) -> None:
         """Send one reply to many requests. It is encoded once for each protocol version."""
         tails: dict[Codec, bytes] = {}
         for conn, request_id in to:
@@ -491,8 +491,8 @@ class Server:
                 tail = tails[codec] = codec.encode_tail(reply)
             if len(tail) <= COPIED_BYTES_MAX:
                 connection.send(codec.frame(request_id, tail))
-            elif isinstance(reply, msg.Error) and len(tail) > COPIED_BYTES_MAX * len(to):
-                connection.answer(request_id, reply)  # Too few share it for it to be free.
+            elif isinstance(reply, msg.Error):  # No limit holds back the requests that cause these.
+                connection.answer(request_id, reply)
             else:
                 connection.send(codec.head(request_id, tail))
                 connection.send_shared(tail)

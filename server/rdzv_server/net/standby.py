@@ -222,7 +222,10 @@ class Redirector:
         if shard.trouble and trusted:
             text = f"it knows no leader and cannot take over: {shard.trouble}"
         elif shard.twin:
-            text = "the leader has its address. If that lasts, give each server its own --advertise"
+            text = (
+                "the leader has its address. If that lasts, and it is not a load balancer's, "
+                "give each server its own --advertise"
+            )
         elif shard.leaderless and self.own is not None:
             text = "no server does; start another one, or read the log of one that stands by"
         role = "stands by" if self.shards == 1 else f"does not lead shard {number}"

@@ -27,6 +27,8 @@ RECENT_MAX = 100
 STARTING_S = 1_800.0
 """Agents watch their workers this long. A script that has no process group never reports."""
 
+LAST_NODES = "the last nodes that ran"
+
 
 def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagnosis:
     """Diagnose a run, which may be forgotten already. Lists are cut unless it is to be `whole`."""
@@ -62,9 +64,10 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         code=reason.code,
         ready=run.counts.ready,
         left_ms=_left_ms(tables, run),
-        late=sorted(late, key=natural_key)[:most],
+        # Only the names that are shown get sorted. All of them could take 0.4 s for each run.
+        late=sorted(late[:most], key=natural_key),
         late_count=len(late),
-        missing=absent[:most],
+        missing=sorted(absent[:most], key=natural_key) if source == LAST_NODES else absent[:most],
         missing_count=len(absent),
         missing_from=source if absent else "",
         similar=[missing.hint(other) for other in similar if grant.covers(other.id)],
@@ -136,8 +139,7 @@ def _missing(run: Run) -> tuple[list[str], str]:
             return absent, source
         if not run.formed:
             return absent, f"{source}, but the run takes only {policy.max_nodes} of its nodes"
-    gone = [name for name in map(label, run.seats) if name not in here]
-    return sorted(gone, key=natural_key), "the last nodes that ran"
+    return [name for name in map(label, run.seats) if name not in here], LAST_NODES
 
 
 def _left_ms(tables: Tables, run: Run) -> int | None:

@@ -671,13 +671,15 @@ async def test_t13_a_request_for_several_ids_waits_while_too_much_is_unsent(rig:
 
 
 @pytest.mark.parametrize("waiters", [1, 100])
-async def test_t13_a_long_error_waits_for_room_unless_many_share_it(rig: Rig, waiters: int) -> None:
+async def test_t13_a_long_error_waits_for_room_even_if_many_share_it(
+    rig: Rig, waiters: int
+) -> None:
     node = await rig.node("a", 60)
     (end,), (run,) = rig.server._connections.values(), rig.server.backlogs._by_run.values()
     run.unsent.add(backlog.UNSENT_BYTES_MAX + 1)
     error = msg.Error(code=ErrorCode.MALFORMED, message="\N{GRINNING FACE}" * 1000)
     rig.server._release(error, [(end.conn, 1000 + i) for i in range(2 * waiters)])
-    assert (end.postponed is not None) == (waiters == 1)
+    assert end.postponed is not None
     run.unsent.add(-backlog.UNSENT_BYTES_MAX - 1)
     node.writer.close()
 

@@ -1,6 +1,7 @@
 """The diagnosis of a run: its reason code, and the missing, refused and late nodes."""
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,6 +10,8 @@ from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.events import Authenticated, AuthFailed, StorageTrouble
+from rdzv_server.core.rules import diagnosis
+from rdzv_server.core.rules.quorum import natural_key
 from rdzv_server.core.rules.refused_nodes import without_run
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import refused_nodes
@@ -80,6 +83,18 @@ def test_a_list_of_runs_cuts_the_names_but_counts_them(lab: Lab) -> None:
     listed(lab, "n1", policy(100), "n[1-100]")
     row = some(expect(msg.Runs, lab.send(lab.admin(), 2, msg.ListRuns())).runs[0].diagnosis)
     assert (len(row.missing), row.missing_count, len(found(lab).missing)) == (16, 99, 99)
+
+
+def test_l10_a_list_of_runs_sorts_only_the_names_that_it_shows(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [f"n{number}" for number in range(60)]
+    for node in lab.world(*names, rules=policy(60, below_min="wait"))[:30]:
+        node.ask(msg.Leave(kind="drained"))
+    monkeypatch.setattr(diagnosis, "natural_key", key := Mock(wraps=natural_key))
+    row = some(expect(msg.Runs, lab.send(lab.admin(), 2, msg.ListRuns())).runs[0].diagnosis)
+    assert (row.missing, row.missing_count, row.late_count) == (names[:16], 30, 30)
+    assert key.call_count == len(row.missing) + len(row.late) == 2 * diagnosis.NAMES_LISTED_MAX
 
 
 def test_each_stage_of_a_restart_names_the_nodes_that_hold_it_up(lab: Lab) -> None:
