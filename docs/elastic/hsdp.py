@@ -8,9 +8,11 @@ The arguments are the number of steps, the folder for checkpoints, and the numbe
 
 import os
 import sys
+import uuid
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
@@ -41,10 +43,17 @@ def train(world: World) -> None:
         return {"model_state_dict": weights, "optim_state_dict": moments}
 
     def load() -> None:
-        if step := max((int(one.parent.name) for one in FOLDER.glob("*/.metadata")), default=0):
-            dcp.load(loaded := state(), checkpoint_id=FOLDER / str(step))
+        whole = [(int(one.parts[-3]), one.parent) for one in FOLDER.glob("*/*/.metadata")]
+        step, folder = max(whole, default=(0, FOLDER))
+        if step:
+            dcp.load(loaded := state(), checkpoint_id=folder)
             set_state_dict(model, optimizer, **loaded)
             progress["step"] = step
+
+    def save() -> None:
+        # A frozen node may write on when it wakes up, so each attempt gets its own folder.
+        dist.broadcast_object_list(attempt := [uuid.uuid4().hex])
+        dcp.save(state(), checkpoint_id=FOLDER / str(progress["step"]) / attempt[0])
 
     world.restore(model, optimizer, progress, load=load)
     print(f"rank {world.rank} of {world.size} at step {progress['step']}: {world.restored_from}")
@@ -58,12 +67,12 @@ def train(world: World) -> None:
         progress["step"] += 1
         if progress["step"] % 100 == 0:
             if progress["step"] < STEPS:
-                dcp.save(state(), checkpoint_id=FOLDER / str(progress["step"]))
+                save()
             if world.rank == 0:
                 print(f"step {progress['step']}: loss {loss:.4f}")
     # If a node is lost during this save, the next world repeats it without a step.
-    if not (FOLDER / str(progress["step"]) / ".metadata").exists():
-        dcp.save(state(), checkpoint_id=FOLDER / str(progress["step"]))
+    if not any(FOLDER.glob(f"{progress['step']}/*/.metadata")):
+        save()
 
 
 for world in elastic():

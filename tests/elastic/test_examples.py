@@ -58,7 +58,7 @@ def test_the_example_saves_its_result_in_a_world_without_steps(cluster: Cluster,
     command += ["1"] * (name == "hsdp")
     node = cluster.agent(cluster.server(), RUN, "1", command=command)
     assert node.wait(2 * TIMEOUT_S) == 0, node.log
-    assert (saved / "0/.metadata" if name == "hsdp" else saved).exists()
+    assert any(saved.glob("0/*/.metadata")) if name == "hsdp" else saved.exists()
 
 
 def test_a_node_with_too_few_workers_for_the_shards_does_not_join(cluster: Cluster) -> None:
