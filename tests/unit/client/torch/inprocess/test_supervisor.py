@@ -16,7 +16,7 @@ from rdzv.torch.handler import RdzvHandler
 from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.patience import LEAVING_S
+from rdzv.torch.inprocess.patience import LEAVING_S, REJOIN_S
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import PAUSE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import Supervisor
@@ -521,6 +521,20 @@ def test_s39_a_waiting_node_loses_its_cleanup_only_after_a_long_time_without_a_s
     assert not a.supervisor._left_behind
     engine.session.reconnect.away_since -= TIMEOUT_S + engine.lease_s
     assert a.supervisor._left_behind
+
+
+def test_s39_a_frozen_worker_leaves_its_node_behind_until_that_has_joined(cluster: Cluster) -> None:
+    a, b = pair(cluster)
+    a.say(Did.BREAK)
+    a.shuts()
+    b.gets(Do.SHUT)
+    absence = b.supervisor._absence
+    until(lambda: absence._late_at < math.inf, TIMEOUT_S, "b waits for its worker")
+    absence._late_at -= REJOIN_S
+    assert b.supervisor._left_behind
+    b.say(Did.SHUT)
+    b.gets(Do.ENTER)
+    assert not b.supervisor._left_behind
 
 
 @pytest.mark.parametrize("steps", [False, True])
