@@ -15,23 +15,39 @@ from tests.kit.wait import TIMEOUT_S, until
 
 
 def writes_shards(**_: object) -> None:
-    """A node with SLOW_DISK writes its part of the checkpoint until it is released."""
+    """A node with SLOW_DISK writes its part of the checkpoint until it is released.
+
+    FULL_DISK and EVALUATES name the local rank that fails in the save, or that does not reach it.
+    """
     events = Path(os.environ[EVENTS])
 
     class Disk(dcp.FileSystemWriter):
         def write_data(self, *args: Any) -> Any:
             if "SLOW_DISK" in os.environ:
                 report("writing")
-                until(Path(f"{events}.released").exists, 3 * TIMEOUT_S, "the disk is released")
+                try:
+                    until(Path(f"{events}.released").exists, 3 * TIMEOUT_S, "the disk is released")
+                finally:
+                    report("stopped")
+            if os.environ.get("FULL_DISK") == os.environ["LOCAL_RANK"]:
+                raise OSError("the disk is full")
             return super().write_data(*args)
 
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
-    for world in elastic(model, optimizer):
-        with world:
-            optimizer.step()
-            dcp.save(model.state_dict(), storage_writer=Disk(events.parent / "checkpoint"))
-            report("saved", size=world.size, source=world.restored_from)
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                optimizer.step()
+                if os.environ.get("EVALUATES") == os.environ["LOCAL_RANK"]:
+                    report("evaluates")
+                    threading.Event().wait()
+                dcp.save(model.state_dict(), storage_writer=Disk(events.parent / "checkpoint"))
+                report("saved", size=world.size, source=world.restored_from)
+    finally:
+        if "FULL_DISK" in os.environ:
+            torch.distributed.barrier()
+        report("cleanup")
 
 
 def evaluates(**_: object) -> None:

@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from rdzv.torch.inprocess.patience import LEAVING_S
+from rdzv.torch.launch import SHUTDOWN_S
 from tests.elastic.job import RUN, Job
 from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
@@ -35,7 +36,32 @@ def test_a_worker_stops_writing_a_shard_that_the_others_will_write_again(cluster
     kill(slow.worker_pids()[0], signal.SIGKILL)
     succeed([fast])
     slow.error()
-    assert "the others may write the same checkpoint" in slow.log
+    assert len(slow.events("stopped")) == len(slow.events("cleanup")) == 1
+
+
+def test_a_drained_worker_stops_writing_its_shard(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"pause_timeout": "10"})
+    slow, fast = slow_and_fast(job)
+    assert not job.server.rdzv("drain", slow.name, "--run", RUN, "--now", "--yes").returncode
+    succeed([fast, slow])
+    assert slow.events("stopped")
+
+
+def test_the_workers_of_a_node_fail_together_if_the_save_of_one_fails(cluster: Cluster) -> None:
+    job = Job(cluster, "1", nproc=2, restarts=0)
+    node = job.add("late_saves:writes_shards", environment={"FULL_DISK": "1"})
+    node.error()
+    assert len(node.events("cleanup")) == 2
+
+
+def test_a_rank_that_only_waits_for_a_save_gives_its_node_no_more_time(cluster: Cluster) -> None:
+    node = Job(cluster, "1", nproc=2).add(
+        "late_saves:writes_shards", environment={"EVALUATES": "0"}
+    )
+    node.wait_for("evaluates")
+    node.signal(signal.SIGTERM)
+    node.logs("leaves the job", LEAVING_S + SHUTDOWN_S / 2)
+    node.wait_for("cleanup")
 
 
 def test_a_node_that_leaves_lets_a_long_distributed_save_end(cluster: Cluster) -> None:

@@ -35,7 +35,7 @@ class Do(enum.Enum):
     REPORT_STEP = "report_step"
     """Report the next step. Without a server, only that shows that the world is still there."""
     REPORT_SAVE = "report_save"
-    """Say so if a distributed checkpoint is being saved."""
+    """Say so if the ranks are writing a distributed checkpoint."""
     STAND_BY = "stand_by"
     """The job goes on without this node."""
     FINISH = "finish"

@@ -1,5 +1,6 @@
 """Keeps `torch.distributed.checkpoint` from carrying anything of one world into the next."""
 
+import os
 import sys
 import time
 import traceback
@@ -12,8 +13,6 @@ import torch.distributed as dist
 
 HELPER = "_async_process_executor"
 """With `AsyncCheckpointerType.PROCESS`, this module keeps one process with a group of its own."""
-
-SAVER = "/distributed/checkpoint/state_dict_saver.py"
 
 HELPER_S, HELPER_POLL_S = 2.0, 0.01
 """A thread that is starting that process needs only milliseconds until we can kill it."""
@@ -35,30 +34,30 @@ def _in_use(module: str, name: str) -> list[Any]:
         return []
     return [
         one
-        for frame in _frames()
-        if "/distributed/checkpoint/" in frame.f_code.co_filename
+        for top in sys._current_frames().values()
+        for frame in _in_dcp(top)
         for one in list(frame.f_locals.values())
         if isinstance(one, kind)
     ]
 
 
-def _is_within(top: FrameType, function: str) -> bool:
-    codes = (frame.f_code for frame, _ in traceback.walk_stack(top))
-    return any(one.co_name == function and one.co_filename.endswith(SAVER) for one in codes)
-
-
-def saves_checkpoint(top: FrameType) -> bool:
-    """Return True if this thread is in `dcp.save`."""
-    return _is_within(top, "save")
+def _in_dcp(top: FrameType) -> Iterator[FrameType]:
+    frames = (frame for frame, _ in traceback.walk_stack(top))
+    return (one for one in frames if "/distributed/checkpoint/" in one.f_code.co_filename)
 
 
 def writes_shard(top: FrameType) -> bool:
-    """Return True if this thread writes its part in `dcp.save`, which no rank can yet have left."""
-    return _is_within(top, "write_data")
+    """Return True if this thread writes its part in `dcp.save`."""
+    return any(frame.f_code.co_name == "write_data" for frame in _in_dcp(top))
+
+
+def is_checkpoint_under_way(top: FrameType) -> bool:
+    """Return True if all ranks have come to `dcp.save`. This one may wait for slower writers."""
+    return any(frame.f_locals.get("step") == "write" for frame in _in_dcp(top))
 
 
 def failed_ranks(error: BaseException) -> list[int]:
-    """Return who has made a save or load fail, unless this rank is among them.
+    """Return who has made a save or load fail, unless a worker of this node is among them.
 
     All ranks raise the same error, even if one of them has only been interrupted.
     """
@@ -66,8 +65,11 @@ def failed_ranks(error: BaseException) -> list[int]:
     if wrapper is None or not isinstance(error, kind):
         return []
     selves = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
-    own = [one.rank for one in selves if isinstance(one, wrapper)]  # It counts within its group.
-    return sorted(error.failures) if own and own[-1] not in error.failures else []
+    if not (own := [one.rank for one in selves if isinstance(one, wrapper)]):
+        return []
+    first = own[-1] - int(os.environ["LOCAL_RANK"])  # dcp counts within its group.
+    local = range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
+    return sorted(error.failures) if error.failures.keys().isdisjoint(local) else []
 
 
 def pin_checkpoints(group: dist.ProcessGroup | None) -> None:

@@ -38,7 +38,7 @@ from rdzv.torch.inprocess.channel import (
     new_socket,
     own_peer,
 )
-from rdzv.torch.inprocess.checkpoints import saves_checkpoint, writes_shard
+from rdzv.torch.inprocess.checkpoints import is_checkpoint_under_way, writes_shard
 from rdzv.torch.inprocess.laps import Laps
 from rdzv.torch.inprocess.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
@@ -192,8 +192,7 @@ class Link:
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = self._called_leave = self._in_touch = False
-        self._is_in_the_way = False
-        """It writes its part of a checkpoint that cannot end, and that the others will repeat."""
+        self._gives_way = False
         self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
@@ -423,8 +422,6 @@ class Link:
                 else:
                     self._take_signals()
                 self.changed.notify_all()
-                if self.signalled and self._is_in_the_way and writes_shard(main_frame()):
-                    exit_without_cleanup("the others may write the same checkpoint", TERMINATED)
                 if self._released and (self._terminated or (self._called_leave and self.signalled)):
                     self._terminate()
 
@@ -507,7 +504,9 @@ class Link:
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._stands_by and not self.paused:
             self._mute()
-        elif self._overdue and not (self._exiting or self.closed) and self.is_whole():
+        if (self._stands_by or self._gives_way) and writes_shard(main_frame()):
+            raise WorldEnded("the next world may write the same checkpoint")
+        if self._overdue and not (self._exiting or self.closed) and self.is_whole():
             self._exiting = True
             if not isinstance(sys.exc_info()[1], WorldEnded):  # Otherwise its cleanup has begun.
                 raise Interrupted(TERMINATED)
@@ -566,7 +565,7 @@ class Link:
                 self._on_release(order)
 
     def _report_save(self) -> None:
-        if saves_checkpoint(main_frame()):
+        if is_checkpoint_under_way(main_frame()):
             self.tell(Did.SAVE, stay=self.newest)
 
     def _stand_by(self) -> None:
@@ -576,7 +575,9 @@ class Link:
 
     def _on_release(self, order: Order) -> None:
         self._released, self._shutdown_s, self._in_touch = True, order.shutdown_s, order.in_touch
-        self._is_in_the_way = order.gives_way and order.in_touch and writes_shard(main_frame())
+        self._gives_way = order.gives_way and order.in_touch and writes_shard(main_frame())
+        if self._gives_way:
+            self._signal_main_thread()
         if not self._finished:  # The others will abort without asking this worker.
             self._shut(self.newest, "this node's workers are stopping")
             overlook_loaders()
