@@ -17,6 +17,7 @@ from tests.kit.wait import TIMEOUT_S, until
 def writes_shards(**_: object) -> None:
     """A node with SLOW_DISK writes its part of the checkpoint until it is released.
 
+    With ALONE, each rank saves without the others.
     FULL_DISK and EVALUATES name the local rank that fails in the save, or that does not reach it.
     """
     events = Path(os.environ[EVENTS])
@@ -42,7 +43,8 @@ def writes_shards(**_: object) -> None:
                 if os.environ.get("EVALUATES") == os.environ["LOCAL_RANK"]:
                     report("evaluates")
                     threading.Event().wait()
-                dcp.save(model.state_dict(), storage_writer=Disk(events.parent / "checkpoint"))
+                disk, is_alone = Disk(events.parent / "checkpoint"), "ALONE" in os.environ
+                dcp.save(model.state_dict(), storage_writer=disk, no_dist=is_alone)
                 report("saved", size=world.size, source=world.restored_from)
     finally:
         if "FULL_DISK" in os.environ:

@@ -15,12 +15,15 @@ from tests.kit.wait import TIMEOUT_S, stays, until
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
 BOTH = {"expected_nodes": "node-0+node-1"}
+ELASTIC = "the workers are elastic"
+"""Until it logs this, an agent may not have heard its workers."""
 
 
 def slow_and_fast(job: Job, workers: int = 1) -> tuple[Agent, Agent]:
     slow = job.add("late_saves:writes_shards", BOTH, environment={"SLOW_DISK": "1"})
     fast = job.add("late_saves:writes_shards", BOTH)
     slow.wait_for("writing", count=workers)
+    slow.logs(ELASTIC)
     return slow, fast
 
 
@@ -47,6 +50,19 @@ def test_a_drained_worker_stops_writing_its_shard(cluster: Cluster) -> None:
     assert slow.events("stopped")
 
 
+def test_a_save_that_needs_no_other_rank_outlives_their_deaths(cluster: Cluster) -> None:
+    job = Job(cluster, "1", nproc=2, restarts=0)
+    node = job.add("late_saves:writes_shards", environment={"SLOW_DISK": "1", "ALONE": "1"})
+    node.wait_for("writing", count=2)
+    node.logs(ELASTIC)
+    kill(node.worker_pids()[0], signal.SIGKILL)
+    node.logs("cannot go on")
+    stays(lambda: not node.events("stopped"), 2.0, "the other worker writes on")
+    node.release()
+    node.error()
+    assert node.events("saved")
+
+
 def test_the_workers_of_a_node_fail_together_if_the_save_of_one_fails(cluster: Cluster) -> None:
     job = Job(cluster, "1", nproc=2, restarts=0)
     node = job.add("late_saves:writes_shards", environment={"FULL_DISK": "1"})
@@ -59,6 +75,7 @@ def test_a_rank_that_only_waits_for_a_save_gives_its_node_no_more_time(cluster: 
         "late_saves:writes_shards", environment={"EVALUATES": "0"}
     )
     node.wait_for("evaluates")
+    node.logs(ELASTIC)
     node.signal(signal.SIGTERM)
     node.logs("leaves the job", LEAVING_S + SHUTDOWN_S / 2)
     node.wait_for("cleanup")
@@ -77,6 +94,7 @@ def test_s39_a_drained_worker_loses_its_handlers_even_if_it_is_busy(cluster: Clu
     busy = job.add("late_saves:evaluates", BOTH, environment={"BUSY": "with a handler"})
     other = job.add("late_saves:evaluates", BOTH)
     busy.wait_for("evaluates")
+    busy.logs(ELASTIC)
     assert not job.server.rdzv("drain", busy.name, "--run", RUN, "--now", "--yes").returncode
     until(lambda: other.last("evaluates").get("size") == 1, TIMEOUT_S, "the other goes on alone")
     busy.wait_for("muted")
@@ -89,6 +107,7 @@ def test_s39_a_drained_worker_loses_its_handlers_even_if_it_is_busy(cluster: Clu
 def test_s39_an_interrupted_evaluation_does_not_save_its_own_weights(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("late_saves:evaluates", environment={"BUSY": "swapped"})
     node.wait_for("evaluates")
+    node.logs(ELASTIC)
     node.signal(signal.SIGTERM)
     node.error()
     assert "it does not have the job's state" in node.log
@@ -100,6 +119,7 @@ def test_the_only_survivor_saves_even_if_it_is_late_for_its_world(cluster: Clust
     busy = job.add("late_saves:evaluates", BOTH, environment={"BUSY": "for good"})
     other = job.add("late_saves:evaluates", BOTH)
     busy.wait_for("evaluates")
+    busy.logs(ELASTIC)
     other.kill()
     busy.logs("group rank 0 of 1")
     busy.signal(signal.SIGTERM)

@@ -106,8 +106,8 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True):
     """With RELEASE. torchrun kills its workers this long after it has signalled them."""
     in_touch: bool = False
     """With RELEASE. The job cannot have gone on without the agent hearing of it."""
-    gives_way: bool = False
-    """With RELEASE. Other nodes may form the next world while these workers stop."""
+    has_lost_worker: bool = False
+    """With RELEASE. A worker of this node has exited, so nothing that needs all ranks can end."""
 
 
 class Attachment(msgspec.Struct, frozen=True):

@@ -46,20 +46,26 @@ def _in_dcp(top: FrameType) -> Iterator[FrameType]:
     return (one for one in frames if "/distributed/checkpoint/" in one.f_code.co_filename)
 
 
-def writes_shard(top: FrameType) -> bool:
-    """Return True if this thread writes its part in `dcp.save`."""
-    return any(frame.f_code.co_name == "write_data" for frame in _in_dcp(top))
-
-
 def is_checkpoint_under_way(top: FrameType) -> bool:
-    """Return True if all ranks have come to `dcp.save`. This one may wait for slower writers."""
-    return any(frame.f_locals.get("step") == "write" for frame in _in_dcp(top))
+    """Return True if this thread writes with all ranks in `dcp.save`, or waits for slower ones."""
+    savers = (
+        one.f_locals.get("self") for one in _in_dcp(top) if one.f_locals.get("step") == "write"
+    )
+    shared = (one for one in savers if one is not None and getattr(one, "use_dist", False))
+    return any(one.group in (None, dist.group.WORLD) for one in shared)
 
 
-def failed_ranks(error: BaseException) -> list[int]:
+def writes_shard(top: FrameType) -> bool:
+    """Return True if this thread writes its part of a checkpoint that needs all ranks."""
+    is_writing = any(frame.f_code.co_name == "write_data" for frame in _in_dcp(top))
+    return is_writing and is_checkpoint_under_way(top)
+
+
+def failed_ranks(error: BaseException, excused: type[BaseException]) -> list[int]:
     """Return who has made a save or load fail, unless a worker of this node is among them.
 
-    All ranks raise the same error, even if one of them has only been interrupted.
+    All ranks raise the same error, even if one of them has only been interrupted. An `excused`
+    error is no fault of this node's.
     """
     kind, wrapper = _loaded("api", "CheckpointException"), _loaded("utils", "_DistWrapper")
     if wrapper is None or not isinstance(error, kind):
@@ -69,7 +75,8 @@ def failed_ranks(error: BaseException) -> list[int]:
         return []
     first = own[-1] - int(os.environ["LOCAL_RANK"])  # dcp counts within its group.
     local = range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
-    return sorted(error.failures) if error.failures.keys().isdisjoint(local) else []
+    causes = (cause for rank, (cause, _) in error.failures.items() if rank in local)
+    return sorted(error.failures) if all(isinstance(one, excused) for one in causes) else []
 
 
 def pin_checkpoints(group: dist.ProcessGroup | None) -> None:

@@ -6,6 +6,9 @@ from rdzv.torch.inprocess.channel import Did, Do
 from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S
 from rdzv.torch.inprocess.pool import Pool
 
+ANSWER_S = 3 * CHECK_S
+"""A save counts for this long after a worker has reported it. That covers two more questions."""
+
 
 class Departure:
     """Serves one group of workers."""
@@ -15,6 +18,7 @@ class Departure:
         self.asked = ""
         """The agent's own reason to leave. A signal handler may set it."""
         self._began_at = math.inf
+        self._asked_at = self._saving_at = -math.inf
 
     def of_node(self) -> str:
         """Return why the whole node wants to leave the job, if it does."""
@@ -29,14 +33,18 @@ class Departure:
     @property
     def deadline(self) -> float:
         """A distributed save gets more time. It needs all ranks, so the others wait anyway."""
-        more_s = self._pool.shutdown_s if self._pool.first(Did.SAVE) else 0.0
-        return self._began_at + LEAVING_S + more_s
+        usual = self._began_at + LEAVING_S
+        return max(usual, min(self._saving_at + ANSWER_S, usual + self._pool.shutdown_s))
 
     def is_overdue(self, now: float) -> bool:
         """Call this at least every `CHECK_S`."""
         if not self.of_workers():
             return False
         self._began_at = min(self._began_at, now)
-        if now >= self.deadline - 2 * CHECK_S and not self._pool.first(Did.SAVE):
+        for worker in self._pool.workers:
+            if worker.said.pop(Did.SAVE, None):
+                self._saving_at = now
+        if now >= max(self.deadline - ANSWER_S, self._asked_at + CHECK_S / 2):
             self._pool.order(Do.REPORT_SAVE)
+            self._asked_at = now
         return now >= self.deadline

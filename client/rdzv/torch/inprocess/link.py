@@ -192,7 +192,7 @@ class Link:
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = self._called_leave = self._in_touch = False
-        self._gives_way = False
+        self._lacks_a_rank = False
         self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
@@ -504,8 +504,8 @@ class Link:
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._stands_by and not self.paused:
             self._mute()
-        if (self._stands_by or self._gives_way) and writes_shard(main_frame()):
-            raise WorldEnded("the next world may write the same checkpoint")
+        if self._lacks_a_rank and writes_shard(main_frame()):  # The next world may use its file.
+            raise WorldEnded("the checkpoint cannot be completed")
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():
             self._exiting = True
             if not isinstance(sys.exc_info()[1], WorldEnded):  # Otherwise its cleanup has begun.
@@ -535,7 +535,7 @@ class Link:
                 self.newest = Stay(
                     order.world, order.text, order.environment, retries=order.retries
                 )
-                self._stands_by = False
+                self._stands_by = self._lacks_a_rank = False
             case Do.HOLD:
                 stay.held = True
                 steps = stay.steps if self.counts_steps else None
@@ -569,14 +569,14 @@ class Link:
             self.tell(Did.SAVE, stay=self.newest)
 
     def _stand_by(self) -> None:
-        self._stands_by = True
+        self._stands_by, self._lacks_a_rank = True, not self.stay.has_one_node
         if not self.paused:  # Only the main thread can take the script's handlers away.
             self._signal_main_thread()
 
     def _on_release(self, order: Order) -> None:
         self._released, self._shutdown_s, self._in_touch = True, order.shutdown_s, order.in_touch
-        self._gives_way = order.gives_way and order.in_touch and writes_shard(main_frame())
-        if self._gives_way:
+        self._lacks_a_rank |= order.has_lost_worker
+        if order.has_lost_worker and writes_shard(main_frame()):
             self._signal_main_thread()
         if not self._finished:  # The others will abort without asking this worker.
             self._shut(self.newest, "this node's workers are stopping")

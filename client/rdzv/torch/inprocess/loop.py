@@ -392,7 +392,7 @@ class _Trainer(Ordinary):
             if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.
                 log.warning("rdzv: ignored, because the world has ended:", exc_info=error)
             link.break_world(describe(error), link.stay)
-        elif ranks := failed_ranks(error):
+        elif ranks := failed_ranks(error, WorldEnded):
             link.break_world(f"the checkpoint failed on rank {ranks[0]}", link.stay)
         elif link.stay.over and self._may_be_from_abort(error):
             log.warning("rdzv: ignored, as an aborted collective may cause it: %s", describe(error))
@@ -547,7 +547,9 @@ class _Trainer(Ordinary):
             link.tell(Did.GIVE_UP, "no rank has the newest state, so it must be loaded again")
             link.pause(for_good=True)
         except BaseException as error:
-            is_of_world = isinstance(error, Exception | WorldEnded) or failed_ranks(error)
+            is_of_world = isinstance(error, Exception | WorldEnded) or failed_ranks(
+                error, WorldEnded
+            )
             if not (is_of_world and self.end_world(error)):
                 raise
         else:

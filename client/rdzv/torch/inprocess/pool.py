@@ -134,14 +134,14 @@ class Pool:
     def awaits_step(self) -> bool:
         return self._asked_for_step and not self.first(Did.STEP)
 
-    def release(self, *, in_touch: bool, gives_way: bool) -> None:
+    def release(self, *, in_touch: bool) -> None:
         """Tell the workers that no further world will come, also those that attach later."""
         self._release = Order(
             Do.RELEASE,
             self.world,
             shutdown_s=self.shutdown_s,
             in_touch=in_touch,
-            gives_way=gives_way,
+            has_lost_worker=any(worker.gone for worker in self.workers),
         )
         self._tell_all(self._release)
 

@@ -187,13 +187,9 @@ class Supervisor:
         try:
             kill_at = self._supervise()
             self._over = True
-            stepped_aside = bool(self.left or self._restart or self._failure)
-            if stepped_aside and not self._signalled:
+            if (self.left or self._restart or self._failure) and not self._signalled:
                 self._pool.await_second_signal()
-            size = self._generation.world_size if self._generation else 0
-            too_few_stay = self.left and size <= self._node.client.options.min_nodes
-            gives_way = stepped_aside and not (self._none_stays or too_few_stay)
-            self._pool.release(in_touch=self._absence.in_touch, gives_way=gives_way)
+            self._pool.release(in_touch=self._absence.in_touch)
             if self._completed and self._departure.asked:
                 self._let_workers_finish()
             stop_at = min(kill_at, time.monotonic() + self._timeout_s) if self._failure else kill_at

@@ -128,19 +128,6 @@ def test_l14_all_workers_stop_after_the_step_of_the_furthest(cluster: Cluster) -
     assert a.enters().environment["WORLD_SIZE"] == "1"
 
 
-@pytest.mark.parametrize("min_nodes", [1, 2])
-def test_a_node_that_leaves_gives_way_only_if_enough_others_stay(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, min_nodes: int
-) -> None:
-    _, b = hosts = pair(cluster)
-    options = dataclasses.replace(b.node.client.options, min_nodes=min_nodes)
-    monkeypatch.setattr(b.node.client, "options", options)
-    b.supervisor.leave("maintenance")
-    stop_after_one_step(hosts)
-    b.shuts()
-    assert b.gets(Do.RELEASE).gives_way is (min_nodes == 1)
-
-
 def test_the_last_nodes_keep_their_places_while_their_workers_save(cluster: Cluster) -> None:
     hosts = pair(cluster)
     for host in hosts:
