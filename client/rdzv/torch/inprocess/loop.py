@@ -547,10 +547,8 @@ class _Trainer(Ordinary):
             link.tell(Did.GIVE_UP, "no rank has the newest state, so it must be loaded again")
             link.pause(for_good=True)
         except BaseException as error:
-            is_of_world = isinstance(error, Exception | WorldEnded) or failed_ranks(
-                error, WorldEnded
-            )
-            if not (is_of_world and self.end_world(error)):
+            is_usual = isinstance(error, Exception | WorldEnded)
+            if not ((is_usual or failed_ranks(error, WorldEnded)) and self.end_world(error)):
                 raise
         else:
             return None if self.mixed else world

@@ -441,10 +441,8 @@ class Supervisor:
         began, limit_s = time.monotonic(), self._timeout_s
         self._absence.hold_join(held=True)
         self._wait(lambda: not self._pool.silent(Did.SHUT), limit_s)
-        if self._needed and not has_other_survivors(
-            generation
-        ):  # A long call may hold the GIL of the only state.
-            limit_s = self._patience_s
+        if self._needed and not has_other_survivors(generation):
+            limit_s = self._patience_s  # A long call may hold the GIL of the only state.
         self._wait(lambda: not self._pool.silent(Did.SHUT), began + limit_s - time.monotonic())
         if worker := self._pool.silent(Did.SHUT):
             raise RestartError(f"{worker} did not answer for {limit_s:g} s")
