@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from rdzv.torch import elastic
-from rdzv.torch.inprocess import link
+from rdzv.torch.inprocess.link import UNWIND_S, Link, Stay
 from tests.elastic import trainer
 from tests.elastic.trainer import PACE_S, start_children
 from tests.kit import roles
@@ -92,14 +92,14 @@ def busy(**_: object) -> None:
 
 def count_looks() -> threading.Semaphore:
     """The semaphore goes up each time that the link looks at a worker that got SIGTERM."""
-    looks, shut = threading.Semaphore(0), link.Link._shut
+    looks, shut = threading.Semaphore(0), Link._shut
 
-    def counted(self: link.Link, stay: link.Stay, reason: str) -> None:
+    def counted(self: Link, stay: Stay, reason: str) -> None:
         shut(self, stay, reason)
         if "worker got SIGTERM" in reason:
             looks.release()
 
-    link.Link._shut = counted  # type: ignore[method-assign]
+    Link._shut = counted  # type: ignore[method-assign]
     return looks
 
 
@@ -488,7 +488,7 @@ def uploads_after_a_step(**_: object) -> None:
             dist.barrier()
             if world.rank == 0:
                 until(lambda: len(signals) > 1, TIMEOUT_S, "torchrun's signal")
-                time.sleep(2 * link.UNWIND_S)
+                time.sleep(2 * UNWIND_S)
                 report("saved")
             sys.exit(143)
 
@@ -499,7 +499,7 @@ def uploads_in_a_handler(**_: object) -> None:
     def upload(*_: object) -> None:
         signal.signal(signal.SIGTERM, lambda *_: None)
         report("uploading")
-        time.sleep(3 * link.UNWIND_S)
+        time.sleep(3 * UNWIND_S)
         report("uploaded")
         sys.exit(143)
 
@@ -516,7 +516,7 @@ def loses_its_agent_in_a_save(**_: object) -> None:
     def save_checkpoint() -> None:
         report("saving")
         until(lambda: stay.over, TIMEOUT_S, "the link notices")
-        time.sleep(link.UNWIND_S)
+        time.sleep(UNWIND_S)
         report("saved")
 
     for world in elastic():
