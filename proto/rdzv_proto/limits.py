@@ -67,6 +67,12 @@ DEFAULT_LEASE_MS = 15_000
 HEARTBEATS_PER_LEASE = 3
 """A session then survives a lost heartbeat. The server knows from this when one is overdue."""
 
+REJOIN_S = 35
+"""The shortest wait for survivors, however short the last call is. torch gives workers 30 s to stop
+(`--shutdown-timeout`) before their agent rejoins. A world that formed without that agent would be
+torn down when it arrives, and this could repeat forever.
+"""
+
 REPLIES_FREE = 16
 """A session with fewer recorded replies is outside that limit, so it can always join and leave."""
 

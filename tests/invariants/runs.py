@@ -1,6 +1,7 @@
 """The invariants of one run."""
 
-from rdzv_server.core.rules.quorum import REJOIN_S, seats
+from rdzv_proto.limits import REJOIN_S
+from rdzv_server.core.rules.quorum import seats
 from rdzv_server.core.rules.roster import is_unused_spare, kind_of, spares_resume
 from rdzv_server.core.state.clock import TICK_S
 from rdzv_server.core.state.runs import Generation, Phase, Run

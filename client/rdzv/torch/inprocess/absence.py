@@ -10,9 +10,10 @@ from collections.abc import Iterator
 
 from rdzv.blocking import Generation
 from rdzv.engine.engine import Engine
-from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S, REJOIN_S, STARTUP_S
+from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S, STARTUP_S
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from rdzv_proto.limits import REJOIN_S
 
 NO_CLEANUP = (
     "the job may have gone on without this node. So its workers skip the script's cleanup, "

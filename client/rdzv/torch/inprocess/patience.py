@@ -8,9 +8,6 @@ AGREE_S = 8.0
 failover, and leaves most of the 30 s to a script that saves its state.
 """
 
-REJOIN_S = 35.0
-"""The server waits at least this long for a survivor. Then the others may go on without it."""
-
 FOLLOW_S = 1.0
 """Workers in step pause together. One that has counted fewer steps, as with DDP's `join()`, goes on
 into a collective that only the next world can end.

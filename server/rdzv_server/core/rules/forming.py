@@ -6,6 +6,7 @@ passed. It calls `quorum.decide` and acts on the answer.
 
 from rdzv_proto.auth import ALL_RUNS
 from rdzv_proto.errors import ErrorCode
+from rdzv_proto.limits import REJOIN_S
 from rdzv_proto.messages import Notice, Policy
 from rdzv_server.core.rules import (
     drains,
@@ -22,7 +23,7 @@ from rdzv_server.core.rules import (
     words,
 )
 from rdzv_server.core.rules.phases import Cause, move
-from rdzv_server.core.rules.quorum import ONLY_SPARES, REJOIN_S, decide, left_over, seats
+from rdzv_server.core.rules.quorum import ONLY_SPARES, decide, left_over, seats
 from rdzv_server.core.rules.views import missing_names, progress, push_view
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Participant, Phase, Run

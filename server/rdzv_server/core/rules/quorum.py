@@ -20,15 +20,10 @@ from operator import attrgetter
 
 from msgspec import Struct
 
+from rdzv_proto.limits import REJOIN_S
 from rdzv_proto.messages import Policy
 from rdzv_server.core.state.domains import Leftovers
 from rdzv_server.core.state.runs import Seat, Tally
-
-REJOIN_S = 35.0
-"""The shortest wait for survivors, however short the last call is. torch gives workers 30 s to stop
-(`--shutdown-timeout`) before their agent rejoins. A world that formed without that agent would be
-torn down when it arrives, and this could repeat forever.
-"""
 
 HEAR_S = 0.5
 """A heartbeat causes no new decision, so a run that waits for one decides again this often."""

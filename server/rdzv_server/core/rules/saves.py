@@ -6,7 +6,6 @@ Only the server sees whether any of those others has the training state.
 
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
-from rdzv_server.core.rules.quorum import REJOIN_S
 from rdzv_server.core.state.runs import Run
 from rdzv_server.core.state.sessions import Kind, Session
 from rdzv_server.core.state.tables import Tables
@@ -49,4 +48,4 @@ def _restarted_at(run: Run) -> float:
     if took_s <= 0 or run.min_met_at is None or not (has_room and run.counts.warming):
         return 0.0
     is_back = any(one.kind is Kind.WARMING and one.seat is not None for one in run.joins.values())
-    return run.min_met_at + min(took_s + UNEVEN_START_S, REJOIN_S) if is_back else 0.0
+    return run.min_met_at + min(took_s + UNEVEN_START_S, limits.REJOIN_S) if is_back else 0.0

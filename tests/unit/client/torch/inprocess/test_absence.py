@@ -7,9 +7,8 @@ import pytest
 
 from rdzv.torch.inprocess import absence as module
 from rdzv.torch.inprocess.absence import Absence
-from rdzv.torch.inprocess.patience import REJOIN_S
+from rdzv_proto.limits import REJOIN_S
 from rdzv_proto.messages import Fence
-from rdzv_server.core.rules import quorum
 
 pytestmark = pytest.mark.torch
 
@@ -140,7 +139,3 @@ def test_s39_a_node_that_cannot_join_in_time_is_left_behind_if_another_has_survi
     assert absence.is_left_behind(own, None, 0.0) is is_behind
     absence.hold_join(held=False)
     assert not absence.is_left_behind(own, None, 0.0)
-
-
-def test_the_client_knows_how_long_the_server_waits_for_a_survivor() -> None:
-    assert REJOIN_S == quorum.REJOIN_S

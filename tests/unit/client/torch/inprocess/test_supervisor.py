@@ -16,11 +16,12 @@ from rdzv.torch.handler import RdzvHandler
 from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.patience import LEAVING_S, REJOIN_S
+from rdzv.torch.inprocess.patience import LEAVING_S
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import PAUSE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import Supervisor
 from rdzv.torch.node import Node
+from rdzv_proto.limits import REJOIN_S
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
 

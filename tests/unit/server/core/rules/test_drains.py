@@ -8,8 +8,8 @@ from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import node_id_suffix
 from rdzv_proto.errors import ErrorCode
+from rdzv_proto.limits import REJOIN_S
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.rules.quorum import REJOIN_S
 from rdzv_server.core.settings import Settings
 from tests.lab import EPOCH, RUN, Lab, Node, beat_all, expect, policy, refused
 

@@ -6,7 +6,7 @@ import pytest
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.rules.quorum import REJOIN_S
+from rdzv_proto.limits import REJOIN_S
 from tests.lab import Lab, Node, beat_all, policy, some
 
 TRAIN = msg.Launch(script="train.py")

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rdzv_proto.limits import REJOIN_S
 from rdzv_proto.messages import Policy
 from rdzv_server.core.rules.quorum import (
-    REJOIN_S,
     Candidate,
     Roster,
     arrange,
