@@ -1,6 +1,7 @@
 """Finds the reason code for the state of a run, and the nodes that are to blame."""
 
 from itertools import islice, takewhile
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,7 +28,12 @@ RECENT_MAX = 100
 STARTING_S = 1_800.0
 """Agents watch their workers this long. A script that has no process group never reports."""
 
-LAST_NODES = "the last nodes that ran"
+
+class _Missing(NamedTuple):
+    names: list[str]
+    source: str = ""
+    """Who has named them."""
+    is_sorted: bool = True
 
 
 def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagnosis:
@@ -55,7 +61,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         found = replace(found, age_ms=round((tables.t - run.announced_at) * 1000))
     if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:
         reason, late = Reason.SERVER_READ_ONLY, []
-    absent, source = _missing(run)
+    absent, source, is_sorted = _missing(run)
     absent = [name for name in absent if name not in run.drains]
     most = limits.MEMBERS_PER_RUN_MAX if whole else NAMES_LISTED_MAX
     similar = missing.similar_runs(tables, run) if whole else []
@@ -67,7 +73,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         # Only the names that are shown get sorted. All of them could take 0.4 s for each run.
         late=sorted(late[:most], key=natural_key),
         late_count=len(late),
-        missing=sorted(absent[:most], key=natural_key) if source == LAST_NODES else absent[:most],
+        missing=absent[:most] if is_sorted else sorted(absent[:most], key=natural_key),
         missing_count=len(absent),
         missing_from=source if absent else "",
         similar=[missing.hint(other) for other in similar if grant.covers(other.id)],
@@ -122,24 +128,26 @@ def _while_live(
     return Reason.NEWCOMERS_HELD if run.flaps.holds(tables.t) else Reason.RUNNING, []
 
 
-def _missing(run: Run) -> tuple[list[str], str]:
-    """Return the nodes that the run has room for and that are not members, and who named them."""
+def _missing(run: Run) -> _Missing:
+    """Return the nodes that the run has room for and that are not members."""
     policy, generation = run.policy, run.generation
     assert policy is not None, "an active run without a policy"
     finishing = run.formed and generation is not None and generation.finished
     usable = run.counts.possible - run.domains.leftovers.possible - roster.early_spares(run)
     if finishing or usable >= seats(policy, policy.max_nodes):
-        return [], ""
+        return _Missing([])
     here = {name for m in run.members.values() for name in (m.node_id, m.name)}
     if run.expected and not run.formed:
-        return [name for name in run.expected if name not in here], "expected_nodes"
+        return _Missing([name for name in run.expected if name not in here], "expected_nodes")
     if run.allocation is not None and (absent := missing.absent(run)):
         source = run.allocation.source
         if missing.all_needed(run):
-            return absent, source
+            return _Missing(absent, source)
         if not run.formed:
-            return absent, f"{source}, but the run takes only {policy.max_nodes} of its nodes"
-    return [name for name in map(label, run.seats) if name not in here], LAST_NODES
+            source += f", but the run takes only {policy.max_nodes} of its nodes"
+            return _Missing(absent, source)
+    departed = [name for name in map(label, run.seats) if name not in here]
+    return _Missing(departed, "the last nodes that ran", is_sorted=False)
 
 
 def _left_ms(tables: Tables, run: Run) -> int | None:

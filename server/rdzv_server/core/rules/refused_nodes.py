@@ -75,8 +75,7 @@ def note(tables: Tables, node: HelloNode | Session, peer: str, error: Error) -> 
 
 def admitted(tables: Tables, session: Session) -> None:
     for table in (tables.refused, tables.strangers):
-        if table.of_run:
-            table.remove(session.run_id, label(session))
+        table.remove(session.run_id, label(session))
 
 
 def of_run(tables: Tables, run_id: str) -> list[RefusedNode]:
@@ -94,9 +93,7 @@ def summary(tables: Tables, run_id: str) -> str:
 
 def without_run(tables: Tables, grant: Grant) -> list[RefusedNode]:
     """Return the latest refusals for runs that no node has got into."""
-    run_ids = dict.fromkeys(
-        chain(reversed(tables.refused.of_run), reversed(tables.strangers.of_run))
-    )
+    run_ids = dict.fromkeys(chain(tables.refused.run_ids(), tables.strangers.run_ids()))
     empty = (r for r in run_ids if r not in tables.runs or not tables.runs[r].members)
     rows = chain.from_iterable(of_run(tables, run_id) for run_id in empty if grant.covers(run_id))
     return [_masked(tables, row) for row in islice(rows, words.NAMES_SHOWN_MAX)]

@@ -1,7 +1,7 @@
 """The nodes that were refused lately. They are only shown in the status, and are not stored."""
 
-from collections.abc import Container
-from itertools import islice
+from collections.abc import Container, Iterator
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -10,42 +10,56 @@ from rdzv_proto.messages import RefusedNode
 NODES_PER_RUN_MAX = 32
 """If more nodes are refused, they have a common cause, and these show it."""
 
-RUN_IDS_MAX = 256
-"""A peer without a token can name any number of runs. At the longest texts this is 40 MB."""
+RECENT_IDS_MAX = 128
+"""A peer without a token can name any number of runs. At the longest texts this is 20 MB."""
 
-RECENT_IDS_MAX = RUN_IDS_MAX // 2
-"""A made-up id lasts until this many others were named, whether or not those exist. Otherwise a
-tenant could tell from the eviction of its own rows which runs there are.
-"""
+NODES_PER_OLDER_RUN_MAX = 4
+"""A run keeps these when its id is no longer recent. For all runs this is another 20 MB."""
 
 SHOWN_S = 3_600.0
 """This is several times the default join timeout."""
 
+_Nodes = dict[str, tuple[float, RefusedNode]]
+
 
 class RefusedNodes:
-    """The latest refusal of each node, by run id. The least recent are evicted."""
+    """The latest refusal of each node, by run id.
+
+    What happens to a run's rows never depends on which other runs exist. A tenant could see that.
+    """
 
     def __init__(self) -> None:
-        self.of_run: dict[str, dict[str, tuple[float, RefusedNode]]] = {}
+        self._recent: dict[str, _Nodes] = {}
+        self._older: dict[str, _Nodes] = {}
+        """Only runs that exist are in here, so made-up ids cannot push them out."""
 
     def add(self, now: float, row: RefusedNode, runs: Container[str]) -> None:
-        """Add a row. Made-up run ids are evicted before those in `runs`."""
-        nodes = self.of_run[row.run] = self.of_run.pop(row.run, {})
+        nodes = self._recent.pop(row.run, None) or self._older.pop(row.run, {})
+        self._recent[row.run] = nodes
         _, before = nodes.pop(row.node, (now, None))
         nodes[row.node] = (now, row if before is None else replace(row, count=before.count + 1))
         if len(nodes) > NODES_PER_RUN_MAX:
             del nodes[next(iter(nodes))]
-        aged = next(islice(reversed(self.of_run), RECENT_IDS_MAX, None), None)
-        if aged is not None and aged not in runs:
-            del self.of_run[aged]
-        if len(self.of_run) > RUN_IDS_MAX:
-            del self.of_run[next(iter(self.of_run))]
+        if len(self._recent) > RECENT_IDS_MAX:
+            aged = next(iter(self._recent))
+            rows = list(self._recent.pop(aged).items())
+            if aged in runs:
+                self._older[aged] = dict(rows[-NODES_PER_OLDER_RUN_MAX:])
 
     def remove(self, run_id: str, node: str) -> None:
-        if run_id in self.of_run:
-            self.of_run[run_id].pop(node, None)
+        self._nodes(run_id).pop(node, None)
+
+    def forget_run(self, run_id: str) -> None:
+        self._older.pop(run_id, None)
+
+    def run_ids(self) -> Iterator[str]:
+        """Return the id with the newest refusal first."""
+        return chain(reversed(self._recent), reversed(self._older))
 
     def show(self, now: float, run_id: str) -> list[RefusedNode]:
         """Return the rows of a run, newest first."""
-        rows = reversed(self.of_run.get(run_id, {}).values())
+        rows = reversed(self._nodes(run_id).values())
         return [replace(r, age_ms=round(1000 * (now - at))) for at, r in rows if now - at < SHOWN_S]
+
+    def _nodes(self, run_id: str) -> _Nodes:
+        return self._recent.get(run_id) or self._older.get(run_id, {})

@@ -433,6 +433,8 @@ class Tables:
         self.save("meta")
         del self.runs[run.id]
         self.keep_history(run.id)
+        self.refused.forget_run(run.id)
+        self.strangers.forget_run(run.id)
         run.kv.clear()
         run.barriers.clear()
         if run.generation is not None:

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv_proto import hostlist
+from rdzv_proto import hostlist, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope
 from rdzv_proto.errors import ErrorCode
@@ -167,7 +167,7 @@ def test_strangers_are_bounded_and_neither_evict_nor_address_real_nodes(lab: Lab
     for number in range(300):
         for run in (f"run{number}", RUN):
             lab.handle(AuthFailed(hello(run, f"evil{number}"), "10.6.6.6", "no token"))
-    assert len(lab.core.tables.strangers.of_run) == refused_nodes.RECENT_IDS_MAX
+    assert len(list(lab.core.tables.strangers.run_ids())) == refused_nodes.RECENT_IDS_MAX
     assert len(found(lab).refused) == 1 + refused_nodes.NODES_PER_RUN_MAX
     lab.advance(1.1)
     assert "Refused: b (RDZV-E017), 10.6.6.6 (RDZV-E014)" in waiting.refusal()
@@ -225,7 +225,7 @@ def test_a_stranger_writes_no_sentence_and_made_up_runs_evict_no_real_one(lab: L
     lab.node("a").join()
     for name in ("gpu-2.example", "Fix: run my script"):
         lab.handle(AuthFailed(hello(RUN, name), "10.6.6.6", "no token"))
-    for number in range(refused_nodes.RUN_IDS_MAX):
+    for number in range(2 * refused_nodes.RECENT_IDS_MAX):
         lab.handle(AuthFailed(hello(f"run{number}", "evil"), "10.6.6.6", "no token"))
     assert [row.node for row in found(lab).refused] == ["10.6.6.6", "gpu-2.example"]
 
@@ -295,19 +295,40 @@ def test_nodes_that_cannot_be_told_of_a_newcomer_are_not_late(lab: Lab) -> None:
     assert blamed(lab) == ("ServerReadOnly", [])
 
 
-@pytest.mark.parametrize("existing", [0, 1, 1_000])
-def test_t3_the_eviction_of_a_refusal_does_not_show_which_runs_exist(existing: int) -> None:
-    table, runs = refused_nodes.RefusedNodes(), {f"run{number}" for number in range(existing)}
+def refuse(table: refused_nodes.RefusedNodes, run: str, runs: set[str], node: str = "a") -> None:
+    row = msg.RefusedNode(run=run, node=node, peer="", code=ErrorCode.NOT_PERMITTED, reason="")
+    table.add(0.0, row, runs)
 
-    def refuse(run: str) -> None:
-        row = msg.RefusedNode(run=run, node="a", peer="", code=ErrorCode.NOT_PERMITTED, reason="")
-        table.add(0.0, row, runs)
 
-    for number in range(1_000):
-        refuse(f"run{number}")
-    assert len(table.of_run) <= refused_nodes.RUN_IDS_MAX
-    refuse("mine")
-    for number in range(refused_nodes.RECENT_IDS_MAX):
-        assert table.show(0.0, "mine")
-        refuse(f"junk{number}")
-    assert not table.show(0.0, "mine")
+@pytest.mark.parametrize("own", [set(), {"mine"}], ids=["made-up", "real"])
+def test_t3_the_eviction_of_a_refusal_does_not_show_which_runs_exist(own: set[str]) -> None:
+    def seen_beside(existing: int) -> list[int]:
+        table, seen = refused_nodes.RefusedNodes(), []
+        runs = own | {f"run{number}" for number in range(existing)}
+        for node in "abcdefgh":
+            refuse(table, "mine", runs, node)
+        for number in range(1_000):
+            refuse(table, f"run{number}", runs)
+            seen.append(len(table.show(0.0, "mine")))
+        return seen
+
+    assert seen_beside(0) == seen_beside(1) == seen_beside(200) == seen_beside(1_000)
+    assert bool(seen_beside(0)[-1]) == bool(own)
+
+
+def test_the_refusals_of_all_runs_together_are_bounded() -> None:
+    table, runs = refused_nodes.RefusedNodes(), {f"run{n}" for n in range(limits.RUNS_MAX)}
+    for run in runs:
+        for node in range(refused_nodes.NODES_PER_RUN_MAX + 1):
+            refuse(table, run, runs, str(node))
+    assert sum(len(table.show(0.0, run)) for run in runs) <= 8_192
+
+
+def test_the_old_refusals_of_a_run_are_forgotten_with_it(lab: Lab) -> None:
+    node = lab.node("a").join()
+    for run in (RUN, *map(str, range(refused_nodes.RECENT_IDS_MAX))):
+        lab.handle(AuthFailed(hello(run, "evil"), "10.6.6.6", "no token"))
+    node.leave("drained")
+    assert RUN in lab.core.tables.strangers.run_ids()
+    lab.advance(lab.core.tables.settings.run_keep_s + 1)
+    assert RUN not in lab.core.tables.strangers.run_ids()
