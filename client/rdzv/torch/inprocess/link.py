@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import FrameType
-from typing import Any, Literal, NoReturn
+from typing import Literal, NoReturn
 
 from rdzv import children, worker
 from rdzv.engine import forks
@@ -41,16 +41,10 @@ from rdzv.torch.inprocess.channel import (
 from rdzv.torch.inprocess.checkpoints import is_checkpoint_under_way, writes_shard
 from rdzv.torch.inprocess.laps import Laps
 from rdzv.torch.inprocess.loaders import overlook_loaders
+from rdzv.torch.inprocess.muting import Handlers, is_handled_in_c
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
 from rdzv.torch.inprocess.sigterm import TERMINATED
-from rdzv.torch.inprocess.warm_up import (
-    ONLY_IF_HANDLED,
-    WITHOUT_CLEANUP,
-    defer_handlers,
-    is_from_script,
-    stop_wrapping,
-    unguarded,
-)
+from rdzv.torch.inprocess.warm_up import defer_handlers, stop_wrapping
 from rdzv.torch.launch import SHUTDOWN_S
 
 SIGNALLED_S = 10.0
@@ -120,14 +114,6 @@ class Stay:
         return size == os.environ.get("LOCAL_WORLD_SIZE")
 
 
-def _handled_in_c(number: int) -> bool:
-    """Python cannot restore a handler that it does not know, such as faulthandler's."""
-    with contextlib.suppress(OSError), open("/proc/self/status", "rb") as status:
-        caught = next((int(one.split()[1], 16) for one in status if one.startswith(b"SigCgt:")), 0)
-        return bool(caught >> (number - 1) & 1) and not callable(signal.getsignal(number))
-    return False
-
-
 def main_frame() -> FrameType:
     return sys._current_frames()[threading.main_thread().ident or 0]
 
@@ -138,18 +124,6 @@ def _is_saving() -> bool:
     names = (frame.f_code.co_name for frame, _ in traceback.walk_stack(top))
     is_named = any(name.lstrip("_").partition("_")[0] == "save" for name in names)
     return is_named or is_within_handler(top)
-
-
-_before_fork = threading.local()
-
-
-def _hold_sigterm() -> None:
-    """Until `Link.forked` has run, a child would report its own SIGTERM through our socket."""
-    _before_fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-
-
-def _release_sigterm() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _before_fork.mask)
 
 
 class Link:
@@ -200,7 +174,7 @@ class Link:
         """The script has handled a SIGTERM in its world, and may be acting on it."""
         self._agent_stops = self._passed_on = False
         """torchrun has passed another signal on, and sends no SIGTERM before it kills."""
-        self._muted: dict[int, Any] = {}
+        self.handlers = Handlers()
         self._signals_out, self._signals_in = socket.socketpair()
         self._signals_out.setblocking(False)
         self._thread = threading.Thread(target=self._main, name="rdzv-link", daemon=True)
@@ -216,9 +190,9 @@ class Link:
             os.environ["ROLE_NAME"],
         )
         self._channel.send(Update(Did.ATTACH, 0, attachment=place))
-        self.report_handler()
+        self._report_handler()
         if self.newest is self.stay:
-            self._mute()
+            self.handlers.mute()
         self._thread.start()
 
     @property
@@ -245,7 +219,7 @@ class Link:
         """Wait until there is a newer world. From then on, the old one may be aborted."""
         self.tell(Did.PAUSE)
         if for_good:
-            self._mute()
+            self.handlers.mute()
         self._idle(lambda: self.newest is not self.stay and not (for_good or self._released))
 
     def enter(self) -> Stay:
@@ -263,7 +237,7 @@ class Link:
     def begin_step(self) -> str:
         """Count a step. If all ranks have agreed to stop before it, return the reason instead."""
         stay = self.stay
-        self._report_step()
+        self._report_at_step()
         if not stay.steps:
             self.tell(Did.PROGRESS)
         with self.changed:
@@ -275,13 +249,14 @@ class Link:
 
     def note_own_step(self, *, is_new: bool) -> None:
         """Count the step of an optimizer that `elastic` was not given. Several may share one."""
-        self._report_step()
+        self._report_at_step()
         if not self.stay.own_steps:
             self.tell(Did.OWN_STEP)
         self.stay.own_steps += is_new
 
-    def _report_step(self) -> None:
-        self.report_handler()
+    def _report_at_step(self) -> None:
+        """Send what the agent has to know, and what only a step can show."""
+        self._report_handler()
         if self.stay.reports_step:
             self.stay.reports_step = False
             self.tell(Did.STEP)
@@ -326,7 +301,7 @@ class Link:
             self.changed.notify_all()
             while not condition():
                 if self._stands_by:
-                    self._mute()
+                    self.handlers.mute()
                 is_stopping = self.signalled or self._may_be_stopping()
                 if self._released and is_stopping:
                     if self._stands_by:
@@ -341,39 +316,17 @@ class Link:
 
     def _may_be_stopping(self) -> bool:
         """A muted worker must not run the script's cleanup, so it waits for its signal."""
-        return self._passed_on and not self._muted
+        return self._passed_on and not self.handlers.are_muted
 
-    def report_handler(self) -> None:
+    def _report_handler(self) -> None:
         """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
-        if not self._handles and self._has_handler():
+        if not self._handles and sigterm.has_handler():
             self._handles = True
             self.tell(Did.SET_HANDLER)
 
-    def _has_handler(self) -> bool:
-        return sigterm.installed(signal.SIGTERM) not in (sigterm.stand_in, signal.SIG_DFL)
-
-    def _mute(self) -> None:
-        if not self._muted and threading.current_thread() is threading.main_thread():
-            self._muted = {
-                one: unguarded(sigterm.install(one, how))
-                for one, how in WITHOUT_CLEANUP.items()
-                if how is signal.SIG_DFL or not _handled_in_c(one)
-                if one not in ONLY_IF_HANDLED or is_from_script(signal.getsignal(one))
-            }
-
-    def mute_handlers(self) -> None:
-        """Hold back the script's own signal handlers, which would save untrained weights."""
-        others = (signal.getsignal(one) for one in WITHOUT_CLEANUP if one != signal.SIGTERM)
-        if self._has_handler() or any(map(is_from_script, others)):
-            self._mute()
-
     def unmute(self, *, defer: bool = False) -> None:
         """Give the script its signal handlers back, now that this worker is in the job."""
-        while self._muted:
-            number, handler = self._muted.popitem()
-            if signal.getsignal(number) is WITHOUT_CLEANUP[signal.Signals(number)]:
-                is_stale = self.closed and handler is sigterm.stand_in
-                sigterm.install(number, signal.SIG_DFL if is_stale else handler or signal.SIG_DFL)
+        self.handlers.unmute(keep_stand_in=not self.closed)
         if defer:
             defer_handlers()
 
@@ -385,11 +338,9 @@ class Link:
         self._hears_signals = self._take_wakeups() != "other"
         if not self._hears_signals:
             return
-        os.register_at_fork(
-            before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm
-        )
+        sigterm.block_during_forks()
         sigterm.begin(self)
-        if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not _handled_in_c(INTERRUPT):
+        if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not is_handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
 
     def _take_wakeups(self) -> Literal["nobody", "link", "other"]:
@@ -503,7 +454,7 @@ class Link:
 
     def _on_interrupt(self, number: int, frame: object) -> None:
         if self._stands_by and not self.paused:
-            self._mute()
+            self.handlers.mute()
         if self._lacks_a_rank and writes_shard(main_frame()):  # The next world may use its file.
             raise WorldEnded("the checkpoint cannot be completed")
         if self._overdue and not (self._exiting or self.closed) and self.is_whole():

@@ -287,7 +287,7 @@ class _Trainer(Ordinary):
         link.attach()
         protect_loaders(lambda: link.signalled or bool(link.stay.last and link.stay.last.leaves))
         if self._load is not None:
-            link.mute_handlers()
+            link.handlers.mute_if_any()
 
     def worlds(self) -> Iterator[World]:
         link, with_gradients = self._link, torch.is_grad_enabled()
@@ -313,7 +313,7 @@ class _Trainer(Ordinary):
 
     def _await_world(self) -> None:
         if is_rebuilding():  # A deferred Ctrl-C would wait for a world that may never come.
-            self._link.mute_handlers()
+            self._link.handlers.mute_if_any()
         try:
             self._link.pause()
         except BaseException:  # None has come.
@@ -338,7 +338,7 @@ class _Trainer(Ordinary):
         self._link.counts_steps = bool(parts.optimizers)
         has_trained = self._state.version != BUILT
         if load is not None and self._state.version <= BUILT:
-            self._link.mute_handlers()
+            self._link.handlers.mute_if_any()
         source = self._state.restore(parts, load, rebuilt=rebuilt)
         jump, broke = self._link.laps.begin(parts.given_dicts), self._link.stay.retries > 0
         check_together(self._courier, jump if source == "memory" else None, broke=broke)

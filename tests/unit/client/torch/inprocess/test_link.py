@@ -8,16 +8,17 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv.torch.inprocess.channel import Did, Do, Order
-from rdzv.torch.inprocess.link import Link, Stay, _handled_in_c
+from rdzv.torch.inprocess.link import Link, Stay
+from rdzv.torch.inprocess.muting import is_handled_in_c
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_a_handler_that_python_cannot_restore_is_recognised() -> None:
-    assert not _handled_in_c(signal.SIGUSR2)
-    assert not _handled_in_c(signal.SIGINT)
+    assert not is_handled_in_c(signal.SIGUSR2)
+    assert not is_handled_in_c(signal.SIGINT)
     faulthandler.register(signal.SIGUSR2, file=2)
     try:
-        assert _handled_in_c(signal.SIGUSR2)
+        assert is_handled_in_c(signal.SIGUSR2)
     finally:
         faulthandler.unregister(signal.SIGUSR2)
 
@@ -32,9 +33,9 @@ def test_a_first_try_is_remembered_even_if_the_main_thread_sees_only_its_retry()
 def test_a_worker_reports_one_step_for_each_time_that_it_is_asked() -> None:
     link = Mock()
     link.stay = link.newest = Stay(1, "")
-    Link._report_step(link)
+    Link._report_at_step(link)
     link.tell.assert_not_called()
     Link._follow(link, Order(Do.REPORT_STEP, 1))
     for _ in range(2):
-        Link._report_step(link)
+        Link._report_at_step(link)
     link.tell.assert_called_once_with(Did.STEP)
