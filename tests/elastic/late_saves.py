@@ -4,30 +4,42 @@ import os
 import signal
 import threading
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
 
 from rdzv.torch import elastic
+from rdzv.torch.inprocess.checkpoints import is_checkpoint_under_way
+from rdzv.torch.inprocess.link import main_frame
 from tests.kit.roles import EVENTS, report
 from tests.kit.wait import TIMEOUT_S, until
+
+
+def _report_wait() -> None:
+    def waits() -> bool:
+        return any(one.f_code.co_name == "gather_object" for one, _ in walk_stack(main_frame()))
+
+    until(waits, TIMEOUT_S, "the save waits for the other ranks")
+    report("waits", is_under_way=is_checkpoint_under_way(main_frame()))
 
 
 def writes_shards(**_: object) -> None:
     """A node with SLOW_DISK writes its part of the checkpoint until it is released.
 
-    With ALONE, each rank saves without the others.
+    With ALONE, each rank saves without the others. With GOES_ON, the job ends only on release.
     FULL_DISK and EVALUATES name the local rank that fails in the save, or that does not reach it.
     """
     events = Path(os.environ[EVENTS])
+    is_released = Path(f"{events}.released").exists
 
     class Disk(dcp.FileSystemWriter):
         def write_data(self, *args: Any) -> Any:
             if "SLOW_DISK" in os.environ:
                 report("writing")
                 try:
-                    until(Path(f"{events}.released").exists, 3 * TIMEOUT_S, "the disk is released")
+                    until(is_released, 3 * TIMEOUT_S, "the disk is released")
                 finally:
                     report("stopped")
             if os.environ.get("FULL_DISK") == os.environ["LOCAL_RANK"]:
@@ -43,9 +55,13 @@ def writes_shards(**_: object) -> None:
                 if os.environ.get("EVALUATES") == os.environ["LOCAL_RANK"]:
                     report("evaluates")
                     threading.Event().wait()
+                if "EVALUATES" in os.environ:
+                    threading.Thread(target=_report_wait, daemon=True).start()
                 disk, is_alone = Disk(events.parent / "checkpoint"), "ALONE" in os.environ
                 dcp.save(model.state_dict(), storage_writer=disk, no_dist=is_alone)
                 report("saved", size=world.size, source=world.restored_from)
+                if "GOES_ON" in os.environ:
+                    until(is_released, 3 * TIMEOUT_S, "the job may end")
     finally:
         if "FULL_DISK" in os.environ:
             torch.distributed.barrier()

@@ -5,7 +5,6 @@ import signal
 import pytest
 
 from rdzv.torch.inprocess.patience import LEAVING_S
-from rdzv.torch.launch import SHUTDOWN_S
 from tests.elastic.job import RUN, Job
 from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
@@ -19,9 +18,9 @@ ELASTIC = "the workers are elastic"
 """Until it logs this, an agent may not have heard its workers."""
 
 
-def slow_and_fast(job: Job, workers: int = 1) -> tuple[Agent, Agent]:
+def slow_and_fast(job: Job, workers: int = 1, **of_fast: str) -> tuple[Agent, Agent]:
     slow = job.add("late_saves:writes_shards", BOTH, environment={"SLOW_DISK": "1"})
-    fast = job.add("late_saves:writes_shards", BOTH)
+    fast = job.add("late_saves:writes_shards", BOTH, environment=of_fast)
     slow.wait_for("writing", count=workers)
     slow.logs(ELASTIC)
     return slow, fast
@@ -44,10 +43,12 @@ def test_a_worker_stops_writing_a_shard_that_the_others_will_write_again(cluster
 
 def test_a_drained_worker_stops_writing_its_shard(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", conf={"pause_timeout": "10"})
-    slow, fast = slow_and_fast(job)
+    slow, fast = slow_and_fast(job, GOES_ON="1")
     assert not job.server.rdzv("drain", slow.name, "--run", RUN, "--now", "--yes").returncode
+    fast.wait_for("saved")
+    slow.wait_for("stopped")
+    fast.release()
     succeed([fast, slow])
-    assert slow.events("stopped")
 
 
 def test_a_save_that_needs_no_other_rank_outlives_their_deaths(cluster: Cluster) -> None:
@@ -75,9 +76,10 @@ def test_a_rank_that_only_waits_for_a_save_gives_its_node_no_more_time(cluster: 
         "late_saves:writes_shards", environment={"EVALUATES": "0"}
     )
     node.wait_for("evaluates")
+    assert not node.wait_for("waits")["is_under_way"]
     node.logs(ELASTIC)
     node.signal(signal.SIGTERM)
-    node.logs("leaves the job", LEAVING_S + SHUTDOWN_S / 2)
+    node.logs("leaves the job")
     node.wait_for("cleanup")
 
 
