@@ -85,6 +85,18 @@ def test_each_stage_of_a_pipeline_keeps_its_own_settings(cluster: Cluster, role:
     assert sorted((one["stage"], one["rate"]) for one in node.events("stage")) == [(0, 0), (1, 1)]
 
 
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_s39_stages_keep_their_state_if_they_have_made_the_same_iterations(
+    cluster: Cluster, is_behind: bool
+) -> None:
+    environment = {"BEHIND": "1"} if is_behind else {}
+    node = Job(cluster, "1", nproc=2).add("uneven_stages", environment=environment)
+    succeed([node])
+    source = "checkpoint" if is_behind else "memory"
+    assert [one["source"] for one in node.events("stage")] == [source, source]
+    assert ("they stopped at different steps" in node.log) == is_behind
+
+
 def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", restarts=0)
     (first,) = job.start(1)

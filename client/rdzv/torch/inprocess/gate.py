@@ -43,6 +43,9 @@ UNFINISHED = "Expected to have finished reduction"
 REFUSED_STEPS_MAX = 16
 """After the end of a world, `finally` blocks may still try a step with each optimizer."""
 
+OPTIMIZERS_MAX = 1 << 20
+"""Even an optimizer for each parameter stays below this. An int64 still holds 10¹² iterations."""
+
 SELF_TEST_CYCLES = 50_000_000
 """This keeps a GPU busy for about 25 ms, while the host queues a read and then changes the flag."""
 
@@ -84,6 +87,8 @@ class Iterations:
         self._sharing: set[int] = set()
         """The optimizers that have stepped since the last forward pass, if one was seen."""
         self._nodes = autograd_nodes()
+        self._count = self._steps_in_last = 0
+        self._is_new = False
 
     def begins(self, optimizer: torch.optim.Optimizer) -> bool:
         one, before, self._nodes = id(optimizer), self._nodes, autograd_nodes()
@@ -98,7 +103,20 @@ class Iterations:
             self._sharing = set()
         begins = not self._stepped or one in self._stepped
         self._stepped = {one} if begins else self._stepped | {one}
+        self._is_new |= begins
         return begins
+
+    def note_step(self) -> None:
+        """Count a step that has taken effect."""
+        if self._is_new:
+            self._count, self._steps_in_last, self._is_new = self._count + 1, 0, False
+        self._steps_in_last += 1
+
+    def progress(self, optimizers: int) -> int:
+        """Return a number that grows with each step. After a whole iteration, it is the same
+        for any number of optimizers.
+        """
+        return self._count and self._count * OPTIMIZERS_MAX - optimizers + self._steps_in_last
 
 
 def steps_under_way(top: FrameType | None = None) -> int:
@@ -191,9 +209,9 @@ class StepGate:
                     self._hooks.callback(vars(scaler).pop, "update", None)
 
     def roll_back(self) -> int | None:
-        """Undo the unfinished iteration. Return the number of steps, or None if one was torn."""
+        """Undo the unfinished iteration. Return the progress, or None if a step was torn."""
         self.remove()
-        steps = None if self._outer.roll_back() or self._depth else self.steps
+        steps = None if self._outer.roll_back() or self._depth else self._progress()
         if steps is None:
             log.warning(
                 "rdzv: this rank's state is lost. The world ended inside optimizer.step(), which "
@@ -216,6 +234,11 @@ class StepGate:
             vars(scaler).get("_per_optimizer_states", {}).clear()
         self._reset(Parts(()))
         return steps
+
+    def _progress(self) -> int:
+        if self._parts.split_by_hand:  # Each stage may have its own number of optimizers.
+            return self._iterations.progress(len(self._parts.optimizers))
+        return self.steps
 
     def has_lost_state(self) -> bool:
         """Judge the state without a new world. Until then, a GPU may be stuck in a collective."""
@@ -419,6 +442,7 @@ class StepGate:
         if self._depth == 1:
             self._parts.freezing.note_step(optimizer)
             self._outer.note_inner_step()
+            self._iterations.note_step()
         self._depth -= 1
         self.steps += self._depth == 0
 

@@ -24,7 +24,7 @@ OUTDATED = -1
 TORN = -2
 """A step or a load was interrupted."""
 
-EXCHANGE_FORMAT = 4
+EXCHANGE_FORMAT = 5
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
 that disagree on those abort each other. Only the first one, which compares this, never changes.
 """
@@ -87,6 +87,12 @@ def choose(offers: Sequence[Offer]) -> Handover | None:
     return None
 
 
+def has_all_stages(offers: Sequence[Offer]) -> bool:
+    """Return True if each stage of a pipeline has survived, at whatever step."""
+    has_all = {one.needs for one in offers} <= {one.has for one in offers if one.version > BUILT}
+    return has_all and any(one.by_hand for one in offers)
+
+
 def check_format(rows: Sequence[Sequence[int]]) -> None:
     """Fail unless the newest state has our format. Each row is a format and a version."""
     theirs, _ = max(rows, key=lambda row: row[1])
@@ -112,7 +118,7 @@ class TrainingState:
         """No step and no other rank's state has come since the script built or loaded its own."""
 
     def put_aside(self, steps: int | None) -> None:
-        """Keep the state of a world that has ended after this many steps, or in a torn one."""
+        """Keep the state of a world that has ended with this progress, or in a torn step."""
         if self._parts is not None:
             self.version = TORN if steps is None else self.version + steps
             self._as_built &= steps == 0
@@ -133,6 +139,11 @@ class TrainingState:
         newest = max(offer.version for offer in offers)
         handover = choose(offers)
         live = handover is not None and handover.version > BUILT
+        if not live and has_all_stages(offers) and dist.get_rank() == 0:
+            log.warning(
+                "rdzv: all stages have survived, but they stopped at different steps and make no "
+                "model. Call dist.barrier() between the backward pass and optimizer.step()"
+            )
         if not live and load is not None:
             # Without a checkpoint, `load` does nothing. It then cannot mend torn objects.
             after = TORN if self.version == TORN and not rebuilt else BUILT

@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
-from rdzv.torch.inprocess import caches, packing, resuming, state
+from rdzv.torch.inprocess import caches, gate, packing, resuming, state
 from rdzv.torch.inprocess.origin import Origin
 from rdzv.torch.inprocess.packing import Courier, Packed
 from rdzv.torch.inprocess.parts import Parts
@@ -51,6 +51,8 @@ FORMATS: dict[int, dict[str, Any]] = {
     },
 }
 """Never edit an entry. Raise `EXCHANGE_FORMAT`, and add one."""
+
+FORMATS[5] = FORMATS[4] | {"iteration of a stage": 1 << 20}
 
 
 class Survivor(Courier):
@@ -99,5 +101,6 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
         "broadcasts": [len(one.args[0]) for one in dist.broadcast.call_args_list],
         "checksum": courier.checksum(sample),
         "chunk": packing.CHUNK_BYTES,
+        "iteration of a stage": gate.OPTIMIZERS_MAX,
         "parameters": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
     } == FORMATS[state.EXCHANGE_FORMAT]

@@ -620,3 +620,21 @@ def test_the_first_step_of_a_script_without_state_tells_the_agent(one: Guarded) 
     one.step()
     one.step()
     assert one.told == [Did.OWN_STEP]
+
+
+def progress_of_stage(one: Guarded, optimizers: int, steps: int) -> int | None:
+    used = one.optimizers[:optimizers]
+    one.gate.guard(Parts((one.model, *used), shard="stage"))
+    for step in range(steps):
+        if not step % optimizers:
+            one.model(torch.eye(2)).exp().sum().backward()
+        used[step % optimizers].step()
+    return one.gate.roll_back()
+
+
+def test_stages_with_different_numbers_of_optimizers_agree_on_their_progress(one: Guarded) -> None:
+    single = [progress_of_stage(one, 1, steps) for steps in range(3)]
+    double = [progress_of_stage(one, 2, steps) or 0 for steps in range(5)]
+    assert double[::2] == single
+    assert double == sorted(set(double))
+    assert double[0] == 0
