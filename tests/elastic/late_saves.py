@@ -30,7 +30,10 @@ def writes_shards(**_: object) -> None:
 
     With ALONE, each rank saves without the others. With GOES_ON, the job ends only on release.
     FULL_DISK and EVALUATES name the local rank that fails in the save, or that does not reach it.
+    OWN_GROUP gives the save a group of all ranks. VIRTUAL acts like `--virtual-local-rank`.
     """
+    if "VIRTUAL" in os.environ:
+        os.environ["LOCAL_RANK"] = "0"
     events = Path(os.environ[EVENTS])
     is_released = Path(f"{events}.released").exists
 
@@ -58,7 +61,9 @@ def writes_shards(**_: object) -> None:
                 if "EVALUATES" in os.environ:
                     threading.Thread(target=_report_wait, daemon=True).start()
                 disk, is_alone = Disk(events.parent / "checkpoint"), "ALONE" in os.environ
-                dcp.save(model.state_dict(), storage_writer=disk, no_dist=is_alone)
+                group = torch.distributed.new_group() if "OWN_GROUP" in os.environ else None
+                state = model.state_dict()
+                dcp.save(state, storage_writer=disk, process_group=group, no_dist=is_alone)
                 report("saved", size=world.size, source=world.restored_from)
                 if "GOES_ON" in os.environ:
                     until(is_released, 3 * TIMEOUT_S, "the job may end")

@@ -18,9 +18,9 @@ ELASTIC = "the workers are elastic"
 """Until it logs this, an agent may not have heard its workers."""
 
 
-def slow_and_fast(job: Job, workers: int = 1, **of_fast: str) -> tuple[Agent, Agent]:
-    slow = job.add("late_saves:writes_shards", BOTH, environment={"SLOW_DISK": "1"})
-    fast = job.add("late_saves:writes_shards", BOTH, environment=of_fast)
+def slow_and_fast(job: Job, workers: int = 1, **both: str) -> tuple[Agent, Agent]:
+    slow = job.add("late_saves:writes_shards", BOTH, environment=both | {"SLOW_DISK": "1"})
+    fast = job.add("late_saves:writes_shards", BOTH, environment=both)
     slow.wait_for("writing", count=workers)
     slow.logs(ELASTIC)
     return slow, fast
@@ -33,8 +33,21 @@ def test_a_node_that_is_interrupted_in_a_distributed_save_fails_no_other(cluster
     assert [(one["size"], one["source"]) for one in fast.events("saved")] == [(1, "memory")]
 
 
-def test_a_worker_stops_writing_a_shard_that_the_others_will_write_again(cluster: Cluster) -> None:
-    slow, fast = slow_and_fast(Job(cluster, "1:2", nproc=2, restarts=0), workers=2)
+def test_virtual_local_ranks_do_not_take_the_next_node_for_their_own(cluster: Cluster) -> None:
+    job, virtual = Job(cluster, "1:2", nproc=2, restarts=0), {"VIRTUAL": "1"}
+    fast = job.add("late_saves:writes_shards", BOTH, environment=virtual)
+    slow = job.add("late_saves:writes_shards", BOTH, environment=virtual | {"SLOW_DISK": "1"})
+    slow.wait_for("writing", count=2)
+    slow.logs(ELASTIC)
+    slow.signal(signal.SIGINT)
+    succeed([fast])
+
+
+@pytest.mark.parametrize("how", [{}, {"OWN_GROUP": "1"}])
+def test_a_worker_stops_writing_a_shard_that_the_others_will_write_again(
+    cluster: Cluster, how: dict[str, str]
+) -> None:
+    slow, fast = slow_and_fast(Job(cluster, "1:2", nproc=2, restarts=0), 2, **how)
     kill(slow.worker_pids()[0], signal.SIGKILL)
     succeed([fast])
     slow.error()

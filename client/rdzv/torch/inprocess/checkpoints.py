@@ -10,6 +10,7 @@ from types import FrameType
 from typing import Any
 
 import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
 
 HELPER = "_async_process_executor"
 """With `AsyncCheckpointerType.PROCESS`, this module keeps one process with a group of its own."""
@@ -48,11 +49,12 @@ def _in_dcp(top: FrameType) -> Iterator[FrameType]:
 
 def is_checkpoint_under_way(top: FrameType) -> bool:
     """Return True if this thread writes with all ranks in `dcp.save`, or waits for slower ones."""
+    size = int(os.environ["WORLD_SIZE"])
     savers = (
         one.f_locals.get("self") for one in _in_dcp(top) if one.f_locals.get("step") == "write"
     )
     shared = (one for one in savers if one is not None and getattr(one, "use_dist", False))
-    return any(one.group in (None, dist.group.WORLD) for one in shared)
+    return any(one.group is None or one.group.size() == size for one in shared)
 
 
 def writes_shard(top: FrameType) -> bool:
@@ -71,12 +73,23 @@ def failed_ranks(error: BaseException, excused: type[BaseException]) -> list[int
     if wrapper is None or not isinstance(error, kind):
         return []
     selves = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
-    if not (own := [one.rank for one in selves if isinstance(one, wrapper)]):
+    if not (own := [one for one in selves if isinstance(one, wrapper)]):
         return []
-    first = own[-1] - int(os.environ["LOCAL_RANK"])  # dcp counts within its group.
-    local = range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
-    causes = (cause for rank, (cause, _) in error.failures.items() if rank in local)
-    return sorted(error.failures) if all(isinstance(one, excused) for one in causes) else []
+    ranks = c10d._world.pg_group_ranks.get(own[-1].group or dist.group.WORLD, {})
+    ranks = ranks if own[-1].use_dist else {int(os.environ["RANK"]): 0}
+    in_world = {in_group: rank for rank, in_group in ranks.items()}  # dcp counts in its group.
+    failures = {in_world.get(rank, rank): cause for rank, (cause, _) in error.failures.items()}
+    causes = (failures[rank] for rank in _ranks_of_node() if rank in failures)
+    return sorted(failures) if all(isinstance(one, excused) for one in causes) else []
+
+
+def _ranks_of_node() -> range:
+    """With `--virtual-local-rank`, LOCAL_RANK is 0 for all workers."""
+    names = "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"
+    rank, local_rank, workers, node = (int(os.environ[name]) for name in names)
+    are_nodes_equal = rank // workers == node
+    first = rank - (local_rank or (rank % workers if are_nodes_equal else 0))
+    return range(first, first + workers)
 
 
 def pin_checkpoints(group: dist.ProcessGroup | None) -> None:

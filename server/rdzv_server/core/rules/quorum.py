@@ -240,16 +240,36 @@ def choose(
         key=lambda c: (c.seat is None, c.spare, c.order if c.seat is None else c.seat),
     )
     if not _several_domains(ranked):
-        return ranked[:size]
+        return _whole_replicas_first(ranked, unit)[:size]
     position = {c.node_id: number for number, c in enumerate(ranked)}
     had = Counter(seat.domain for seat in last)
     segments = {}
-    for domain, nodes in _by_domain(ranked).items():
+    for domain, block in _by_domain(ranked).items():
+        nodes = _whole_replicas_first(block, unit)
         for start in range(0, len(nodes) - unit + 1, unit):
             segment = nodes[start : start + unit]
             newcomers = sum(c.seat is None for c in segment)
-            segments[newcomers, start >= had[domain], position[segment[-1].node_id]] = segment
+            latest = max(position[c.node_id] for c in segment)
+            segments[newcomers, start >= had[domain], latest] = segment
     return [c for key in sorted(segments) for c in segments[key]][:size]
+
+
+def _whole_replicas_first(ranked: list[Candidate], unit: int) -> list[Candidate]:
+    """Take a survivor from each place of a segment before the next from any.
+
+    A model may be sharded over a segment. The lowest ranks could then leave out a shard.
+    """
+    if unit == 1:
+        return ranked
+    taken: Counter[int] = Counter()
+
+    def replica(node: Candidate) -> int:
+        if node.seat is None:
+            return len(ranked) + 1
+        taken[node.seat % unit] += 1
+        return taken[node.seat % unit]
+
+    return sorted(ranked, key=replica)
 
 
 def arrange(chosen: Sequence[Candidate], last: Sequence[Seat]) -> list[Candidate]:

@@ -246,6 +246,18 @@ def test_survivors_are_chosen_before_newcomers_and_those_in_order_of_arrival() -
     assert names(choose(nodes, 3)) == ["a", "b", "new2"]
 
 
+@given(st.integers(2, 4), st.sets(st.integers(0, 11), min_size=4), st.booleans())
+def test_the_chosen_survivors_have_every_shard_that_has_survived(
+    unit: int, alive: set[int], has_domains: bool
+) -> None:
+    nodes = [Candidate(f"n{seat}", f"n{seat}", seat, seat) for seat in alive]
+    nodes += [Candidate("far", "far", 99, domain="other")] * has_domains
+    size = len(alive) - len(alive) % unit
+    chosen = choose(nodes, size, unit)
+    assert len(chosen) == size
+    assert {(one.seat or 0) % unit for one in chosen} == {seat % unit for seat in alive}
+
+
 @given(
     st.lists(
         st.tuples(st.booleans(), st.one_of(st.none(), st.integers(0, 9))), min_size=1, max_size=8
