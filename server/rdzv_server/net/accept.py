@@ -90,6 +90,9 @@ class Abortable(asyncio.Protocol):
         """Return the share of each turn that its input uses, if it has one."""
         return None
 
+    def count_encrypted(self, size: int) -> None:
+        """Note how much of its input TLS has yet to decrypt."""
+
     def abort(self) -> None:
         raise NotImplementedError
 
@@ -245,6 +248,7 @@ class Acceptor:
         """These arriving sockets have not been passed to the loop yet."""
         self._attaching: dict[Abortable, bool] = {}
         """The loop is taking these sockets over. True means that they are then aborted."""
+        self._shaking: dict[Abortable, TlsTransport] = {}
         self._aside: set[object] = set()
         """These arriving connections wait for their peer, and do not count as handshakes."""
         self._parked: dict[Abortable, tuple[socket.socket, Peek]] = {}
@@ -347,7 +351,8 @@ class Acceptor:
         self._loop.call_soon(self._next_turn)
         now = self._loop.time()
         if self._tls is not None and self._no_room():
-            self._aside |= self._arriving.keys() & self._admission.set_aside(now)
+            queued = {peer for peer, tls in self._shaking.items() if tls.is_unanswered}
+            self._aside |= self._arriving.keys() & self._admission.set_aside(now, queued)
         if not self._no_room():
             for _ in range(self._per_turn):
                 if not self._accept(partial(self._admit, now)):
@@ -472,7 +477,9 @@ class Acceptor:
             until = self._loop.time() + self._handshake_s
             await self._first_record(sock)
             self._admission.advanced(peer, Stage.HANDSHAKE)
-            tls = TlsTransport(self._tls(), peer, self._pace, peer.payer, self._verifiers)
+            tls = self._shaking[peer] = TlsTransport(
+                self._tls(), peer, self._pace, peer.payer, self._verifiers, peer.count_encrypted
+            )
             await self._connect(peer, tls)
             failure = await tls.handshake(max(RETRY_S, round(until - self._loop.time(), 1)))
             if failure is None:
@@ -507,6 +514,7 @@ class Acceptor:
     def _arrived(self, peer: Abortable, task: "asyncio.Task[None]") -> None:
         del self._arriving[peer]
         self._aside.discard(peer)
+        self._shaking.pop(peer, None)
         sock = self._untouched.pop(peer, None)
         if sock is not None:
             sock.close()

@@ -287,8 +287,11 @@ class Admission:
                 return entry
         return None
 
-    def set_aside(self, now: float) -> list[object]:
-        """Free the places of handshakes that hold up waiting connections, and return those."""
+    def set_aside(self, now: float, queued: Container[object] = ()) -> list[object]:
+        """Free the places of handshakes that hold up waiting connections, and return those.
+
+        The `queued` ones wait for the server. More of them would only make all of them time out.
+        """
         if self._blocked_since is None:
             self._blocked_since = now
         since = self._blocked_since
@@ -297,7 +300,7 @@ class Admission:
         self._blocked_since = None
         moved = []
         for entry, opening in list(self._openings.items()):
-            if opening.stage is Stage.HANDSHAKE and opening.since <= since:
+            if opening.stage is Stage.HANDSHAKE and opening.since <= since and entry not in queued:
                 # Ages are taken at `since`, so that a stall of the server evicts no handshake.
                 if len(self._aside) >= self._aside_max and not self._evict_aside(since):
                     break

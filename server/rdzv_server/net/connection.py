@@ -126,7 +126,7 @@ class Connection(FrameStream):
         self._accepted = False
         """The core has accepted its hello. The welcome may still wait for the storage."""
         self._is_tool = False
-        self._opening_frames = 0
+        self._opening_frames = self._encrypted_bytes = 0
         self._opening_frames_max = OPENING_FRAMES_MAX if host.gate is None else UNPROVED_FRAMES_MAX
         self._urgent = 0, 0
         """The `Room.times_full` in which it last passed the queue, and how often it did."""
@@ -183,7 +183,11 @@ class Connection(FrameStream):
 
     def _recount_input(self) -> None:
         postponed = 0 if self.postponed is None else self.postponed.request_bytes
-        self.count_input(len(self._frames) + postponed)
+        self.count_input(len(self._frames) + postponed + self._encrypted_bytes)
+
+    def count_encrypted(self, size: int) -> None:
+        self._encrypted_bytes = size
+        self._recount_input()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.postponed is not None:

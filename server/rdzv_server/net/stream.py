@@ -94,7 +94,7 @@ class Stream(Abortable):
         self._held_bytes = 0
         """The output of that write and of later ones. It stays in memory until all is sent."""
         self._piled_bytes = 0
-        """The small output that has been queued since then."""
+        """The small output that has been queued since then, or that no socket would take."""
         self.backlog: Backlog | None = None
         """The backlog of its run, if it belongs to one."""
         self.counted_bytes = 0
@@ -187,7 +187,7 @@ class Stream(Abortable):
 
     def send(self, data: bytes) -> None:
         """Queue a push or a small answer for the next flush."""
-        if self._full and not self._closing:
+        if (self._full or self._out_bytes > KERNEL_UNSENT_BYTES) and not self._closing:
             self._pile(ROW_BYTES + len(data))
         self.send_shared(data)
 
@@ -254,7 +254,8 @@ class Stream(Abortable):
             elif self._piled_bytes and self.backlog and self.backlog.piled_bytes > PILED_BYTES_MAX:
                 text = f"its run leaves more than {PILED_BYTES_MAX} bytes of small messages unread"
                 self.cut("slow_reader", text)
-        elif self.counted_bytes:
+        elif self.counted_bytes or self._piled_bytes:
+            self._pile(-self._piled_bytes)
             self._count(0)
         return min(size, PORTION_BYTES)
 

@@ -109,6 +109,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     The socket must hold the peer's whole first record. See `accept.Peek`.
     `share` returns the share that pays for records, or None for that of the handshakes.
+    `on_held` gets the size of the input that waits here, whenever that changes.
     """
 
     _socket: asyncio.Transport
@@ -120,12 +121,14 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         pace: Pace,
         share: Callable[[], Share | None],
         verifiers: Verifiers,
+        on_held: Callable[[int], None] = lambda size: None,
     ) -> None:
         super().__init__()
         self._protocol, self._pace, self._share = protocol, pace, share
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._rest = _NOTHING
         """The input that does not fit into `_incoming` yet."""
+        self._on_held, self._held_bytes = on_held, 0
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._handshakes: Share | None = pace.share(HANDSHAKES)
         """This keeps their share alive. It is None once the protocol is connected."""
@@ -141,6 +144,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._reading = True
         self._ended = False
         """The peer has closed. The socket follows when the protocol has handled all data."""
+
+    @property
+    def is_unanswered(self) -> bool:
+        """True while the peer's first record waits for the server."""
+        return not self._answered
 
     async def handshake(self, timeout_s: float) -> OSError | None:
         """Wait until the protocol is connected, or close the socket and return the reason."""
@@ -165,8 +173,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._rest = memoryview(bytes(self._rest) + data)
+        size = len(self._rest)
         if not self._deferred:
             self._work()
+        if self._rest:  # The view keeps all of it until its end.
+            self._hold(size)
 
     def eof_received(self) -> bool:
         self._pace.hang_ups.add(self._socket.close)
@@ -175,6 +186,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._shaken.set()
         self._verifiers.discard(self._host, self._verify)
+        self._rest = _NOTHING  # A deferred step may refer to this transport for a while.
         if self._handshakes is None:
             self._protocol.connection_lost(self._error or exc)
 
@@ -318,6 +330,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._deferred = True
             self._pace.defer(self._payer(), self._resume)
         self._read(not (self._paused or self._deferred))
+        if self._held_bytes and not self._rest:
+            self._hold(0)
+
+    def _hold(self, size: int) -> None:
+        self._held_bytes = size
+        self._on_held(size)
 
     def _read(self, reading: bool) -> None:
         if reading != self._reading:

@@ -383,3 +383,14 @@ def test_a_full_server_closes_idle_openings_before_it_turns_a_client_away(stage:
     admission.hold("the last")
     admission.evict(0.1)
     assert cut(entries) == ([0] if stage in (Stage.SILENT, Stage.SPOKE) else [])
+
+
+def test_handshakes_that_wait_for_the_server_keep_their_places(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("rdzv_server.net.admission.ABANDONED_MIN", 0)
+    admission = Admission(20_000)
+    queued, slow = entries = filled(admission, 2)
+    for entry in entries:
+        admission.advanced(entry, Stage.HANDSHAKE)
+    assert (admission.set_aside(0), admission.set_aside(LATE, [queued])) == ([], [slow])

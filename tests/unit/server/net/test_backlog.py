@@ -585,6 +585,20 @@ async def test_pushes_cannot_pile_up_behind_a_full_socket(
     assert some(end.backlog).piled_bytes == 0
 
 
+@pytest.mark.parametrize("reads", [False, True])
+async def test_pushes_count_even_if_the_socket_fills_only_with_them(
+    rig: Rig, logged: Logged, monkeypatch: pytest.MonkeyPatch, reads: bool
+) -> None:
+    monkeypatch.setattr(stream, "PILED_BYTES_MAX", 1 << 20)
+    node, count = await rig.node("a", 60), 150 if reads else 2_000
+    (end,) = rig.server._connections.values()
+    rig.server._execute([events.Broadcast((end.conn,), msg.Notice(message="x" * 1_000))] * count)
+    for _ in range(count * reads):
+        await node.until(msg.Notice)
+    await until(lambda: not some(end.backlog).piled_bytes)
+    assert bool(logged["slow_reader"]) != reads
+
+
 @pytest.mark.parametrize("end", ["hang up", "are replaced", "stay"])
 async def test_only_hellos_of_clients_that_are_gone_count_against_their_run(
     serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch, end: str

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import math
 import os
 import ssl
 import threading
@@ -23,6 +24,7 @@ from rdzv_server.net.listen import listeners
 from rdzv_server.net.pacing import ALONE_S
 from rdzv_server.net.tls_transport import VERIFIERS, TlsTransport, Verifiers
 from rdzv_server.tls import RECORD_BYTES_MAX, TlsContext
+from tests.lab import some
 from tests.unit.server.net.conftest import Contexts, Serve
 from tests.unit.server.net.peers import Peer, Rig, hello_of
 from tests.unit.server.net.waiting import PATIENCE_S, until
@@ -151,6 +153,29 @@ async def test_requests_that_wait_for_a_turn_are_done_before_a_close(
     client.release()
     await client.peer.rest()
     assert rig.server.tables.runs["r"].kv.revision == 20
+
+
+@pytest.mark.parametrize("end", ["is served", "is cut"])
+async def test_t15_input_that_waits_to_be_decrypted_counts_for_its_run(
+    rig: Rig, certificates: Contexts, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    (client,) = await members(rig, certificates, 1)
+    (connection,) = rig.server._connections.values()
+    run = some(connection.backlog)
+    connection.share.rests_until = math.inf
+    if end == "is cut":
+        monkeypatch.setattr("rdzv_server.net.stream.INPUT_BYTES_MAX", 20_000)
+    client.tls.write(codec.CURRENT.encode(2, msg.KvSet(key="k", value=bytes(50_000))))
+    client.release()
+    if end == "is cut":
+        await until(lambda: not rig.server._streams)
+    else:
+        await until(lambda: run.input_bytes > 20_000)
+        connection.share.rests_until = -math.inf
+        await until(
+            lambda: "r" in rig.server.tables.runs and rig.server.tables.runs["r"].kv.revision
+        )
+    assert run.input_bytes == 0
 
 
 async def test_a_forged_record_closes_only_its_connection(rig: Rig, certificates: Contexts) -> None:
