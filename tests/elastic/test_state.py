@@ -80,7 +80,7 @@ def test_shards_without_a_replica_are_loaded_in_the_same_process(cluster: Cluste
 
 @pytest.mark.parametrize("role", ["stages", "virtual_ranks"])
 def test_each_stage_of_a_pipeline_keeps_its_own_settings(cluster: Cluster, role: str) -> None:
-    node = Job(cluster, "1", nproc=2).add(role)
+    node = Job(cluster, "1", nproc=2).add(f"pipelines:{role}")
     succeed([node])
     assert sorted((one["stage"], one["rate"]) for one in node.events("stage")) == [(0, 0), (1, 1)]
 
@@ -90,11 +90,22 @@ def test_s39_stages_keep_their_state_if_they_have_made_the_same_iterations(
     cluster: Cluster, is_behind: bool
 ) -> None:
     environment = {"BEHIND": "1"} if is_behind else {}
-    node = Job(cluster, "1", nproc=2).add("uneven_stages", environment=environment)
+    node = Job(cluster, "1", nproc=2).add("pipelines:uneven_stages", environment=environment)
     succeed([node])
     source = "checkpoint" if is_behind else "memory"
     assert [one["source"] for one in node.events("stage")] == [source, source]
     assert ("they stopped at different steps" in node.log) == is_behind
+
+
+@pytest.mark.parametrize(("how", "weights"), [({}, [0, 1, 0]), ({"ODD": "1"}, [0, 1, 2])])
+def test_restore_makes_replicas_equal_if_workers_are_not_elastic_and_their_state_can_be_sent(
+    cluster: Cluster, how: dict[str, str], weights: list[int]
+) -> None:
+    job = Job(cluster, "1", nproc=3, conf={"elastic": "no"})
+    succeed([node := job.add("pipelines:unseeded_replicas", environment=how)])
+    assert {one["rank"]: one["weight"] for one in node.events("replica")} == dict(
+        enumerate(weights)
+    )
 
 
 def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluster: Cluster) -> None:

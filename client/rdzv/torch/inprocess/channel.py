@@ -57,7 +57,7 @@ class Did(enum.Enum):
     CONNECT = "connect"
     """It has the new process group. The state may take much longer."""
     RESTORE = "restore"
-    """It has the training state."""
+    """It has the training state. If that is a shard with a replica, the text names it."""
     PROGRESS = "progress"
     """It has begun a step, or its world has returned to the checkpoint."""
     OWN_STEP = "own_step"

@@ -235,7 +235,7 @@ def _worlds(
             alone = {"store": dist.HashStore(), "rank": 0, "world_size": 1}
             options = {} if "RANK" in os.environ else alone
             dist.init_process_group(backend, timeout=timeout, **options)
-        world = World(ordinary := Ordinary(), "the job started")
+        world = World(ordinary := Ordinary(is_mixed=trainer is not None), "the job started")
         if parts is not None:
             world.restored_from = ordinary.restore(parts, load, rebuilt=False)
     lift_guard()
@@ -357,7 +357,7 @@ class _Trainer(Ordinary):
             checks.append(Schedule(parts))
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
         self._restored_in, self._rebuilds = self._link.stay, rebuilt
-        self._link.tell(Did.RESTORE)
+        self._link.tell(Did.RESTORE, self._state.replicated_shard)
         run_deferred_handlers()
         return source
 

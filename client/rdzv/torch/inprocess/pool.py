@@ -78,6 +78,8 @@ class LocalWorker:
     place: Attachment
     local_rank: int = 0
     said: dict[Did, Update] = field(default_factory=dict)
+    shard: str = ""
+    """The text of its last RESTORE."""
     gone: bool = False
 
     def __str__(self) -> str:
@@ -278,7 +280,10 @@ class Pool:
         if update is None:
             worker.gone = True
             self._drop(worker.channel.sock)
-        elif update.world == self.world or update.what in LASTING:
+            return
+        if update.what is Did.RESTORE:
+            worker.shard = update.text
+        if update.world == self.world or update.what in LASTING:
             worker.said.setdefault(update.what, update)
             if update.what is Did.COMPLETE:
                 self.completed_at = min(self.completed_at, time.monotonic())

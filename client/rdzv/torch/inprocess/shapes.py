@@ -1,5 +1,6 @@
 """What the nodes of a generation tell each other, and what all of them conclude from it."""
 
+import zlib
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -16,7 +17,9 @@ PAUSE_KEY = "rdzv/elastic/pause"
 """A node that wants to leave sets this key of the generation. All nodes wait for it."""
 
 STATE_KEY = "rdzv/elastic/state"
-"""A node sets this key of the generation once its workers have entered it with the state."""
+"""A node sets this key of the generation once its workers have entered it with the state.
+For a part of a model, `state_key` adds its name.
+"""
 
 NAMED_MAX = 4
 """A reason is one sentence, however many nodes it is about."""
@@ -52,6 +55,12 @@ def shape_of(pool: Pool, new_name: str, *, survivor: bool, late: bool) -> NodeSh
     return NodeShape(
         place.role, place.local_size, survivor, broken is not None, trained, busy, late, new_name
     )
+
+
+def state_key(pool: Pool) -> str:
+    """Name the state that this node's workers have restored. Only its replicas can replace them."""
+    shards = sorted({worker.shard for worker in pool.workers} - {""})
+    return f"{STATE_KEY}/{zlib.crc32(repr(shards).encode())}" if shards else STATE_KEY
 
 
 def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[str, int]:

@@ -110,6 +110,8 @@ class TrainingState:
     def __init__(self, courier: Courier) -> None:
         self._courier = courier
         self.version = BUILT
+        self.replicated_shard = ""
+        """It is empty for a whole model, and for a shard that no other rank has."""
         self._own = self._origin = own_origin()
         self._parts: Parts | None = None
         self._capture: Capture | None = None
@@ -160,6 +162,8 @@ class TrainingState:
         # A version must never name two different states.
         self.version = newest if live and handover.version == newest else max(newest, BUILT) + 1
         self._parts = parts
+        holders = [one.needs for one in offers].count(shard := parts.shard)
+        self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
         return ("peer" if received else "memory") if live else "checkpoint"
 
     def _gather(self, has: int, parts: Parts) -> list[Offer]:

@@ -36,13 +36,13 @@ from rdzv.torch.inprocess.patience import (
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import (
     PAUSE_KEY,
-    STATE_KEY,
     NodeShape,
     newcomers,
     payloads,
     ranks_of,
     retries_of,
     shape_of,
+    state_key,
 )
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.workers import Workers
@@ -297,7 +297,7 @@ class Supervisor:
         generation.lifetime.over.then(pool.wake)
         asked, state = (
             self._ask(msg.KvGet(fence=generation.fence, key=key, timeout_ms=limits.DURATION_MS_MAX))
-            for key in (PAUSE_KEY, STATE_KEY)
+            for key in (PAUSE_KEY, state_key(pool))
         )
         entry: list[Latch[msg.AnyReply]] = []
         completion: list[Completion] = []
@@ -388,7 +388,7 @@ class Supervisor:
         if not meeting:
             meeting.append(self._meet(generation, "entered", None, self._patience_s))
             if not self._new:
-                self._ask(operations.kv_set(generation.fence, STATE_KEY, b""))
+                self._ask(operations.kv_set(generation.fence, state_key(pool), b""))
         if worker is None or not meeting[0].is_set() or generation.over:
             return
         now, limit_s = time.monotonic(), self._timeout_s * 2**self._retries

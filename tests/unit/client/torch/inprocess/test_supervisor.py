@@ -396,8 +396,13 @@ def test_a_busy_worker_with_the_only_state_is_waited_for(cluster: Cluster) -> No
     until(lambda: busy.restarts, TIMEOUT_S, "this wait has a deadline too")
 
 
-def test_a_busy_worker_is_restarted_once_another_has_brought_the_state(cluster: Cluster) -> None:
+@pytest.mark.parametrize("shards", [("", ""), ("1", "1"), ("1", "2")], ids=str)
+def test_a_busy_worker_is_restarted_once_another_has_brought_the_same_state(
+    cluster: Cluster, shards: tuple[str, str]
+) -> None:
     hosts = other, busy = pair(cluster, timeout_s=2.0)
+    for host, shard in zip(hosts, shards, strict=True):
+        host.say(Did.RESTORE, shard)
     other.node.client.generation.kv.set(PAUSE_KEY, "a test")  # type: ignore[union-attr]
     for host in hosts:
         host.gets(Do.HOLD)
@@ -408,7 +413,10 @@ def test_a_busy_worker_is_restarted_once_another_has_brought_the_state(cluster: 
         host.gets(Do.ENTER)
     stays(lambda: not busy.restarts, 3.5, "both evaluate")
     other.say(Did.ENTER)
-    until(lambda: busy.restarts, TIMEOUT_S, "the job can do without it")
+    if shards[0] == shards[1]:
+        until(lambda: busy.restarts, TIMEOUT_S, "the job can do without it")
+    else:
+        stays(lambda: not busy.restarts, 4.5, "it has the only copy of its shard")
 
 
 def test_a_spare_waits_for_the_cleanup_of_the_only_node_after_its_failure(cluster: Cluster) -> None:
