@@ -276,7 +276,7 @@ class Stream(Abortable):
 
         A closing connection counts for no run. So without `linger`, it does not wait for its peer.
         """
-        self._ignoring_input = True
+        self._drop_input()
         self.flush()
         self._closing = True
         self._write_pieces()
@@ -299,7 +299,8 @@ class Stream(Abortable):
         self.abort()
 
     def abort(self) -> None:
-        self._closing = self._ignoring_input = True
+        self._closing = True
+        self._drop_input()
         self._drop_unsent()
         if self._transport is not None:
             self._transport.abort()
@@ -310,9 +311,14 @@ class Stream(Abortable):
         self._set_tcp_timeout(CLOSED_MS)
         self._transport = None
         self._pace.slow_peers.gone(self)
+        self._drop_input()
         self._drop_unsent()
         self._count(0)
         self.count_input(0)
+
+    def _drop_input(self) -> None:
+        """Free it at once. The loop may read thousands of sockets before it reports the end."""
+        self._ignoring_input = True
 
     def _drop_unsent(self) -> None:
         self._out, self._out_bytes = [], 0
@@ -358,10 +364,9 @@ class FrameStream(Stream):
         """Handle a frame length above the limit. Nothing after it can be read."""
         raise NotImplementedError
 
-    def _release(self) -> None:
-        super()._release()
-        # A deferred step may refer to this stream for a while, and its input no longer counts.
-        self._frames, self._ignoring_input = FrameBuffer(0), True
+    def _drop_input(self) -> None:
+        super()._drop_input()
+        self._frames = FrameBuffer(0)
 
     def resume(self) -> None:
         """Continue after `_pause`."""

@@ -107,7 +107,7 @@ class StoreConnection(Stream):
             return
         # The hello has a deadline and no answer, so it does not wait.
         for _ in range(min(HELLO_BYTES, len(self._rest))):
-            if not self.greeted:
+            if self._rest and not self.greeted:
                 self._handle(bytes([self._rest.pop(0)]))
         if self._waits:
             self._pace.slow_peers.frame_complete(self)  # This wait is not the peer's fault.
@@ -137,7 +137,6 @@ class StoreConnection(Stream):
         part = b"" if self._paused else bytes(self._rest[:SLICE_BYTES])
         del self._rest[: len(part)]
         if self._closing:
-            self._rest.clear()
             return
         self._handle(part)
         if self._waits:
@@ -163,6 +162,10 @@ class StoreConnection(Stream):
         pace.charge(self.share, now - began)
         if now >= pace.flush_at:
             pace.flush()
+
+    def _drop_input(self) -> None:
+        super()._drop_input()
+        self._rest.clear()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._release()

@@ -225,6 +225,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._socket.close()
 
     def abort(self) -> None:
+        self._rest = _NOTHING
         self._socket.abort()
 
     def is_closing(self) -> bool:

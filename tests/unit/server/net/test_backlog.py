@@ -2,10 +2,12 @@
 
 import asyncio
 import itertools
+import math
 import socket
 import threading
 from collections.abc import AsyncIterator
 from functools import partial
+from typing import Any, cast
 from unittest.mock import Mock
 
 import msgspec
@@ -497,6 +499,23 @@ async def test_t15_the_unhandled_input_of_a_run_is_limited(
     for peer in peers[:3]:
         peer.writer.write(b"" if kind == "postponed" else frame[-1:])
     await until(lambda: not any(end.backlog and end.backlog.input_bytes for end in ends))
+
+
+@pytest.mark.parametrize("end", ["abort", "finish"])
+async def test_t15_input_is_freed_before_the_loop_reports_its_connection_closed(
+    rig: Rig, end: str
+) -> None:
+    node = await rig.node("a", 60)
+    port = (await node.join_alone(worker_store="server")).store_port
+    await (await rig.connect(HELLO, port)).exchange(set_(b"k", b"") + get(b"k"), blob(b""))
+    own, store = cast("Any", rig.server._streams.values())
+    for one in (own, store):
+        one.share.rests_until, one.share.turn = math.inf, -1
+        one.data_received(bytes(100_000))
+    assert len(own._frames) == len(store._rest) == 100_000
+    for one in (own, store):
+        getattr(one, end)()
+    assert len(own._frames) == len(store._rest) == 0
 
 
 async def test_t15_unfinished_requests_on_a_store_port_count_as_input(
