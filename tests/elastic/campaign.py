@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from rdzv.torch.inprocess.patience import PROGRESS_STEPS
 from tests.elastic.job import Job, command, signal_host
 from tests.kit.agents import Agent
 from tests.kit.processes import events, kill
@@ -63,6 +64,9 @@ class Campaign:
         others = [node for node in self._full_world() if node is not self.witness]
         self.rng.shuffle(others)
         time.sleep(self.rng.uniform(0, 0.05))
+        if fault == "break":  # Six in a row without that progress would end the job.
+            enough = self.witness.last("step")["step"] + PROGRESS_STEPS
+            until(lambda: self.witness.last("step")["step"] > enough, TIMEOUT_S, "ten good steps")
         old = self.witness.last("step")["fence"]
         seen, began = len(self.witness.events("step")), time.monotonic()
         self._inject(fault, *others)
