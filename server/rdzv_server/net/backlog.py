@@ -14,7 +14,7 @@ from rdzv_server.core.events import Broadcast, Effect, Persist, Release, Send, S
 from rdzv_server.core.requests import HANDLERS, QUERIES
 from rdzv_server.core.state.quotas import text_bytes
 from rdzv_server.core.state.sessions import Role
-from rdzv_server.net.pacing import Action, Debts, Pace, Share
+from rdzv_server.net.pacing import SOCKETS_PER_TURN, Action, Debts, Pace, Share
 
 UNSENT_BYTES_MAX = 128 << 20
 """A run's unsent answers may fill a 10 Gbit/s link for 100 ms. Two dozen clients that stop reading
@@ -54,6 +54,11 @@ Waiting for room would not help here, because half a frame frees its memory only
 
 INPUT_FREE_BYTES = 16 << 10
 """A connection with less input is not counted and never cut, so heartbeats always get through."""
+
+BURST_CUTS = 2 * SOCKETS_PER_TURN
+"""After this many cuts for input in one turn, the run's other sockets take turns. The loop would
+otherwise read all of them first, and 256 KB from each of 17,000 takes seconds.
+"""
 
 BULK_KEYS = 256
 """A request that changes more keys is a bulk write. One alone can far exceed its run's limit, so
@@ -228,7 +233,9 @@ class Backlog:
         self.abandoned = Room(pace, share, ABANDONED_HELLOS_MAX)
         """This counts hellos instead of bytes."""
         self.pinned = Pinned()
-        self.input_bytes = self.piled_bytes = 0
+        self.input_bytes = self.piled_bytes = self._cuts = 0
+        self.readers: dict[int, Action] = {}
+        """Each connection's way to put off its next read."""
         self.held = False
         """The core is in the middle of one of its requests, so all but heartbeats wait."""
         self.bulk = bulk
@@ -241,6 +248,17 @@ class Backlog:
     def add(self, size: int) -> None:
         """Count unstored bytes. Whoever will give them back keeps this backlog alive."""
         self.unstored.add(size)
+
+    def note_input_cut(self) -> None:
+        if not self._cuts:
+            self._pace.later(0.0, self._forget_cuts)
+        self._cuts += 1
+        if self._cuts == BURST_CUTS:
+            for put_off in list(self.readers.values()):
+                put_off()
+
+    def _forget_cuts(self) -> None:
+        self._cuts = 0
 
     def hold(self, portion: Action, unfinished: Callable[[], bool]) -> None:
         """Hold back the run's requests, and use its turns to finish some work in portions."""

@@ -530,7 +530,7 @@ class Connection(FrameStream):
             # Its welcome may wait for a commit. It must not keep others out meanwhile.
             self._host.admission.greeted(self)
             self.share = self._pace.share(payer)
-            self.backlog = self._host.backlogs.of(payer, self.share)
+            self.belong_to(self._host.backlogs.of(payer, self.share))
             self._is_tool = isinstance(message, msg.HelloAdmin)
 
     def _cannot_store(self, run: str) -> msg.Error | None:

@@ -96,7 +96,7 @@ FLUSHES_IN_A_ROW = 32
 FLUSH_BYTES_PER_TURN = 4 << 20
 """The kernel copies this many bytes in about 2 ms."""
 
-CLOSES_PER_TURN = 64
+SOCKETS_PER_TURN = 64
 """Closing this many sockets takes about 3 ms. The loop reports up to 1,024 ends in one turn."""
 
 DEBTORS_KEPT = 4_096
@@ -188,7 +188,7 @@ class Pace:
         self.now: Callable[[], float] = time.monotonic
         self.cpu: Callable[[], float] = time.thread_time
         self.outbox = Outbox(soon)
-        self.hang_ups = HangUps(soon)
+        self.hang_ups, self.reopenings = FewPerTurn(soon), FewPerTurn(soon)
         self.slow_peers = SlowPeers(later)
         self.requests = 0
         """The number of requests read from all connections."""
@@ -450,27 +450,27 @@ class Outbox:
             self._schedule()
 
 
-class HangUps:
-    """Closes the sockets that peers have closed. If a job is killed, that takes several turns."""
+class FewPerTurn:
+    """Spreads actions on many sockets over several turns, such as closing those of a killed job."""
 
     def __init__(self, soon: Soon) -> None:
         self._soon = soon
-        self._closed = 0
-        """The number of sockets closed in this turn."""
+        self._done = 0
+        """The number of actions in this turn."""
         self._waiting: deque[Action] = deque()
 
-    def add(self, close: Action) -> None:
-        if self._closed >= CLOSES_PER_TURN:
-            self._waiting.append(close)
+    def add(self, action: Action) -> None:
+        if self._done >= SOCKETS_PER_TURN:
+            self._waiting.append(action)
             return
-        if not self._closed:
+        if not self._done:
             self._soon(self._next_turn)
-        self._closed += 1
-        close()
+        self._done += 1
+        action()
 
     def _next_turn(self) -> None:
-        self._closed = 0
-        while self._waiting and self._closed < CLOSES_PER_TURN:
+        self._done = 0
+        while self._waiting and self._done < SOCKETS_PER_TURN:
             self.add(self._waiting.popleft())
 
 

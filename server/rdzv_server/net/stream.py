@@ -226,6 +226,26 @@ class Stream(Abortable):
             if grown > 0 and self.backlog.input_bytes > INPUT_BYTES_MAX:
                 text = f"the unhandled requests of its run take more than {INPUT_BYTES_MAX} bytes"
                 self.cut("input_quota", text)
+                self.backlog.note_input_cut()
+
+    def belong_to(self, backlog: Backlog | None) -> None:
+        self.backlog = backlog
+        if backlog is not None and not self._closing:
+            backlog.readers[self.conn] = self._put_off_reading
+
+    @property
+    def _is_waiting(self) -> bool:
+        """True while it has stopped reading for a reason of its own."""
+        return False
+
+    def _put_off_reading(self) -> None:
+        def read_on() -> None:
+            if self._transport is not None and not (self._is_waiting or self._ignoring_input):
+                self._transport.resume_reading()
+
+        if self._transport is not None and not (self._is_waiting or self._ignoring_input):
+            self._transport.pause_reading()
+            self._pace.reopenings.add(read_on)
 
     def _all_sent(self) -> None:
         """Called when the socket has taken everything that was charged."""
@@ -315,6 +335,8 @@ class Stream(Abortable):
         self._drop_unsent()
         self._count(0)
         self.count_input(0)
+        if self.backlog is not None:
+            self.backlog.readers.pop(self.conn, None)
 
     def _drop_input(self) -> None:
         """Free it at once. The loop may read thousands of sockets before it reports the end."""
@@ -355,6 +377,10 @@ class FrameStream(Stream):
 
     def payer(self) -> Share:
         return self.share
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self._paused
 
     def take(self, body: bytes) -> None:
         """Handle one complete frame."""

@@ -71,12 +71,12 @@ class StoreConnection(Stream):
         self._pace.flush()
         if (client := host.core.tables.store_clients.get(self.conn)) is not None:
             self.share = self._pace.share(payers.beside(client.store.run_id, "stores"))
-            self.backlog = host.backlogs.of(client.store.run_id, self.share, stores=True)
+            self.belong_to(host.backlogs.of(client.store.run_id, self.share, stores=True))
 
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        waited = self._waits  # If so, the loop had already read this.
+        waited = self._is_waiting  # If so, the loop had already read this.
         if (
             not waited
             and len(data) <= SLICE_BYTES
@@ -87,7 +87,7 @@ class StoreConnection(Stream):
         else:
             self._rest += data
             self.count_input(len(self._rest) + self._parser_bytes)
-        if self._waits and not waited and self._transport is not None and not self._closing:
+        if self._is_waiting and not waited and self._transport is not None and not self._closing:
             self._transport.pause_reading()
             self._pace.defer(self.share, self.resume)
 
@@ -97,7 +97,7 @@ class StoreConnection(Stream):
         return self.unsent_bytes <= UNREAD_BYTES_MAX
 
     @property
-    def _waits(self) -> bool:
+    def _is_waiting(self) -> bool:
         return self._paused or bool(self._rest)
 
     def resume(self) -> None:
@@ -109,7 +109,7 @@ class StoreConnection(Stream):
         for _ in range(min(HELLO_BYTES, len(self._rest))):
             if self._rest and not self.greeted:
                 self._handle(bytes([self._rest.pop(0)]))
-        if self._waits:
+        if self._is_waiting:
             self._pace.slow_peers.frame_complete(self)  # This wait is not the peer's fault.
             room.wait(self._has_room)
         else:
@@ -139,7 +139,7 @@ class StoreConnection(Stream):
         if self._closing:
             return
         self._handle(part)
-        if self._waits:
+        if self._is_waiting:
             self._pace.defer(self.share, self.resume)
         elif self._transport is not None and not self._closing:
             self._transport.resume_reading()

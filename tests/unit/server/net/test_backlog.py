@@ -501,6 +501,22 @@ async def test_t15_the_unhandled_input_of_a_run_is_limited(
     await until(lambda: not any(end.backlog and end.backlog.input_bytes for end in ends))
 
 
+async def test_l10_after_a_burst_of_cuts_the_runs_other_sockets_take_turns(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "INPUT_BYTES_MAX", 0)
+    monkeypatch.setattr(backlog, "BURST_CUTS", 2)
+    monkeypatch.setattr(pacing, "SOCKETS_PER_TURN", 1)
+    peers = [await rig.node(f"n{number}", 60, run) for number, run in enumerate("rrrrro")]
+    ends = list(rig.server._connections.values())
+    for end in ends[:2]:
+        end.count_input(100_000)
+    assert [some(end._transport).is_reading() for end in ends[2:]] == [True, False, False, True]
+    for peer in peers[2:]:
+        await peer.beat()
+    assert len(some(ends[2].backlog).readers) == 3
+
+
 @pytest.mark.parametrize("end", ["abort", "finish"])
 async def test_t15_input_is_freed_before_the_loop_reports_its_connection_closed(
     rig: Rig, end: str

@@ -5,7 +5,6 @@ import pytest
 from rdzv_server.net.pacing import (
     ALONE_S,
     BURST,
-    CLOSES_PER_TURN,
     FLUSH_BYTES_PER_TURN,
     FLUSHES_PER_TURN,
     FRAME_SWEEPS,
@@ -14,6 +13,7 @@ from rdzv_server.net.pacing import (
     PER_TURN_S,
     RATE_PER_S,
     SERVING_S,
+    SOCKETS_PER_TURN,
     SWEEP_S,
     UNREAD_SWEEPS,
     Outbox,
@@ -189,13 +189,13 @@ def test_l10_the_sockets_of_a_killed_job_are_closed_over_several_turns(
     loop: Loop, pace: Pace
 ) -> None:
     closed: list[int] = []
-    for number in range(2 * CLOSES_PER_TURN + 1):
+    for number in range(2 * SOCKETS_PER_TURN + 1):
         pace.hang_ups.add(partial(closed.append, number))
-    assert len(closed) == CLOSES_PER_TURN
+    assert len(closed) == SOCKETS_PER_TURN
     loop.turn()
-    assert len(closed) == 2 * CLOSES_PER_TURN
+    assert len(closed) == 2 * SOCKETS_PER_TURN
     loop.turn(2)
-    assert closed == [*range(2 * CLOSES_PER_TURN + 1)]
+    assert closed == [*range(2 * SOCKETS_PER_TURN + 1)]
     assert not loop.ready
 
 
