@@ -177,7 +177,7 @@ def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], list[
             raise error
     if missing := sorted(set(nodes).difference(*found.values())):
         raise DrainRefused(
-            f"no run has {', '.join(missing)}",
+            f"no run has {', '.join(missing)}, so nothing was changed",
             "`rdzv status RUN` shows the names. For a node that is not connected, give --run.",
         )
     unclear = []

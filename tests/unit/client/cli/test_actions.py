@@ -59,7 +59,7 @@ def test_a_run_that_refuses_is_named_and_holds_up_no_other(server: FakeServer) -
 @pytest.mark.parametrize(
     ("line", "code", "text"),
     [
-        ("drain a typo --yes", 1, "no run has typo"),
+        ("drain a typo --yes", 1, "no run has typo, so nothing was changed"),
         ("drain a --run '' --yes", 2, "run id must have"),
         ("drain a", 2, "confirm with --yes"),
         ("undrain a", 2, "confirm with --yes"),
