@@ -1,4 +1,4 @@
-"""Scripts that split their model by hand, and name each rank's stage."""
+"""Scripts whose ranks hold different stages or replicas of a model."""
 
 import os
 from typing import Any
@@ -39,15 +39,18 @@ def uneven_stages(**_: object) -> None:
 
 
 def unseeded_replicas(**_: object) -> None:
-    """Ranks 0 and 2 are replicas of one stage. With ODD, rank 1 has state that cannot be sent."""
+    """Each rank is a replica with its own weights, and with state that cannot be sent."""
+    from torch.distributed.fsdp import fully_shard
+
     for world in elastic():
         with world:
+            mesh = dist.init_device_mesh("cpu", (world.size, 1), mesh_dim_names=("copy", "shard"))
             model = torch.nn.Linear(1, 1)
             torch.nn.init.constant_(model.weight, world.rank)
-            extra = {"odd": object()} if "ODD" in os.environ and world.rank == 1 else {}
-            optimizer = torch.optim.SGD(model.parameters())
-            world.restore(model, optimizer, extra, load=lambda: None, shard=world.rank % 2)
-            report("replica", rank=world.rank, weight=model.weight.item())
+            fully_shard(model, mesh=mesh)
+            own = {"rank": world.rank, "odd": object()}
+            world.restore(model, torch.optim.SGD(model.parameters()), own, load=lambda: None)
+            report("replica", rank=own["rank"], weight=model.weight.to_local().item())
 
 
 def virtual_ranks(**options: Any) -> None:

@@ -97,15 +97,10 @@ def test_s39_stages_keep_their_state_if_they_have_made_the_same_iterations(
     assert ("they stopped at different steps" in node.log) == is_behind
 
 
-@pytest.mark.parametrize(("how", "weights"), [({}, [0, 1, 0]), ({"ODD": "1"}, [0, 1, 2])])
-def test_restore_makes_replicas_equal_if_workers_are_not_elastic_and_their_state_can_be_sent(
-    cluster: Cluster, how: dict[str, str], weights: list[int]
-) -> None:
-    job = Job(cluster, "1", nproc=3, conf={"elastic": "no"})
-    succeed([node := job.add("pipelines:unseeded_replicas", environment=how)])
-    assert {one["rank"]: one["weight"] for one in node.events("replica")} == dict(
-        enumerate(weights)
-    )
+def test_workers_that_are_not_elastic_share_only_the_weights_of_replicas(cluster: Cluster) -> None:
+    node = Job(cluster, "1", nproc=2, conf={"elastic": "no"}).add("pipelines:unseeded_replicas")
+    succeed([node])
+    assert {one["rank"]: one["weight"] for one in node.events("replica")} == {0: 0, 1: 0}
 
 
 def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluster: Cluster) -> None:

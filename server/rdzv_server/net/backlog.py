@@ -235,7 +235,7 @@ class Backlog:
         self.pinned = Pinned()
         self.input_bytes = self.piled_bytes = self._cuts = 0
         self.readers: dict[int, Action] = {}
-        """Each connection's way to put off its next read."""
+        """Each connection's way to put off its next read, unless that is put off already."""
         self.held = False
         """The core is in the middle of one of its requests, so all but heartbeats wait."""
         self.bulk = bulk
@@ -254,7 +254,8 @@ class Backlog:
             self._pace.later(0.0, self._forget_cuts)
         self._cuts += 1
         if self._cuts == BURST_CUTS:
-            for put_off in list(self.readers.values()):
+            readers, self.readers = self.readers, {}
+            for put_off in readers.values():
                 put_off()
 
     def _forget_cuts(self) -> None:

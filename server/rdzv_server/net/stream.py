@@ -240,12 +240,13 @@ class Stream(Abortable):
 
     def _put_off_reading(self) -> None:
         def read_on() -> None:
+            self.belong_to(self.backlog)
             if self._transport is not None and not (self._is_waiting or self._ignoring_input):
                 self._transport.resume_reading()
 
         if self._transport is not None and not (self._is_waiting or self._ignoring_input):
             self._transport.pause_reading()
-            self._pace.reopenings.add(read_on)
+        self._pace.reopenings.add(read_on)
 
     def _all_sent(self) -> None:
         """Called when the socket has taken everything that was charged."""

@@ -87,7 +87,8 @@ def _ranks_of_node() -> range:
     """With `--virtual-local-rank`, LOCAL_RANK is 0 for all workers."""
     names = "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"
     rank, local_rank, workers, node = (int(os.environ[name]) for name in names)
-    are_nodes_equal = rank // workers == node
+    size, nodes = int(os.environ["WORLD_SIZE"]), int(os.environ["GROUP_WORLD_SIZE"])
+    are_nodes_equal = size == nodes * workers and rank // workers == node
     first = rank - (local_rank or (rank % workers if are_nodes_equal else 0))
     return range(first, first + workers)
 

@@ -87,7 +87,7 @@ class Iterations:
         self._sharing: set[int] = set()
         """The optimizers that have stepped since the last forward pass, if one was seen."""
         self._nodes = autograd_nodes()
-        self._count = self._steps_in_last = 0
+        self._count = self._steps_in_last = self._steps_before = 0
         self._is_new = False
 
     def begins(self, optimizer: torch.optim.Optimizer) -> bool:
@@ -109,14 +109,16 @@ class Iterations:
     def note_step(self) -> None:
         """Count a step that has taken effect."""
         if self._is_new:
-            self._count, self._steps_in_last, self._is_new = self._count + 1, 0, False
+            self._steps_before, self._steps_in_last = self._steps_in_last, 0
+            self._count, self._is_new = self._count + 1, False
         self._steps_in_last += 1
 
     def progress(self, optimizers: int) -> int:
         """Return a number that grows with each step. After a whole iteration, it is the same
-        for any number of optimizers.
+        for any number of steps in it. The first one is whole when these `optimizers` have stepped.
         """
-        return self._count and self._count * OPTIMIZERS_MAX - optimizers + self._steps_in_last
+        missing = max(0, (self._steps_before or optimizers) - self._steps_in_last)
+        return self._count and self._count * OPTIMIZERS_MAX - missing
 
 
 def steps_under_way(top: FrameType | None = None) -> int:
@@ -237,7 +239,7 @@ class StepGate:
 
     def _progress(self) -> int:
         if self._parts.split_by_hand:  # Each stage may have its own number of optimizers.
-            return self._iterations.progress(len(self._parts.optimizers))
+            return self._iterations.progress(sum(bool(one.state) for one in self._parts.optimizers))
         return self.steps
 
     def has_lost_state(self) -> bool:

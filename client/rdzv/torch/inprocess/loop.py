@@ -235,7 +235,7 @@ def _worlds(
             alone = {"store": dist.HashStore(), "rank": 0, "world_size": 1}
             options = {} if "RANK" in os.environ else alone
             dist.init_process_group(backend, timeout=timeout, **options)
-        world = World(ordinary := Ordinary(is_mixed=trainer is not None), "the job started")
+        world = World(ordinary := Ordinary(), "the job started")
         if parts is not None:
             world.restored_from = ordinary.restore(parts, load, rebuilt=False)
     lift_guard()

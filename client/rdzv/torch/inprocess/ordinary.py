@@ -15,35 +15,28 @@ from rdzv.exits import is_handling, is_within_handler
 from rdzv.torch.inprocess.gate import only_creates_state, steps_under_way
 from rdzv.torch.inprocess.loaders import overlook_loaders, overlook_loaders_in_cleanup
 from rdzv.torch.inprocess.outer import callers_of_step, wraps
-from rdzv.torch.inprocess.packing import Courier
-from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.packing import is_sharded
+from rdzv.torch.inprocess.parts import Parts, is_readable
 from rdzv.torch.inprocess.sigterm import TERMINATED
-from rdzv.torch.inprocess.state import TrainingState
 
 log = logging.getLogger("rdzv")
 
 Load = Callable[[], object]
 
-UNREADABLE = -1
-"""No checksum is negative."""
-
 
 def _align_replicas(parts: Parts) -> None:
-    """Copy the state of one replica if they differ. Unlike DDP, `fully_shard` does not."""
-    backends = dist.get_backend_config().split(",")
-    gpu = next((one.device for one in parts.parameters if one.is_cuda), None)
-    device = gpu if gpu is not None and "cuda:nccl" in backends else torch.device("cpu")
-    if dist.get_world_size() == 1 or not (device is gpu or "cpu:gloo" in backends):
-        return
-    courier = Courier(device, lambda: None)
-    try:
-        checksum = courier.checksum(parts.capture().without_statistics())
-    except (TypeError, ValueError):  # Such state is a reason to choose `elastic=no`.
-        checksum = UNREADABLE
-    rows = courier.gather((parts.shard, checksum))
-    can_send = all(one != UNREADABLE for _, one in rows)
-    if can_send and len(set(map(tuple, rows))) > len({shard for shard, _ in rows}):
-        TrainingState(courier).restore(parts, None, rebuilt=False)
+    """Give the replicas of each DTensor the same weights. Unlike DDP, `fully_shard` does not.
+
+    Only a mesh shows who has a replica. Other ranks may have other state, or not use `elastic`.
+    """
+    for weight in parts.parameters:
+        if is_sharded(weight) and is_readable(weight):
+            mesh, local = weight.device_mesh, weight._local_tensor.detach()
+            for dim, placement in enumerate(weight.placements):
+                if placement.is_replicate() and mesh.size(dim) > 1:
+                    group, data = mesh.get_group(dim), local.to(mesh.device_type).contiguous()
+                    dist.broadcast(data, dist.get_global_rank(group, 0), group)
+                    local.copy_(data)
 
 
 class Ordinary:
@@ -52,9 +45,7 @@ class Ordinary:
     _leaves = _left = _terminated = False
     _handler: object = None
 
-    def __init__(self, *, is_mixed: bool = False) -> None:
-        self._is_mixed = is_mixed
-        """Some ranks do not use `elastic`, and would not join its collectives."""
+    def __init__(self) -> None:
         self._outer_error = id(sys.exc_info()[1])
         """The whole training may run in an `except` block. A reference would keep its tensors."""
 
@@ -76,8 +67,7 @@ class Ordinary:
     def restore(self, parts: Parts, load: Load | None, *, rebuilt: bool) -> str:
         if load is not None:
             load()
-        if rebuilt and not self._is_mixed:
-            _align_replicas(parts)
+        _align_replicas(parts)
         return "checkpoint"
 
     def check(self) -> None:

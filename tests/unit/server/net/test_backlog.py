@@ -511,7 +511,8 @@ async def test_l10_after_a_burst_of_cuts_the_runs_other_sockets_take_turns(
     ends = list(rig.server._connections.values())
     for end in ends[:2]:
         end.count_input(100_000)
-    assert [some(end._transport).is_reading() for end in ends[2:]] == [True, False, False, True]
+    assert [some(end._transport).is_reading() for end in ends[2:]] == [False, False, False, True]
+    assert not some(ends[2].backlog).readers
     for peer in peers[2:]:
         await peer.beat()
     assert len(some(ends[2].backlog).readers) == 3

@@ -638,3 +638,16 @@ def test_stages_with_different_numbers_of_optimizers_agree_on_their_progress(one
     assert double[::2] == single
     assert double == sorted(set(double))
     assert double[0] == 0
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+def test_an_optimizer_that_has_yet_to_begin_does_not_hold_a_stage_back(
+    one: Guarded, steps: int
+) -> None:
+    alone = progress_of_stage(one, 1, steps)
+    one.optimizers[1].state.clear()
+    one.gate.guard(Parts((one.model, *one.optimizers), shard="stage"))
+    for _ in range(steps):
+        one.model(torch.eye(2)).exp().sum().backward()
+        one.optimizers[0].step()
+    assert one.gate.roll_back() == alone
