@@ -24,6 +24,8 @@ PACKET_BYTES_MAX = 65_536
 class Do(enum.Enum):
     """What the agent wants from a worker."""
 
+    NUMBER = "number"
+    """Take `local_rank`. With `--virtual-local-rank`, each worker would believe that it is 0."""
     ENTER = "enter"
     """Abort the old world, and enter the one in `environment`."""
     HOLD = "hold"
@@ -108,6 +110,7 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True):
     """With RELEASE. The job cannot have gone on without the agent hearing of it."""
     has_lost_worker: bool = False
     """With RELEASE. A worker of this node has exited, so nothing that needs all ranks can end."""
+    local_rank: int = 0
 
 
 class Attachment(msgspec.Struct, frozen=True):

@@ -63,7 +63,7 @@ def writes_shard(top: FrameType) -> bool:
     return is_writing and is_checkpoint_under_way(top)
 
 
-def failed_ranks(error: BaseException, excused: type[BaseException]) -> list[int]:
+def failed_ranks(error: BaseException, of_node: range, excused: type[BaseException]) -> list[int]:
     """Return who has made a save or load fail, unless a worker of this node is among them.
 
     All ranks raise the same error, even if one of them has only been interrupted. An `excused`
@@ -79,18 +79,8 @@ def failed_ranks(error: BaseException, excused: type[BaseException]) -> list[int
     ranks = ranks if own[-1].use_dist else {int(os.environ["RANK"]): 0}
     in_world = {in_group: rank for rank, in_group in ranks.items()}  # dcp counts in its group.
     failures = {in_world.get(rank, rank): cause for rank, (cause, _) in error.failures.items()}
-    causes = (failures[rank] for rank in _ranks_of_node() if rank in failures)
+    causes = (failures[rank] for rank in of_node if rank in failures)
     return sorted(failures) if all(isinstance(one, excused) for one in causes) else []
-
-
-def _ranks_of_node() -> range:
-    """With `--virtual-local-rank`, LOCAL_RANK is 0 for all workers."""
-    names = "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"
-    rank, local_rank, workers, node = (int(os.environ[name]) for name in names)
-    size, nodes = int(os.environ["WORLD_SIZE"]), int(os.environ["GROUP_WORLD_SIZE"])
-    are_nodes_equal = size == nodes * workers and rank // workers == node
-    first = rank - (local_rank or (rank % workers if are_nodes_equal else 0))
-    return range(first, first + workers)
 
 
 def pin_checkpoints(group: dist.ProcessGroup | None) -> None:

@@ -143,6 +143,7 @@ class Link:
         parent = multiprocessing.parent_process()  # A fork server may stand in between.
         self.is_wrapped = agent not in (os.getppid(), parent and parent.pid)
         """The worker is another program, such as a shell, which has started this one."""
+        self.local_rank = int(os.environ["LOCAL_RANK"])
         self.changed = threading.Condition()
         self.stay = Stay(-1, "", over="no world has begun")
         """The world of the main thread."""
@@ -199,6 +200,11 @@ class Link:
     def asked_to_stop(self) -> bool:
         """True if a signal other than SIGTERM may have made the script end its steps."""
         return self._interrupted or self._passed_on
+
+    @property
+    def ranks_of_node(self) -> range:
+        first = int(os.environ["RANK"]) - self.local_rank
+        return range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
 
     def tell(self, what: Did, text: str = "", stay: Stay | None = None) -> None:
         self._channel.send(Update(what, (stay or self.stay).number, printable(text)))
@@ -324,7 +330,7 @@ class Link:
             self._handles = True
             self.tell(Did.SET_HANDLER)
 
-    def unmute(self, *, defer: bool = False) -> None:
+    def restore_handlers(self, *, defer: bool = False) -> None:
         """Give the script its signal handlers back, now that this worker is in the job."""
         self.handlers.unmute(keep_stand_in=not self.closed)
         if defer:
@@ -505,15 +511,22 @@ class Link:
             case Do.FINISH:
                 self._finished = True
                 stay.held, stay.last = False, None
-            case Do.STOP:
-                self._agent_stops = True
-            case Do.REFUSE:
-                exit_without_cleanup(
-                    "another process of this worker has already had an elastic loop. Give each "
-                    "script its own torchrun command, or use --rdzv-conf=elastic=no"
-                )
-            case Do.RELEASE:
-                self._on_release(order)
+            case Do.NUMBER | Do.STOP | Do.REFUSE | Do.RELEASE:
+                self._follow_for_good(order)
+
+    def _follow_for_good(self, order: Order) -> None:
+        """These orders are about the process, and hold in all its worlds."""
+        if order.what is Do.NUMBER:
+            self.local_rank = order.local_rank
+        elif order.what is Do.STOP:
+            self._agent_stops = True
+        elif order.what is Do.RELEASE:
+            self._on_release(order)
+        else:
+            exit_without_cleanup(
+                "another process of this worker has already had an elastic loop. Give each "
+                "script its own torchrun command, or use --rdzv-conf=elastic=no"
+            )
 
     def _report_save(self) -> None:
         if is_checkpoint_under_way(main_frame()):

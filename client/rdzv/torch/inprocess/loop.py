@@ -240,7 +240,7 @@ def _worlds(
             world.restored_from = ordinary.restore(parts, load, rebuilt=False)
     lift_guard()
     if link is not None:
-        link.unmute()
+        link.restore_handlers()
     ordinary.watch_sigterm()
     yield world
     atexit.register(_destroy)
@@ -298,7 +298,7 @@ class _Trainer(Ordinary):
                 self._leave_old_world()
                 if (world := self._begin_world()) is not None:
                     lift_guard()
-                    link.unmute(defer=self._rebuilds)
+                    link.restore_handlers(defer=self._rebuilds)
                     self._began, self._world = True, world
                     yield world
                     self._check_entered()
@@ -343,7 +343,7 @@ class _Trainer(Ordinary):
         jump, broke = self._link.laps.begin(parts.given_dicts), self._link.stay.retries > 0
         check_together(self._courier, jump if source == "memory" else None, broke=broke)
         if rebuilt:
-            self._link.unmute()
+            self._link.restore_handlers()
         if has_trained and source == "checkpoint" and dist.get_rank() == 0:
             log.warning("rdzv: no rank has the newest state, so the job returns to its checkpoint")
         if source == "checkpoint" and parts.optimizers:
@@ -392,7 +392,7 @@ class _Trainer(Ordinary):
             if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.
                 log.warning("rdzv: ignored, because the world has ended:", exc_info=error)
             link.break_world(describe(error), link.stay)
-        elif ranks := failed_ranks(error, WorldEnded):
+        elif ranks := failed_ranks(error, link.ranks_of_node, WorldEnded):
             link.break_world(f"the checkpoint failed on rank {ranks[0]}", link.stay)
         elif link.stay.over and self._may_be_from_abort(error):
             log.warning("rdzv: ignored, as an aborted collective may cause it: %s", describe(error))
@@ -455,13 +455,13 @@ class _Trainer(Ordinary):
 
     def _warn_at_the_end(self) -> None:
         stay = self._link.stay
-        if self._resumed and not stay.steps and os.environ["LOCAL_RANK"] == "0":
+        if self._resumed and not stay.steps and self._link.local_rank == 0:
             log.warning(
                 "rdzv: the block ran again without a step (%s). If that has cut the last periodic "
                 "save short, only a save after the loop over the steps was repeated",
                 stay.reason,
             )
-        if self._link.is_wrapped and stay.environment and os.environ["LOCAL_RANK"] == "0":
+        if self._link.is_wrapped and stay.environment and self._link.local_rank == 0:
             log.warning(
                 "rdzv: the shell around this script still has the RANK, WORLD_SIZE and MASTER_* of "
                 "its start, which are wrong now. If it runs another distributed program, give that "
@@ -548,7 +548,8 @@ class _Trainer(Ordinary):
             link.pause(for_good=True)
         except BaseException as error:
             is_usual = isinstance(error, Exception | WorldEnded)
-            if not ((is_usual or failed_ranks(error, WorldEnded)) and self.end_world(error)):
+            is_from_others = failed_ranks(error, link.ranks_of_node, WorldEnded)
+            if not ((is_usual or is_from_others) and self.end_world(error)):
                 raise
         else:
             return None if self.mixed else world

@@ -270,10 +270,15 @@ class Pool:
             return
         self.workers.append(LocalWorker(channel, pid, place))
         self._selector.modify(channel.sock, selectors.EVENT_READ, self.workers[-1])
-        for local_rank, worker in enumerate(sorted(self.workers, key=lambda w: w.place.first_rank)):
-            worker.local_rank = local_rank
+        self._number_workers()
         if self._release is not None:
             channel.send(self._release)
+
+    def _number_workers(self) -> None:
+        for local_rank, worker in enumerate(sorted(self.workers, key=lambda w: w.place.first_rank)):
+            worker.local_rank = local_rank
+            if self.complete and local_rank:
+                worker.channel.send(Order(Do.NUMBER, self.world, local_rank=local_rank))
 
     def _read(self, worker: LocalWorker) -> None:
         update = worker.channel.receive()

@@ -131,7 +131,7 @@ def _exchange(link: Link, handle: str, timeout: timedelta) -> tuple[int, list[st
     handles = store.multi_get([f"rdzv/handle/{rank}" for rank in ranks])
     # `_reconfigure` does not update this table, which broadcasts and new groups use.
     c10d._world.pg_group_ranks[dist.group.WORLD] = {rank: rank for rank in ranks}
-    link.unmute()
+    link.restore_handlers()
     link.tell(Did.RESTORE)
     uuid = hashlib.sha256(os.environ[worker.FENCE].encode()).digest()[:7]
     return int.from_bytes(uuid, "big"), [one.decode() for one in handles]

@@ -49,6 +49,8 @@ class Host:
         self.sock.connect(f"\0{self.pool.address}")
         self._channel, self.world = Channel(self.sock, Order), 0
         self._channel.send(Update(Did.ATTACH, 0, attachment=Attachment(rank, workers, "default")))
+        if rank:
+            assert self.gets(Do.NUMBER).local_rank == rank
 
     def say(self, what: Did, text: str = "", steps: int | None = None) -> None:
         self._channel.send(Update(what, self.world, text, steps))
