@@ -351,7 +351,7 @@ class Acceptor:
         self._loop.call_soon(self._next_turn)
         now = self._loop.time()
         if self._tls is not None and self._no_room():
-            queued = {peer for peer, tls in self._shaking.items() if tls.is_unanswered}
+            queued = (peer for peer, tls in self._shaking.items() if tls.is_unanswered)
             self._aside |= self._arriving.keys() & self._admission.set_aside(now, queued)
         if not self._no_room():
             for _ in range(self._per_turn):

@@ -15,7 +15,7 @@ evicted early. When they hold up the queue, they are set aside and keep their ti
 import enum
 import math
 from collections import Counter
-from collections.abc import Callable, Container, Hashable
+from collections.abc import Callable, Container, Hashable, Iterable
 
 from msgspec import Struct
 
@@ -287,7 +287,7 @@ class Admission:
                 return entry
         return None
 
-    def set_aside(self, now: float, queued: Container[object] = ()) -> list[object]:
+    def set_aside(self, now: float, queued: Iterable[object] = ()) -> list[object]:
         """Free the places of handshakes that hold up waiting connections, and return those.
 
         The `queued` ones wait for the server. More of them would only make all of them time out.
@@ -298,9 +298,9 @@ class Admission:
         if now - since < ASIDE_AFTER_S or self._abandoned < ABANDONED_MIN:
             return []
         self._blocked_since = None
-        moved = []
+        moved, kept = [], set(queued)
         for entry, opening in list(self._openings.items()):
-            if opening.stage is Stage.HANDSHAKE and opening.since <= since and entry not in queued:
+            if opening.stage is Stage.HANDSHAKE and opening.since <= since and entry not in kept:
                 # Ages are taken at `since`, so that a stall of the server evicts no handshake.
                 if len(self._aside) >= self._aside_max and not self._evict_aside(since):
                     break

@@ -71,8 +71,8 @@ class Stream(Abortable):
     __slots__ = (
         "_closing", "_full", "_held_bytes", "_ignoring_input", "_input_bytes", "_out",
         "_out_bytes", "_pace", "_pieces", "_pieces_bytes", "_piled_bytes", "_reading", "_report",
-        "_transport", "_written_bytes", "backlog", "conn", "counted_bytes", "local_host", "peer",
-        "peer_host",
+        "_small_bytes", "_transport", "_written_bytes", "backlog", "conn", "counted_bytes",
+        "local_host", "peer", "peer_host",
     )  # fmt: skip
 
     write_bytes_max: ClassVar[int]
@@ -93,8 +93,10 @@ class Stream(Abortable):
         """The socket did not take everything, or the portion was used up."""
         self._held_bytes = 0
         """The output of that write and of later ones. It stays in memory until all is sent."""
+        self._small_bytes = 0
+        """The size of the pushes and small answers that wait for the next flush."""
         self._piled_bytes = 0
-        """The small output that has been queued since then, or that no socket would take."""
+        """The memory of those that were flushed, and that the full socket has not taken."""
         self.backlog: Backlog | None = None
         """The backlog of its run, if it belongs to one."""
         self.counted_bytes = 0
@@ -187,8 +189,7 @@ class Stream(Abortable):
 
     def send(self, data: bytes) -> None:
         """Queue a push or a small answer for the next flush."""
-        if (self._full or self._out_bytes > KERNEL_UNSENT_BYTES) and not self._closing:
-            self._pile(ROW_BYTES + len(data))
+        self._small_bytes += len(data)
         self.send_shared(data)
 
     def send_shared(self, data: bytes) -> None:
@@ -238,15 +239,19 @@ class Stream(Abortable):
         """True while it has stopped reading for a reason of its own."""
         return False
 
-    def _put_off_reading(self) -> None:
-        def read_on() -> None:
-            self.belong_to(self.backlog)
-            if self._transport is not None and not (self._is_waiting or self._ignoring_input):
-                self._transport.resume_reading()
+    def _source(self) -> asyncio.Transport | None:
+        """Return the transport, unless this stream has its own reason not to read it."""
+        return None if self._is_waiting or self._ignoring_input else self._transport
 
-        if self._transport is not None and not (self._is_waiting or self._ignoring_input):
-            self._transport.pause_reading()
-        self._pace.reopenings.add(read_on)
+    def _put_off_reading(self) -> None:
+        if source := self._source():
+            source.pause_reading()
+        self._pace.reopenings.add(self._read_on)
+
+    def _read_on(self) -> None:
+        self.belong_to(self.backlog)
+        if source := self._source():
+            source.resume_reading()
 
     def _all_sent(self) -> None:
         """Called when the socket has taken everything that was charged."""
@@ -254,7 +259,8 @@ class Stream(Abortable):
     def flush(self) -> int:
         """Write the queued output, or its first portion. Return the size of that."""
         transport, out, size = self._transport, self._out, self._out_bytes
-        self._out, self._out_bytes = [], 0
+        small = self._small_bytes
+        self._out, self._out_bytes, self._small_bytes = [], 0, 0
         if transport is None or not out:
             return 0
         self._written_bytes += size
@@ -265,18 +271,17 @@ class Stream(Abortable):
             self._pieces = self._pieces or deque()
             self._pieces.extend(out)
             self._pieces_bytes += size
-            if not self._full:  # Otherwise `send` has counted the pile.
-                self._write_pieces()
-                self._pile(ROW_BYTES * len(self._pieces or ()))
+            self._write_pieces()
         if self._full:
+            rows = ROW_BYTES * min(len(out), len(self._pieces or ()))
+            self._pile(rows + min(small, self.unsent_bytes))
             self._count(self._held_bytes)
             if self.unsent_bytes > self.write_bytes_max:
                 self.cut("slow_reader", f"more than {self.write_bytes_max} bytes are unread")
             elif self._piled_bytes and self.backlog and self.backlog.piled_bytes > PILED_BYTES_MAX:
                 text = f"its run leaves more than {PILED_BYTES_MAX} bytes of small messages unread"
                 self.cut("slow_reader", text)
-        elif self.counted_bytes or self._piled_bytes:
-            self._pile(-self._piled_bytes)
+        elif self.counted_bytes:
             self._count(0)
         return min(size, PORTION_BYTES)
 

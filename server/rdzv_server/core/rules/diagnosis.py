@@ -33,7 +33,7 @@ class _Missing(NamedTuple):
     names: list[str]
     source: str = ""
     """Who has named them."""
-    is_sorted: bool = True
+    keeps_order: bool = True
 
 
 def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagnosis:
@@ -61,7 +61,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         found = replace(found, age_ms=round((tables.t - run.announced_at) * 1000))
     if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:
         reason, late = Reason.SERVER_READ_ONLY, []
-    absent, source, is_sorted = _missing(run)
+    absent, source, keeps_order = _missing(run)
     absent = [name for name in absent if name not in run.drains]
     most = limits.MEMBERS_PER_RUN_MAX if whole else NAMES_LISTED_MAX
     similar = missing.similar_runs(tables, run) if whole else []
@@ -73,7 +73,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         # Only the names that are shown get sorted. All of them could take 0.4 s for each run.
         late=sorted(late[:most], key=natural_key),
         late_count=len(late),
-        missing=absent[:most] if is_sorted else sorted(absent[:most], key=natural_key),
+        missing=absent[:most] if keeps_order else sorted(absent[:most], key=natural_key),
         missing_count=len(absent),
         missing_from=source if absent else "",
         similar=[missing.hint(other) for other in similar if grant.covers(other.id)],
@@ -147,7 +147,7 @@ def _missing(run: Run) -> _Missing:
             source += f", but the run takes only {policy.max_nodes} of its nodes"
             return _Missing(absent, source)
     departed = [name for name in map(label, run.seats) if name not in here]
-    return _Missing(departed, "the last nodes that ran", is_sorted=False)
+    return _Missing(departed, "the last nodes that ran", keeps_order=False)
 
 
 def _left_ms(tables: Tables, run: Run) -> int | None:

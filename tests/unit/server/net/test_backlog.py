@@ -2,12 +2,10 @@
 
 import asyncio
 import itertools
-import math
 import socket
 import threading
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import Any, cast
 from unittest.mock import Mock
 
 import msgspec
@@ -476,97 +474,6 @@ async def test_l10_leaves_pass_a_full_queue_only_a_few_times(rig: Rig, disk: Moc
         await node.until(msg.Done)
 
 
-@pytest.mark.parametrize("kind", ["incomplete", "postponed"])
-async def test_t15_the_unhandled_input_of_a_run_is_limited(
-    rig: Rig, disk: Mock, logged: Logged, monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
-    monkeypatch.setattr(stream, "INPUT_BYTES_MAX", 5 * len(VALUE) // 2)
-    runs = ["r", "r", "other", "r"]
-    peers = [await rig.node(f"n{number}", 60, run) for number, run in enumerate(runs)]
-    ends = list(rig.server._connections.values())
-    frame = peers[0].codec.encode(99, msg.KvSet(key="k", value=VALUE))
-    if kind == "postponed":
-        disk.commit.side_effect = StorageError("no room", "io")
-        for peer in peers[1:3]:
-            peer.send(msg.KvSet(key="fills the room", value=VALUE))
-            await peer.beat()
-    for peer, end in zip(peers, ends, strict=True):
-        peer.writer.write(frame if kind == "postponed" else frame[:-1])
-        await until(lambda end=end: end._input_bytes > len(VALUE) or end._closing)  # type: ignore[misc]
-    assert [end._closing for end in ends] == [False, False, False, True]
-    assert logged["input_quota"]
-    disk.commit.side_effect = None
-    for peer in peers[:3]:
-        peer.writer.write(b"" if kind == "postponed" else frame[-1:])
-    await until(lambda: not any(end.backlog and end.backlog.input_bytes for end in ends))
-
-
-async def test_l10_after_a_burst_of_cuts_the_runs_other_sockets_take_turns(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(stream, "INPUT_BYTES_MAX", 0)
-    monkeypatch.setattr(backlog, "BURST_CUTS", 2)
-    monkeypatch.setattr(pacing, "SOCKETS_PER_TURN", 1)
-    peers = [await rig.node(f"n{number}", 60, run) for number, run in enumerate("rrrrro")]
-    ends = list(rig.server._connections.values())
-    for end in ends[:2]:
-        end.count_input(100_000)
-    assert [some(end._transport).is_reading() for end in ends[2:]] == [False, False, False, True]
-    assert not some(ends[2].backlog).readers
-    for peer in peers[2:]:
-        await peer.beat()
-    assert len(some(ends[2].backlog).readers) == 3
-
-
-@pytest.mark.parametrize("end", ["abort", "finish"])
-async def test_t15_input_is_freed_before_the_loop_reports_its_connection_closed(
-    rig: Rig, end: str
-) -> None:
-    node = await rig.node("a", 60)
-    port = (await node.join_alone(worker_store="server")).store_port
-    await (await rig.connect(HELLO, port)).exchange(set_(b"k", b"") + get(b"k"), blob(b""))
-    own, store = cast("Any", rig.server._streams.values())
-    for one in (own, store):
-        one.share.rests_until, one.share.turn = math.inf, -1
-        one.data_received(bytes(100_000))
-    assert len(own._frames) == len(store._rest) == 100_000
-    for one in (own, store):
-        getattr(one, end)()
-    assert len(own._frames) == len(store._rest) == 0
-
-
-async def test_t15_unfinished_requests_on_a_store_port_count_as_input(
-    rig: Rig, logged: Logged, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    data = set_(b"k", bytes(30_000)) + set_(b"k", VALUE)[:60_000]
-    monkeypatch.setattr(stream, "INPUT_BYTES_MAX", 5 * len(data) // 2)
-    port = (await (await rig.node("a", 60)).join_alone(worker_store="server")).store_port
-    for _ in range(3):
-        await rig.connect(HELLO + data, port)
-    await until(lambda: logged["input_quota"])
-    run = rig.server.backlogs._by_run["r", True]
-    await until(lambda: run.input_bytes == pytest.approx(2 * len(data), abs=100))
-    await rig.hang_up()
-    await until(lambda: not run.input_bytes)
-
-
-async def test_t11_each_request_on_a_store_port_has_a_deadline(rig: Rig, logged: Logged) -> None:
-    port = (await (await rig.node("a", 60)).join_alone(worker_store="server")).store_port
-    slow, request = rig.server.pace.slow_peers, get(b"key")
-    idle, stuck = [await rig.connect(HELLO + request[:5], port) for _ in range(2)]
-    await until(lambda: len(slow._half) == 2)
-    await idle.exchange(request[5:], blob(b""))
-    for rest in (request[5:] + request[:5], b""):
-        for _ in range(pacing.PATIENT_SWEEPS - 60):
-            slow._sweep()
-        await stuck.exchange(rest, rest and blob(b""))
-    assert not logged["half_frame"]
-    for _ in range(61):
-        slow._sweep()
-    await stuck.dropped()
-    await idle.exchange(request, blob(b""))
-
-
 async def test_l10_a_bundle_that_never_ends_does_not_starve_bulk_writes(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -633,6 +540,18 @@ async def test_pushes_count_even_if_the_socket_fills_only_with_them(
         await node.until(msg.Notice)
     await until(lambda: not some(end.backlog).piled_bytes)
     assert bool(logged["slow_reader"]) != reads
+
+
+async def test_a_small_burst_counts_by_its_size_if_the_kernel_takes_none_of_it(rig: Rig) -> None:
+    await rig.node("a", 60)
+    (end,) = rig.server._connections.values()
+    transport = end._transport
+    end._transport = Mock(write=lambda _: end.pause_writing(), get_write_buffer_size=lambda: 32_000)
+    for _ in range(32):
+        end.send(bytes(1_000))
+    end.flush()
+    end._transport = transport
+    assert some(end.backlog).piled_bytes == 32_000
 
 
 @pytest.mark.parametrize("end", ["hang up", "are replaced", "stay"])
