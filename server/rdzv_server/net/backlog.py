@@ -88,7 +88,7 @@ COPIED_BYTES_MAX = 256
 REPORTS = frozenset((msg.ServerStatus, msg.Runs, msg.GenerationStatus, msg.HistoryPage))
 
 REPORT_BYTES = 512 << 10
-"""Each of those answers counts as a page of the longest texts, since measuring would cost more."""
+"""Behind a commit, each of those answers counts as a page of the longest texts."""
 
 UNPINNED_AT_ONCE_MAX = 64
 """A closed connection's waiting answers may name millions of values. Later turns free the rest."""
@@ -106,6 +106,10 @@ A node needs that many to join and to report its workers.
 """
 
 MOSTLY_SMALL = frozenset((msg.Error, msg.NcclIds, msg.KvMissing))
+
+
+Answer = msg.AnyReply | msg.AnyPush | bytes
+"""An answer that waits may be encoded already."""
 
 
 class Room:
@@ -173,7 +177,7 @@ class Pinned:
         self.used = 0
         self._holders: dict[int, int] = {}
 
-    def change(self, message: msg.AnyReply | msg.AnyPush, by: int) -> None:
+    def change(self, message: Answer, by: int) -> None:
         """Count an answer that begins to wait (1) or stops waiting (-1)."""
         values = _values(message)
         self.used += by * (_rows_bytes(message) or 8 * len(values))
@@ -186,8 +190,10 @@ class Pinned:
                 self.used += by * (ROW_BYTES + size)
 
 
-def _values(message: msg.AnyReply | msg.AnyPush) -> Sequence[bytes | str | None]:
+def _values(message: Answer) -> Sequence[bytes | str | None]:
     match message:
+        case bytes():
+            return (message,)
         case msg.KvValue(value=value) | msg.KvSwapped(value=value):
             return (value,)
         case msg.KvValues():
@@ -278,7 +284,7 @@ class Backlog:
         self.unstored.add(UNSTORED_BYTES_MAX + 1)
         self._pace.defer(self._share, step)
 
-    def unpin(self, answers: list[msg.AnyReply | msg.AnyPush]) -> None:
+    def unpin(self, answers: list[Answer]) -> None:
         """Stop counting answers that will never be sent."""
 
         def step() -> None:
@@ -409,7 +415,7 @@ def _own_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
     return carried_bytes(message) if type(message) in MOSTLY_SMALL else _rows_bytes(message)
 
 
-def _rows_bytes(message: msg.AnyReply | msg.AnyPush) -> int:
+def _rows_bytes(message: Answer) -> int:
     """Estimate the memory of what was built for this answer alone."""
     if type(message) is msg.KvValues:
         return 8 * len(message.values)

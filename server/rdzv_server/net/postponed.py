@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec
-from rdzv_server.net.backlog import ROW_BYTES, Backlog, has_shared_result, is_bulk
+from rdzv_server.net.backlog import REPORTS, ROW_BYTES, Answer, Backlog, has_shared_result, is_bulk
 
 PINNED_BYTES_MAX = 256 << 20
 """A run's waiting answers may keep alive four versions of everything that its keys can hold."""
@@ -38,12 +38,13 @@ class _Request(NamedTuple):
 class Postponed:
     """The answers and requests of one connection that wait for room. Answers go first.
 
-    Both wait in their smaller form: answers are not encoded, and requests are not decoded.
+    Both wait in their smaller form: answers are not encoded, and requests are not decoded. Only a
+    report is smaller when it is encoded, because it shares little with the state.
     """
 
     def __init__(self, connection: Owner, backlog: Backlog) -> None:
         self._connection, self._backlog = connection, backlog
-        self._answers: deque[tuple[int, msg.AnyReply | msg.AnyPush]] = deque()
+        self._answers: deque[tuple[int, Answer]] = deque()
         self._requests: deque[_Request] = deque()
         self.request_bytes = 0
 
@@ -53,8 +54,9 @@ class Postponed:
         return self.request_bytes > POSTPONED_BYTES_MAX
 
     def add_answer(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
-        self._answers.append((request_id, message))
-        self._backlog.pinned.change(message, 1)
+        answer = self._encode(request_id, message) if type(message) in REPORTS else message
+        self._answers.append((request_id, answer))
+        self._backlog.pinned.change(answer, 1)
         if self._backlog.pinned.used <= PINNED_BYTES_MAX:
             self.schedule()
             return
@@ -102,8 +104,12 @@ class Postponed:
     def _answer(self) -> None:
         request_id, message = self._answers.popleft()
         self._backlog.pinned.change(message, -1)
-        self._connection.send_counted(self._connection.codec.encode(request_id, message))
+        self._connection.send_counted(self._encode(request_id, message))
         self.schedule()
+
+    def _encode(self, request_id: int, answer: Answer) -> bytes:
+        encode = self._connection.codec.encode
+        return answer if isinstance(answer, bytes) else encode(request_id, answer)
 
     def _request(self) -> None:
         """Continue when the run has room. A bulk write needs the shared room as well."""

@@ -9,7 +9,7 @@ from itertools import islice
 
 from rdzv_proto.bounds import cut
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.limits import TEXT_CHARS_MAX
+from rdzv_proto.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
 from rdzv_proto.messages import CommunicatorStatus, Error, NcclIds, NcclRevoked
 from rdzv_server.core.rules import words
 from rdzv_server.core.state.communicators import Attempt, AttemptState, IdWait
@@ -300,7 +300,7 @@ def _status(tables: Tables, attempt: Attempt) -> CommunicatorStatus:
         fetched=fetched,
         ready=ready,
         needed=nranks,
-        missing=[_missing(attempt, n) for n in missing],
+        missing=[cut(_missing(attempt, n), NAME_CHARS_MAX) for n in missing],
         age_ms=max(0, round((tables.t - attempt.opened_at) * 1000)),
         reason="" if attempt.failure is None else attempt.failure.message,
     )

@@ -312,6 +312,18 @@ async def test_a_reader_is_cut_only_if_its_answers_keep_too_many_old_values_aliv
     await until(lambda: run.pinned.used == 0)
 
 
+async def test_t13_a_report_that_waits_counts_by_its_real_size(rig: Rig) -> None:
+    node = await rig.node("a", 60)
+    (end,) = rig.server._connections.values()
+    run, row = some(end.backlog), msg.CommunicatorStatus(name="n" * 1_000, via="", state="")
+    run.unsent.add(2 << 20)
+    end.answer(9, report := msg.GenerationStatus(communicators=[row] * 900))
+    assert 900_000 < run.pinned.used < 1_000_000
+    run.unsent.add(-2 << 20)
+    assert await node.until(msg.GenerationStatus) == report
+    assert run.pinned.used == 0
+
+
 async def test_reads_behind_a_commit_are_not_encoded_all_at_once(rig: Rig, disk: Mock) -> None:
     node = await rig.node("a", 60)
     node.send(msg.KvSet(key="k", value=VALUE))
