@@ -294,6 +294,7 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
         for member in run.joins.values()
         if member.join and (launch := member.join.launch) and not launch.spare
         if not any(_possibly_same(launch, other) for other in generation.launches)
+        if member.join.last is None or not _was_replaced(member, launch, generation)
     ]
     if not foreign or _may_lose_a_node(run):
         return []
@@ -304,6 +305,12 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
         text += ", and the run is full"
         refused.append((member, Refused(ErrorCode.POLICY_MISMATCH, text, advice)))
     return refused
+
+
+def _was_replaced(member: Member, launch: Launch, generation: Generation) -> bool:
+    """A former participant's spares and replacements often have scheduler jobs of their own."""
+    heirs = (one for one in generation.launches if one.spare or member.drain is not None)
+    return any(same_command(launch, heir) for heir in heirs)
 
 
 def _has_room(run: Run, generation: Generation) -> bool:

@@ -140,6 +140,25 @@ def test_a_node_that_missed_the_finish_does_not_run_the_job_again(
     assert join(lab, "next", JOB, 1, 2).joined is not None
 
 
+@pytest.mark.parametrize(
+    ("heir", "took_part", "stands_by"),
+    [
+        (replace(SPARE, job="slurm-8"), True, True),
+        (replace(SPARE, job="slurm-8"), False, False),
+        (replace(JOB, job="slurm-8"), True, False),
+    ],
+)
+def test_a_node_stands_by_for_its_own_spare_of_another_scheduler_job(
+    lab: Lab, heir: Launch, took_part: bool, stands_by: bool
+) -> None:
+    first = join(lab, "a", JOB)
+    fence = first.live_fence()
+    first.leave("drained")
+    assert join(lab, "s", heir).joined is not None
+    back = lab.node("a", rules=first.rules).join(last=fence if took_part else None, launch=JOB)
+    assert back.code is (None if stands_by else ErrorCode.POLICY_MISMATCH)
+
+
 def test_a_late_spare_never_runs_the_job_again(lab: Lab) -> None:
     join(lab, "a", JOB).leave()
     assert join(lab, "s", SPARE).code is ErrorCode.RUN_FINISHED
