@@ -33,6 +33,7 @@ if device == "cuda":
 def train(world: World) -> None:
     shape = (world.size // SHARDS, SHARDS)
     mesh = init_device_mesh(device, shape, mesh_dim_names=("replicate", "shard"))
+    torch.manual_seed(0)  # FSDP2 needs the same buffers on all ranks, and does not copy them.
     model = nn.Sequential(nn.Linear(16, 256), nn.ReLU(), nn.Linear(256, 16)).to(device)
     fully_shard(model, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -56,6 +57,7 @@ def train(world: World) -> None:
         dcp.save(state(), checkpoint_id=FOLDER / str(progress["step"]) / attempt[0])
 
     world.restore(model, optimizer, progress, load=load)
+    torch.manual_seed(progress["step"] * 100_000 + world.rank)  # From here on, ranks differ.
     print(f"rank {world.rank} of {world.size} at step {progress['step']}: {world.restored_from}")
     while progress["step"] < STEPS:
         batch = torch.randn(240, 16, generator=torch.Generator().manual_seed(progress["step"]))

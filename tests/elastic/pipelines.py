@@ -1,6 +1,7 @@
 """Scripts whose ranks hold different stages or replicas of a model."""
 
 import os
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -57,3 +58,20 @@ def virtual_ranks(**options: Any) -> None:
     """Do what `--virtual-local-rank` does. Older versions of torchrun lack that flag."""
     os.environ["LOCAL_RANK"] = "0"
     stages(**options)
+
+
+def random_buffers(**_: object) -> None:
+    """Each rank has one shard, and a buffer that differs unless SEEDED is set."""
+    from torch.distributed.fsdp import fully_shard
+
+    for world in elastic(timeout=timedelta(seconds=123)):
+        with world:
+            torch.manual_seed(0 if "SEEDED" in os.environ else world.rank)
+            mesh = dist.init_device_mesh("cpu", (1, world.size), mesh_dim_names=("copy", "shard"))
+            model = torch.nn.Linear(2, 2)
+            model.register_buffer("features", torch.randn(2))
+            fully_shard(model, mesh=mesh)
+            world.restore(model, torch.optim.SGD(model.parameters()), load=lambda: None)
+            groups = mesh.get_group("copy"), dist.new_group(timeout=timedelta(seconds=99))
+            timeouts = [one._get_backend(torch.device("cpu")).options._timeout for one in groups]
+            report("mesh", timeouts=[one.total_seconds() for one in timeouts])

@@ -103,6 +103,17 @@ def test_workers_that_are_not_elastic_share_only_the_weights_of_replicas(cluster
     assert {one["rank"]: one["weight"] for one in node.events("replica")} == {0: 0, 1: 0}
 
 
+@pytest.mark.parametrize("is_seeded", [False, True])
+def test_a_mesh_gets_the_timeout_of_the_loop_and_a_warning_if_its_buffers_differ(
+    cluster: Cluster, is_seeded: bool
+) -> None:
+    environment = {"SEEDED": "1"} if is_seeded else {}
+    node = Job(cluster, "1", nproc=2).add("pipelines:random_buffers", environment=environment)
+    succeed([node])
+    assert [one["timeouts"] for one in node.events("mesh")] == [[123, 99], [123, 99]]
+    assert ("differ between its shards" in node.log) != is_seeded
+
+
 def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", restarts=0)
     (first,) = job.start(1)

@@ -20,6 +20,8 @@ NO_CLEANUP = (
     "because a late save could replace a newer one"
 )
 
+_OTHERS_HAVE_THE_RUN = ErrorCode.RUN_FINISHED, ErrorCode.FENCED, ErrorCode.POLICY_MISMATCH
+
 
 def has_other_survivors(generation: Generation) -> bool:
     return generation.world_size - (generation.ended.kind in ("lost", "failed", "drained")) > 1
@@ -67,6 +69,12 @@ class Absence:
         """True if the server has counted this node ever since its last world began."""
         return self._session is not None and self._session == self._current_session()
 
+    @property
+    def _was_given_up(self) -> bool:
+        """True if the same server has ended this node's session since its last world began."""
+        then, now = self._session, self._current_session()
+        return then is not None and now is not None and then[0] == now[0] and then != now
+
     def _current_session(self) -> tuple[int, int] | None:
         welcome = self._engine.welcome
         return (welcome.epoch, welcome.session) if welcome and self._engine.connected else None
@@ -104,13 +112,12 @@ class Absence:
         """
         if isinstance(reply, msg.Joined):
             return self.has_missed_a_world(own, reply)
-        if isinstance(reply, msg.Error) and reply.code in (
-            ErrorCode.RUN_FINISHED,
-            ErrorCode.FENCED,
-        ):
+        if isinstance(reply, msg.Error) and reply.code in _OTHERS_HAVE_THE_RUN:
             return True
         if own is None:
             return False
+        if isinstance(reply, msg.Error) and self._was_given_up and own.world_size > 1:
+            return True  # No world will show whether the others went on.
         if time.monotonic() > self._late_at and has_other_survivors(own):
             return True
         # The server cannot tell us, or has not yet. After a lease, the others go on alone.

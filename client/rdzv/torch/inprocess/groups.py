@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -118,6 +118,18 @@ def _is_gloos(sock: socket.socket) -> bool:
     receive = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16)
     send = sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, 16)
     return any(receive) and receive == send and not os.get_blocking(sock.fileno())
+
+
+@contextlib.contextmanager
+def default_timeout(timeout: timedelta) -> Iterator[None]:
+    """Set the timeout of new groups, such as a mesh's. They do not take the default group's."""
+    names = "default_pg_timeout", "default_pg_nccl_timeout"
+    before = {name: getattr(c10d, name) for name in names}
+    vars(c10d).update(dict.fromkeys(names, timeout))
+    try:
+        yield
+    finally:
+        vars(c10d).update(before)
 
 
 def open_store(stay: Stay, timeout: timedelta) -> dist.Store:

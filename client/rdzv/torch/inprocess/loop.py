@@ -30,7 +30,7 @@ from rdzv.torch.inprocess.connect import connect
 from rdzv.torch.inprocess.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
-from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error
+from rdzv.torch.inprocess.groups import Groups, default_timeout, describe, is_collective_error
 from rdzv.torch.inprocess.link import Interrupted, Link, Stay, WorldEnded, main_frame
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.ordinary import Load, Ordinary
@@ -164,7 +164,7 @@ def elastic(
         load: Loads the newest checkpoint, if there is one. It is called on all ranks at the start,
             and if no rank with the state survives. Without it, the workers then restart.
         backend: That of the existing group, or else `nccl` for a model on a GPU and `gloo` if not.
-        timeout: The timeout of collectives.
+        timeout: The timeout of collectives, in all groups that have none of their own.
     """
     if worker.RUN in os.environ:  # Most scripts configure no logging, and would see no warning.
         logs.set_up()
@@ -206,12 +206,17 @@ def _checked_worlds(
     if "nccl" in backend:
         device = gpus[0] if gpus else torch.device("cuda", torch.cuda.current_device())
         torch.cuda.set_device(device)
-    if timeout is None:
-        timeout = _default_timeout(backend, device)
-    return _worlds(parts if state or load else None, load, backend, device, timeout)
+    given = parts if state or load else None
+    worlds = _worlds(given, load, backend, device, timeout or _present_timeout(backend, device))
+    return worlds if timeout is None else _with_timeout(worlds, timeout)
 
 
-def _default_timeout(backend: str, device: torch.device) -> timedelta:
+def _with_timeout(worlds: Iterator[World], timeout: timedelta) -> Iterator[World]:
+    with default_timeout(timeout):
+        yield from worlds
+
+
+def _present_timeout(backend: str, device: torch.device) -> timedelta:
     if dist.is_initialized():
         with contextlib.suppress(RuntimeError, AttributeError):
             return dist.group.WORLD._get_backend(device).options._timeout

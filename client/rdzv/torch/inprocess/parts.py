@@ -203,6 +203,12 @@ class Parts:
         wrapped = {one for wrapper in self.wrappers for one in wrapper.parameters()}
         return [one for one in self.parameters if one not in wrapped and not is_sharded(one)]
 
+    def unsharded(self) -> list[torch.Tensor]:
+        """Return the weights and buffers of which each rank has a whole copy."""
+        buffers = [one for module in self.modules for one in module.buffers()]
+        whole = (one for one in (*self.parameters, *buffers) if not is_sharded(one))
+        return [one.detach() for one in whole if is_readable(one)]
+
     def _splits(self) -> list[tuple[Any, int]]:
         """Return each mesh and dimension along which parameters are split."""
         return [

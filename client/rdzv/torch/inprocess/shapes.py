@@ -82,7 +82,7 @@ def retries_of(shapes: list[NodeShape], last_size: int, before: int) -> int:
     if not same or not any(node.broke for node in shapes):
         return 0
     before = 0 if any(node.trained for node in shapes) else before
-    return max(1, before + (not any(node.busy for node in shapes)))
+    return before + (not any(node.busy for node in shapes))
 
 
 def newcomers(shapes: list[NodeShape]) -> str:

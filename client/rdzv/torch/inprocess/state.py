@@ -24,7 +24,7 @@ OUTDATED = -1
 TORN = -2
 """A step or a load was interrupted."""
 
-EXCHANGE_FORMAT = 5
+EXCHANGE_FORMAT = 6
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
 that disagree on those abort each other. Only the first one, which compares this, never changes.
 """
@@ -195,9 +195,7 @@ class TrainingState:
             check_origin(self._own, found)
             self._origin = found
         if handover.version == BUILT:
-            rows = self._courier.gather((mine, parts.differences(rest)))
-            for bits in {bits for source, bits in rows if source == mine}:
-                parts.note_differences(bits)
+            self._compare_built(parts, handover, mine, rest)
         self._as_built &= self.version == handover.version and not rebuilt
         self._capture, self.version = None, TORN
         if sent.tensors is not statistics:
@@ -213,6 +211,24 @@ class TrainingState:
                 )  # fmt: skip
         parts.load_rest(rest, as_built=self._as_built)
         return receives
+
+    def _compare_built(
+        self, parts: Parts, handover: Handover, source: int, rest: list[Packed]
+    ) -> None:
+        """Find out in what the ranks' scripts have built or loaded different things."""
+        holders = handover.sources.values()
+        shares = len(holders) > 1 and not parts.split_by_hand and dist.get_rank() in holders
+        unsharded = self._courier.checksum([Packed(b"", parts.unsharded())]) if shares else 0
+        rows = self._courier.gather((source, parts.differences(rest), unsharded))
+        for bits in {bits for theirs, bits, _ in rows if theirs == source}:
+            parts.note_differences(bits)
+        if len({checksum for *_, checksum in rows} - {0}) > 1 and dist.get_rank() == 0:
+            log.warning(
+                "rdzv: the model has buffers or weights that are not sharded, and they differ "
+                "between its shards. A checkpoint keeps only one rank's. If they are random, call "
+                "torch.manual_seed with one seed on all ranks before you build the model. If they "
+                "are meant to differ, pass shard= to world.restore()"
+            )
 
     def _broadcast(self, own: list[Packed], sources: list[int], keep: int | None) -> list[Packed]:
         """Let each source send its values. Return those of `keep`, or else this rank's own."""

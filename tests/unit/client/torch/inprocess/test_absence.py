@@ -7,8 +7,9 @@ import pytest
 
 from rdzv.torch.inprocess import absence as module
 from rdzv.torch.inprocess.absence import Absence
+from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import REJOIN_S
-from rdzv_proto.messages import Fence
+from rdzv_proto.messages import Error, Fence
 
 pytestmark = pytest.mark.torch
 
@@ -139,3 +140,23 @@ def test_s39_a_node_that_cannot_join_in_time_is_left_behind_if_another_has_survi
     assert absence.is_left_behind(own, None, 0.0) is is_behind
     absence.hold_join(held=False)
     assert not absence.is_left_behind(own, None, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("code", "epoch", "session", "is_behind"),
+    [
+        (ErrorCode.POLICY_MISMATCH, 2, 1, True),
+        (ErrorCode.RUN_CLOSED, 1, 2, True),
+        (ErrorCode.RUN_CLOSED, 1, 1, False),
+        (ErrorCode.JOIN_TIMEOUT, 1, 2, True),
+        (ErrorCode.JOIN_TIMEOUT, 2, 2, False),
+    ],
+)
+def test_s39_a_refused_node_is_left_behind_if_the_job_could_go_on_without_it(
+    code: ErrorCode, epoch: int, session: int, is_behind: bool
+) -> None:
+    engine: Any = SimpleNamespace(lease_s=10.0, away_s=0.0, connected=True)
+    engine.welcome = SimpleNamespace(epoch=1, session=1)
+    absence = Absence(engine)
+    engine.welcome = SimpleNamespace(epoch=epoch, session=session)
+    assert absence.is_left_behind(LAST, Error(code=code, message="no"), 0.0) is is_behind

@@ -53,6 +53,7 @@ FORMATS: dict[int, dict[str, Any]] = {
 """Never edit an entry. Raise `EXCHANGE_FORMAT`, and add one."""
 
 FORMATS[5] = FORMATS[4] | {"iteration of a stage": 1 << 20}
+FORMATS[6] = FORMATS[5] | {"at the start": FORMATS[5]["at the start"][:-1] + "3"}
 
 
 class Survivor(Courier):

@@ -398,6 +398,24 @@ def test_a_busy_worker_with_the_only_state_is_waited_for(cluster: Cluster) -> No
     until(lambda: busy.restarts, TIMEOUT_S, "this wait has a deadline too")
 
 
+def test_a_newcomer_whose_init_times_out_does_not_make_a_busy_worker_a_hanging_one(
+    cluster: Cluster,
+) -> None:
+    other, busy = pair(cluster)
+    spare = Host(cluster, "c")
+    spare.gets(Do.STAND_BY)
+    other.sock.close()
+    busy.shuts()
+    busy.gets(Do.ENTER)
+    spare.gets(Do.ENTER)
+    spare.say(Did.ENTER)
+    spare.say(Did.BREAK, "its init has timed out")
+    for host in (spare, busy):
+        host.shuts()
+    assert busy.gets(Do.ENTER).retries == 0
+    assert busy.supervisor._needed
+
+
 @pytest.mark.parametrize("shards", [("", ""), ("1", "1"), ("1", "2")], ids=str)
 def test_a_busy_worker_is_restarted_once_another_has_brought_the_same_state(
     cluster: Cluster, shards: tuple[str, str]
