@@ -33,16 +33,11 @@ from rdzv_server.core.state import payers
 from rdzv_server.core.state.quotas import LARGE_REPLIES
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.sessions import ConnectionState, Role
-from rdzv_server.core.state.tables import Tables
+from rdzv_server.core.state.tables import CLEANED_UP_PER_STEP, Tables
 
 DUE_PER_STEP = 256
 """Deadlines handled in one tick. An expiry costs up to 40 µs, so a tick takes 10 ms at most. If a
 switch fails and thousands of nodes expire, other runs are still served in between.
-"""
-
-CLEANED_UP_PER_STEP = 2_000
-"""A tick also ends after this many waits, replies and ranks of what has expired. One session can
-have thousands, and each costs up to 30 µs. A timeout whose error is costly counts as several.
 """
 
 _QUERY_REPLIES = (

@@ -29,7 +29,7 @@ from rdzv_server.core.rules import (
 )
 from rdzv_server.core.state.refusal import Refused, RefusedUnread
 from rdzv_server.core.state.sessions import ConnectionState, Role, Session
-from rdzv_server.core.state.tables import Tables
+from rdzv_server.core.state.tables import CLEANED_UP_PER_STEP, Tables
 
 ROUND_TRIP_S_MAX = 2.0
 """The longest round trip that a client may claim: three times that of a geostationary link. It
@@ -125,8 +125,11 @@ def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: msg.Hear
     if ask.settled:
         pending = set(ask.pending)
         replies.forget(tables, session, ask.settled, pending)
+        enough = tables.cleaned_up + CLEANED_UP_PER_STEP
         for request_id in [i for i in session.parked if i <= ask.settled and i not in pending]:
             keys.expire_wait(tables, session, request_id)
+            if tables.cleaned_up >= enough:  # The next heartbeat goes on.
+                break
     if session.revocations_due and not tables.read_only:  # Pushes make the reply wait for commits.
         communicator_ends.resend_next(tables, session)
     session.round_trip_s = min(ask.round_trip_ms / 1000, ROUND_TRIP_S_MAX)

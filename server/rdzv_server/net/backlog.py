@@ -71,8 +71,11 @@ ITEM_BYTES = 1_000
 ROW_BYTES = 100
 """The memory overhead of a row in a page, or of a postponed request."""
 
+ANSWER_BYTES = 500
+"""A waiting answer counts twice its memory, because each full collection has to visit it."""
+
 MEMBER_BYTES = 300
-"""The same for a member, whose row has many more fields."""
+"""The overhead of a member's row, which has many more fields than other rows."""
 
 RECIPIENT_BYTES = 64
 """Each recipient of a message counts this much, because the answers of other runs wait behind it.
@@ -180,7 +183,7 @@ class Pinned:
     def change(self, message: Answer, by: int) -> None:
         """Count an answer that begins to wait (1) or stops waiting (-1)."""
         values = _values(message)
-        self.used += by * (_rows_bytes(message) or 8 * len(values))
+        self.used += by * (ANSWER_BYTES + (_rows_bytes(message) or 8 * len(values)))
         for value in filter(None, values):
             before = self._holders.pop(id(value), 0)
             if after := before + by:

@@ -36,7 +36,6 @@ RUNS_NAMED_MAX = 3
 NAMED_IN_TIMEOUT_MAX = 256
 """In larger runs, a join's own timeout only counts nodes. Naming them would take N² steps."""
 
-_OTHERS = " Other runs are waiting for nodes on this server: "
 
 REQUEUE_S = 1.0
 """A join with its own timeout outlasts the run's many times. It wakes the run only this often."""
@@ -219,7 +218,7 @@ def _time_out(tables: Tables, run: Run, late: list[Member], text: str) -> None:
     if run.drains:
         text = f"{text.removesuffix('.')}{'' if text.endswith('?') else '.'} {drains.advice(run)}"
     refusal = Refused(ErrorCode.JOIN_TIMEOUT, text).reply()
-    history.timed_out(run, text.partition(_OTHERS)[0])  # Its readers may not see other runs.
+    history.timed_out(run, words.without_other_runs(text))
     for member in late:
         generations.refuse_join(tables, run, member, refusal)
     tables.report(
@@ -264,7 +263,7 @@ def _timeout_text(tables: Tables, run: Run, obstacle: str, waited_s: float) -> s
         named = ", ".join(
             f"{r.id!r} ({words.nodes(len(r.joins))})" for r in others[:RUNS_NAMED_MAX]
         )
-        text += f"{_OTHERS}{named}; is the run id right?"
+        text += f"{words.OTHER_RUNS}{named}; is the run id right?"
     return text
 
 

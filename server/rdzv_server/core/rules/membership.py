@@ -126,7 +126,7 @@ def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
     if ask.exit_code is not None:
         text += f" with exit code {ask.exit_code}"
     if ask.detail:
-        text += f": {ask.detail}"
+        text += f": {words.without_other_runs(ask.detail)}"
     tables.report(
         "node_left", run=run.id, node=member.node_id, fence=run.fence, kind=ask.kind, reason=text
     )

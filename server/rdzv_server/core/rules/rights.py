@@ -76,8 +76,8 @@ def report_removed(tables: Tables, keys: frozenset[str]) -> None:
 
 
 def visible_run(tables: Tables, grant: Grant, run_id: str) -> Run:
-    run = tables.runs.get(run_id)
-    if run is None or not grant.covers(run_id):
+    run = tables.runs.get(run_id) if grant.covers(run_id) else None
+    if run is None:
         raise unknown_run(run_id)
     return run
 

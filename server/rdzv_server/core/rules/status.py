@@ -71,10 +71,11 @@ def list_runs(tables: Tables, grant: Grant, ask: msg.ListRuns) -> msg.Runs:
     """Return one page of the runs that the grant covers, or the one run that was asked for."""
     known = tables.runs.keys() | _forgotten(tables, ask) if ask.past_ms else tables.runs.keys()
     if ask.only:
-        if ask.only not in known or not grant.covers(ask.only):
+        if not grant.covers(ask.only) or ask.only not in known:
             raise rights.unknown_run(ask.only)
         return msg.Runs(runs=[_diagnosed(tables, grant, ask.only, whole=True)])
-    names = sorted(name for name in known if name > ask.after and grant.covers(name))
+    # Rights come first. Otherwise the time would show how many other runs sort after a name.
+    names = sorted(name for name in filter(grant.covers, known) if name > ask.after)
     page = names[: limits.RUNS_PER_PAGE_MAX]
     return msg.Runs(
         runs=[_diagnosed(tables, grant, name, whole=False) for name in page],

@@ -9,6 +9,13 @@ from rdzv_server.core.state.sessions import Member, Session
 NAMES_SHOWN_MAX = 8
 """Longer lists are hard to read, so the rest is only counted."""
 
+OTHER_RUNS = " Other runs are waiting for nodes on this server: "
+
+
+def without_other_runs(text: str) -> str:
+    """A run's readers may not see as much as the node that was told this, and may repeat it."""
+    return text.partition(OTHER_RUNS)[0]
+
 
 def node(of: Session | Member | Participant | Seat, rank: int | None = None) -> str:
     """Return `node-7-312-a8`, or `trainer-3 on node-7` if the id does not show the name."""

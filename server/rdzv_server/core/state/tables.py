@@ -62,6 +62,11 @@ RESTART_S = (
 )
 """Buckets from the pause of an elastic run to the default timeout of `init_process_group`."""
 
+CLEANED_UP_PER_STEP = 2_000
+"""A tick also ends after this many waits, replies and ranks of what has expired. One session can
+have thousands, and each costs up to 30 µs. A timeout whose error is costly counts as several.
+"""
+
 DeadlineKey = tuple[str, str | int, int]
 """One of ("session", id, 0), ("hello" or "idle", connection, 0), ("run" or "forget", run id, 0),
 ("wait", session, request), ("round", serial, 0), ("store" or "wake", listener, 0), ("greet",

@@ -224,3 +224,15 @@ def test_a_report_keeps_no_text_longer_than_a_message_could(lab: Lab) -> None:
     node.beat()
     (line,) = lab.reported("barrier_failed")
     assert len(str(line.fields["reason"])) == limits.TEXT_CHARS_MAX
+
+
+def test_l10_a_heartbeat_ends_only_a_portion_of_the_large_waits_that_were_given_up(
+    lab: Lab,
+) -> None:
+    (node,) = lab.world("a")
+    for _ in range(3):
+        node.ask(msg.KvMultiGet(keys=list(map(str, range(16_000))), timeout_ms=60_000))
+    (session,) = lab.core.tables.sessions.values()
+    for left in (2, 1, 0):
+        node.ask(msg.Heartbeat(settled=1_000))
+        assert len(session.parked) == left

@@ -312,6 +312,13 @@ async def test_a_reader_is_cut_only_if_its_answers_keep_too_many_old_values_aliv
     await until(lambda: run.pinned.used == 0)
 
 
+def test_t13_even_an_empty_answer_counts_while_it_waits() -> None:
+    pinned = backlog.Pinned()
+    for _ in range(1_000):
+        pinned.change(msg.KvValues(values=[b""]), 1)
+    assert pinned.used > 235_000
+
+
 async def test_t13_a_report_that_waits_counts_by_its_real_size(rig: Rig) -> None:
     node = await rig.node("a", 60)
     (end,) = rig.server._connections.values()

@@ -103,6 +103,8 @@ def test_b04c_the_timeout_names_other_runs_that_wait_on_this_server(lab: Lab) ->
     lab.node("b", run="x2").join()
     beat_all(lab, [a], 4)
     assert "Other runs are waiting for nodes on this server: 'x2' (1 node)" in a.refusal()
+    a.leave("failed", detail=a.refusal())
+    assert "x2" not in repr(lab.core.tables.histories.of_run["x1"].newest)
 
 
 def test_b08_a_new_node_renews_all_join_timeouts(lab: Lab) -> None:
