@@ -2,13 +2,15 @@
 
 import os
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from rdzv.torch import elastic
-from tests.kit.roles import report
+from tests.kit.roles import EVENTS, report
+from tests.kit.wait import TIMEOUT_S, stays, until
 
 
 def stages(**_: object) -> None:
@@ -49,6 +51,7 @@ def unseeded_replicas(**_: object) -> None:
             model = torch.nn.Linear(1, 1)
             torch.nn.init.constant_(model.weight, world.rank)
             fully_shard(model, mesh=mesh)
+            model(torch.ones(1))  # This leaves the root unsharded.
             own = {"rank": world.rank, "odd": object()}
             world.restore(model, torch.optim.SGD(model.parameters()), own, load=lambda: None)
             report("replica", rank=own["rank"], weight=model.weight.to_local().item())
@@ -75,3 +78,21 @@ def random_buffers(**_: object) -> None:
             groups = mesh.get_group("copy"), dist.new_group(timeout=timedelta(seconds=99))
             timeouts = [one._get_backend(torch.device("cpu")).options._timeout for one in groups]
             report("mesh", timeouts=[one.total_seconds() for one in timeouts])
+
+
+def builds_slowly(**_: object) -> None:
+    """With SLOW, the model is built only once the other node has been asked to leave."""
+    for world in elastic():
+        with world:
+            report("builds")
+            if "SLOW" in os.environ:
+                asked = Path(os.environ[EVENTS]).with_name("asked")
+                until(asked.exists, TIMEOUT_S, "the other node has its signal")
+                stays(lambda: True, 3.0, "the build goes on")
+            model = torch.nn.Linear(1, 1)
+            optimizer = torch.optim.SGD(model.parameters())
+            world.restore(model, optimizer, load=lambda: None)
+            report("restored", source=world.restored_from)
+            while True:
+                dist.all_reduce(torch.zeros(1))
+                optimizer.step()

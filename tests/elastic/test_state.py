@@ -114,6 +114,19 @@ def test_a_mesh_gets_the_timeout_of_the_loop_and_a_warning_if_its_buffers_differ
     assert ("differ between its shards" in node.log) != is_seeded
 
 
+def test_a_node_that_leaves_hands_its_state_to_a_newcomer_that_still_builds_its_model(
+    cluster: Cluster,
+) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0"})
+    old = job.add("pipelines:builds_slowly")
+    old.wait_for("restored")
+    new = job.add("pipelines:builds_slowly", environment={"SLOW": "1"})
+    new.wait_for("builds")
+    old.signal(signal.SIGTERM)
+    (cluster.folder / "asked").touch()
+    assert new.wait_for("restored")["source"] == "peer"
+
+
 def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", restarts=0)
     (first,) = job.start(1)

@@ -72,8 +72,8 @@ class Absence:
     @property
     def _was_given_up(self) -> bool:
         """True if the same server has ended this node's session since its last world began."""
-        then, now = self._session, self._current_session()
-        return then is not None and now is not None and then[0] == now[0] and then != now
+        then, now = self._session, self._engine.welcome
+        return bool(then and now and then[0] == now.epoch and then[1] != now.session)
 
     def _current_session(self) -> tuple[int, int] | None:
         welcome = self._engine.welcome
@@ -84,10 +84,12 @@ class Absence:
         if own is not None:
             if joined.fence.epoch == own.fence.epoch:
                 return joined.fence.generation > own.number + 1
-            # During a suspension, the job may have been started again. A server that has lost its
-            # state counts from 1, and one that has only forgotten the run counts on.
+            # A server that has lost its state counts from 1. One that has only restarted counts on.
             welcome = self._engine.welcome
             remembers = welcome and welcome.epoch <= own.fence.epoch < joined.fence.epoch
+            if remembers and joined.fence.generation > own.number + 1:
+                return True
+            # During a suspension, the job may have been started again.
             is_next = remembers and joined.fence.generation == own.number + 1
             return self._woke_at > -math.inf and joined.fence.generation > 1 and not is_next
         if joined.idle_ms is None:
@@ -116,8 +118,8 @@ class Absence:
             return True
         if own is None:
             return False
-        if isinstance(reply, msg.Error) and self._was_given_up and own.world_size > 1:
-            return True  # No world will show whether the others went on.
+        if self._was_given_up and own.world_size > 1:
+            return True  # Only a new world could show that the others have waited.
         if time.monotonic() > self._late_at and has_other_survivors(own):
             return True
         # The server cannot tell us, or has not yet. After a lease, the others go on alone.

@@ -64,6 +64,11 @@ last collective's tensors. 2.13 is the oldest version that we know to be safe.
 
 ELASTIC_RANKS = "rdzv/elastic_ranks"
 
+RESTORES = "rdzv/restores"
+"""The job hands over an optimizer. Otherwise a newcomer would learn that only in `world.restore`,
+and count as a rank that needs no state while it builds its model.
+"""
+
 _GLOO_SOURCE = re.compile(r"/gloo/[\w/.-]+\.(?:cc|cpp|cu|h):\d+\] ?")
 """gloo names a line of its source. A path of the script may have a folder of that name too."""
 
@@ -299,7 +304,10 @@ class Groups:
         rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         store, self._first_store = self._first_store, None
         if stay.environment:
-            self._init(open_store(stay, self._timeout), rank, size)
+            store = open_store(stay, self._timeout)
+            if self._link.counts_steps:
+                store.set(RESTORES, "")
+            self._init(store, rank, size)
         else:
             # The other ranks may be in a plain init_process_group, so do exactly what that does.
             if store is None:
@@ -314,6 +322,8 @@ class Groups:
                 return False
         if self._nccl:
             self._touch()
+        if stay.environment and not self._link.counts_steps and store.check([RESTORES]):
+            self._link.counts_steps = True
         return True
 
     def _init(self, store: dist.Store, rank: int, size: int) -> None:

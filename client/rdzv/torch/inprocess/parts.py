@@ -6,7 +6,7 @@ import hashlib
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
 import torch
 import torch.distributed as dist
@@ -118,6 +118,7 @@ class Parts:
         """The state of each object in its first world, until another is loaded into it."""
         self._dicts, self._settings = Dicts(dicts), _Settings(self._groups)
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
+        _reshard(inner)
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
         self.freezing = Freezing(self.parameters, self.optimizers)
@@ -384,6 +385,13 @@ class Parts:
         with self.freezing.thawed(self.freezing.reduced):
             for wrapper in self.wrappers:
                 _rewrap(wrapper)
+
+
+def _reshard(modules: list[torch.nn.Module]) -> None:
+    """After a forward pass, FSDP2's root has plain weights that no optimizer knows."""
+    for one in modules:
+        if any(base.__name__ == "FSDPModule" for base in type(one).__mro__):
+            cast("Any", one).reshard()
 
 
 def _bit(number: int) -> int:

@@ -89,6 +89,8 @@ class Supervisor:
         """No node of the world will be left to carry its state on."""
         self._needed = False
         """These workers have the state, and no others have brought it into the new world."""
+        self._is_cut_short = False
+        """A newcomer has ended the world at any point. Busy workers are not to blame for that."""
         self._new, self._late, self._newcomers = True, False, ""
         self.crash = ""
         """The unexpected error that has ended the thread's work."""
@@ -343,7 +345,8 @@ class Supervisor:
             return
         begun = [worker.said[Did.HOLD].steps for worker in pool.workers]
         if None in begun:  # No step tells them where to stop, or gives the other signals time.
-            if generation.ended.kind != "scale_up":
+            self._is_cut_short = generation.ended.kind == "scale_up"
+            if not self._is_cut_short:
                 until(self._leaving, FOLLOW_S / 2)
                 self._ask_who_stays(generation, until)
             return
@@ -380,6 +383,7 @@ class Supervisor:
         pool = self._pool
         if pool.silent(Did.ENTER):
             return
+        self._is_cut_short = False
         if (worker := pool.silent(Did.CONNECT, Did.RESTORE)) and self._node.store_ended:
             text = "the server restarted, so the workers need a new store"
             worker.said.setdefault(Did.BREAK, Update(Did.BREAK, pool.world, text))
@@ -543,7 +547,7 @@ class Supervisor:
 
     def _check_deadlines(self, now: float) -> None:
         limit = f"{self._timeout_s:g} s (pause_timeout)"
-        if self._needed:
+        if self._needed or self._is_cut_short:
             self._enter_by = self._busy_since + self._patience_s
             limit = f"{self._patience_s:g} s (join_timeout)"
         elif self._busy_since < math.inf:

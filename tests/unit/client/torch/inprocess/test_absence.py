@@ -66,6 +66,15 @@ def test_a_suspended_job_keeps_its_state_if_a_restarted_server_has_only_forgotte
     assert absence.has_missed_a_world(LAST, joined) is outdated
 
 
+@pytest.mark.parametrize(("number", "outdated"), [(6, False), (7, True)])
+def test_s39_a_missed_generation_counts_also_after_a_restart_of_the_server(
+    number: int, outdated: bool
+) -> None:
+    engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=1))
+    joined: Any = SimpleNamespace(fence=Fence(2, number))
+    assert Absence(engine).has_missed_a_world(LAST, joined) is outdated
+
+
 def test_s39_the_only_node_of_a_world_is_left_behind_by_a_suspension_but_not_by_an_outage(
     clock: SimpleNamespace,
 ) -> None:
@@ -150,13 +159,15 @@ def test_s39_a_node_that_cannot_join_in_time_is_left_behind_if_another_has_survi
         (ErrorCode.RUN_CLOSED, 1, 1, False),
         (ErrorCode.JOIN_TIMEOUT, 1, 2, True),
         (ErrorCode.JOIN_TIMEOUT, 2, 2, False),
+        (None, 1, 2, True),
     ],
 )
-def test_s39_a_refused_node_is_left_behind_if_the_job_could_go_on_without_it(
-    code: ErrorCode, epoch: int, session: int, is_behind: bool
+def test_s39_a_node_without_a_new_world_is_left_behind_if_the_job_could_go_on_without_it(
+    code: ErrorCode | None, epoch: int, session: int, is_behind: bool
 ) -> None:
     engine: Any = SimpleNamespace(lease_s=10.0, away_s=0.0, connected=True)
     engine.welcome = SimpleNamespace(epoch=1, session=1)
     absence = Absence(engine)
     engine.welcome = SimpleNamespace(epoch=epoch, session=session)
-    assert absence.is_left_behind(LAST, Error(code=code, message="no"), 0.0) is is_behind
+    reply = None if code is None else Error(code=code, message="no")
+    assert absence.is_left_behind(LAST, reply, 0.0) is is_behind

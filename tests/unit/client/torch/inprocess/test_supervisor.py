@@ -18,7 +18,7 @@ from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Up
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.patience import LEAVING_S
 from rdzv.torch.inprocess.pool import Pool
-from rdzv.torch.inprocess.shapes import PAUSE_KEY, NodeShape, ranks_of
+from rdzv.torch.inprocess.shapes import PAUSE_KEY, STATE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import Supervisor
 from rdzv.torch.node import Node
 from rdzv_proto.limits import REJOIN_S
@@ -396,6 +396,22 @@ def test_a_busy_worker_with_the_only_state_is_waited_for(cluster: Cluster) -> No
     stays(lambda: not busy.restarts, 3.5, "the evaluation goes on")
     busy.node.client.options = dataclasses.replace(busy.node.client.options, join_timeout_s=0)
     until(lambda: busy.restarts, TIMEOUT_S, "this wait has a deadline too")
+
+
+def test_a_newcomer_gets_no_worker_restarted_that_has_no_step_to_stop_at(cluster: Cluster) -> None:
+    cluster.server()
+    busy = Host(cluster, "a", timeout_s=2.0)
+    busy.enters()
+    until(lambda: busy.supervisor._up, TIMEOUT_S, "it is up")
+    new = Host(cluster, "b")
+    busy.gets(Do.HOLD)
+    busy.say(Did.HOLD)
+    busy.shuts()
+    busy.gets(Do.ENTER)
+    while new._channel.receive().what is not Do.ENTER:  # type: ignore[union-attr]
+        pass
+    new.node.client.generation.kv.set(STATE_KEY, "")  # type: ignore[union-attr]
+    stays(lambda: not busy.restarts, 3.5, "its setup goes on")
 
 
 def test_a_newcomer_whose_init_times_out_does_not_make_a_busy_worker_a_hanging_one(
