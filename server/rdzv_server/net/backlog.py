@@ -69,7 +69,7 @@ ITEM_BYTES = 1_000
 """Each record or waiting answer counts this much extra, because storage takes time per record."""
 
 ROW_BYTES = 100
-"""The memory overhead of a row in a page, or of a postponed request."""
+"""The memory overhead of a row in a page."""
 
 ANSWER_BYTES = 500
 """A waiting answer counts twice its memory, because each full collection has to visit it."""

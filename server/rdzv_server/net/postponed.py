@@ -7,13 +7,16 @@ from msgspec.structs import replace
 
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import Codec
-from rdzv_server.net.backlog import REPORTS, ROW_BYTES, Answer, Backlog, has_shared_result, is_bulk
+from rdzv_server.net.backlog import REPORTS, Answer, Backlog, has_shared_result, is_bulk
 
 PINNED_BYTES_MAX = 256 << 20
 """A run's waiting answers may keep alive four versions of everything that its keys can hold."""
 
 POSTPONED_BYTES_MAX = 2 << 20
 """A connection is read this far ahead to find its heartbeats. The largest request is smaller."""
+
+REQUEST_BYTES = 160
+"""The memory that a waiting request takes beside its body."""
 
 
 class Owner(Protocol):
@@ -69,7 +72,7 @@ class Postponed:
         self._requests.append(
             _Request(request_id, bytes(body), is_bulk(message), has_shared_result(message))
         )
-        self.request_bytes += ROW_BYTES + len(body)
+        self.request_bytes += REQUEST_BYTES + len(body)
         self.schedule()
 
     def overtake(self, beat: msg.Heartbeat) -> msg.Heartbeat:
@@ -123,6 +126,6 @@ class Postponed:
         # own limit is too tight here: other writes keep it full, and this one would starve.
         if not (self._answers or self._backlog.held or self._backlog.overdrawn):
             body = self._requests.popleft().body
-            self.request_bytes -= ROW_BYTES + len(body)
+            self.request_bytes -= REQUEST_BYTES + len(body)
             self._connection.take_postponed(body)
         self.schedule()

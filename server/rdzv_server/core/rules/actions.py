@@ -31,7 +31,7 @@ def perform(tables: Tables, connection: ConnectionState, ask: Action) -> msg.Don
     run = rights.visible_run(tables, connection.grant, ask.run)
     by = _actor(connection)
     if not isinstance(ask, msg.Undrain) and ask.detail:
-        by += f": {ask.detail}"
+        by += f": {words.without_other_runs(ask.detail)}"
     match ask:
         case msg.CloseRun():
             done, effect = _close(tables, run, by), ""

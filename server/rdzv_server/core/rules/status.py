@@ -69,9 +69,11 @@ def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
 
 def list_runs(tables: Tables, grant: Grant, ask: msg.ListRuns) -> msg.Runs:
     """Return one page of the runs that the grant covers, or the one run that was asked for."""
+    if ask.only and not grant.covers(ask.only):
+        raise rights.unknown_run(ask.only)
     known = tables.runs.keys() | _forgotten(tables, ask) if ask.past_ms else tables.runs.keys()
     if ask.only:
-        if not grant.covers(ask.only) or ask.only not in known:
+        if ask.only not in known:
             raise rights.unknown_run(ask.only)
         return msg.Runs(runs=[_diagnosed(tables, grant, ask.only, whole=True)])
     # Rights come first. Otherwise the time would show how many other runs sort after a name.
