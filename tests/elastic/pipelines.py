@@ -73,6 +73,7 @@ def random_buffers(**_: object) -> None:
             mesh = dist.init_device_mesh("cpu", (1, world.size), mesh_dim_names=("copy", "shard"))
             model = torch.nn.Linear(2, 2)
             model.register_buffer("features", torch.randn(2))
+            model.register_buffer("slice", torch.ones(2) * world.rank, persistent=False)
             fully_shard(model, mesh=mesh)
             world.restore(model, torch.optim.SGD(model.parameters()), load=lambda: None)
             groups = mesh.get_group("copy"), dist.new_group(timeout=timedelta(seconds=99))

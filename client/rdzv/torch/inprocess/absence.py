@@ -39,13 +39,15 @@ class Absence:
         self._session = self._current_session()
         self._outage_seen_at = -math.inf
         self._late_at = math.inf
+        self._longest_away_s = 0.0
 
     def hold_join(self, *, held: bool) -> None:
         """A worker that does not answer keeps its node from joining, and from hearing of worlds."""
         self._late_at = time.monotonic() + REJOIN_S if held else math.inf
 
     def sees_new_outage(self) -> bool:
-        """Return True once each time that the server is lost."""
+        """Return True once each time that the server is lost. Call this every `CHECK_S`."""
+        self._longest_away_s = max(self._longest_away_s, self._engine.away_s)
         if self._engine.connected or self._engine.away_s > time.monotonic() - self._outage_seen_at:
             return False
         self._outage_seen_at = time.monotonic()
@@ -63,6 +65,7 @@ class Absence:
     def end(self) -> None:
         """The workers enter a world, which gives them the job's state."""
         self._woke_at, self._session = -math.inf, self._current_session()
+        self._longest_away_s = 0.0
 
     @property
     def in_touch(self) -> bool:
@@ -71,9 +74,13 @@ class Absence:
 
     @property
     def _was_given_up(self) -> bool:
-        """True if the same server has ended this node's session since its last world began."""
+        """True if the same server has ended this node's session since its last world began.
+
+        A short reset ends it too, but gives the others no time to get ahead.
+        """
         then, now = self._session, self._engine.welcome
-        return bool(then and now and then[0] == now.epoch and then[1] != now.session)
+        was_long = self._longest_away_s > self._engine.lease_s / 2 or self._woke_at > -math.inf
+        return was_long and bool(then and now and then[0] == now.epoch and then[1] != now.session)
 
     def _current_session(self) -> tuple[int, int] | None:
         welcome = self._engine.welcome

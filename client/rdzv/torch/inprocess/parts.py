@@ -205,8 +205,13 @@ class Parts:
         return [one for one in self.parameters if one not in wrapped and not is_sharded(one)]
 
     def unsharded(self) -> list[torch.Tensor]:
-        """Return the weights and buffers of which each rank has a whole copy."""
-        buffers = [one for module in self.modules for one in module.buffers()]
+        """Return the weights and saved buffers of which each rank has a whole copy."""
+        buffers = [
+            one
+            for module in self.all_modules
+            for name, one in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set
+        ]
         whole = (one for one in (*self.parameters, *buffers) if not is_sharded(one))
         return [one.detach() for one in whole if is_readable(one)]
 

@@ -344,7 +344,8 @@ class Supervisor:
         if not until(lambda: not pool.silent(Did.HOLD), self._timeout_s):
             return
         begun = [worker.said[Did.HOLD].steps for worker in pool.workers]
-        if None in begun:  # No step tells them where to stop, or gives the other signals time.
+        is_empty = self._new and self._newcomers and self._leaving()  # It has nothing to hand over.
+        if None in begun or is_empty:  # No step says where to stop, or gives other signals time.
             self._is_cut_short = generation.ended.kind == "scale_up"
             if not self._is_cut_short:
                 until(self._leaving, FOLLOW_S / 2)
@@ -441,6 +442,7 @@ class Supervisor:
             self._paused_at = time.monotonic()
         self._pool.order(Do.SHUT, reason)
         self._between_worlds = True
+        self._is_cut_short &= generation.ended.kind == "scale_up"  # A timeout shows a hang.
         self._needed |= not (self._new or self._retries)  # The other holders may be gone.
         began, limit_s = time.monotonic(), self._timeout_s
         self._absence.hold_join(held=True)

@@ -152,22 +152,24 @@ def test_s39_a_node_that_cannot_join_in_time_is_left_behind_if_another_has_survi
 
 
 @pytest.mark.parametrize(
-    ("code", "epoch", "session", "is_behind"),
+    ("code", "epoch", "session", "away_s", "is_behind"),
     [
-        (ErrorCode.POLICY_MISMATCH, 2, 1, True),
-        (ErrorCode.RUN_CLOSED, 1, 2, True),
-        (ErrorCode.RUN_CLOSED, 1, 1, False),
-        (ErrorCode.JOIN_TIMEOUT, 1, 2, True),
-        (ErrorCode.JOIN_TIMEOUT, 2, 2, False),
-        (None, 1, 2, True),
+        (ErrorCode.POLICY_MISMATCH, 2, 1, 30, True),
+        (ErrorCode.RUN_CLOSED, 1, 2, 30, True),
+        (ErrorCode.RUN_CLOSED, 1, 1, 30, False),
+        (ErrorCode.JOIN_TIMEOUT, 1, 2, 30, True),
+        (ErrorCode.JOIN_TIMEOUT, 2, 2, 30, False),
+        (None, 1, 2, 30, True),
+        (None, 1, 2, 2, False),
     ],
 )
 def test_s39_a_node_without_a_new_world_is_left_behind_if_the_job_could_go_on_without_it(
-    code: ErrorCode | None, epoch: int, session: int, is_behind: bool
+    code: ErrorCode | None, epoch: int, session: int, away_s: float, is_behind: bool
 ) -> None:
     engine: Any = SimpleNamespace(lease_s=10.0, away_s=0.0, connected=True)
     engine.welcome = SimpleNamespace(epoch=1, session=1)
-    absence = Absence(engine)
-    engine.welcome = SimpleNamespace(epoch=epoch, session=session)
+    absence, engine.away_s = Absence(engine), away_s
+    absence.sees_new_outage()
+    engine.welcome, engine.away_s = SimpleNamespace(epoch=epoch, session=session), 0.0
     reply = None if code is None else Error(code=code, message="no")
     assert absence.is_left_behind(LAST, reply, 0.0) is is_behind

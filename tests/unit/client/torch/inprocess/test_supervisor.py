@@ -412,6 +412,27 @@ def test_a_newcomer_gets_no_worker_restarted_that_has_no_step_to_stop_at(cluster
         pass
     new.node.client.generation.kv.set(STATE_KEY, "")  # type: ignore[union-attr]
     stays(lambda: not busy.restarts, 3.5, "its setup goes on")
+    new.world = new.pool.world
+    new.say(Did.BREAK, "its init has timed out")
+    for host in (new, busy):
+        host.shuts()
+    until(lambda: busy.restarts, TIMEOUT_S, "it counts as hanging")
+
+
+def test_a_newcomer_without_the_state_leaves_without_a_last_step(cluster: Cluster) -> None:
+    other, old = pair(cluster)
+    new = Host(cluster, "c")
+    new.gets(Do.STAND_BY)
+    other.sock.close()
+    old.shuts()
+    old.enters()
+    new.gets(Do.ENTER)
+    new.say(Did.ENTER)
+    new.supervisor.leave("a test")
+    for host in (new, old):
+        host.gets(Do.HOLD)
+        host.say(Did.HOLD, steps=0)
+    new.shuts()
 
 
 def test_a_newcomer_whose_init_times_out_does_not_make_a_busy_worker_a_hanging_one(
