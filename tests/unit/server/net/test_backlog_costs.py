@@ -1,5 +1,8 @@
 """What a waiting answer counts against its run."""
 
+import tracemalloc
+from unittest.mock import Mock
+
 import pytest
 
 from rdzv_proto import messages as msg
@@ -7,6 +10,7 @@ from rdzv_server.core import events
 from rdzv_server.net import backlog
 from rdzv_server.net.backlog import Backlogs
 from rdzv_server.net.pacing import Share
+from rdzv_server.net.postponed import Postponed
 from tests.lab import some
 from tests.unit.server.net.turns import Loop
 
@@ -44,8 +48,19 @@ def test_waiting_pages_count_the_names_that_they_keep_alive_once(page: msg.AnyRe
     pinned.change(page, 1)
     first = pinned.used
     pinned.change(page, 1)
-    assert first > 250
-    assert pinned.used - first == backlog._rows_bytes(page) >= backlog.ROW_BYTES
+    assert first - backlog.ANSWER_BYTES > 250
+    again = pinned.used - first - backlog.ANSWER_BYTES
+    assert again == backlog._rows_bytes(page) >= backlog.ROW_BYTES
+
+
+def test_t15_waiting_requests_count_at_least_the_memory_that_they_take() -> None:
+    queue, ask = Postponed(Mock(counted_bytes=1), Mock()), msg.KvGet(key="k")
+    tracemalloc.start()
+    for number in range(1_000, 11_000):
+        queue.add_request(number, b"%18d" % number, ask)
+    taken, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert queue.request_bytes >= taken
 
 
 def test_pushes_for_single_members_count_like_one_for_all_and_with_their_text() -> None:

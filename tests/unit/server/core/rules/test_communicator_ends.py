@@ -315,6 +315,15 @@ def test_the_status_shows_states_and_who_is_missing(lab: Lab) -> None:
     assert "could not create its communicator: no" in shown.reason
 
 
+def test_t13_the_status_keeps_no_more_of_a_lost_rank_than_it_sends(lab: Lab) -> None:
+    _, (_, b) = team(lab)
+    b.get()
+    (attempt,) = some(lab.run().generation).communicators.attempts()
+    attempt.gone[0] = "x" * 1_000
+    (shown,) = communicator_ends.show(lab.core.tables, lab.run())
+    assert list(map(len, shown.missing)) == [128]
+
+
 def test_all_minters_that_are_missing_are_named(lab: Lab) -> None:
     _, all_of = processes(lab, 4)
     all_of[2].get(4, n_ids=2)

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Policy
+from rdzv_proto.messages import CloseRun, Policy, ShowHistory
 from rdzv_server.core.events import StorageTrouble
 from rdzv_server.core.rules import generations
 from rdzv_server.core.rules.views import PROGRESS_S
@@ -103,8 +103,25 @@ def test_b04c_the_timeout_names_other_runs_that_wait_on_this_server(lab: Lab) ->
     lab.node("b", run="x2").join()
     beat_all(lab, [a], 4)
     assert "Other runs are waiting for nodes on this server: 'x2' (1 node)" in a.refusal()
-    a.leave("failed", detail=a.refusal())
-    assert "x2" not in repr(lab.core.tables.histories.of_run["x1"].newest)
+
+
+@pytest.mark.parametrize("how", ["leave", "close"])
+def test_t3_a_node_that_repeats_its_timeout_shows_no_other_run_to_readers(
+    lab: Lab, how: str
+) -> None:
+    a, b = lab.world("a", "b", rules=policy(2, join_timeout_s=3))
+    a.join()
+    lab.node("c", run="secret").join()
+    beat_all(lab, [a, b], 4)
+    text = a.refusal()
+    if how == "leave":
+        a.leave("failed", detail=text)
+    else:
+        a.ask(CloseRun(run=RUN, detail=text))
+    shown = repr((lab.send(lab.admin(), 2, ShowHistory(run=RUN)), lab.status()))
+    assert "secret" in text
+    assert "only 1 of min 2" in shown
+    assert "secret" not in shown
 
 
 def test_b08_a_new_node_renews_all_join_timeouts(lab: Lab) -> None:
