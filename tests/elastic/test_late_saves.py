@@ -92,7 +92,9 @@ def test_a_rank_that_only_waits_for_a_save_gives_its_node_no_more_time(cluster: 
     assert not node.wait_for("waits")["is_under_way"]
     node.logs(ELASTIC)
     node.signal(signal.SIGTERM)
-    node.logs("leaves the job")
+    # The agent takes SIGTERM over at torchrun's next poll. Until then, its workers get the signal.
+    endings = "leaves the job", "cannot go on: local worker"
+    until(lambda: any(one in node.log for one in endings), TIMEOUT_S, "it stops waiting")
     node.wait_for("cleanup")
 
 
