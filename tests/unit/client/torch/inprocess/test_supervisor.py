@@ -96,6 +96,18 @@ def pair(cluster: Cluster, timeout_s: float = TIMEOUT_S) -> tuple[Host, Host]:
     return a, b
 
 
+def replace_beside(cluster: Cluster, other: Host, busy: Host) -> Host:
+    """Let a spare take the other's place in a world that the busy worker does not enter."""
+    spare = Host(cluster, "c")
+    spare.gets(Do.STAND_BY)
+    other.sock.close()
+    busy.shuts()
+    busy.gets(Do.ENTER)
+    spare.gets(Do.ENTER)
+    spare.say(Did.ENTER)
+    return spare
+
+
 def stop_after_one_step(hosts: Sequence[Host]) -> None:
     for host in hosts:
         host.gets(Do.HOLD)
@@ -386,13 +398,7 @@ def test_a_drain_does_not_wait_for_the_step_of_a_worker_that_hangs(cluster: Clus
 def test_a_busy_worker_with_the_only_state_is_waited_for(cluster: Cluster) -> None:
     other, busy = pair(cluster, timeout_s=2.0)
     until(lambda: busy.supervisor._up, TIMEOUT_S, "it has the state")
-    spare = Host(cluster, "c")
-    spare.gets(Do.STAND_BY)
-    other.sock.close()
-    busy.shuts()
-    busy.gets(Do.ENTER)
-    spare.gets(Do.ENTER)
-    spare.say(Did.ENTER)
+    replace_beside(cluster, other, busy)
     stays(lambda: not busy.restarts, 3.5, "the evaluation goes on")
     busy.node.client.options = dataclasses.replace(busy.node.client.options, join_timeout_s=0)
     until(lambda: busy.restarts, TIMEOUT_S, "this wait has a deadline too")
@@ -439,13 +445,7 @@ def test_a_newcomer_whose_init_times_out_does_not_make_a_busy_worker_a_hanging_o
     cluster: Cluster,
 ) -> None:
     other, busy = pair(cluster)
-    spare = Host(cluster, "c")
-    spare.gets(Do.STAND_BY)
-    other.sock.close()
-    busy.shuts()
-    busy.gets(Do.ENTER)
-    spare.gets(Do.ENTER)
-    spare.say(Did.ENTER)
+    spare = replace_beside(cluster, other, busy)
     spare.say(Did.BREAK, "its init has timed out")
     for host in (spare, busy):
         host.shuts()
