@@ -98,7 +98,7 @@ def test_s39_stages_keep_their_state_if_they_have_made_the_same_iterations(
 
 
 def test_workers_that_are_not_elastic_share_only_the_weights_of_replicas(cluster: Cluster) -> None:
-    node = Job(cluster, "1", nproc=2, conf={"elastic": "no"}).add("pipelines:unseeded_replicas")
+    node = Job(cluster, "1", nproc=2, conf={"elastic": "no"}).add("meshes:unseeded_replicas")
     succeed([node])
     assert {one["rank"]: one["weight"] for one in node.events("replica")} == {0: 0, 1: 0}
 
@@ -108,7 +108,7 @@ def test_a_mesh_gets_the_timeout_of_the_loop_and_a_warning_if_its_buffers_differ
     cluster: Cluster, is_seeded: bool
 ) -> None:
     environment = {"SEEDED": "1"} if is_seeded else {}
-    node = Job(cluster, "1", nproc=2).add("pipelines:random_buffers", environment=environment)
+    node = Job(cluster, "1", nproc=2).add("meshes:random_buffers", environment=environment)
     succeed([node])
     assert [one["timeouts"] for one in node.events("mesh")] == [[123, 99], [123, 99]]
     assert ("differ between its shards" in node.log) != is_seeded
@@ -118,12 +118,11 @@ def test_a_node_that_leaves_hands_its_state_to_a_newcomer_that_still_builds_its_
     cluster: Cluster,
 ) -> None:
     job = Job(cluster, "1:2", conf={"last_call_timeout": "0"})
-    old = job.add("pipelines:builds_slowly")
+    old = job.add("meshes:builds_slowly")
     old.wait_for("restored")
-    new = job.add("pipelines:builds_slowly", environment={"SLOW": "1"})
+    new = job.add("meshes:builds_slowly", environment={"SLOW": "1"})
     new.wait_for("builds")
     old.signal(signal.SIGTERM)
-    (cluster.folder / "asked").touch()
     assert new.wait_for("restored")["source"] == "peer"
 
 

@@ -53,7 +53,9 @@ FORMATS: dict[int, dict[str, Any]] = {
 """Never edit an entry. Raise `EXCHANGE_FORMAT`, and add one."""
 
 FORMATS[5] = FORMATS[4] | {"iteration of a stage": 1 << 20}
-FORMATS[6] = FORMATS[5] | {"at the start": FORMATS[5]["at the start"][:-1] + "3"}
+FORMATS[6] = FORMATS[5] | {
+    "at the start": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3"
+}
 
 
 class Survivor(Courier):

@@ -1,0 +1,67 @@
+"""Scripts that build their model in each world, as those with a device mesh must."""
+
+import os
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from rdzv.torch import elastic
+from tests.kit.roles import report
+from tests.kit.wait import TIMEOUT_S, until
+
+
+def unseeded_replicas(**_: object) -> None:
+    """Each rank is a replica with its own weights, and with state that cannot be sent."""
+    from torch.distributed.fsdp import fully_shard
+
+    for world in elastic():
+        with world:
+            mesh = dist.init_device_mesh("cpu", (world.size, 1), mesh_dim_names=("copy", "shard"))
+            model = torch.nn.Linear(1, 1)
+            torch.nn.init.constant_(model.weight, world.rank)
+            fully_shard(model, mesh=mesh)
+            model(torch.ones(1))  # This leaves the root unsharded.
+            own = {"rank": world.rank, "odd": object()}
+            world.restore(model, torch.optim.SGD(model.parameters()), own, load=lambda: None)
+            report("replica", rank=own["rank"], weight=model.weight.to_local().item())
+
+
+def random_buffers(**_: object) -> None:
+    """Each rank has one shard, and a buffer that differs unless SEEDED is set."""
+    from torch.distributed.fsdp import fully_shard
+
+    for world in elastic(timeout=timedelta(seconds=123)):
+        with world:
+            torch.manual_seed(0 if "SEEDED" in os.environ else world.rank)
+            mesh = dist.init_device_mesh("cpu", (1, world.size), mesh_dim_names=("copy", "shard"))
+            model = torch.nn.Linear(2, 2)
+            model.register_buffer("features", torch.randn(2))
+            model.register_buffer("slice", torch.ones(2) * world.rank, persistent=False)
+            fully_shard(model, mesh=mesh)
+            world.restore(model, torch.optim.SGD(model.parameters()), load=lambda: None)
+            groups = mesh.get_group("copy"), dist.new_group(timeout=timedelta(seconds=99))
+            timeouts = [one._get_backend(torch.device("cpu")).options._timeout for one in groups]
+            report("mesh", timeouts=[one.total_seconds() for one in timeouts])
+
+
+def builds_slowly(**_: object) -> None:
+    """With SLOW, the model is built only once the other node has named its last step, or left."""
+    for world in elastic():
+        with world:
+            report("builds")
+            if "SLOW" in os.environ:
+                _await_departure(world._trainer)
+            model = torch.nn.Linear(1, 1)
+            optimizer = torch.optim.SGD(model.parameters())
+            world.restore(model, optimizer, load=lambda: None)
+            report("restored", source=world.restored_from)
+            while True:
+                dist.all_reduce(torch.zeros(1))
+                optimizer.step()
+
+
+def _await_departure(trainer: Any) -> None:
+    stay = trainer._link.stay
+    until(lambda: stay.last or stay.over, TIMEOUT_S, "the other node leaves")
