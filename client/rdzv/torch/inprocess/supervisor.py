@@ -21,6 +21,7 @@ from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.completion import Completion
 from rdzv.torch.inprocess.departure import Departure
 from rdzv.torch.inprocess.endings import ClosedError, DetachedError, FailedError, RestartError
+from rdzv.torch.inprocess.entry import EntryDeadline, Limit
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.patience import (
     AGREE_S,
@@ -78,19 +79,15 @@ class Supervisor:
         self._departure = Departure(pool)
         self._leaving = self._departure.of_workers
         self._failure = self._rejoins_for = ""
-        self._enter_by = self._connect_by = math.inf
+        self._connect_by = math.inf
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
         Workers that take longer may be waiting for it in a collective.
         """
         self._retries = 0
-        self._busy_since = math.inf
         self._none_stays = False
         """No node of the world will be left to carry its state on."""
-        self._needed = False
-        """These workers have the state, and no others have brought it into the new world."""
-        self._is_cut_short = False
-        """A newcomer has ended the world at any point. Busy workers are not to blame for that."""
+        self._entry = EntryDeadline()
         self._new, self._late, self._newcomers = True, False, ""
         self.crash = ""
         """The unexpected error that has ended the thread's work."""
@@ -236,7 +233,8 @@ class Supervisor:
         except FailedError as failure:
             self._failure = str(failure)
             self._step_aside(str(failure))
-            only_state = self._none_stays or self._needed  # A `finally` block may be saving it.
+            # A `finally` block may be saving the only state.
+            only_state = self._none_stays or self._entry.is_needed
             return time.monotonic() + (self._patience_s if only_state else self._timeout_s)
         except RestartError as restart:
             self._step_aside(str(restart))
@@ -308,7 +306,7 @@ class Supervisor:
             """Wait while the world works. Return False if it breaks or the time is up."""
 
             def over() -> bool:
-                self._needed &= not isinstance(state.value, msg.KvValue)
+                self._entry.is_needed &= not isinstance(state.value, msg.KvValue)
                 self._note_entry(generation, entry)
                 self._report_up(generation)
                 self._complete(generation, completion)
@@ -346,8 +344,8 @@ class Supervisor:
         begun = [worker.said[Did.HOLD].steps for worker in pool.workers]
         is_empty = self._new and self._newcomers and self._leaving()  # It has nothing to hand over.
         if None in begun or is_empty:  # No step says where to stop, or gives other signals time.
-            self._is_cut_short = generation.ended.kind == "scale_up"
-            if not self._is_cut_short:
+            self._entry.is_cut_short = generation.ended.kind == "scale_up"
+            if not self._entry.is_cut_short:
                 until(self._leaving, FOLLOW_S / 2)
                 self._ask_who_stays(generation, until)
             return
@@ -384,7 +382,7 @@ class Supervisor:
         pool = self._pool
         if pool.silent(Did.ENTER):
             return
-        self._is_cut_short = False
+        self._entry.is_cut_short = False
         if (worker := pool.silent(Did.CONNECT, Did.RESTORE)) and self._node.store_ended:
             text = "the server restarted, so the workers need a new store"
             worker.said.setdefault(Did.BREAK, Update(Did.BREAK, pool.world, text))
@@ -442,12 +440,12 @@ class Supervisor:
             self._paused_at = time.monotonic()
         self._pool.order(Do.SHUT, reason)
         self._between_worlds = True
-        self._is_cut_short &= generation.ended.kind == "scale_up"  # A timeout shows a hang.
-        self._needed |= not (self._new or self._retries)  # The other holders may be gone.
+        self._entry.is_cut_short &= generation.ended.kind == "scale_up"  # A timeout shows a hang.
+        self._entry.is_needed |= not (self._new or self._retries)  # The other holders may be gone.
         began, limit_s = time.monotonic(), self._timeout_s
         self._absence.hold_join(held=True)
         self._wait(lambda: not self._pool.silent(Did.SHUT), limit_s)
-        if self._needed and not has_other_survivors(generation):
+        if self._entry.is_needed and not has_other_survivors(generation):
             limit_s = self._patience_s  # A long call may hold the GIL of the only state.
         self._wait(lambda: not self._pool.silent(Did.SHUT), began + limit_s - time.monotonic())
         if worker := self._pool.silent(Did.SHUT):
@@ -495,8 +493,8 @@ class Supervisor:
         shared = self._publish(generation, found)
         pool.next_world()
         # A restart of a busy worker, such as one that evaluates, must not cost the job its state.
-        self._needed = (len(shapes) == 1 or not self._new) and not self._retries
-        self._busy_since = min(self._busy_since, time.monotonic())
+        self._entry.is_needed = (len(shapes) == 1 or not self._new) and not self._retries
+        self._entry.start(time.monotonic())
         for worker in pool.workers:
             environment = shared | {name: str(value) for name, value in ranks[worker.pid].items()}
             worker.channel.send(
@@ -521,7 +519,7 @@ class Supervisor:
             if self._absence.sees_new_outage():
                 self._pool.ask_for_step()
             with self._absence.napping():
-                self._poll(min(deadline, self._enter_by, self._departure.deadline, now + CHECK_S))
+                self._poll(min(deadline, self._entry.at, self._departure.deadline, now + CHECK_S))
 
     def _check(self) -> None:
         pool, now = self._pool, time.monotonic()
@@ -548,18 +546,14 @@ class Supervisor:
         self._check_deadlines(now)
 
     def _check_deadlines(self, now: float) -> None:
-        limit = f"{self._timeout_s:g} s (pause_timeout)"
-        if self._needed or self._is_cut_short:
-            self._enter_by = self._busy_since + self._patience_s
-            limit = f"{self._patience_s:g} s (join_timeout)"
-        elif self._busy_since < math.inf:
-            self._enter_by = min(self._enter_by, now + self._timeout_s)
+        short = Limit(self._timeout_s, "pause_timeout")
+        long = Limit(self._patience_s, "join_timeout")
         if (stuck := self._pool.silent(Did.ENTER)) is None:
-            self._enter_by = self._busy_since = math.inf
-        elif now >= self._enter_by and self._retries:  # It may hang again, so this must count.
-            self._pool.kill()
-            raise FailedError(f"{stuck} hangs, and has made a collective fail")
-        elif now >= self._enter_by:
+            self._entry.stop()
+        elif limit := self._entry.exceeded(now, short, long):
+            if self._retries:  # It may hang again, so this must count.
+                self._pool.kill()
+                raise FailedError(f"{stuck} hangs, and has made a collective fail")
             raise RestartError(f"{stuck} did not leave the old world within {limit}")
         if self._departure.is_overdue(now):
             raise self._ending()

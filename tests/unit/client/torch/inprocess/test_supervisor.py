@@ -15,6 +15,7 @@ from rdzv.engine.latch import Latch
 from rdzv.torch.handler import RdzvHandler
 from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
+from rdzv.torch.inprocess.entry import EntryDeadline
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.patience import LEAVING_S
 from rdzv.torch.inprocess.pool import Pool
@@ -75,7 +76,7 @@ class Host:
     def sets_timeout(self, timeout_s: float) -> None:
         """Wait until the supervisor has seen the worker enter, which has the same deadline."""
         supervisor = self.supervisor
-        until(lambda: supervisor._busy_since == math.inf, TIMEOUT_S, "the worker has entered")
+        until(lambda: not supervisor._entry.is_running, TIMEOUT_S, "the worker has entered")
         supervisor._timeout_s = timeout_s
 
     @property
@@ -450,7 +451,7 @@ def test_a_newcomer_whose_init_times_out_does_not_make_a_busy_worker_a_hanging_o
     for host in (spare, busy):
         host.shuts()
     assert busy.gets(Do.ENTER).retries == 0
-    assert busy.supervisor._needed
+    assert busy.supervisor._entry.is_needed
 
 
 @pytest.mark.parametrize("shards", [("", ""), ("1", "1"), ("1", "2")], ids=str)
@@ -543,6 +544,7 @@ def test_workers_leave_the_store_of_their_first_world_too_if_it_has_ended() -> N
     pool.close()
     pool.workers.append(worker := cast("Any", SimpleNamespace(said={Did.ENTER: None})))
     me: Any = SimpleNamespace(_pool=pool, _node=SimpleNamespace(store_ended=True))
+    me._entry = EntryDeadline()
     Supervisor._note_entry(me, cast("Any", None), [])
     assert "the server restarted" in worker.said[Did.BREAK].text
 
