@@ -36,7 +36,7 @@ class Absence:
         self._napping_since = math.inf
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
-        self._session = self._current_session()
+        self._session, self._welcome = self._current_session(), engine.welcome
         self._outage_seen_at = -math.inf
         self._late_at = math.inf
         self._longest_away_s = 0.0
@@ -47,7 +47,6 @@ class Absence:
 
     def sees_new_outage(self) -> bool:
         """Return True once each time that the server is lost. Call this every `CHECK_S`."""
-        self._longest_away_s = max(self._longest_away_s, self._engine.away_s)
         if self._engine.connected or self._engine.away_s > time.monotonic() - self._outage_seen_at:
             return False
         self._outage_seen_at = time.monotonic()
@@ -55,7 +54,8 @@ class Absence:
 
     @contextlib.contextmanager
     def napping(self) -> Iterator[None]:
-        """Wrap a wait of at most `CHECK_S`. If it takes far longer, the process was suspended."""
+        """Wrap each wait of at most `CHECK_S`, to note outages and suspensions."""
+        self._longest_away_s = max(self._longest_away_s, self._engine.away_s)
         self._napping_since = time.monotonic()
         yield
         if self._overslept:
@@ -65,7 +65,7 @@ class Absence:
     def end(self) -> None:
         """The workers enter a world, which gives them the job's state."""
         self._woke_at, self._session = -math.inf, self._current_session()
-        self._longest_away_s = 0.0
+        self._longest_away_s, self._welcome = 0.0, self._engine.welcome
 
     @property
     def in_touch(self) -> bool:
@@ -91,9 +91,10 @@ class Absence:
         if own is not None:
             if joined.fence.epoch == own.fence.epoch:
                 return joined.fence.generation > own.number + 1
-            # A server that has lost its state counts from 1. One that has only restarted counts on.
-            welcome = self._engine.welcome
-            remembers = welcome and welcome.epoch <= own.fence.epoch < joined.fence.epoch
+            # A server that has only restarted counts on. With other state, its numbers say nothing.
+            then, now = self._welcome, self._engine.welcome
+            is_same_state = then and now and then.epoch == now.epoch
+            remembers = is_same_state and own.fence.epoch < joined.fence.epoch
             if remembers and joined.fence.generation > own.number + 1:
                 return True
             # During a suspension, the job may have been started again.

@@ -1,5 +1,6 @@
 """When a node's state counts as outdated."""
 
+import copy
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.torch
 
 LAST: Any = SimpleNamespace(number=5, fence=Fence(1, 5), world_size=2)
 ENGINE: Any = SimpleNamespace(
-    lease_s=10.0, away_s=0.0, connected=False, welcome=SimpleNamespace(epoch=2)
+    lease_s=10.0, away_s=0.0, connected=False, welcome=SimpleNamespace(epoch=1)
 )
 
 
@@ -42,7 +43,8 @@ def test_s39_only_a_missed_generation_makes_the_state_outdated(
 def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
     clock: SimpleNamespace, nap_s: float, number: int, outdated: bool
 ) -> None:
-    absence = Absence(ENGINE)
+    engine = copy.copy(ENGINE)
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=2)
     with absence.napping():
         clock.now += nap_s
     joined: Any = SimpleNamespace(fence=Fence(2, number))
@@ -57,9 +59,9 @@ def test_a_suspended_job_keeps_its_state_if_a_restarted_server_has_only_forgotte
     clock: SimpleNamespace, first_epoch: int, fence: tuple[int, int], outdated: bool
 ) -> None:
     engine: Any = SimpleNamespace(
-        lease_s=10.0, connected=False, welcome=SimpleNamespace(epoch=first_epoch)
+        lease_s=10.0, away_s=0.0, connected=False, welcome=SimpleNamespace(epoch=1)
     )
-    absence = Absence(engine)
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=first_epoch)
     with absence.napping():
         clock.now += 60
     joined: Any = SimpleNamespace(fence=Fence(*fence))
@@ -73,6 +75,15 @@ def test_s39_a_missed_generation_counts_also_after_a_restart_of_the_server(
     engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=1))
     joined: Any = SimpleNamespace(fence=Fence(2, number))
     assert Absence(engine).has_missed_a_world(LAST, joined) is outdated
+
+
+def test_a_job_keeps_its_state_if_the_server_goes_back_to_an_earlier_state_of_its_own() -> None:
+    engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=0))
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=1)
+    absence.end()
+    engine.welcome = SimpleNamespace(epoch=0)
+    joined: Any = SimpleNamespace(fence=Fence(2, 40))
+    assert not absence.has_missed_a_world(LAST, joined)
 
 
 def test_s39_the_only_node_of_a_world_is_left_behind_by_a_suspension_but_not_by_an_outage(
@@ -169,7 +180,7 @@ def test_s39_a_node_without_a_new_world_is_left_behind_if_the_job_could_go_on_wi
     engine: Any = SimpleNamespace(lease_s=10.0, away_s=0.0, connected=True)
     engine.welcome = SimpleNamespace(epoch=1, session=1)
     absence, engine.away_s = Absence(engine), away_s
-    absence.sees_new_outage()
-    engine.welcome, engine.away_s = SimpleNamespace(epoch=epoch, session=session), 0.0
+    with absence.napping():
+        engine.welcome, engine.away_s = SimpleNamespace(epoch=epoch, session=session), 0.0
     reply = None if code is None else Error(code=code, message="no")
     assert absence.is_left_behind(LAST, reply, 0.0) is is_behind
