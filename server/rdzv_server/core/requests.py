@@ -130,7 +130,7 @@ def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: msg.Hear
             keys.expire_wait(tables, session, request_id)
             if tables.cleaned_up >= enough:  # The next heartbeat goes on.
                 break
-    if session.revocations_due and not tables.read_only:  # Pushes make the reply wait for commits.
+    if not tables.read_only:  # Pushes make the reply wait for commits.
         communicator_ends.resend_next(tables, session)
     session.round_trip_s = min(ask.round_trip_ms / 1000, ROUND_TRIP_S_MAX)
     return msg.Alive()

@@ -126,20 +126,17 @@ def resend_revocations(tables: Tables, session: Session) -> None:
     """
     run = tables.runs.get(session.run_id)
     generation = None if run is None else run.generation
-    if generation is not None and session.id in generation.communicators.revoked:
-        session.revocations_due = list(generation.communicators.revoked[session.id])
+    if generation is not None and (revoked := generation.communicators.revoked.get(session.id)):
+        generation.communicators.due[session.id] = revoked.copy()
         resend_next(tables, session)
 
 
 def resend_next(tables: Tables, session: Session) -> None:
     """Repeat the next portion of the revocations that are due."""
-    run, due = tables.runs.get(session.run_id), session.revocations_due or []
-    if run is not None and run.generation is not None:
-        for name in due[-RESENT_MAX:]:
-            attempt = run.generation.communicators.find(*name)
-            if attempt is not None and session.id in attempt.revoked:
-                tables.push(session, _revocation(run.generation, attempt))
-    del due[-RESENT_MAX:]
+    run = tables.runs.get(session.run_id)
+    if run is not None and (generation := run.generation) and generation.communicators.due:
+        for attempt in generation.communicators.take_due(session.id, RESENT_MAX):
+            tables.push(session, _revocation(generation, attempt))
 
 
 def fail(

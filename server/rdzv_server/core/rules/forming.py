@@ -332,7 +332,7 @@ def _scale_up_delay(tables: Tables, run: Run) -> float:
         run.scale_ups.popleft()
     base = tables.settings.scale_up_delay_s
     most = 0.0 if run.policy is None else run.policy.last_call_timeout_ms / 1000
-    return max(base, min(base * 2.0 ** min(len(run.scale_ups), 30), most))
+    return max(base, min(base * 2.0 ** len(run.scale_ups), most))
 
 
 def _set_announced(tables: Tables, run: Run, count: int) -> None:

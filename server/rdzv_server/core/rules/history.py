@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from rdzv_proto import limits
 from rdzv_proto.auth import Grant
+from rdzv_proto.bounds import cut
 from rdzv_proto.messages import Ended, HistoryEntry, HistoryPage, ShowHistory
 from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
@@ -79,7 +80,8 @@ def finished_late(tables: Tables, run: Run, generation: Generation) -> None:
     """The peers of a node may miss it before it has reported its finish."""
     entry = _gathering(tables, run)
     if entry is not None and entry.code in _ECHOES and len(generation.finished) == 1:
-        _write(tables, run.id, replace(entry, reason=entry.reason + _exited(generation)))
+        note = _exited(generation)  # A node can join and finish again.
+        _write(tables, run.id, replace(entry, reason=entry.reason.removesuffix(note) + note))
 
 
 def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
@@ -297,7 +299,7 @@ def _new(tables: Tables, run_id: str, event: str, reason: Reason, text: str) -> 
 
 def _write(tables: Tables, run_id: str, entry: HistoryEntry) -> None:
     histories = tables.histories
-    histories.put(run_id, entry)
+    histories.put(run_id, replace(entry, reason=cut(entry.reason, limits.TEXT_CHARS_MAX)))
     tables.save("history", run_id, entry.number)
     if (oldest := histories.surplus(tables.runs)) is not None:
         drop(tables, oldest)

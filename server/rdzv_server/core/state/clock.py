@@ -117,8 +117,8 @@ class Deadlines(Generic[K]):
         queued = self._queued.get(key)
         if queued is None or at < queued[0]:
             self._push(key, at, self._owner(key))
-            if max(self._entries, len(self._fronts)) > 2 * len(self._due) + STALE_MIN:
-                self._compact()
+        if max(self._entries, len(self._fronts)) > 2 * len(self._due) + STALE_MIN:
+            self._compact()
 
     def set_default(self, key: K, at: float) -> None:
         if key not in self._due:

@@ -319,6 +319,8 @@ class Communicators:
         """The parts whose records must still be written or removed."""
         self.revoked: dict[int, dict[tuple[str, int], None]] = {}
         """The (communicator, attempt) of each session's unconfirmed revocations, oldest first."""
+        self.due: dict[int, dict[tuple[str, int], None]] = {}
+        """Those of them that were not repeated since the session resumed."""
         self._active: dict[int, Attempt] = {}
         self._waits: dict[Waiter, Attempt] = {}
         self._serial = 0
@@ -458,9 +460,19 @@ class Communicators:
         if session_id in attempt.revoked:
             name = (attempt.group, attempt.number)
             self.changed[("nccl_revoked", *name, attempt.revoked.remove(session_id))] = None
-            del self.revoked[session_id][name]
-            if not self.revoked[session_id]:
-                del self.revoked[session_id]
+            for table in (self.revoked, self.due):
+                if session_id in table:
+                    table[session_id].pop(name, None)
+                    if not table[session_id]:
+                        del table[session_id]
+
+    def take_due(self, session_id: int, count: int) -> list[Attempt]:
+        """Return the attempts of the newest revocations that are due, oldest first."""
+        due = self.due.pop(session_id, {})
+        names = [due.popitem()[0] for _ in range(min(count, len(due)))]
+        if due:
+            self.due[session_id] = due
+        return [attempt for name in reversed(names) if (attempt := self.find(*name))]
 
     def put(self, attempt: Attempt, index: int, raw: bytes, at: float) -> bool:
         """Add an id. Returns True if it was the last missing one."""

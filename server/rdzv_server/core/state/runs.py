@@ -32,6 +32,9 @@ from rdzv_server.core.state.tcpstore import Store
 TRACE_LINES_MAX = 64
 """This covers several generations. The memory of a run must not grow with its age."""
 
+SCALE_UPS_KEPT = 30
+"""Each doubles the delay of the next scale-up. So many make it longer than any last call."""
+
 FLAPS_MAX = 3
 """This many flaps within one window start a hold. One or two are ordinary bad luck."""
 
@@ -321,7 +324,7 @@ class Run:
     """The cause to record if the nodes that are gathering now never form a generation."""
     last_gone: tuple[str, float] = ("", -math.inf)
     """The last node that left during a gathering, and when."""
-    scale_ups: deque[float] = field(default_factory=deque)
+    scale_ups: deque[float] = field(default_factory=lambda: deque(maxlen=SCALE_UPS_KEPT))
     flaps: Flaps = field(default_factory=Flaps)
     arrivals: int = 0
     reason: str = ""

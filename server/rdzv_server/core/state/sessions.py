@@ -128,8 +128,6 @@ class Session:
     """Global rank of a worker."""
     process_name: str = ""
     """Its name in communicators, once it has one. All its ranks share this text."""
-    revocations_due: list[tuple[str, int]] | None = None
-    """The (communicator, attempt) of the revocations that were not repeated since it resumed."""
 
     @property
     def suspect(self) -> bool:

@@ -12,7 +12,7 @@ from rdzv_server.core.events import Authenticated, AuthFailed, StorageTrouble
 from rdzv_server.core.rules import history
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import history as limits_of
-from tests.lab import EPOCH, RUN, Lab, Node, beat_all, code, expect, policy
+from tests.lab import EPOCH, RUN, Lab, Node, beat_all, code, expect, policy, some
 
 TORCHRUN = msg.Launch(script="train.py")
 
@@ -303,3 +303,20 @@ def test_a_stranger_without_a_name_or_an_address_does_not_break_the_status(lab: 
     lab.handle(AuthFailed(hello=hello, peer_host="", reason="no token"))
     status = expect(msg.ServerStatus, lab.send(lab.admin(), 2, msg.Status()))
     assert fit(status).refused[0].node == "?"
+
+
+def test_a_node_that_joins_and_finishes_again_and_again_is_named_once(lab: Lab) -> None:
+    a, _ = lab.world("a", "b", rules=policy(2, below_min="wait"))
+    for _ in range(3):
+        a.join()
+        a.leave()
+    assert entries(lab)[0].reason.count("a had already finished") == 1
+
+
+def test_an_entry_keeps_no_more_text_than_a_reader_gets(lab: Lab) -> None:
+    a, b = lab.world("a", "b", rules=policy(2, below_min="wait"))
+    a.join(reason="x" * limits.TEXT_CHARS_MAX)
+    b.leave()
+    entry = some(lab.core.tables.histories.current(RUN))
+    assert len(entry.reason) == limits.TEXT_CHARS_MAX
+    assert entry.reason.endswith("b had already finished")
