@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -612,3 +613,24 @@ def waits_for_a_busy_peer(**_: object) -> None:
                     meet("evaluation")
     finally:
         report("saved")
+
+
+def saves_after_a_fault(**_: object) -> None:
+    """After one step, rank 1 does what FAULT says. Rank 0 takes SAVE_S seconds to save."""
+    model, progress = torch.nn.Linear(1, 1), dict[str, object]()
+    optimizer, timeout = torch.optim.SGD(model.parameters()), timedelta(seconds=10)
+    try:
+        for world in elastic(model, optimizer, progress, timeout=timeout):
+            with world:
+                optimizer.step()
+                if os.environ["FAULT"] == "keeps an object":
+                    progress["odd"] = object()
+                    raise dist.DistNetworkError("a link went down")
+                if world.rank and os.environ["FAULT"] == "hangs":
+                    threading.Event().wait()
+                assert not world.rank, "it has run out of memory"
+                dist.barrier()
+    finally:
+        if world.rank == 0:
+            time.sleep(float(os.getenv("SAVE_S", "0")))  # Its length is what is tested.
+            report("saved")

@@ -5,6 +5,7 @@ import re
 import signal
 
 import pytest
+from torch.distributed.launcher.api import LaunchConfig
 
 from tests.elastic.job import RUN, Job, command, last_step, signal_host
 from tests.kit.cluster import Cluster
@@ -486,3 +487,22 @@ def test_a_script_that_handles_ctrl_c_runs_its_cleanup(cluster: Cluster, waits: 
     node.signal(signal.SIGINT)
     node.wait(2 * TIMEOUT_S)
     assert node.events("saved"), node.log
+
+
+@slow
+@pytest.mark.parametrize("fault", ["hangs", "keeps an object"])
+def test_a_worker_with_a_whole_state_saves_it_before_its_node_restarts(
+    cluster: Cluster, fault: str
+) -> None:
+    job = Job(cluster, "1", nproc=2, conf={"pause_timeout": "5"})
+    job.add("cleanup:saves_after_a_fault", environment={"FAULT": fault}).wait_for("saved")
+
+
+@slow
+@pytest.mark.skipif(not hasattr(LaunchConfig, "shutdown_timeout"), reason="torchrun lacks the flag")
+def test_a_save_after_the_failure_of_another_worker_has_the_whole_shutdown_timeout(
+    cluster: Cluster,
+) -> None:
+    environment = {"FAULT": "fails", "SAVE_S": "33", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "120"}
+    node = Job(cluster, "1", nproc=2).add("cleanup:saves_after_a_fault", environment=environment)
+    until(lambda: node.events("saved"), 2 * TIMEOUT_S, "the save has ended")

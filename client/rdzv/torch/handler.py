@@ -48,7 +48,7 @@ from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.joins import BackgroundJoin
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.supervisor import Supervisor
-from rdzv.torch.launch import find_command, given_run_id, identify, shutdown_timeout_s
+from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, shutdown_timeout_s
 from rdzv.torch.node import LEAVE_S, LOOPBACK, Node
 from rdzv.torch.port import ReservedPort
 from rdzv.torch.workers import Workers, find
@@ -133,6 +133,29 @@ def _leave_after_signals() -> None:
     LocalElasticAgent._shutdown = stop_and_leave
 
 
+@functools.cache
+def _give_elastic_workers_time() -> None:
+    """torch applies `--shutdown-timeout` only after a signal. A save after a fault needs it too."""
+    start_workers = LocalElasticAgent._start_workers
+
+    @functools.wraps(start_workers)
+    def start_with_patience(agent: LocalElasticAgent, group: Any) -> Any:
+        started, handler = start_workers(agent, group), group.spec.rdzv_handler
+        if isinstance(handler, RdzvHandler) and agent._pcontext is not None:
+            close = agent._pcontext.close
+
+            def close_later(
+                death_sig: signal.Signals | None = None, timeout: float = SHUTDOWN_S
+            ) -> None:
+                is_elastic = handler._supervisor is not None and handler._supervisor.in_charge
+                close(death_sig, max(timeout, handler._shutdown_s) if is_elastic else timeout)
+
+            agent._pcontext.close = close_later
+        return started
+
+    LocalElasticAgent._start_workers = start_with_patience
+
+
 class RdzvHandler(RendezvousHandler):
     """Connects one torchrun agent to the server."""
 
@@ -165,6 +188,8 @@ class RdzvHandler(RendezvousHandler):
         self._warm_up_port: ReservedPort | None = None
         atexit.register(self._at_exit)
         _leave_after_signals()
+        if self._shutdown_s > SHUTDOWN_S:
+            _give_elastic_workers_time()
 
     @classmethod
     def create(cls, params: RendezvousParameters) -> "RdzvHandler":

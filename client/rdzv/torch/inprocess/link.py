@@ -224,8 +224,6 @@ class Link:
     def pause(self, *, for_good: bool = False) -> None:
         """Wait until there is a newer world. From then on, the old one may be aborted."""
         self.tell(Did.PAUSE)
-        if for_good:
-            self.handlers.mute()
         self._idle(lambda: self.newest is not self.stay and not (for_good or self._released))
 
     def enter(self) -> Stay:

@@ -508,8 +508,9 @@ class _Trainer(Ordinary):
         try:
             self._state.put_aside(steps)
         except (TypeError, ValueError) as error:  # The script has added something since its start.
-            self._link.tell(Did.GIVE_UP, str(error))
-            self._link.pause(for_good=True)
+            self._give_up(
+                str(error), may_save=self._state.version > BUILT and not self._link.outdated
+            )
         self._caches.forget(stepped=steps != 0)  # It refers to the old model.
         release_old_world(self._parts or Parts(()))
         self._groups.reap()
@@ -549,8 +550,9 @@ class _Trainer(Ordinary):
             if parts is not None:
                 parts.rewrap()
         except StateLostError:
-            link.tell(Did.GIVE_UP, "no rank has the newest state, so it must be loaded again")
-            link.pause(for_good=True)
+            self._give_up(
+                "no rank has the newest state, so it must be loaded again", may_save=False
+            )
         except BaseException as error:
             is_usual = isinstance(error, Exception | WorldEnded)
             is_from_others = failed_ranks(error, link.ranks_of_node, WorldEnded)
@@ -559,6 +561,13 @@ class _Trainer(Ordinary):
         else:
             return None if self.mixed else world
         return None
+
+    def _give_up(self, reason: str, *, may_save: bool) -> None:
+        """Ask for a restart, and wait for torchrun's signal."""
+        self._link.tell(Did.GIVE_UP, reason)
+        if not may_save:
+            self._link.handlers.mute()
+        self._link.pause(for_good=True)
 
     def _end(self, how: Did, text: str = "") -> None:
         if self._link.closed:

@@ -153,10 +153,10 @@ class Pool:
         for worker in self.workers:
             worker.said = {kind: one for kind, one in worker.said.items() if kind in LASTING}
 
-    def kill(self) -> None:
+    def kill(self, *, unless: Did | None = None) -> None:
         """Kill the remaining workers. An open socket shows that the process id is still theirs."""
         for worker in self.workers:
-            if not worker.gone:
+            if not (worker.gone or unless in worker.said):
                 with contextlib.suppress(OSError):
                     os.kill(worker.pid, signal.SIGKILL)
 
