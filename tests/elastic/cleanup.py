@@ -1,6 +1,7 @@
 """Scripts that save on their way out: in a signal handler, or in a `finally` block."""
 
 import contextlib
+import ctypes
 import io
 import multiprocessing
 import os
@@ -628,6 +629,10 @@ def saves_after_a_fault(**_: object) -> None:
                     raise dist.DistNetworkError("a link went down")
                 if world.rank and os.environ["FAULT"] == "hangs":
                     threading.Event().wait()
+                if world.rank and os.environ["FAULT"] == "holds the GIL":
+                    ctypes.PyDLL(None).sleep(9999)
+                if world.rank and os.environ["FAULT"] == "fails and lingers":
+                    threading.Thread(target=threading.Event().wait).start()
                 assert not world.rank, "it has run out of memory"
                 dist.barrier()
     finally:

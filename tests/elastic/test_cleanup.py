@@ -490,11 +490,14 @@ def test_a_script_that_handles_ctrl_c_runs_its_cleanup(cluster: Cluster, waits: 
 
 
 @slow
-@pytest.mark.parametrize("fault", ["hangs", "keeps an object"])
+@pytest.mark.parametrize(
+    "fault", ["hangs", "holds the GIL", "fails and lingers", "keeps an object"]
+)
 def test_a_worker_with_a_whole_state_saves_it_before_its_node_restarts(
     cluster: Cluster, fault: str
 ) -> None:
-    job = Job(cluster, "1", nproc=2, conf={"pause_timeout": "5"})
+    conf = {"pause_timeout": "5", "join_timeout": "10" if "lingers" in fault else "600"}
+    job = Job(cluster, "1", nproc=2, conf=conf)
     job.add("cleanup:saves_after_a_fault", environment={"FAULT": fault}).wait_for("saved")
 
 

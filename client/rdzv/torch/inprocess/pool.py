@@ -85,6 +85,12 @@ class LocalWorker:
     def __str__(self) -> str:
         return f"local worker {self.local_rank} (pid {self.pid})"
 
+    def signal(self, number: int) -> None:
+        """An open socket shows that the process id is still this worker's."""
+        if not self.gone:
+            with contextlib.suppress(OSError):
+                os.kill(self.pid, number)
+
 
 class Pool:
     """Listens for one group of workers. Other threads may call `wake`, `kill` and `outlast`."""
@@ -154,20 +160,25 @@ class Pool:
             worker.said = {kind: one for kind, one in worker.said.items() if kind in LASTING}
 
     def kill(self, *, unless: Did | None = None) -> None:
-        """Kill the remaining workers. An open socket shows that the process id is still theirs."""
+        """Kill the remaining workers, except those that have sent this update."""
         for worker in self.workers:
-            if not (worker.gone or unless in worker.said):
-                with contextlib.suppress(OSError):
-                    os.kill(worker.pid, signal.SIGKILL)
+            if unless not in worker.said:
+                worker.signal(signal.SIGKILL)
+
+    def kill_failed(self) -> bool:
+        """Kill the workers that have failed and linger. Return False if there are none."""
+        failed = [one for one in self.workers if not one.gone and Did.FAIL in one.said]
+        for worker in failed:
+            worker.signal(signal.SIGKILL)
+        return bool(failed)
 
     def stop_the_rest(self) -> None:
         """If a worker has died, signal those still in the loop. A shell may hide that death from
         torchrun, which would otherwise have done this.
         """
         for worker in self.workers if any(one.gone for one in self.workers) else ():
-            if not worker.gone and worker.said.keys().isdisjoint((Did.FAIL, Did.EXIT, Did.SIGTERM)):
-                with contextlib.suppress(OSError):
-                    os.kill(worker.pid, signal.SIGTERM)
+            if worker.said.keys().isdisjoint((Did.FAIL, Did.EXIT, Did.SIGTERM)):
+                worker.signal(signal.SIGTERM)
 
     def await_second_signal(self) -> None:
         """Hold workers that have had a scheduler's SIGTERM until they have had torchrun's.

@@ -192,6 +192,7 @@ class Supervisor:
             if self._completed and self._departure.asked:
                 self._let_workers_finish()
             stop_at = min(kill_at, time.monotonic() + self._timeout_s) if self._failure else kill_at
+            may_save = bool(self._rejoins_for)  # No other node has trained on.
             while not self._closed:
                 self.left = self.left or self._departure.asked
                 if self.left or self._signalled:  # torchrun has its own deadline for those.
@@ -201,8 +202,11 @@ class Supervisor:
                     stop_at = math.inf
                 if now >= kill_at:
                     self._log(logging.WARNING, "killing the workers, which have not exited since")
-                    self._pool.kill()
-                    kill_at = math.inf
+                    if may_save and self._pool.kill_failed():  # The others then get SIGTERM.
+                        stop_at, kill_at, may_save = now + CHECK_S, now + self._save_s, False
+                    else:
+                        self._pool.kill()
+                        kill_at = math.inf
                 self._poll(min(kill_at, stop_at))
             self._join.end_save()
             if self._rejoins_for:
@@ -445,7 +449,8 @@ class Supervisor:
         began, limit_s = time.monotonic(), self._timeout_s
         self._absence.hold_join(held=True)
         self._wait(lambda: not self._pool.silent(Did.SHUT), limit_s)
-        if self._entry.is_needed and not has_other_survivors(generation):
+        hangs = generation.world_size == 1 and self._pool.first(Did.BREAK)  # No peer is to blame.
+        if self._entry.is_needed and not (hangs or has_other_survivors(generation)):
             limit_s = self._patience_s  # A long call may hold the GIL of the only state.
         self._wait(lambda: not self._pool.silent(Did.SHUT), began + limit_s - time.monotonic())
         if worker := self._pool.silent(Did.SHUT):
