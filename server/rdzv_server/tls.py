@@ -16,6 +16,9 @@ TLS_HEADER_BYTES = 5
 RECORD_BYTES_MAX = 1 << 14
 """A record holds at most this much data, so a larger read only allocates more."""
 
+RECORD_TYPES = range(20, 25)
+"""Any other first byte is not TLS, and the length behind it would mean nothing."""
+
 HANDSHAKE_RECORD = 22
 """The type of record that carries a ClientHello. TLS 1.3 uses it for nothing else from a client."""
 
@@ -138,6 +141,8 @@ class TlsConnection(ssl.SSLObject):
             self._header += part
             if len(self._header) < TLS_HEADER_BYTES:
                 return
+            if self._header[0] not in RECORD_TYPES:
+                raise _refusal("CLIENT_WITHOUT_TLS", "the client does not speak TLS")
             self._body_bytes_left = int.from_bytes(self._header[3:], "big")
             self._handshake_bytes_left -= self._body_bytes_left
             self._in_hello = self._header[0] == HANDSHAKE_RECORD

@@ -14,6 +14,7 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from rdzv_proto.framing import PREAMBLE
 from rdzv_server import tls
 from rdzv_server.reload import Reloadable, Reloader
 from rdzv_server.tls import ServerTls
@@ -405,3 +406,11 @@ def test_t4_other_kinds_of_names_do_not_hide_the_common_name() -> None:
     end = Mock(context=Mock(verify_mode=ssl.CERT_REQUIRED))
     end.getpeercert.return_value = {"subjectAltName": others, "subject": [[("commonName", "n3")]]}
     assert tls.peer_names(end) == ("n3",)
+
+
+def test_a_client_without_tls_is_named_as_that(files: Files) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+    incoming = ssl.MemoryBIO()
+    incoming.write(PREAMBLE)
+    with pytest.raises(ssl.SSLError, match="does not speak TLS"):
+        server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()

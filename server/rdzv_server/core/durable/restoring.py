@@ -163,6 +163,7 @@ def _run(tables: Tables, run_id: str, record: records.StoredRun) -> None:
     run.departed, run.departed_order = list(record.departed), record.departed_order
     run.due_order, run.portion_at = record.due_order, tables.t
     run.reason, run.kv_over = record.reason, record.kv_over
+    run.kv_in_doubt = record.kv_in_doubt
     run.kv_abandoned, run.closed_fence = record.kv_abandoned, record.closed_fence
     run.elastic_launches = record.elastic_launches
     run.trained_until = tables.t if record.formed else None
@@ -376,6 +377,8 @@ def in_new_epoch(stored: Mapping[bytes, bytes], epoch: int) -> Changes:
             case ("run", _):
                 run = _unpack(key, data, records.StoredRun)
                 if run.phase != Phase.CLOSED.value:
+                    if run.formed and run.phase != Phase.ENDED.value:
+                        run = replace(run, kv_in_doubt=True)
                     changes[raw] = records.pack(replace(run, phase=Phase.ENDED.value, formed=0))
             case (("tomb" | "seen"), _) | ("history", _, _):
                 pass

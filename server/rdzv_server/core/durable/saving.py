@@ -318,6 +318,7 @@ def run_record(run: Run) -> records.StoredRun:
         reason=run.reason if over else "",
         kv_over=run.kv_over,
         kv_abandoned=run.kv_abandoned,
+        kv_in_doubt=run.kv_in_doubt,
         closed_fence=run.closed_fence,
         elastic_launches=run.elastic_launches,
     )

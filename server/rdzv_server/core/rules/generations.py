@@ -401,13 +401,15 @@ def session_expired(tables: Tables, session: Session) -> None:
             "node_lost", level="warning", run=run.id, node=session.node_id, fence=run.fence,
             name=session.name, last_heard_s_ago=round(silent_s, 3), reason=why,
         )  # fmt: skip
-    text = f"{words.node(session, rank)} was lost: {why}; last heard {words.seconds(silent_s)} ago"
+    text = f"{words.node(session, rank)} was lost: {why}; {words.heard(session, tables.t)}"
     depart(tables, run, member, Ended(kind="lost", reason=text, node_id=session.node_id))
 
 
 def _why_lost(tables: Tables, session: Session) -> str:
     if session.suspect and session.locked_out:
         return "its connection closed, and its next one was refused for its credentials"
+    if session.suspect and not session.seen_since_start:
+        return "the server restarted, and it did not come back"
     if session.suspect:
         away_s = tables.t - (session.dropped_at or 0.0)
         return f"its connection closed {words.seconds(away_s)} ago and did not come back"

@@ -328,7 +328,7 @@ def drop_old(tables: Tables, run: Run) -> None:
     This runs before any use after its last node has left, and before the next job joins or writes.
     """
     if run.kv_over:
-        run.kv_over = run.kv_abandoned = False
+        run.kv_over = run.kv_abandoned = run.kv_in_doubt = False
         tables.save("run", run.id)
         tables.save_all(keys_of_values(run.id, OF_RUN, run.kv))
         run.kv.clear()
@@ -345,17 +345,27 @@ def drop_if_resubmitted(tables: Tables, run: Run) -> None:
     """Drop the keys before a generation of nodes that all came after the last one was gone.
 
     Dead nodes are kept for up to a lease. A job that is started again meanwhile takes their places,
-    so the run never ends.
+    so the run never ends. After a repair, only the nodes themselves know that they are the old job.
     """
-    gone_at = run.seated_until
-    if gone_at is None or not run.formed:
-        return
-    for member in run.members.values():
-        stood_by = member.join is not None and member.join.stood_by
-        if member.seat is not None or stood_by or member.session.opened_at <= gone_at:
+    if run.kv_in_doubt:
+        run.kv_in_doubt = False
+        tables.save("run", run.id)
+        if any(m.join and (m.join.last or m.join.stood_by) for m in run.members.values()):
             return
+    elif not _all_came_later(run):
+        return
     _give_up_unless_known(tables, run, [member.session for member in run.members.values()])
     drop_old(tables, run)
+
+
+def _all_came_later(run: Run) -> bool:
+    gone_at = run.seated_until
+    if gone_at is None or not run.formed:
+        return False
+    return not any(
+        one.seat is not None or (one.join and one.join.stood_by) or one.session.opened_at <= gone_at
+        for one in run.members.values()
+    )
 
 
 def _give_up_unless_known(tables: Tables, run: Run, sessions: Sequence[Session]) -> None:

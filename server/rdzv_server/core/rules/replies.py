@@ -3,6 +3,7 @@
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import AnyReply, Joined
+from rdzv_server.core.state.quotas import shrunk
 from rdzv_server.core.state.refusal import RefusedUnread
 from rdzv_server.core.state.sessions import Session
 from rdzv_server.core.state.tables import Tables
@@ -55,7 +56,7 @@ def forget(tables: Tables, session: Session, up_to: int, pending: set[int]) -> N
     else:
         for request_id in done:
             del session.replies[request_id]
-        session.transient.difference_update(done)
+        session.replies, session.transient = shrunk(session.replies), session.transient - set(done)
     session.release_forgotten()
 
 

@@ -28,7 +28,8 @@ def seconds(duration_s: float) -> str:
 
 
 def heard(session: Session, now: float) -> str:
-    return f"last heard {seconds(now - session.heard_at)} ago"
+    ago = f"{seconds(now - session.heard_at)} ago"
+    return f"last heard {ago}" if session.seen_since_start else f"not heard since the restart {ago}"
 
 
 def place(run_id: str, fence: Fence | None) -> str:

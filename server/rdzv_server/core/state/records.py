@@ -92,6 +92,7 @@ class StoredRun(_Stored, frozen=True):
     elastic_launches: tuple[Launch, ...] = ()
     due_order: int = 0
     closed_fence: Fence | None = None
+    kv_in_doubt: bool = False
 
 
 class StoredParticipant(_Stored, frozen=True, gc=False):

@@ -363,6 +363,8 @@ class Run:
     """All nodes left before the job finished. Its keys are kept in case one of those processes
     returns, unless `kv_over` is also set.
     """
+    kv_in_doubt: bool = False
+    """A repair has ended the job's generation. The next one shows whether that job has survived."""
     seated_until: float | None = None
     """One of the participants that departed since the server started may have lived until then."""
     barriers: Barriers = field(default_factory=Barriers)

@@ -180,6 +180,7 @@ class Session:
             self.count_replies()
         for request_id in [one for one in self.large if one not in self.replies]:
             self.account.release(self.large.pop(request_id))
+        self.large = shrunk(self.large)
 
 
 @enum.unique

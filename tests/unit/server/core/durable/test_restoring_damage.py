@@ -13,7 +13,7 @@ from rdzv_server.core.state.records import key_bytes, pack
 from rdzv_server.core.state.runs import Phase
 from rdzv_server.core.state.tables import Tables
 from tests.invariants import core as invariants
-from tests.lab import EPOCH, RUN, Lab, identity
+from tests.lab import EPOCH, RUN, Lab, beat_all, identity
 
 # --- records that do not fit ------------------------------------------------------------------
 
@@ -210,3 +210,19 @@ def test_a_record_that_is_set_aside_is_named_and_kept(records: dict[bytes, bytes
 def test_records_of_a_later_version_are_left_alone(records: dict[bytes, bytes]) -> None:
     with pytest.raises(restoring.UnknownKindError):
         set_aside(records | {key_bytes(("lease2", "one")): b"\x01"}, EPOCH + 5)
+
+
+@pytest.mark.parametrize("who", ["the old nodes", "one old node", "its standbys", "a new job"])
+def test_b19_after_a_repair_only_the_job_that_was_running_keeps_the_keys(who: str) -> None:
+    old, lab = Lab(), Lab(epoch=EPOCH + 5)
+    first, _ = old.world("a", "b")
+    first.ask(msg.KvSet(key="owner", value=b"old"))
+    lab.stored = repaired(repaired(old.stored, EPOCH + 4))
+    lab.restart()
+    for node in (nodes := lab.nodes("c", "d")):
+        is_old = who == "the old nodes" or (who == "one old node" and node.name == "d")
+        node.join(last=first.live_fence() if is_old else None, stood_by=int(who == "its standbys"))
+    beat_all(lab, nodes, 40)  # Former standbys wait for the former participants.
+    assert lab.run().live is not None
+    assert lab.run().kv.names() == ([] if who == "a new job" else ["owner"])
+    assert bool(lab.reported("keys_dropped")) is (who == "a new job")
