@@ -498,7 +498,9 @@ def test_a_worker_with_a_whole_state_saves_it_before_its_node_restarts(
 ) -> None:
     conf = {"pause_timeout": "5", "join_timeout": "10" if "lingers" in fault else "600"}
     job = Job(cluster, "1", nproc=2, conf=conf)
-    job.add("cleanup:saves_after_a_fault", environment={"FAULT": fault}).wait_for("saved")
+    node = job.add("cleanup:saves_after_a_fault", environment={"FAULT": fault})
+    node.wait_for("saved")
+    assert fault != "hangs" or re.search(r"line \d+ in saves_after_a_fault", node.log)
 
 
 @slow

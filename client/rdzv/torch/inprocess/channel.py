@@ -17,6 +17,9 @@ from rdzv_proto import bounds
 VARIABLE = "RDZV_AGENT_SOCKET"
 """The agent's name in Linux's abstract socket namespace, which no cleaner of /tmp can remove."""
 
+SHOW_STACKS = 61
+"""A real-time signal that makes a worker print its stacks. Unlike an order, it needs no GIL."""
+
 PACKET_BYTES_MAX = 65_536
 """A message has a few numbers and one sentence."""
 

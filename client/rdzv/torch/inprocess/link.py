@@ -29,6 +29,7 @@ from rdzv.operations import printable
 from rdzv.torch.inprocess import sigterm
 from rdzv.torch.inprocess.abrupt_exit import exit_without_cleanup, last_words
 from rdzv.torch.inprocess.channel import (
+    SHOW_STACKS,
     Attachment,
     Channel,
     Did,
@@ -184,6 +185,7 @@ class Link:
     def attach(self) -> None:
         """Tell the agent that this worker is ready for a world."""
         stop_wrapping()
+        faulthandler.register(SHOW_STACKS, 2)
         self._listen_for_signals()
         place = Attachment(
             int(os.environ["RANK"]),

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from rdzv.engine import forks
 from rdzv.engine.background import WriteLine, log
 from rdzv.torch.inprocess.channel import (
+    SHOW_STACKS,
     Attachment,
     Channel,
     Did,
@@ -37,6 +38,9 @@ LASTING = {
 
 OUTLAST_POLL_S = 0.005
 """Each restart may wait once, because the thread that polls has yet to see the workers' exit."""
+
+STACKS_S = 0.2
+"""A worker needs only to be scheduled once to print its stacks."""
 
 POLL_S_MAX = 86_400.0
 """`poll` cannot wait for more than 24 days. Its callers ask again."""
@@ -159,11 +163,18 @@ class Pool:
         for worker in self.workers:
             worker.said = {kind: one for kind, one in worker.said.items() if kind in LASTING}
 
-    def kill(self, *, unless: Did | None = None) -> None:
-        """Kill the remaining workers, except those that have sent this update."""
+    def kill(self) -> None:
         for worker in self.workers:
-            if unless not in worker.said:
-                worker.signal(signal.SIGKILL)
+            worker.signal(signal.SIGKILL)
+
+    def kill_hanging(self) -> None:
+        """Kill the workers that are still in the old world, after they have shown where."""
+        hanging = [one for one in self.workers if Did.ENTER not in one.said]
+        for worker in hanging:
+            worker.signal(SHOW_STACKS)
+        time.sleep(STACKS_S)
+        for worker in hanging:
+            worker.signal(signal.SIGKILL)
 
     def kill_failed(self) -> bool:
         """Kill the workers that have failed and linger. Return False if there are none."""

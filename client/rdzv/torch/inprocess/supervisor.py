@@ -557,7 +557,7 @@ class Supervisor:
             self._entry.stop()
         elif limit := self._entry.exceeded(now, short, long):
             if self._retries:  # It may hang again, so this must count.
-                self._pool.kill(unless=Did.ENTER)  # The others may save their state.
+                self._pool.kill_hanging()  # The others may save their state.
                 raise FailedError(f"{stuck} hangs, and has made a collective fail")
             raise RestartError(f"{stuck} did not leave the old world within {limit}")
         if self._departure.is_overdue(now):
