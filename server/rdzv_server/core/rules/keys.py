@@ -33,6 +33,9 @@ KEYS_PER_CLEANUP = 8
 for the most keys, which takes a few milliseconds.
 """
 
+RETURN_S = 10.0
+"""A job's nodes retry every two seconds, so they have reached a repaired server by this time."""
+
 
 # --- reads --------------------------------------------------------------------------------------
 
@@ -334,38 +337,36 @@ def drop_old(tables: Tables, run: Run) -> None:
         run.kv.clear()
 
 
-def claim(tables: Tables, run: Run, session: Session, *, stood_by: bool = False) -> None:
+def claim(tables: Tables, run: Run, session: Session, join: msg.Join | None = None) -> None:
     """Drop the keys of an abandoned job, unless this joining or writing process was part of it."""
-    if run.kv_abandoned and not run.kv_over and not stood_by:
+    is_gone = run.kv_in_doubt and tables.t > run.phase_at + RETURN_S and not (join and join.last)
+    end_doubt(tables, run)
+    if (run.kv_abandoned or is_gone) and not run.kv_over and not (join and join.stood_by):
         _give_up_unless_known(tables, run, [session])
     drop_old(tables, run)
+
+
+def end_doubt(tables: Tables, run: Run) -> None:
+    if run.kv_in_doubt:
+        run.kv_in_doubt = False
+        tables.save("run", run.id)
 
 
 def drop_if_resubmitted(tables: Tables, run: Run) -> None:
     """Drop the keys before a generation of nodes that all came after the last one was gone.
 
     Dead nodes are kept for up to a lease. A job that is started again meanwhile takes their places,
-    so the run never ends. After a repair, only the nodes themselves know that they are the old job.
+    so the run never ends.
     """
-    if run.kv_in_doubt:
-        run.kv_in_doubt = False
-        tables.save("run", run.id)
-        if any(m.join and (m.join.last or m.join.stood_by) for m in run.members.values()):
-            return
-    elif not _all_came_later(run):
-        return
-    _give_up_unless_known(tables, run, [member.session for member in run.members.values()])
-    drop_old(tables, run)
-
-
-def _all_came_later(run: Run) -> bool:
     gone_at = run.seated_until
     if gone_at is None or not run.formed:
-        return False
-    return not any(
-        one.seat is not None or (one.join and one.join.stood_by) or one.session.opened_at <= gone_at
-        for one in run.members.values()
-    )
+        return
+    for member in run.members.values():
+        stood_by = member.join is not None and member.join.stood_by
+        if member.seat is not None or stood_by or member.session.opened_at <= gone_at:
+            return
+    _give_up_unless_known(tables, run, [member.session for member in run.members.values()])
+    drop_old(tables, run)
 
 
 def _give_up_unless_known(tables: Tables, run: Run, sessions: Sequence[Session]) -> None:

@@ -353,7 +353,7 @@ def _begin_job(tables: Tables, run: Run, session: Session, ask: msg.Join) -> Non
     policy = ask.policy
     run.policy, run.policy_from = policy, words.node(session)
     roster.recount_domains(run)
-    keys.claim(tables, run, session, stood_by=ask.stood_by > 0)
+    keys.claim(tables, run, session, ask)
     run.formed = run.renewals = run.announced = 0
     run.forming_at = run.renewed_at = tables.t
     run.min_met_at = run.newcomer_at = run.trained_until = None

@@ -8,12 +8,13 @@ from rdzv_proto import messages as msg
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable import restoring
 from rdzv_server.core.durable.restoring import UnreadableError, changed, set_aside
+from rdzv_server.core.rules.keys import RETURN_S
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state.records import key_bytes, pack
 from rdzv_server.core.state.runs import Phase
 from rdzv_server.core.state.tables import Tables
 from tests.invariants import core as invariants
-from tests.lab import EPOCH, RUN, Lab, beat_all, identity
+from tests.lab import EPOCH, RUN, Lab, identity
 
 # --- records that do not fit ------------------------------------------------------------------
 
@@ -212,17 +213,21 @@ def test_records_of_a_later_version_are_left_alone(records: dict[bytes, bytes]) 
         set_aside(records | {key_bytes(("lease2", "one")): b"\x01"}, EPOCH + 5)
 
 
-@pytest.mark.parametrize("who", ["the old nodes", "one old node", "its standbys", "a new job"])
-def test_b19_after_a_repair_only_the_job_that_was_running_keeps_the_keys(who: str) -> None:
+@pytest.mark.parametrize("first", ["survivor", "standby", "reconnect", "early job", "job", "write"])
+def test_b19_after_a_repair_the_keys_go_only_if_the_old_job_does_not_show_up(first: str) -> None:
     old, lab = Lab(), Lab(epoch=EPOCH + 5)
-    first, _ = old.world("a", "b")
-    first.ask(msg.KvSet(key="owner", value=b"old"))
+    before, _ = old.world("a", "b")
+    before.ask(msg.KvSet(key="old", value=b""))
     lab.stored = repaired(repaired(old.stored, EPOCH + 4))
     lab.restart()
-    for node in (nodes := lab.nodes("c", "d")):
-        is_old = who == "the old nodes" or (who == "one old node" and node.name == "d")
-        node.join(last=first.live_fence() if is_old else None, stood_by=int(who == "its standbys"))
-    beat_all(lab, nodes, 40)  # Former standbys wait for the former participants.
-    assert lab.run().live is not None
-    assert lab.run().kv.names() == ([] if who == "a new job" else ["owner"])
-    assert bool(lab.reported("keys_dropped")) is (who == "a new job")
+    if first == "reconnect":
+        assert lab.node("a", hello=False).hello(before.resume_proof).refused
+        lab.restart()
+    lab.advance(1 if first == "early job" else RETURN_S + 1)
+    node, other = lab.nodes("c", "d")
+    if first == "write":
+        node.ask(msg.KvSet(key="new", value=b""))
+    last = before.live_fence() if first == "survivor" else None
+    node.join(last=last, stood_by=int(first == "standby"))
+    other.join()
+    assert lab.run().kv.names() == {"job": [], "write": ["new"]}.get(first, ["old"])
