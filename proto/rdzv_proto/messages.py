@@ -571,6 +571,10 @@ class Joined(Reply, frozen=True, kw_only=True):
     """In an elastic generation, the time since the job last trained, if it ever did. A worker that
     is older than this may have loaded an outdated checkpoint.
     """
+    previous: Fence | None = None
+    """In an elastic generation, the one before it, if the server knows that. Numbers alone say
+    little after the server has run on other state for a while.
+    """
 
 
 class Finished(Request, frozen=True, kw_only=True):

@@ -91,6 +91,8 @@ class Absence:
         if own is not None:
             if joined.fence.epoch == own.fence.epoch:
                 return joined.fence.generation > own.number + 1
+            if joined.previous is not None and self._has_older_state(own):
+                return joined.previous > own.fence
             # A server that has only restarted counts on. With other state, its numbers say nothing.
             then, now = self._welcome, self._engine.welcome
             is_same_state = then and now and then.epoch == now.epoch
@@ -103,6 +105,10 @@ class Absence:
         if joined.idle_ms is None:
             return False
         return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S
+
+    def _has_older_state(self, own: Generation) -> bool:
+        """False if the server has lost its state since. Its job may be a fresh start then."""
+        return self._engine.welcome is not None and self._engine.welcome.epoch <= own.fence.epoch
 
     def is_left_behind(
         self,

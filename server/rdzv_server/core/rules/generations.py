@@ -78,6 +78,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
         launches=launches.of_members(members),
         allocation=run.allocation,
         elastic=elastic,
+        previous=None if old is None else old.fence,
         trained=not elastic,
     )
     if generation.store is not None:
@@ -174,6 +175,7 @@ def joined(tables: Tables, run: Run, session: Session) -> Joined:
         store_port=0 if generation.store is None else generation.store.port,
         elastic=generation.elastic,
         idle_ms=None if until is None else round((tables.t - until) * 1000),
+        previous=generation.previous if generation.elastic else None,
     )
 
 

@@ -194,6 +194,8 @@ class Generation(Struct):
     """Session ids of participants whose workers are not up yet. It is not stored."""
     ended: msg.Ended | None = None
     communicators: Communicators = msgspec.field(default_factory=Communicators)
+    previous: msg.Fence | None = None
+    """The generation before it. It is not stored."""
     trained: bool = True
     """False for an elastic generation until its workers are up. It has written no checkpoint."""
     _incarnations: frozenset[bytes] = frozenset()
@@ -364,7 +366,7 @@ class Run:
     returns, unless `kv_over` is also set.
     """
     kv_in_doubt: bool = False
-    """A repair has ended the job's generation. The next one shows whether that job has survived."""
+    """A repair has ended the job's generation. Its keys go unless one of its nodes shows up."""
     seated_until: float | None = None
     """One of the participants that departed since the server started may have lived until then."""
     barriers: Barriers = field(default_factory=Barriers)

@@ -47,7 +47,7 @@ def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
     absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=2)
     with absence.napping():
         clock.now += nap_s
-    joined: Any = SimpleNamespace(fence=Fence(2, number))
+    joined: Any = SimpleNamespace(fence=Fence(2, number), previous=None)
     assert absence.has_missed_a_world(LAST, joined) is outdated
 
 
@@ -64,7 +64,7 @@ def test_a_suspended_job_keeps_its_state_if_a_restarted_server_has_only_forgotte
     absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=first_epoch)
     with absence.napping():
         clock.now += 60
-    joined: Any = SimpleNamespace(fence=Fence(*fence))
+    joined: Any = SimpleNamespace(fence=Fence(*fence), previous=None)
     assert absence.has_missed_a_world(LAST, joined) is outdated
 
 
@@ -73,7 +73,7 @@ def test_s39_a_missed_generation_counts_also_after_a_restart_of_the_server(
     number: int, outdated: bool
 ) -> None:
     engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=1))
-    joined: Any = SimpleNamespace(fence=Fence(2, number))
+    joined: Any = SimpleNamespace(fence=Fence(2, number), previous=None)
     assert Absence(engine).has_missed_a_world(LAST, joined) is outdated
 
 
@@ -82,8 +82,21 @@ def test_a_job_keeps_its_state_if_the_server_goes_back_to_an_earlier_state_of_it
     absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=1)
     absence.end()
     engine.welcome = SimpleNamespace(epoch=0)
-    joined: Any = SimpleNamespace(fence=Fence(2, 40))
+    joined: Any = SimpleNamespace(fence=Fence(2, 40), previous=None)
     assert not absence.has_missed_a_world(LAST, joined)
+
+
+@pytest.mark.parametrize(
+    ("first_epoch", "previous", "outdated"),
+    [(0, (0, 39), False), (0, (1, 5), False), (0, (2, 39), True), (2, (2, 39), False)],
+)
+def test_s39_the_servers_last_generation_decides_unless_it_has_lost_its_state(
+    first_epoch: int, previous: tuple[int, int], outdated: bool
+) -> None:
+    engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=0))
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=first_epoch)
+    joined: Any = SimpleNamespace(fence=Fence(2, 40), previous=Fence(*previous))
+    assert absence.has_missed_a_world(LAST, joined) is outdated
 
 
 def test_s39_the_only_node_of_a_world_is_left_behind_by_a_suspension_but_not_by_an_outage(

@@ -119,6 +119,13 @@ def test_idle_time_counts_from_the_last_generation_that_trained(lab: Lab) -> Non
     assert idle_ms == [None, 2000, 4000]
 
 
+def test_an_elastic_generation_names_the_one_before_it(lab: Lab) -> None:
+    (only,) = training(lab, policy(1), "a")
+    fence = only.live_fence()
+    join(only)
+    assert only.assignment.previous == fence
+
+
 def test_warm_nodes_that_come_and_go_are_not_held_back(lab: Lab) -> None:
     stable, other = training(lab, policy(1, 2), "a", "b")
     for number in range(6):
