@@ -163,18 +163,19 @@ class Pool:
         for worker in self.workers:
             worker.said = {kind: one for kind, one in worker.said.items() if kind in LASTING}
 
-    def kill(self) -> None:
+    def kill(self, *, unless: Did | None = None) -> None:
+        """Kill the remaining workers, except those that have sent this update."""
         for worker in self.workers:
-            worker.signal(signal.SIGKILL)
+            if unless not in worker.said:
+                worker.signal(signal.SIGKILL)
 
     def kill_hanging(self) -> None:
         """Kill the workers that are still in the old world, after they have shown where."""
-        hanging = [one for one in self.workers if Did.ENTER not in one.said]
-        for worker in hanging:
-            worker.signal(SHOW_STACKS)
+        for worker in self.workers:
+            if Did.ENTER not in worker.said:
+                worker.signal(SHOW_STACKS)
         time.sleep(STACKS_S)
-        for worker in hanging:
-            worker.signal(signal.SIGKILL)
+        self.kill(unless=Did.ENTER)
 
     def kill_failed(self) -> bool:
         """Kill the workers that have failed and linger. Return False if there are none."""

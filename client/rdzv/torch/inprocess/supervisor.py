@@ -45,6 +45,7 @@ from rdzv.torch.inprocess.shapes import (
     shape_of,
     state_key,
 )
+from rdzv.torch.inprocess.stopping import Stopping
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.workers import Workers
 from rdzv_proto import limits
@@ -77,6 +78,7 @@ class Supervisor:
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
         self._departure = Departure(pool)
+        self._stopping = Stopping(pool, lambda text: self._log(logging.WARNING, text))
         self._leaving = self._departure.of_workers
         self._failure = self._rejoins_for = ""
         self._connect_by = math.inf
@@ -184,30 +186,18 @@ class Supervisor:
 
     def _main(self) -> None:
         try:
-            kill_at = self._supervise()
+            self._supervise()
             self._over = True
             if (self.left or self._restart or self._failure) and not self._signalled:
                 self._pool.await_second_signal()
             self._pool.release(in_touch=self._absence.in_touch)
             if self._completed and self._departure.asked:
                 self._let_workers_finish()
-            stop_at = min(kill_at, time.monotonic() + self._timeout_s) if self._failure else kill_at
-            may_save = bool(self._rejoins_for)  # No other node has trained on.
             while not self._closed:
                 self.left = self.left or self._departure.asked
                 if self.left or self._signalled:  # torchrun has its own deadline for those.
-                    kill_at = stop_at = math.inf
-                if (now := time.monotonic()) >= stop_at:
-                    self._pool.stop_the_rest()
-                    stop_at = math.inf
-                if now >= kill_at:
-                    self._log(logging.WARNING, "killing the workers, which have not exited since")
-                    if may_save and self._pool.kill_failed():  # The others then get SIGTERM.
-                        stop_at, kill_at, may_save = now + CHECK_S, now + self._save_s, False
-                    else:
-                        self._pool.kill()
-                        kill_at = math.inf
-                self._poll(min(kill_at, stop_at))
+                    self._stopping.cancel()
+                self._poll(self._stopping.act(time.monotonic()))
             self._join.end_save()
             if self._rejoins_for:
                 self._join.send("starting", self._rejoins_for)
@@ -220,8 +210,8 @@ class Supervisor:
         while not self._closed and time.monotonic() < deadline:
             self._poll(deadline)
 
-    def _supervise(self) -> float:
-        """Serve the workers while they are elastic. Return when to kill those that remain."""
+    def _supervise(self) -> None:
+        """Serve the workers while they are elastic."""
         try:
             self._await_workers()
             generation = self._generation or self._rejoin("", "this node joined")
@@ -239,7 +229,12 @@ class Supervisor:
             self._step_aside(str(failure))
             # A `finally` block may be saving the only state.
             only_state = self._none_stays or self._entry.is_needed
-            return time.monotonic() + (self._patience_s if only_state else self._timeout_s)
+            self._stopping.after_failure(
+                time.monotonic(),
+                self._timeout_s,
+                self._patience_s if only_state else self._timeout_s,
+                lambda: bool(self._rejoins_for) and self._absence.in_touch,
+            )
         except RestartError as restart:
             self._step_aside(str(restart))
             self._restart = True
@@ -249,7 +244,6 @@ class Supervisor:
             self.crash = f"{type(error).__name__} in the supervisor: {error}"
             self._step_aside(self.crash)
             self._restart = True
-        return math.inf
 
     def _step_aside(self, reason: str) -> None:
         """Let the other nodes go on now. It can take torchrun 30 s to stop the workers."""
@@ -454,6 +448,7 @@ class Supervisor:
             limit_s = self._patience_s  # A long call may hold the GIL of the only state.
         self._wait(lambda: not self._pool.silent(Did.SHUT), began + limit_s - time.monotonic())
         if worker := self._pool.silent(Did.SHUT):
+            self._stopping.after_silence(time.monotonic())
             raise RestartError(f"{worker} did not answer for {limit_s:g} s")
         self._absence.hold_join(held=False)
 
