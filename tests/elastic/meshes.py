@@ -1,14 +1,17 @@
 """Scripts that build their model in each world, as those with a device mesh must."""
 
 import os
+import signal
+import threading
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from rdzv.torch import elastic
-from tests.kit.roles import report
+from tests.kit.roles import EVENTS, report
 from tests.kit.wait import TIMEOUT_S, until
 
 
@@ -65,3 +68,33 @@ def builds_slowly(**_: object) -> None:
 def _await_departure(trainer: Any) -> None:
     stay = trainer._link.stay
     until(lambda: stay.last or stay.over, TIMEOUT_S, "the other node leaves")
+
+
+def saves_a_shard(**_: object) -> None:
+    """Rank 1 hangs. The script saves on its way out, and with HANDLER also on SIGTERM."""
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.fsdp import fully_shard
+
+    def save(*_: object) -> None:
+        report("saves", rank=dist.get_rank(), size=dist.get_world_size())
+        dcp.save(model.state_dict(), checkpoint_id=Path(os.environ[EVENTS]).with_name("saved"))
+
+    if "HANDLER" in os.environ:
+        signal.signal(signal.SIGTERM, save)
+    try:
+        for world in elastic(timeout=timedelta(seconds=10)):
+            with world:
+                model = torch.nn.Linear(2, 2)
+                fully_shard(model, mesh=dist.init_device_mesh("cpu", (world.size,)))
+                optimizer = torch.optim.SGD(model.parameters())
+                world.restore(model, optimizer, load=lambda: None)
+                optimizer.step()
+                if world.rank:
+                    threading.Event().wait()
+                dist.barrier()
+    finally:
+        try:
+            save()
+        finally:
+            dist.destroy_process_group()
+            report("destroyed")

@@ -511,3 +511,16 @@ def test_a_save_after_the_failure_of_another_worker_has_the_whole_shutdown_timeo
     environment = {"FAULT": "fails", "SAVE_S": "33", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "120"}
     node = Job(cluster, "1", nproc=2).add("cleanup:saves_after_a_fault", environment=environment)
     until(lambda: node.events("saved"), 2 * TIMEOUT_S, "the save has ended")
+
+
+@slow
+@pytest.mark.parametrize("environment", [{}, {"HANDLER": "1"}], ids=["finally", "handler"])
+def test_a_cleanup_between_two_worlds_has_its_rank_and_cannot_save_a_shard_as_the_model(
+    cluster: Cluster, environment: dict[str, str]
+) -> None:
+    job = Job(cluster, "1", nproc=2, restarts=0, conf={"pause_timeout": "5"})
+    node = job.add("meshes:saves_a_shard", environment=environment)
+    until(lambda: node.events("destroyed"), 2 * TIMEOUT_S, "the cleanup has run")
+    node.error()
+    assert {(one["rank"], one["size"]) for one in node.events("saves")} == {(0, 2)}
+    assert not list(cluster.folder.glob("saved/*"))

@@ -23,6 +23,7 @@ from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
 from rdzv.exits import is_unrelated_to_its_context
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import kill_helper, pin_checkpoints
+from rdzv.torch.inprocess.dead_group import install_dead_group
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 
 NCCL_SETTINGS = {
@@ -195,6 +196,8 @@ class Groups:
         self._refused: dict[str, object] = {}
         """The collectives of `ProcessGroup` that are replaced until the old world is closed."""
         self._first_store: dist.Store | None = None
+        self._last_place: tuple[int, int] | None = None
+        """The rank and size of a world that has been aborted, until the next one is open."""
         self._watcher = threading.Thread(target=self._watch, name="rdzv-watch", daemon=True)
         self._watcher.start()
 
@@ -246,6 +249,7 @@ class Groups:
         self._opening = False
         if isinstance(outcome[0], Exception):
             raise outcome[0]
+        self._last_place = None
         return outcome[0]
 
     def close(self) -> None:
@@ -261,6 +265,16 @@ class Groups:
                 self._hold()
                 dist.destroy_process_group()
         c10d._world.group_count = 0  # A failed init has counted, and all ranks need the same name.
+
+    def prepare_cleanup(self) -> None:
+        """Call this once no further world will come."""
+        if self._last_place is None or dist.is_initialized():
+            return
+        (rank, size), self._last_place = self._last_place, None
+        if size == 1:  # It misses nobody, so its `dcp.save` is complete.
+            self._init(dist.HashStore(), rank, size)
+        else:
+            install_dead_group(rank, size)
 
     def reap(self) -> None:
         """Free the old groups that nothing else refers to. A destructor may block for long."""
@@ -340,6 +354,7 @@ class Groups:
         self._retired += [one for one in list(c10d._world.pg_map) if one not in self._retired]
         if dist.is_initialized():
             pin_checkpoints(dist.group.WORLD)
+            self._last_place = self._last_place or (dist.get_rank(), dist.get_world_size())
         cut_connections(store_port)
         kill_helper()
         if self._nccl and dist.is_initialized():

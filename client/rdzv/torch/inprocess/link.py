@@ -127,19 +127,25 @@ def _is_saving() -> bool:
     return is_named or is_within_handler(top)
 
 
+def _connect(address: str) -> tuple[socket.socket, int]:
+    """Return the socket, and the agent's process id."""
+    sock = new_socket()
+    try:
+        sock.connect(f"\0{address}")
+    except OSError:
+        sock.close()
+        raise
+    if (agent := own_peer(sock)) is None:
+        sock.close()
+        raise PermissionError("its socket belongs to another user")
+    return sock, agent
+
+
 class Link:
     """Connects to the agent, or raises OSError."""
 
     def __init__(self, address: str) -> None:
-        sock = new_socket()
-        try:
-            sock.connect(f"\0{address}")
-        except OSError:
-            sock.close()
-            raise
-        if (agent := own_peer(sock)) is None:
-            sock.close()
-            raise PermissionError("its socket belongs to another user")
+        sock, agent = _connect(address)
         self._channel = Channel(sock, Order)
         parent = multiprocessing.parent_process()  # A fork server may stand in between.
         self.is_wrapped = agent not in (os.getppid(), parent and parent.pid)
@@ -155,6 +161,8 @@ class Link:
         """The job has gone on without this worker. The main thread resets it."""
         self.counts_steps, self.laps = False, Laps()
         self.on_shut: Callable[[], None] = lambda: None
+        self.on_last_pause: Callable[[], None] = lambda: None
+        """A signal handler of the script may be about to save."""
         self.is_whole: Callable[[], bool] = lambda: False
         """True if the script could save its state now."""
         self.gives_up_world = False
@@ -306,6 +314,8 @@ class Link:
             self.paused = True
             self.changed.notify_all()
             while not condition():
+                if self._released:
+                    self.on_last_pause()
                 if self._stands_by:
                     self.handlers.mute()
                 is_stopping = self.signalled or self._may_be_stopping()

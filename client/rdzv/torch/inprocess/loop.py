@@ -281,7 +281,7 @@ class _Trainer(Ordinary):
         self._world: World | None = None
         self._generators, self._splits, self._seeds = StepGenerators(), Splits(), Seeds()
         link.counts_steps = parts is not None and bool(parts.optimizers)
-        link.is_whole = self._is_whole
+        link.is_whole, link.on_last_pause = self._is_whole, groups.prepare_cleanup
 
     def attach(self) -> None:
         """This waits for the slowest rank to reach the loop, if the script has its own group."""
@@ -581,6 +581,7 @@ class _Trainer(Ordinary):
             self._link.await_second_signal()
         self._link.close(failed=how is Did.FAIL)
         self._groups.join()
+        self._groups.prepare_cleanup()
         self._gate.remove()
         if self._link.signalled:
             forget_terminated_helper()  # A `finally` block may save once more.
