@@ -14,6 +14,8 @@ from rdzv.torch import elastic
 from tests.kit.roles import EVENTS, report
 from tests.kit.wait import TIMEOUT_S, until
 
+_STEPPED = threading.Event()
+
 
 def unseeded_replicas(**_: object) -> None:
     """Each rank is a replica with its own weights, and with state that cannot be sent."""
@@ -71,16 +73,16 @@ def _await_departure(trainer: Any) -> None:
 
 
 def saves_a_shard(**_: object) -> None:
-    """Rank 1 hangs. The script saves on its way out, and with HANDLER also on SIGTERM."""
+    """Rank 1 hangs. The script saves on its way out, and with HANDLER also between two worlds."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.fsdp import fully_shard
 
     def save(*_: object) -> None:
-        report("saves", rank=dist.get_rank(), size=dist.get_world_size())
         dcp.save(model.state_dict(), checkpoint_id=Path(os.environ[EVENTS]).with_name("saved"))
 
     if "HANDLER" in os.environ:
-        signal.signal(signal.SIGTERM, save)
+        signal.signal(signal.SIGUSR1, save)
+        threading.Thread(target=_signal_between_worlds, daemon=True).start()
     try:
         for world in elastic(timeout=timedelta(seconds=10)):
             with world:
@@ -91,10 +93,17 @@ def saves_a_shard(**_: object) -> None:
                 optimizer.step()
                 if world.rank:
                     threading.Event().wait()
+                _STEPPED.set()
                 dist.barrier()
     finally:
         try:
+            report("saves", rank=dist.get_rank(), size=dist.get_world_size())
             save()
         finally:
             dist.destroy_process_group()
             report("destroyed")
+
+
+def _signal_between_worlds() -> None:
+    until(lambda: _STEPPED.is_set() and not dist.is_initialized(), TIMEOUT_S, "a world has ended")
+    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)

@@ -522,5 +522,7 @@ def test_a_cleanup_between_two_worlds_has_its_rank_and_cannot_save_a_shard_as_th
     node = job.add("meshes:saves_a_shard", environment=environment)
     until(lambda: node.events("destroyed"), 2 * TIMEOUT_S, "the cleanup has run")
     node.error()
-    assert {(one["rank"], one["size"]) for one in node.events("saves")} == {(0, 2)}
+    assert (0, 2) in {(one["rank"], one["size"]) for one in node.events("saves")}
+    assert "the world has ended, and this worker is stopping" in node.log
     assert not list(cluster.folder.glob("saved/*"))
+    assert ("save in a single process" in node.log) is bool(environment)

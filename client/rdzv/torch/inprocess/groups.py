@@ -23,7 +23,12 @@ from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
 from rdzv.exits import is_unrelated_to_its_context
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import kill_helper, pin_checkpoints
-from rdzv.torch.inprocess.dead_group import install_dead_group
+from rdzv.torch.inprocess.dead_group import (
+    COLLECTIVES,
+    allow_lone_saves,
+    install_dead_group,
+    refuse_lone_saves,
+)
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 
 NCCL_SETTINGS = {
@@ -74,7 +79,6 @@ _GLOO_SOURCE = re.compile(r"/gloo/[\w/.-]+\.(?:cc|cpp|cu|h):\d+\] ?")
 """gloo names a line of its source. A path of the script may have a folder of that name too."""
 
 _GLOO = re.compile(f"{_GLOO_SOURCE.pattern}|pair closure|failed to pass monitoredBarrier")
-_COLLECTIVE = re.compile("_?(all|barrier|monitored_barrier|broadcast|gather|reduce|scatter)")
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 
@@ -250,6 +254,7 @@ class Groups:
         if isinstance(outcome[0], Exception):
             raise outcome[0]
         self._last_place = None
+        allow_lone_saves()
         return outcome[0]
 
     def close(self) -> None:
@@ -263,18 +268,19 @@ class Groups:
                 self._retired += [one for one in self._held if one not in self._retired]
                 self._held.clear()
                 self._hold()
+                self._before_gap()
                 dist.destroy_process_group()
         c10d._world.group_count = 0  # A failed init has counted, and all ranks need the same name.
 
     def prepare_cleanup(self) -> None:
         """Call this once no further world will come."""
-        if self._last_place is None or dist.is_initialized():
-            return
-        (rank, size), self._last_place = self._last_place, None
-        if size == 1:  # It misses nobody, so its `dcp.save` is complete.
-            self._init(dist.HashStore(), rank, size)
-        else:
-            install_dead_group(rank, size)
+        if self._last_place is not None and not dist.is_initialized():
+            (rank, size), self._last_place = self._last_place, None
+            if size == 1:  # It misses nobody, so its `dcp.save` is complete.
+                self._init(dist.HashStore(), rank, size)
+            else:
+                install_dead_group(rank, size)
+        allow_lone_saves()  # The script may ask for one with `no_dist=True`.
 
     def reap(self) -> None:
         """Free the old groups that nothing else refers to. A destructor may block for long."""
@@ -362,7 +368,12 @@ class Groups:
             if len(groups) > 1:  # An abort waits for its kernels, which may wait for another group.
                 with ThreadPoolExecutor(len(groups), "rdzv-abort") as threads:
                     list(threads.map(dist.ProcessGroup.abort, groups))
+            self._before_gap()
             c10d._abort_process_group()
+
+    def _before_gap(self) -> None:
+        if self._last_place is not None and self._last_place[1] > 1:
+            refuse_lone_saves()
 
     def _refuse_collectives(self, reason: str) -> None:
         """A world of one has no connection to cut. Without a step, nothing else would end it."""
@@ -371,7 +382,7 @@ class Groups:
             raise dist.DistBackendError(f"the world has ended: {reason}")
 
         if os.environ["WORLD_SIZE"] == "1":
-            for name in filter(_COLLECTIVE.match, list(vars(dist.ProcessGroup))):
+            for name in COLLECTIVES:
                 self._refused.setdefault(name, vars(dist.ProcessGroup)[name])
                 setattr(dist.ProcessGroup, name, refuse)
 
