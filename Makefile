@@ -60,7 +60,7 @@ test: check  ## run the checks and the quick tests (6 minutes)
 	@$(PYTEST) $(PARALLEL) -m "not slow and not alone and not full"
 
 test-all: test  ## run the slow tests as well, as CI does (45 minutes)
-	@$(PYTEST) $(PARALLEL) -m "slow and not alone and not full"
+	@$(PYTEST) $(PARALLEL) --durations=10 -m "slow and not alone and not full"
 	@$(PYTEST) -m "alone and not full"
 
 check: $(VENV)/ready-test  ## check formatting, lint, types, import contracts and generated pages

@@ -5,6 +5,7 @@ function defaults to `main`. Only that module is imported, so a process pays onl
 A role reads `commands` and calls `report`. The test's end of both is `processes.Process`.
 """
 
+import gc
 import importlib
 import json
 import os
@@ -25,7 +26,13 @@ def command(role: str, /, *arguments: str, **options: Any) -> list[str]:
 def load(role: str) -> Any:
     module, _, function = role.partition(":")
     module = module if "." in module else f"{__name__}.{module}"
-    return getattr(importlib.import_module(module), function or "main")
+    # Collections would take a quarter of the time of importing torch, and the tests import it a
+    # thousand times. Frozen objects also spare a forked child from copying every page.
+    gc.disable()
+    loaded = importlib.import_module(module)
+    gc.freeze()
+    gc.enable()
+    return getattr(loaded, function or "main")
 
 
 def run(role: str, options: str, *arguments: str) -> None:
