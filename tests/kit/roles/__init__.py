@@ -26,16 +26,20 @@ def command(role: str, /, *arguments: str, **options: Any) -> list[str]:
 def load(role: str) -> Any:
     module, _, function = role.partition(":")
     module = module if "." in module else f"{__name__}.{module}"
-    # Collections would take a quarter of the time of importing torch, and the tests import it a
-    # thousand times. Frozen objects also spare a forked child from copying every page.
+    return getattr(importlib.import_module(module), function or "main")
+
+
+def _load_quickly(role: str) -> None:
+    """Collections take a quarter of torch's import, and the tests import it a thousand times."""
     gc.disable()
-    loaded = importlib.import_module(module)
+    load(role)
     gc.freeze()
     gc.enable()
-    return getattr(loaded, function or "main")
 
 
 def run(role: str, options: str, *arguments: str) -> None:
+    if "PYTEST_CURRENT_TEST" in os.environ:  # A benchmark must measure an ordinary start.
+        _load_quickly(role)
     result = load(role)(*arguments, **json.loads(options))
     if isinstance(result, Coroutine):
         import asyncio

@@ -1,6 +1,7 @@
 """Forks a role for each command, and reports `forked` and `reaped` among the child's events."""
 
 import atexit
+import gc
 import json
 import os
 import select
@@ -44,6 +45,7 @@ def _child(arguments: list[str], env: dict[str, str], log: str, network: str) ->
 def main(role: str) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The cleanup after Ctrl-C still needs us.
     load(role)
+    gc.freeze()  # Otherwise a collection in a child would copy every page.
     report("ready")
     children: dict[int, str] = {}
     with open(0, "rb", buffering=0) as stdin:
