@@ -1,8 +1,10 @@
 """Scripts that build their model in each world, as those with a device mesh must."""
 
+import atexit
 import os
 import signal
 import threading
+import warnings
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -77,11 +79,18 @@ def saves_a_shard(**_: object) -> None:
     import torch.distributed.checkpoint as dcp
     from torch.distributed.fsdp import fully_shard
 
-    def save(*_: object) -> None:
-        dcp.save(model.state_dict(), checkpoint_id=Path(os.environ[EVENTS]).with_name("saved"))
+    def save() -> None:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            dcp.save(model.state_dict(), checkpoint_id=_folder("saved"))
+
+    def handle(*_: object) -> None:
+        dcp.save({"step": 1}, checkpoint_id=_folder("alone"), no_dist=True)
+        report("saved alone")
+        save()
 
     if "HANDLER" in os.environ:
-        signal.signal(signal.SIGUSR1, save)
+        signal.signal(signal.SIGUSR1, handle)
         threading.Thread(target=_signal_between_worlds, daemon=True).start()
     try:
         for world in elastic(timeout=timedelta(seconds=10)):
@@ -107,3 +116,16 @@ def saves_a_shard(**_: object) -> None:
 def _signal_between_worlds() -> None:
     until(lambda: _STEPPED.is_set() and not dist.is_initialized(), TIMEOUT_S, "a world has ended")
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+
+def saves_at_exit(**_: object) -> None:
+    import torch.distributed.checkpoint as dcp
+
+    atexit.register(lambda: dcp.save({"step": 1}, checkpoint_id=_folder("saved")))
+    for world in elastic():
+        with world:
+            dist.barrier()
+
+
+def _folder(name: str) -> Path:
+    return Path(os.environ[EVENTS]).with_name(name)

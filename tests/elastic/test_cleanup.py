@@ -523,6 +523,15 @@ def test_a_cleanup_between_two_worlds_has_its_rank_and_cannot_save_a_shard_as_th
     until(lambda: node.events("destroyed"), 2 * TIMEOUT_S, "the cleanup has run")
     node.error()
     assert (0, 2) in {(one["rank"], one["size"]) for one in node.events("saves")}
-    assert "the world has ended, and this worker is stopping" in node.log
+    assert "the world has ended: this worker is stopping" in node.log
     assert not list(cluster.folder.glob("saved/*"))
-    assert ("save in a single process" in node.log) is bool(environment)
+    assert ("would lack the other ranks" in node.log) is bool(environment)
+    assert bool(node.events("saved alone")) is bool(environment)
+
+
+@slow
+@pytest.mark.parametrize("elastic", ["yes", "no"])
+def test_an_exit_handler_saves_with_all_ranks(cluster: Cluster, elastic: str) -> None:
+    node = Job(cluster, "1", nproc=2, conf={"elastic": elastic}).add("meshes:saves_at_exit")
+    succeed([node])
+    assert len(list(cluster.folder.glob("saved/*.distcp"))) == 2

@@ -6,6 +6,7 @@ import time
 import traceback
 import uuid
 from collections.abc import Iterable, Iterator
+from concurrent.futures import Future
 from types import FrameType
 from typing import Any
 
@@ -92,6 +93,12 @@ def pin_checkpoints(group: dist.ProcessGroup | None) -> None:
     for one in _in_use("utils", "_DistWrapper"):
         if one.group is None:
             one.group = group
+    for frame in _frames():  # A save whose state is still being staged has no group to tie.
+        if "/distributed/checkpoint/_async_" in frame.f_code.co_filename:
+            staging = frame.f_locals.get("staging_future_or_state_dict")
+            if isinstance(staging, Future) and not staging.done():
+                # After `set_exception`, the stager's only thread would die as it sets the result.
+                vars(staging)["_exception"] = dist.DistBackendError("the world of this save ended")
 
 
 def forget_plans() -> None:

@@ -23,12 +23,7 @@ from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
 from rdzv.exits import is_unrelated_to_its_context
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import kill_helper, pin_checkpoints
-from rdzv.torch.inprocess.dead_group import (
-    COLLECTIVES,
-    allow_lone_saves,
-    install_dead_group,
-    refuse_lone_saves,
-)
+from rdzv.torch.inprocess.gap import COLLECTIVES, Gap, refusal
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 
 NCCL_SETTINGS = {
@@ -200,8 +195,7 @@ class Groups:
         self._refused: dict[str, object] = {}
         """The collectives of `ProcessGroup` that are replaced until the old world is closed."""
         self._first_store: dist.Store | None = None
-        self._last_place: tuple[int, int] | None = None
-        """The rank and size of a world that has been aborted, until the next one is open."""
+        self._gap = Gap()
         self._watcher = threading.Thread(target=self._watch, name="rdzv-watch", daemon=True)
         self._watcher.start()
 
@@ -253,8 +247,7 @@ class Groups:
         self._opening = False
         if isinstance(outcome[0], Exception):
             raise outcome[0]
-        self._last_place = None
-        allow_lone_saves()
+        self._gap.end()
         return outcome[0]
 
     def close(self) -> None:
@@ -268,19 +261,13 @@ class Groups:
                 self._retired += [one for one in self._held if one not in self._retired]
                 self._held.clear()
                 self._hold()
-                self._before_gap()
+                self._gap.begin()
                 dist.destroy_process_group()
         c10d._world.group_count = 0  # A failed init has counted, and all ranks need the same name.
 
     def prepare_cleanup(self) -> None:
         """Call this once no further world will come."""
-        if self._last_place is not None and not dist.is_initialized():
-            (rank, size), self._last_place = self._last_place, None
-            if size == 1:  # It misses nobody, so its `dcp.save` is complete.
-                self._init(dist.HashStore(), rank, size)
-            else:
-                install_dead_group(rank, size)
-        allow_lone_saves()  # The script may ask for one with `no_dist=True`.
+        self._gap.end_for_good(lambda: self._init(dist.HashStore(), 0, 1))
 
     def reap(self) -> None:
         """Free the old groups that nothing else refers to. A destructor may block for long."""
@@ -360,7 +347,7 @@ class Groups:
         self._retired += [one for one in list(c10d._world.pg_map) if one not in self._retired]
         if dist.is_initialized():
             pin_checkpoints(dist.group.WORLD)
-            self._last_place = self._last_place or (dist.get_rank(), dist.get_world_size())
+            self._gap.note_abort()
         cut_connections(store_port)
         kill_helper()
         if self._nccl and dist.is_initialized():
@@ -368,23 +355,15 @@ class Groups:
             if len(groups) > 1:  # An abort waits for its kernels, which may wait for another group.
                 with ThreadPoolExecutor(len(groups), "rdzv-abort") as threads:
                     list(threads.map(dist.ProcessGroup.abort, groups))
-            self._before_gap()
+            self._gap.begin()
             c10d._abort_process_group()
-
-    def _before_gap(self) -> None:
-        if self._last_place is not None and self._last_place[1] > 1:
-            refuse_lone_saves()
 
     def _refuse_collectives(self, reason: str) -> None:
         """A world of one has no connection to cut. Without a step, nothing else would end it."""
-
-        def refuse(*_: object, **__: object) -> None:
-            raise dist.DistBackendError(f"the world has ended: {reason}")
-
         if os.environ["WORLD_SIZE"] == "1":
             for name in COLLECTIVES:
                 self._refused.setdefault(name, vars(dist.ProcessGroup)[name])
-                setattr(dist.ProcessGroup, name, refuse)
+                setattr(dist.ProcessGroup, name, refusal(reason))
 
     def _allow_collectives(self) -> None:
         while self._refused:

@@ -1,6 +1,5 @@
 """`elastic()`: the loop over the worlds that a worker takes part in."""
 
-import atexit
 import contextlib
 import functools
 import gc
@@ -29,6 +28,7 @@ from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.connect import connect
 from rdzv.torch.inprocess.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
+from rdzv.torch.inprocess.gap import destroy_group_at_exit
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
 from rdzv.torch.inprocess.groups import Groups, default_timeout, describe, is_collective_error
 from rdzv.torch.inprocess.link import Interrupted, Link, Stay, WorldEnded, main_frame
@@ -248,12 +248,7 @@ def _worlds(
         link.restore_handlers()
     ordinary.watch_sigterm()
     yield world
-    atexit.register(_destroy)
-
-
-def _destroy() -> None:
-    if dist.is_initialized():
-        dist.destroy_process_group()
+    destroy_group_at_exit()
 
 
 class _Trainer(Ordinary):
@@ -432,7 +427,7 @@ class _Trainer(Ordinary):
         if self._link.complete():
             self._warn_at_the_end()
             self._end(Did.DETACH)
-            atexit.register(_destroy)
+            destroy_group_at_exit()
         elif self._link.asked_to_stop:  # The link's thread may see the signal after this one.
             self._end(Did.EXIT)
 

@@ -20,7 +20,8 @@ class Stopping:
         self._pool, self._warn = pool, warn
         self._signal_at = self._kill_at = self._kill_silent_at = math.inf
         self._shutdown_until = -math.inf
-        self._may_save: Callable[[], bool] = bool
+        self._may_save: Callable[[], bool] | None = None
+        """Set from a failure until the other workers have had their chance to save."""
 
     def after_failure(
         self, now: float, timeout_s: float, cleanup_s: float, may_save: Callable[[], bool]
@@ -54,9 +55,9 @@ class Stopping:
             self._kill_at = self._shutdown_until  # The others have had their signal.
             return
         self._warn("killing the workers, which have not exited since")
-        if self._may_save() and pool.kill_failed():  # That brings the others their signal.
+        may_save, self._may_save = self._may_save, None
+        if may_save and may_save() and pool.kill_failed():  # That brings the others their signal.
             self._signal_at, self._kill_at = now + CHECK_S, now + pool.shutdown_s + STOPPING_S
-            self._may_save = bool
         else:
             pool.kill()
             self._kill_at = math.inf

@@ -2,7 +2,7 @@
 
 import socket
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,32 @@ def test_the_loss_of_a_peer_is_told_from_a_mistake_of_the_script() -> None:
     assert not is_collective_error(RuntimeError("out of memory"))
 
 
+def new_world() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+
+
+def test_a_checkpoint_that_is_still_being_staged_is_not_written_in_the_next_world(
+    tmp_path: Path,
+) -> None:
+    executors = pytest.importorskip("torch.distributed.checkpoint._async_thread_executor")
+    if not hasattr(executors, "save_wrapper"):
+        pytest.skip("this torch does not stage in the background")
+    staging: Any = Future()
+    new_world()
+    try:
+        executor = executors._ThreadBasedAsyncCheckpointExecutor()
+        saved = executor.execute_save(staging, checkpoint_id=tmp_path)
+        until(lambda: staging._condition._waiters, TIMEOUT_S, "the save waits for its state")
+        pin_checkpoints(dist.group.WORLD)
+        dist.destroy_process_group()
+        new_world()
+        staging.set_result({"w": torch.ones(1)})
+        assert is_collective_error(saved.exception(TIMEOUT_S))
+    finally:
+        dist.destroy_process_group()
+    assert not list(tmp_path.iterdir())
+
+
 def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(tmp_path: Path) -> None:
     writing, go_on = threading.Event(), threading.Event()
 
@@ -37,9 +63,6 @@ def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(tmp_path: P
             writing.set()
             assert go_on.wait(60)
             return super().write_data(*arguments)
-
-    def new_world() -> None:
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 
     new_world()
     try:
