@@ -67,8 +67,11 @@ class Saves:
             left, room = earned + DEFERRED_PER_STEP, size + DEFERRED_BYTES_PER_STEP
             writers.pop(ANY_RUN, None)
             for run_id in (*writers, ANY_RUN):
-                if run_id == ANY_RUN:  # Heartbeats make marks for free, which must not use this up.
+                if (
+                    run_id == ANY_RUN
+                ):  # The marks of heartbeats are free, and must not use these up.
                     left = max(left, earned) if self._sweeps(tables.t) else earned
+                    room = max(room, size)
                 deferred = marks.deferred.pop(run_id, {})
                 for key in list(islice(deferred, left)):
                     if room <= 0:

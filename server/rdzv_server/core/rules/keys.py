@@ -339,17 +339,30 @@ def drop_old(tables: Tables, run: Run) -> None:
 
 def claim(tables: Tables, run: Run, session: Session, join: msg.Join | None = None) -> None:
     """Drop the keys of an abandoned job, unless this joining or writing process was part of it."""
-    is_gone = run.kv_in_doubt and tables.t > run.phase_at + RETURN_S and not (join and join.last)
-    end_doubt(tables, run)
+    is_gone = run.kv_in_doubt and not _outlived_repair(tables, run, session, join)
     if (run.kv_abandoned or is_gone) and not run.kv_over and not (join and join.stood_by):
         _give_up_unless_known(tables, run, [session])
     drop_old(tables, run)
 
 
-def end_doubt(tables: Tables, run: Run) -> None:
-    if run.kv_in_doubt:
-        run.kv_in_doubt = False
-        tables.save("run", run.id)
+def note_return(tables: Tables, run: Run) -> None:
+    """A node resumes its session. If a repair has ended that, it is about to open another."""
+    run.returned_at = tables.t
+
+
+def _outlived_repair(tables: Tables, run: Run, session: Session, join: msg.Join | None) -> bool:
+    """Return True if a node of the old job is still there. This session then counts as one too."""
+    until = max(run.phase_at, run.returned_at) + RETURN_S
+    if session.opened_at <= until:
+        return True
+    is_there = bool(join and join.last) or any(
+        one.dropped_at is None or tables.t <= one.dropped_at + RETURN_S
+        for one in tables.nodes.values()
+        if one.run_id == run.id and one.opened_at <= until
+    )
+    if is_there:
+        run.returned_at = session.opened_at
+    return is_there
 
 
 def drop_if_resubmitted(tables: Tables, run: Run) -> None:
@@ -358,6 +371,7 @@ def drop_if_resubmitted(tables: Tables, run: Run) -> None:
     Dead nodes are kept for up to a lease. A job that is started again meanwhile takes their places,
     so the run never ends.
     """
+    run.kv_in_doubt = False  # The run is saved with its generation.
     gone_at = run.seated_until
     if gone_at is None or not run.formed:
         return

@@ -66,8 +66,8 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
         )
     session = tables.nodes.get(key)
     if hello.resume is not None:
-        if (run := tables.runs.get(hello.run)) is not None:  # Its job has outlived any repair.
-            keys.end_doubt(tables, run)
+        if (run := tables.runs.get(hello.run)) is not None:
+            keys.note_return(tables, run)
         session = _proven(tables, connection.grant, hello.resume, "node")
         if _bound_to(session) != (Role.NODE, *key, hello.incarnation, None):
             raise Refused(ErrorCode.UNAUTHENTICATED, "the session belongs to another process")

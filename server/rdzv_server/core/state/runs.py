@@ -366,7 +366,9 @@ class Run:
     returns, unless `kv_over` is also set.
     """
     kv_in_doubt: bool = False
-    """A repair has ended the job's generation. Its keys go unless one of its nodes shows up."""
+    """A repair has ended the job's generation. Its keys go once none of its nodes is there."""
+    returned_at: float = 0.0
+    """When one of the job's nodes last came back to this server."""
     seated_until: float | None = None
     """One of the participants that departed since the server started may have lived until then."""
     barriers: Barriers = field(default_factory=Barriers)

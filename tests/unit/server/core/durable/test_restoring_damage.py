@@ -222,7 +222,9 @@ def test_b19_after_a_repair_the_keys_go_only_if_the_old_job_does_not_show_up(fir
     lab.restart()
     if first == "reconnect":
         assert lab.node("a", hello=False).hello(before.resume_proof).refused
+        survivor = lab.node("a", lease_s=60)
         lab.restart()
+        survivor.resume()
     lab.advance(1 if first == "early job" else RETURN_S + 1)
     node, other = lab.nodes("c", "d")
     if first == "write":
@@ -231,3 +233,29 @@ def test_b19_after_a_repair_the_keys_go_only_if_the_old_job_does_not_show_up(fir
     node.join(last=last, stood_by=int(first == "standby"))
     other.join()
     assert lab.run().kv.names() == {"job": [], "write": ["new"]}.get(first, ["old"])
+
+
+@pytest.mark.parametrize("does", ["nothing", "write", "join"])
+@pytest.mark.parametrize("stays", [True, False])
+def test_b19_after_a_repair_the_keys_last_as_long_as_a_node_that_never_forms_again(
+    does: str, stays: bool
+) -> None:
+    old, lab = Lab(), Lab(epoch=EPOCH + 5)
+    before, _ = old.world("a", "b")
+    before.ask(msg.KvSet(key="old", value=b""))
+    lab.stored = repaired(old.stored)
+    lab.restart()
+    lab.advance(RETURN_S + 1)
+    assert lab.node("a", hello=False).hello(before.resume_proof).refused
+    survivor = lab.node("a", lease_s=60)
+    if does == "write":
+        survivor.ask(msg.KvSet(key="old", value=b""))
+    elif does == "join":
+        survivor.join(last=before.live_fence())
+    lab.advance(RETURN_S + 1)
+    if not stays:
+        survivor.ask(msg.Leave(kind="failed"))
+        survivor.lose()
+        lab.advance(RETURN_S + 1)
+    lab.node("c").join()
+    assert lab.run().kv.names() == (["old"] if stays else [])

@@ -478,10 +478,11 @@ def test_large_replies_do_not_pile_up_behind_the_deletions_of_small_ones(
     assert sum(key_of(name)[0] == "content" for name in stored if stored[name]) == 1
 
 
+@pytest.mark.parametrize("bonus", ["DEFERRED_PER_STEP", "DEFERRED_BYTES_PER_STEP"])
 def test_a_run_cannot_keep_its_leftovers_stored_by_means_of_heartbeats(
-    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch, bonus: str
 ) -> None:
-    monkeypatch.setattr(saving, "DEFERRED_PER_STEP", 0)
+    monkeypatch.setattr(saving, bonus, 0)
     writer, *others = lab.world(*"abcdefghij")
     leftovers = marks_of(lab).deferred.setdefault(ANY_RUN, {})
     leftovers.update(dict.fromkeys(("reply", 10**6, number) for number in range(20)))
