@@ -95,7 +95,8 @@ def forget(tables: Tables, run: Run) -> None:
     """Drop an ended or closed run after its keep time, unless it is still in use."""
     if run.phase not in (Phase.ENDED, Phase.CLOSED):
         return
-    if run.members or run.has_waiters:
+    awaits_rejoin = run.kv_in_doubt and run.id in tables.accounts  # Its nodes may be busy.
+    if run.members or run.has_waiters or awaits_rejoin:
         tables.deadlines.set(("forget", run.id, 0), tables.t + tables.settings.run_keep_s)
     else:
         tables.report("run_forgotten", run=run.id, fence=run.fence)

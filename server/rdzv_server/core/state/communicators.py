@@ -461,17 +461,17 @@ class Communicators:
             name = (attempt.group, attempt.number)
             self.changed[("nccl_revoked", *name, attempt.revoked.remove(session_id))] = None
             for table in (self.revoked, self.due):
-                if session_id in table:
-                    table[session_id].pop(name, None)
-                    if not table[session_id]:
-                        del table[session_id]
+                if names := table.pop(session_id, None):
+                    names.pop(name, None)
+                    if names:
+                        table[session_id] = shrunk(names)
 
     def take_due(self, session_id: int, count: int) -> list[Attempt]:
         """Return the attempts of the newest revocations that are due, oldest first."""
         due = self.due.pop(session_id, {})
         names = [due.popitem()[0] for _ in range(min(count, len(due)))]
         if due:
-            self.due[session_id] = due
+            self.due[session_id] = shrunk(due)
         return [attempt for name in reversed(names) if (attempt := self.find(*name))]
 
     def put(self, attempt: Attempt, index: int, raw: bytes, at: float) -> bool:

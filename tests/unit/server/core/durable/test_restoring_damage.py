@@ -259,3 +259,16 @@ def test_b19_after_a_repair_the_keys_last_as_long_as_a_node_that_never_forms_aga
         lab.advance(RETURN_S + 1)
     lab.node("c").join()
     assert lab.run().kv.names() == (["old"] if stays else [])
+
+
+def test_a_repaired_run_is_kept_while_its_nodes_are_too_busy_to_join() -> None:
+    old, lab = Lab(), Lab(epoch=EPOCH + 5)
+    old.world("a", "b")[0].ask(msg.KvSet(key="old", value=b""))
+    lab.stored = repaired(old.stored)
+    lab.restart()
+    keep_s = lab.settings.run_keep_s
+    lab.node("a", lease_s=1.5 * keep_s)
+    lab.advance(keep_s + 1)
+    assert lab.run().kv.names() == ["old"]
+    lab.advance(keep_s)
+    assert lab.reported("run_forgotten")

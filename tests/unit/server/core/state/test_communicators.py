@@ -278,3 +278,13 @@ def test_l10_many_evictions_need_only_one_pass(
     groups = ids.groups = Counted(ids.groups)
     ids.reserve("new")
     assert (groups.passes, list(groups)) == (1, ["busy"])
+
+
+def test_one_unconfirmed_revocation_does_not_keep_the_room_of_many(ids: Communicators) -> None:
+    attempts = [opened(ids, group=f"g{number}") for number in range(200)]
+    for attempt in attempts:
+        ids.revoke(attempt, [7])
+    for attempt in attempts[1:]:
+        ids.confirm(attempt, 7)
+    assert len(ids.revoked[7]) == 1
+    assert ids.revoked[7].__sizeof__() < 1000
