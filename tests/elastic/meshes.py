@@ -109,8 +109,11 @@ def saves_a_shard(**_: object) -> None:
             report("saves", rank=dist.get_rank(), size=dist.get_world_size())
             save()
         finally:
-            dist.destroy_process_group()
-            report("destroyed")
+            try:
+                dist.barrier()
+            finally:
+                dist.destroy_process_group()
+                report("destroyed")
 
 
 def _signal_between_worlds() -> None:

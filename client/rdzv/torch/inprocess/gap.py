@@ -40,7 +40,7 @@ _DeadGroup = type(
 
 
 class Gap:
-    """The time from the abort of one world until the next one is open, or none will come."""
+    """The time from the abort of one world until the script's model belongs to the next."""
 
     def __init__(self) -> None:
         self._place: tuple[int, int] | None = None
@@ -59,14 +59,17 @@ class Gap:
         vars(dist)["is_initialized"] = c10d.is_initialized
 
     def end_for_good(self, init_alone: Callable[[], None]) -> None:
-        """Give a stopping worker a default group with its old rank, whose collectives fail."""
+        """Give a stopping worker a default group with its old rank, whose collectives fail.
+
+        Saves stay refused, because the next world's group may exist already, or appear yet.
+        """
         if self._place is not None and not c10d.is_initialized():
             rank, size = self._place
             if size == 1:  # It misses nobody, so its `dcp.save` is complete.
                 init_alone()
             else:
                 _init_dead_group(rank, size)
-        self.end()
+        self._place = None
 
 
 def _init_dead_group(rank: int, size: int) -> None:

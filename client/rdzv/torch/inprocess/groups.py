@@ -195,7 +195,7 @@ class Groups:
         self._refused: dict[str, object] = {}
         """The collectives of `ProcessGroup` that are replaced until the old world is closed."""
         self._first_store: dist.Store | None = None
-        self._gap = Gap()
+        self.gap = Gap()
         self._watcher = threading.Thread(target=self._watch, name="rdzv-watch", daemon=True)
         self._watcher.start()
 
@@ -247,7 +247,6 @@ class Groups:
         self._opening = False
         if isinstance(outcome[0], Exception):
             raise outcome[0]
-        self._gap.end()
         return outcome[0]
 
     def close(self) -> None:
@@ -261,13 +260,13 @@ class Groups:
                 self._retired += [one for one in self._held if one not in self._retired]
                 self._held.clear()
                 self._hold()
-                self._gap.begin()
+                self.gap.begin()
                 dist.destroy_process_group()
         c10d._world.group_count = 0  # A failed init has counted, and all ranks need the same name.
 
     def prepare_cleanup(self) -> None:
         """Call this once no further world will come."""
-        self._gap.end_for_good(lambda: self._init(dist.HashStore(), 0, 1))
+        self.gap.end_for_good(lambda: self._init(dist.HashStore(), 0, 1))
 
     def reap(self) -> None:
         """Free the old groups that nothing else refers to. A destructor may block for long."""
@@ -347,7 +346,7 @@ class Groups:
         self._retired += [one for one in list(c10d._world.pg_map) if one not in self._retired]
         if dist.is_initialized():
             pin_checkpoints(dist.group.WORLD)
-            self._gap.note_abort()
+            self.gap.note_abort()
         cut_connections(store_port)
         kill_helper()
         if self._nccl and dist.is_initialized():
@@ -355,7 +354,7 @@ class Groups:
             if len(groups) > 1:  # An abort waits for its kernels, which may wait for another group.
                 with ThreadPoolExecutor(len(groups), "rdzv-abort") as threads:
                     list(threads.map(dist.ProcessGroup.abort, groups))
-            self._gap.begin()
+            self.gap.begin()
             c10d._abort_process_group()
 
     def _refuse_collectives(self, reason: str) -> None:

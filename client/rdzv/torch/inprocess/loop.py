@@ -299,6 +299,7 @@ class _Trainer(Ordinary):
                 if (world := self._begin_world()) is not None:
                     lift_guard()
                     link.restore_handlers(defer=self._rebuilds)
+                    self._groups.gap.end()  # Until now, a handler would have saved the old shards.
                     self._began, self._world = True, world
                     yield world
                     self._check_entered()
@@ -537,6 +538,7 @@ class _Trainer(Ordinary):
             if self.mixed:
                 self._end(Did.DETACH, "some ranks run a script that does not use elastic()")
             elif parts is not None:
+                self._groups.gap.end()  # This state fits any world.
                 world.restored_from = self.restore(parts, self._load, rebuilt=False)
             else:
                 self._gate.guard(Parts(()))

@@ -1,0 +1,48 @@
+"""Between two worlds, no worker saves its shard as the whole model."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+
+from rdzv.torch.inprocess.gap import Gap
+
+pytestmark = pytest.mark.torch
+
+
+def init_alone() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+
+
+@pytest.fixture
+def gap(monkeypatch: pytest.MonkeyPatch) -> Iterator[Gap]:
+    """A world of two has ended, and the group of the next one has only this rank."""
+    made = Gap()
+    init_alone()
+    with monkeypatch.context() as patch:
+        patch.setattr(dist, "get_world_size", lambda: 2)
+        made.note_abort()
+    made.begin()
+    yield made
+    made.end()
+    dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_the_next_worlds_group_does_not_save_the_old_shards(
+    gap: Gap, tmp_path: Path, stops: bool
+) -> None:
+    if stops:
+        gap.end_for_good(init_alone)
+    with pytest.raises(dist.DistBackendError, match="would lack the other ranks"):
+        dcp.save({"w": torch.ones(1)}, checkpoint_id=tmp_path)
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_next_world_can_save(gap: Gap, tmp_path: Path) -> None:
+    gap.end()
+    dcp.save({"w": torch.ones(1)}, checkpoint_id=tmp_path)
+    assert (tmp_path / ".metadata").exists()
